@@ -127,7 +127,7 @@ metrics! {
     pub history_limit_usage_ratio: FloatGauge,
     /// Pending tasks in the shards that this node leads, including those that drive workflow runs
     pub tasks_pending: Gauge,
-    /// Timers in the timing wheels: tasks due within the look-ahead window
+    /// Timers in the timing wheels: tasks due within the timer window
     pub wheel_timers: Gauge,
     /// Memory used by the timing wheels
     pub wheel_bytes: Gauge,

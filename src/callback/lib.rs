@@ -141,7 +141,7 @@ pub struct Attempt {
     pub time_limit: Duration,
     /// Whether the outcome includes the response body.
     pub wants_output: bool,
-    /// Recorded when the request is passed to an open connection, or to a relay.
+    /// Recorded when the request is passed to an open connection, or to a relay node.
     pub lateness: LatenessTimer,
 }
 
@@ -165,7 +165,7 @@ struct CallbacksInner {
     transports: Arc<Transports>,
     /// Unset on a single node.
     router: OnceLock<Arc<Router>>,
-    /// Limits the work that this node does as a relay for other nodes.
+    /// Limits the work that this node does as a relay node for other nodes.
     peer_budget: RelayBudget,
     /// Capacity for attempts that run as jobs or workflow runs. It is separate from `destinations`
     /// because these attempts can hold a permit for hours.

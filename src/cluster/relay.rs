@@ -239,7 +239,7 @@ impl Relay for PeerRelay {
     }
 }
 
-/// The relay's side. Cheap to clone.
+/// The relay node's side. Cheap to clone.
 #[derive(Clone)]
 pub struct RelayService {
     cluster: Cluster,

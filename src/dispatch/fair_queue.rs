@@ -2,7 +2,7 @@
 //! the queues are served round-robin, so a client with a million tasks due at midnight delays only
 //! itself. A client's tasks for a named destination have a separate queue.
 //!
-//! Round-robin alone is not enough. Many tasks of one client that are due at once form a *burst*.
+//! Round-robin alone is not enough. Many tasks of one client that are due at once form a burst.
 //! Dispatched at full speed, a burst saturates the CPUs and fills every downstream queue, and other
 //! clients' tasks would wait in those queues instead. Bursts are therefore throttled by
 //! [`BurstThrottle`] while other clients have tasks due.

@@ -10,7 +10,7 @@
 //!
 //! [`leader_state`](mod@crate::leader_state) caches replicated state and is discarded when the term
 //! ends. It holds a timing wheel with the tasks that are due soon. The range of due times that the
-//! wheel covers is the *look-ahead window*. A new leader fills the wheel from the start of the
+//! wheel covers is the *timer window*. A new leader fills the wheel from the start of the
 //! on-disk due-time index, so overdue tasks fire first. Each client's tasks fire in order of due
 //! time.
 //!
@@ -21,8 +21,8 @@
 //! delivery. If the lease lapses within a term, dispatch is suspended. The leader still remembers
 //! which attempts are in flight, so no attempt is sent twice in one term.
 //!
-//! To *settle* an attempt is to replicate its outcome. A task is *on hold*, and is not dispatched,
-//! while a request that changes it is being replicated.
+//! To *settle* an attempt is to replicate its outcome. While a request that changes a task is being
+//! replicated, the task is on hold and is not dispatched.
 //!
 //! A panic in any of this crate's background tasks or threads stops the node
 //! ([`PanicGuard`](boomerang_raft::groups::PanicGuard)), because the node would otherwise remain

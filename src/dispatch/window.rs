@@ -1,4 +1,4 @@
-//! Watches the leadership of each shard and, while this node leads it, loads the look-ahead window
+//! Watches the leadership of each shard and, while this node leads it, loads the timer window
 //! (the tasks that are due soon) from the due-time index into the timing wheel.
 //!
 //! Dispatch may start only after every entry of earlier terms has been applied, which is what

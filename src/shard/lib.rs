@@ -27,7 +27,7 @@
 //! A task's *cursor* holds its current due time, occurrence and attempt. An edit keeps the
 //! occurrence and attempt, but may change the due time. Creating a schedule (a named task) again
 //! with a different definition replaces the task. If a task's occurrences may overlap, each
-//! occurrence is *detached* when it starts: it becomes a *child task*, delivered under its parent's
+//! occurrence becomes a *child task* when it starts. The child is delivered under its parent's
 //! ID, and the parent advances to the next occurrence. Child tasks also replay dead letters and
 //! deliver backfills (redeliveries of past occurrences). A failed one-time task is retried as its
 //! own child, under the same ID.

@@ -1,4 +1,5 @@
-//! Moves a task from one occurrence to the next: after an outcome, a catch-up, a detach or a pause.
+//! Moves a task from one occurrence to the next: after an outcome, a catch-up or a pause, or when
+//! the occurrence becomes a child task.
 //!
 //! These transitions are the same for every task. Only the source of the due times differs, and
 //! each source yields a [`NextOccurrence`]: the state machine computes it for an
@@ -128,7 +129,7 @@ impl Shard<'_, '_> {
         self.advance(id, task, cursor, to).map(|()| due_ms)
     }
 
-    /// Advances a task after an occurrence has ended or been detached.
+    /// Advances a task after an occurrence has ended or become a child task.
     pub(crate) fn finish_occurrence(
         &mut self,
         id: TaskId,

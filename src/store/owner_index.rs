@@ -21,8 +21,7 @@ use crate::engine::Engine;
 /// Maximum number of cached owners per index. An owner counts once for each tag kind. An
 /// index that has exceeded this limit is searched every time.
 const CACHED_OWNERS_MAX: usize = 64;
-/// Maximum number of seeks per search, including those for owners outside the caller's access
-/// scope.
+/// Maximum number of seeks per search, including those for owners that the caller may not access.
 const SEEKS_MAX: usize = 20_000;
 
 #[derive(Default)]

@@ -44,7 +44,7 @@ pub const TICK_MS_MAX: u64 = 1_000;
 const TICK_MS_DEFAULT: u64 = 1;
 
 /// 64^4 ticks of 1 ms cover 4.6 hours, well beyond the 30 minutes of due times that a leader loads
-/// by default (its look-ahead window).
+/// by default (its timer window).
 const LEVELS_DEFAULT: u32 = 4;
 
 /// Maximum number of timers that `expire` removes in one batch.

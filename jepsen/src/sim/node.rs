@@ -50,7 +50,7 @@ use super::receivers::{Receivers, SimCallbackTransport};
 use super::service::ServiceBuilder;
 
 const CLUSTER: &str = "sim";
-/// Length of the look-ahead window: the leader keeps tasks in memory if they are due this soon. It
+/// Length of the timer window: the leader keeps tasks in memory if they are due this soon. It
 /// is short so that both paths are tested: some tasks enter the window when they are registered,
 /// and others are loaded later from the on-disk due-time index.
 const WINDOW_MS: u64 = 3_000;

@@ -2353,7 +2353,7 @@ export interface paths {
         /**
          * List active alarms
          * @description Every client gets alarms about missing leaders and paused delivery. Task and quota alarms are
-         *     limited to the caller's access scope. Node alarms are returned only to administrators of all
+         *     limited to what the caller may read. Node alarms are returned only to administrators of all
          *     namespaces.
          */
         get: operations["list_alarms"];

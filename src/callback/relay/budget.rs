@@ -1,7 +1,7 @@
-//! Bounds the number and total size of the relayed attempts and connection probes in progress.
+//! Bounds the number and total size of the relayed attempts and probes in progress.
 //!
-//! A node has two budgets: one for its own work as a leader, and one for its work as a relay. Both
-//! are separate from the in-flight limit, so a relay's own attempts lose no capacity.
+//! A node has two budgets: one for its own work as a leader, and one for its work as a relay node.
+//! Both are separate from the in-flight limit, so a relay node's own attempts lose no capacity.
 
 use std::collections::HashMap;
 use std::sync::Arc;

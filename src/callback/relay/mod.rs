@@ -1,8 +1,8 @@
-//! Sends attempts through another node, the relay, if only this node cannot connect to their
+//! Sends attempts through another node (the relay node) if only this node cannot connect to their
 //! destination.
 //!
 //! ```text
-//!   leader                                              relay
+//!   leader                                              relay node
 //!   Callbacks::attempt -- cannot connect --X
 //!        '-> Router -- Relay::probe --> Callbacks::probe_for_peer -- connect --> receiver
 //!                   -- Relay::send ---> Callbacks::send_for_peer --- attempt --> receiver
@@ -10,7 +10,7 @@
 //!
 //! The attempt keeps its permit and its fencing token, and stays in flight on the leader. It is
 //! handed to a node only if every earlier try provably sent nothing, so a receiver never sees it
-//! twice. A relay sends directly, and never relays the attempt further.
+//! twice. A relay node sends directly, and never relays the attempt further.
 //!
 //! [`router`] chooses how each attempt is sent, and [`budget`] bounds the work on both nodes.
 
@@ -26,14 +26,15 @@ use url::Url;
 
 use crate::{Attempt, Callbacks, broker, failures};
 
-/// A relay must start an attempt within this time after the leader has handed it over. A request
-/// that was delayed in the network is therefore not sent long after the leader lost its lease.
+/// A relay node must start an attempt within this time after the leader has handed it over. A
+/// request that was delayed in the network is therefore not sent long after the leader lost its
+/// lease.
 pub const START_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The other nodes of the cluster, as seen by a leader. The caller applies timeouts, by dropping
 /// the returned futures.
 pub trait Relay: Send + Sync + 'static {
-    /// The IDs of the nodes that can act as a relay now, most preferred first.
+    /// The IDs of the nodes that can act as a relay node now, most preferred first.
     fn candidates(&self) -> Vec<u64>;
 
     /// Whether this node holds the leader lease of `group` in `term`.
@@ -57,16 +58,17 @@ pub trait Relay: Send + Sync + 'static {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RelayResult {
     Finished(Outcome),
-    /// Nothing was sent, because the attempt could not start in time. The relay may be asked again.
+    /// Nothing was sent, because the attempt could not start in time. The relay node may be asked
+    /// again.
     Busy,
-    /// Nothing was sent, because the relay is down or cannot connect either.
+    /// Nothing was sent, because the relay node is down or cannot connect either.
     Unavailable,
-    /// The relay's response was lost for this reason. The attempt may have been delivered.
+    /// The relay node's response was lost for this reason. The attempt may have been delivered.
     Unknown(String),
 }
 
-/// What a connection probe connects to. Unlike a circuit breaker's probe, a connection probe is not
-/// an attempt and sends no data.
+/// What a node connects to when it probes an origin's reachability. Unlike a circuit breaker's
+/// probe, this is not an attempt and sends no data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeTarget {
     /// `host:port`, or a broker's servers separated by commas, of which one must be reachable.
@@ -93,7 +95,7 @@ impl ProbeTarget {
     }
 }
 
-/// The relay's side. This node's address guard, socket limit, trusted certificates and keyring
+/// The relay node's side. This node's address guard, socket limit, trusted certificates and keyring
 /// apply. Its in-flight limits and circuit breakers do not: the leader has applied its own, and the
 /// work must not take capacity from this node's attempts.
 impl Callbacks {

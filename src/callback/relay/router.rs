@@ -1,14 +1,14 @@
-//! Decides whether a destination's attempts are sent directly or through a relay.
+//! Decides whether a destination's attempts are sent directly or through a relay node.
 //!
 //! ```text
 //!              cannot connect                         a peer can connect
-//!   [direct] ------------------> [search for a relay] ------------------> [relayed]
+//!   [direct] ------------------> [search for a peer] -------------------> [relayed]
 //!     ^  ^                         |              ^                         |   |
-//!     |  '-- no peer can connect --'              '--- relay unavailable ---'   |
+//!     |  '-- no peer can connect --'              '--- peer unavailable ----'   |
 //!     '------------------- this node can connect again, or idle ----------------'
 //! ```
 //!
-//! A search asks a few peers for a connection probe, which carries no attempt. A peer that hangs
+//! A search asks a few peers to open a connection without sending an attempt. A peer that hangs
 //! therefore costs no task an attempt. Each destination has one search at a time, and a failed
 //! search is not repeated for [`SEARCH_BACKOFF`], so a receiver that is down for every node gets
 //! little extra traffic.
@@ -41,15 +41,15 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// connect timeout, it is less than the default response timeout. The retry of an attempt that was
 /// lost on a pooled connection is therefore relayed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
-/// How long attempts fail without a search after a search has found no relay.
+/// How long attempts fail without a search after a search has found no relay node.
 const SEARCH_BACKOFF: Duration = Duration::from_secs(2);
 /// Maximum number of peers that are tried before the search counts as failed.
 const CANDIDATES_MAX: usize = 3;
-/// How long an attempt or probe may wait for a relay and for the budget.
+/// How long an attempt or probe may wait for a relay node and for the budget.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// Delay before a busy relay is asked again.
+/// Delay before a busy relay node is asked again.
 const BUSY_DELAY: Duration = Duration::from_millis(200);
-/// Time allowed for a relay's response to arrive, beyond the relay's own timeouts.
+/// Time allowed for a relay node's response to arrive, beyond the relay node's own timeouts.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 /// In-flight limit of a relayed destination. Its other attempts stay in the wait queue, where they
 /// cannot time out, instead of waiting for the budget.
@@ -71,12 +71,14 @@ pub(crate) struct Route {
 struct RouteState {
     /// The node that gets the attempts.
     relay: Option<u64>,
-    /// The last relay that got a response from the receiver. Only then does the destination count
-    /// as relayed in logs and metrics. It stays set while a replacement relay is searched for.
+    /// The last relay node that got a response from the receiver. Only then does the destination
+    /// count as relayed in logs and metrics. It stays set while a replacement relay node is
+    /// searched for.
     reported: Option<u64>,
-    /// When an attempt last asked for the relay.
+    /// When an attempt last asked for the relay node.
     relay_used_at: Option<Instant>,
-    /// Relays that were found by a search, but then could not send an attempt or did not respond.
+    /// Relay nodes that were found by a search, but then could not send an attempt or did not
+    /// respond.
     failed_relays: Vec<u64>,
     search_failed_at: Option<Instant>,
     /// Why this node last failed to connect.
@@ -193,7 +195,7 @@ impl Router {
         Box::pin(self.send_relayed(destination, group, term, attempt, direct_report)).await
     }
 
-    /// Returns `None` if the attempt must go through a relay.
+    /// Returns `None` if the attempt must go through a relay node.
     fn start_direct<'a>(
         self: &Arc<Self>,
         destination: &'a Arc<Destination>,
@@ -252,7 +254,7 @@ impl Router {
                     return report(outcome);
                 }
                 RelayResult::Unknown(reason) => {
-                    // The relay may be stalled, although it still reports its status.
+                    // The relay node may be stalled, although it still reports its status.
                     destination.route.drop_relay(node);
                     let reason = format!("no response from relay node {node}: {reason}");
                     return failed(FailureClass::Broken, &reason);
@@ -268,12 +270,13 @@ impl Router {
         }
     }
 
-    /// How long a relay may take to start, connect and respond, excluding the receiver's own time.
+    /// How long a relay node may take to start, connect and respond, excluding the receiver's own
+    /// time.
     fn relay_timeout(&self) -> Duration {
         START_TIMEOUT + self.settings.connect_timeout + RESPONSE_MARGIN
     }
 
-    /// Returns the destination's relay, and searches for one if necessary.
+    /// Returns the destination's relay node, and searches for one if necessary.
     async fn find_relay(
         self: &Arc<Self>,
         destination: &Arc<Destination>,
@@ -425,7 +428,8 @@ impl Router {
         }
     }
 
-    /// Returns to direct delivery if this node can connect, and otherwise searches for a relay.
+    /// Returns to direct delivery if this node can connect, and otherwise searches for a relay
+    /// node.
     async fn probe_directly(
         self: &Arc<Self>,
         destination: &Arc<Destination>,
@@ -437,7 +441,7 @@ impl Router {
         drop(reservation);
         let reason = match result {
             Ok(()) => "this node can connect again",
-            // A relay must not bypass this node's address guard.
+            // A relay node must not bypass this node's address guard.
             Err(SendError::Other(failure)) if failure.class == FailureClass::Forbidden => {
                 "the address is blocked"
             }

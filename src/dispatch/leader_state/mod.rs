@@ -6,7 +6,7 @@
 //!   +- NodeTotals         what the shards share: limits, counters and the DriverWakeup
 //!   '- Shard              one per shard: what outlasts a term
 //!      '- LedShard        one per term: moves tasks between the following parts
-//!         +- Timers       the look-ahead window, the timing wheel and the fair queue
+//!         +- Timers       the timer window, the timing wheel and the fair queue
 //!         +- Attempts     tasks that have left the wheel and are not settled
 //!         +- HeldTasks    tasks on hold, which are not dispatched while a change is pending
 //!         +- Watermark    the due time up to which tasks may be dispatched
@@ -21,7 +21,7 @@
 //! thread holds two shard locks.
 //!
 //! A shard's state lasts for one Raft term. If the leader lease lapses within the term, the shard
-//! is only *suspended*: no task is passed to the dispatcher, and no attempt starts. Tasks that the
+//! is only suspended: no task is passed to the dispatcher, and no attempt starts. Tasks that the
 //! dispatcher has received but not started return to the wheel, and in-flight attempts remain
 //! tracked. Keeping the state is safe, because no entry from another leader can be applied without
 //! ending the term.
@@ -397,7 +397,7 @@ impl LeaderState {
         self.shard(group).led(term).is_none_or(|led| due_ms <= led.watermark.redeliver_until_ms)
     }
 
-    /// Marks a started attempt that waits for a job as long-running, which frees its in-flight
+    /// Records that a started attempt now waits for a job, which frees its in-flight
     /// capacity.
     ///
     /// The returned cancellation token fires when this node no longer needs the outcome: the task

@@ -17,12 +17,12 @@ const EVICT_BATCH_MAX: usize = 16_384;
 /// Tasks that are due now. Each client's tasks are in due order.
 pub type DueIds = Vec<(InstantMs, TaskId)>;
 
-/// A position in the due-time index, such as the end of the look-ahead window. It consists of a due
+/// A position in the due-time index, such as the end of the timer window. It consists of a due
 /// time and a task ID. With `None` as the ID, the position precedes every task that has this due
 /// time.
 pub type WindowBound = (InstantMs, Option<TaskId>);
 
-/// Wakes the window loader, the Tokio task that loads a shard's look-ahead window into the wheel.
+/// Wakes the window loader, the Tokio task that loads a shard's timer window into the wheel.
 #[derive(Default)]
 pub(crate) struct WindowSignals {
     /// Timers have left the wheel.
@@ -31,7 +31,7 @@ pub(crate) struct WindowSignals {
     pub shrunk: Notify,
 }
 
-/// The *look-ahead window*: the range of due times whose tasks are loaded from the on-disk due-time
+/// The *timer window*: the range of due times whose tasks are loaded from the on-disk due-time
 /// index into the timing wheel. Every stored task before `loaded` has a timer, is on hold, or is in
 /// the shard's [`Attempts`](super::attempts::Attempts).
 ///

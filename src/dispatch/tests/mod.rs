@@ -66,7 +66,7 @@ fn expect_due(message: DispatchMessage) -> DueIds {
     }
 }
 
-/// A `LeaderState` that leads one shard. The clock starts at 1,000 ms and the look-ahead window
+/// A `LeaderState` that leads one shard. The clock starts at 1,000 ms and the timer window
 /// ends at 1,000,000 ms.
 struct Fixture {
     leader_state: Arc<LeaderState>,

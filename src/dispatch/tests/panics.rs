@@ -75,7 +75,7 @@ impl DispatchTracker for FaultyDependency {
 /// A node that leads one shard.
 struct TestNode {
     driver_clock: Arc<FaultyDependency>,
-    /// The clock of the Tokio task that loads the look-ahead window.
+    /// The clock of the Tokio task that loads the timer window.
     window_clock: Arc<FaultyDependency>,
     leader_state: Arc<LeaderState>,
     proposer: Proposer,

@@ -221,7 +221,7 @@ coverage! {
     new_terms,
     same_terms,
     kills,
-    /// A catch-up or detach was applied.
+    /// A `CatchUp` or `Detach` was applied.
     transitions,
     timed_out,
     unknown_statuses,
@@ -285,7 +285,7 @@ struct Simulation<'r> {
     /// Holds that still have to be released, from entries that timed out or belong to an earlier
     /// term.
     late_releases: Vec<(u64, TaskId)>,
-    /// Tasks whose catch-up or detach was stale, and that still have to be requeued.
+    /// Tasks whose `CatchUp` or `Detach` was stale, and that still have to be requeued.
     stale_transitions: Vec<(u64, TaskId)>,
     /// Extra dispatchers that fail the attempts whose destination is down. They run concurrently
     /// with the main dispatcher and can outlive its term.
@@ -1252,7 +1252,7 @@ impl<'r> Simulation<'r> {
         }
     }
 
-    /// Requeues a task that had already advanced when its catch-up or detach was applied.
+    /// Requeues a task that had already advanced when its `CatchUp` or `Detach` was applied.
     fn requeue_stale(&mut self) {
         let Some((term, id)) = self.stale_transitions.pop() else { return };
         self.leader_state.requeue(self.group, term, id).unwrap();

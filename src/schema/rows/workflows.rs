@@ -52,7 +52,7 @@ pub struct CatalogRow {
 pub struct WorkflowRow {
     /// The client that stored the latest version.
     pub owner: Owner,
-    /// That client's access scope when it stored the version.
+    /// The owners that this client could act on when it stored the version.
     pub access_scope: AccessScope,
     pub latest: Summary,
     /// Retained versions, oldest first.
@@ -61,7 +61,7 @@ pub struct WorkflowRow {
 
 impl WorkflowRow {
     /// Whether `event` starts this workflow. The run would use the data, name and quota of the
-    /// client that published the event, so that client must be within the access scope of the
+    /// client that published the event, so that client must be within the `access_scope` of the
     /// workflow's author.
     pub fn is_triggered_by(&self, event: &str, publisher: Owner) -> bool {
         self.access_scope.contains(publisher) && self.latest.events.iter().any(|name| name == event)

@@ -98,7 +98,7 @@ fn not_found(owner: Owner, number: u64) -> Problem {
     Problem::new(Code::NotFound, text)
 }
 
-/// Looks up a change and its owner by ID. A change outside the caller's access scope is reported as
+/// Looks up a change and its owner by ID. A change that the caller may not access is reported as
 /// not found.
 pub(crate) fn find_change(
     node: &Node,

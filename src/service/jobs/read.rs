@@ -50,7 +50,7 @@ pub(crate) fn is_visible(session: &Session, job: &JobRow) -> bool {
 }
 
 /// Whether the caller has permission to cancel or retry a job. The shard enforces the permission,
-/// by comparing the caller's access scope with [`JobRow::controller`] as this function does.
+/// by comparing the caller's `AccessScope` with [`JobRow::controller`] as this function does.
 pub(crate) fn may_control(session: &Session, job: &JobRow) -> bool {
     session.caller.check(Permission::Change).is_ok()
         && session.caller.access_scope(Permission::Change).contains(job.controller())

@@ -46,7 +46,7 @@ pub(super) fn retained_hours(node: &Node, group: GroupId) -> Result<Range<u64>, 
     Ok(first_ms / HISTORY_BUCKET_MS..now_ms / HISTORY_BUCKET_MS + 2)
 }
 
-/// Reads the history of one task, limited to the caller's access scope.
+/// Reads the history of one task, if the caller may read it.
 pub(crate) struct History<'a> {
     pub node: &'a Node,
     pub access_scope: AccessScope,

@@ -86,7 +86,7 @@ pub(crate) fn not_found(id: TaskId) -> Problem {
     )
 }
 
-/// The task that a request wants to change, and the caller's access scope for changes.
+/// The task that a request wants to change, and the owners whose tasks the caller may change.
 #[derive(Clone, Copy)]
 pub(crate) struct TargetTask {
     pub id: TaskId,

@@ -1,8 +1,8 @@
 //! Authorization rules for starting, reading and controlling a run. `docs/reference/workflows.md`
 //! lists the same rules in a table.
 //!
-//! The author of a workflow version controls its runs. The starter (the client that starts a run)
-//! only supplies the input, and the run counts against the starter's quota. Responses report the
+//! The author of a workflow version controls its runs. The client that starts a run
+//! only supplies the input, and the run counts against that client's quota. Responses report the
 //! caller's permissions using the same functions, so the panel need not duplicate these rules.
 
 use boomerang_core::{ClientNumber, Permission};
@@ -22,9 +22,9 @@ pub(super) enum RunAccess {
     Read,
     /// Read the outputs of its steps, which may contain step tokens.
     ReadStepOutputs,
-    /// An action that the definition can grant to the starter with `allow_starter`.
+    /// An action that `allow_starter` can grant to the client that started the run.
     Delegable(StarterAction),
-    /// Change the due time, which the starter chose.
+    /// Change the due time, which was chosen by the client that started the run.
     Reschedule,
     /// Pause, retry, cancel one step, or decide an approval that names no approvers.
     Control,

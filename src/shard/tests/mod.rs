@@ -672,8 +672,8 @@ fn invalid_batch_fails_to_decode() {
     assert!(Batch::decode(&bytes).is_err(), "an unknown request must not be skipped");
 }
 
-/// Regression seed. Its log detached a task before it was due, then moved the child task to before
-/// that due time. A real leader detaches only tasks that are due.
+/// Regression seed. Its log had a `Detach` for a task before it was due, then moved the child task
+/// to before that due time. A real leader does so only for tasks that are due.
 const DETACHED_EARLY: u64 = 872752607407296597;
 
 /// Applying a log one batch at a time or in random chunks produces the same state and replies.

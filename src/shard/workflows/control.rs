@@ -91,7 +91,7 @@ impl Shard<'_, '_> {
 
     /// Cancels a run because its main task was cancelled, either directly or by removing the run's
     /// client. Compensations and `finally` are skipped. Returns `None` if `id` is not a live run
-    /// within the access scope.
+    /// that the caller may change.
     pub(crate) fn abort_run(
         &mut self,
         id: TaskId,

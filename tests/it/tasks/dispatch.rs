@@ -70,7 +70,7 @@ async fn task_fires_after_rejected_cancel_by_other_client() {
     );
 }
 
-/// With far more tasks than the timing wheels can hold, the look-ahead window (the range of due
+/// With far more tasks than the timing wheels can hold, the timer window (the range of due
 /// times held in memory) shrinks and is refilled repeatedly. Every task must still fire.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "ci: slow"]

@@ -412,10 +412,10 @@ pub enum Row {
     Fire,
     /// Throughput for 50,000 tasks due at once, over TCP and HTTP
     Drain,
-    /// Memory use with a million tasks in the look-ahead window (the range of due times that a node
+    /// Memory use with a million tasks in the timer window (the range of due times that a node
     /// holds in memory)
     Window,
-    /// Memory use with ten million tasks beyond the look-ahead window
+    /// Memory use with ten million tasks beyond the timer window
     Memory,
     /// Recovery from kill -9 with ten million tasks. One node: time from the restart to the first
     /// callback. Three nodes: how long deliveries pause

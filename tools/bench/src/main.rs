@@ -56,7 +56,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long to keep listening after the last expected delivery, to catch duplicates.
 const LINGER: Duration = Duration::from_millis(300);
 
-/// Due in a day: after any benchmark has finished, and beyond the look-ahead window (the range of
+/// Due in a day: after any benchmark has finished, and beyond the timer window (the range of
 /// due times that a node holds in memory).
 const FAR_FUTURE: DueTimes = DueTimes::In(24 * 3_600_000);
 

@@ -80,7 +80,7 @@ const TICK: Duration = Duration::from_millis(2);
 const NEAR_MS: u64 = 2_000;
 const NEAR_MS_MIN: u64 = 500;
 /// Minimum delay of a far task. It puts the due time after the end of the benchmark, and beyond the
-/// nodes' look-ahead window.
+/// nodes' timer window.
 const FAR_MS: u64 = 3_600_000;
 /// During the overload phase, one in this many `single`, `batch` and `keyed` tasks is a sampled
 /// task. The others are far tasks.

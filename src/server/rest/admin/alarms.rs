@@ -13,7 +13,7 @@ use crate::rest::json::ok;
 /// List active alarms
 ///
 /// Every client gets alarms about missing leaders and paused delivery. Task and quota alarms are
-/// limited to the caller's access scope. Node alarms are returned only to administrators of all
+/// limited to what the caller may read. Node alarms are returned only to administrators of all
 /// namespaces.
 #[boomerang_openapi::endpoint(
     get, path = "/v1/alarms", tag = "overview", operation_id = "list_alarms", params(NamespaceParam),

@@ -15,7 +15,7 @@ use crate::deliveries::DueTimes;
 use boomerang_core::Protocol;
 use boomtool::Global;
 
-/// Due in 25 minutes, within the default look-ahead window of 30 minutes.
+/// Due in 25 minutes, within the default timer window of 30 minutes.
 const WITHIN_WINDOW: DueTimes = DueTimes::In(25 * 60_000);
 
 pub(super) async fn measure(global: &Global, results: &mut Results<'_>) {
