@@ -494,12 +494,13 @@ impl Dispatcher {
     fn recurrence_transition(&self, ready: &ReadyTask, now_ms: InstantMs) -> Option<Transition> {
         let ReadyTask { id, due_ms, ref task, ref cursor, .. } = *ready;
         let timing = boomerang_shard::timing_of(task, cursor);
+        let has_waited = cursor.attempt > 1 || cursor.is_unparked();
         // Stop throttling this task's burst if the occurrence would be missed at four times its
-        // current lateness (see `THROTTLE_INTERVAL_DIVISOR`). For a timetable, which has no fixed
-        // interval, that is the case after its grace period.
+        // current lateness (see `THROTTLE_INTERVAL_DIVISOR`). A timetable has no fixed interval, so
+        // its threshold is a quarter of the grace period.
         let scaled_late_ms = now_ms.saturating_sub(due_ms) * THROTTLE_INTERVAL_DIVISOR;
         let is_urgent = match timing {
-            Some(timing) => cursor.attempt == 1 && timing.needs_plan(due_ms + scaled_late_ms),
+            Some(timing) => !has_waited && timing.needs_plan(due_ms + scaled_late_ms),
             None => scaled_late_ms > task.recurrence?.interval_ms,
         };
         if is_urgent {
@@ -507,7 +508,7 @@ impl Dispatcher {
         }
         // An occurrence that has waited for its destination is delivered however late it is.
         // Otherwise a task could miss every occurrence while there is a backlog.
-        if cursor.attempt > 1 || cursor.is_unparked() {
+        if has_waited {
             return None;
         }
         // Redeliver an occurrence that a previous leader may have sent, in two cases. The history

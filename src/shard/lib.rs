@@ -663,8 +663,8 @@ fn missing_policy() -> StoreError {
 }
 
 impl Reply {
-    /// [`Reply::TooLate`] for an occurrence and attempt of a task's cursor. A child task reports its
-    /// parent's occurrence number.
+    /// [`Reply::TooLate`] for an occurrence and attempt of a task's cursor. A child task reports
+    /// its parent's occurrence number.
     fn too_late(id: TaskId, task: &TaskRow, (occurrence, attempt): (u64, u32)) -> Self {
         Self::TooLate { occurrence: delivered_as(id, task, occurrence).1, attempt }
     }

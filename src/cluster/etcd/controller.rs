@@ -199,7 +199,7 @@ impl Controller {
             Ok(rows) => rows,
             Err(reason) => {
                 if logged_reason.as_ref() != Some(&reason) {
-                    tracing::info!(%reason,  "cannot create placement for some shards yet");
+                    tracing::info!(%reason, "cannot create placement for some shards yet");
                     *logged_reason = Some(reason);
                 }
                 // New shards that own no slots yet must not block planning for the existing ones.

@@ -63,7 +63,8 @@ pub async fn run(migrator: ClusterMigrator) {
                 let since = *failing_since.get_or_insert(started_at);
                 if since.elapsed() >= WARN_INTERVAL && warned_at.elapsed() >= WARN_INTERVAL {
                     warned_at = Instant::now();
-                    tracing::warn!(%error,
+                    tracing::warn!(
+                        %error,
                         stuck_ms = since.elapsed().as_millis(),
                         "slot migration is stuck, tasks in the migrating slots are delayed"
                     );

@@ -132,7 +132,7 @@ impl LedShard {
         self.totals.led.fetch_sub(1, Ordering::Relaxed);
         self.totals.paused.fetch_sub(self.is_paused().into(), Ordering::Relaxed);
         self.totals.activity.backlog.fetch_sub(self.dispatcher_backlog, Ordering::Relaxed);
-        // A suspended shard uses no in-flight capacity.
+        // Frees the in-flight capacity, because a suspended shard uses none.
         self.attempts.suspend();
     }
 
