@@ -32,12 +32,12 @@ fn add_fields(rows: &mut Vec<Vec<String>>, indent: &str, json: &str, summaries: 
         let value = value.get();
         let summary = summaries.iter().find(|(field, _)| *field == name);
         let text = match serde_json::from_str(value).unwrap_or_default() {
+            _ if value == r#""""# && indent.is_empty() => continue,
+            _ if VERBATIM.contains(&name.as_str()) => value.to_owned(),
             Value::Bool(false) => continue,
             // These say what the panel may offer to the caller.
             Value::Bool(true) if name.starts_with("may_") => continue,
             _ if ["null", "[]", "{}"].contains(&value) => continue,
-            _ if value == r#""""# && indent.is_empty() => continue,
-            _ if VERBATIM.contains(&name.as_str()) => value.to_owned(),
             Value::Object(_) if name == "retry" => {
                 serde_json::from_str(value).map_or(value.to_owned(), |retry| retry_text(&retry))
             }

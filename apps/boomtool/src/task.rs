@@ -387,7 +387,7 @@ mod tests {
         fake.serve(move |request| {
             recorded.lock().push(request.clone());
             match request {
-                Payload::RegistrationRequest(_) => fake::registered(1_896_076_800_000),
+                Payload::RegistrationRequest(_) => fake::created(1_896_076_800_000),
                 Payload::GetTaskRequest(_) => Payload::GetTaskResponse(proto::GetTaskResponse {
                     task: Some(fake::details(1, b"hello")),
                     ..Default::default()

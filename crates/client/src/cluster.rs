@@ -4,6 +4,7 @@
 
 use super::error::unexpected;
 use super::{Client, ClientError};
+use boomerang_core::{ShardId, Slots};
 use boomerang_wire::proto::cluster_request::Action;
 use boomerang_wire::proto::cluster_response::Body;
 use boomerang_wire::proto::{
@@ -11,33 +12,34 @@ use boomerang_wire::proto::{
     ClusterVerifyRequest, CompactNode, CompactionProgress, CountOverdue, DeliveryResumed,
     DrainNode, MoveReplica, OkToStop, OverdueCounts, OverduePosition, RaftGroups, Rebalance,
     RepairClock, ReplicaComparison, ResumeDelivery, StopCheck, TransferLeaders,
-    UpgradeClusterRequest, boomerang_envelope::Payload, resume_delivery::Overdue,
+    UpgradeClusterRequest, resume_delivery::Overdue,
 };
+
+/// Extracts one variant from the body of a cluster response.
+macro_rules! body {
+    ($body:expr, $variant:ident) => {
+        match $body {
+            Some(Body::$variant(body)) => Ok(body),
+            _ => Err(unexpected("wrong response type for the cluster request")),
+        }
+    };
+}
 
 impl Client {
     /// Lists the nodes, as seen by the node that responds.
     pub async fn cluster_nodes(&self) -> Result<ClusterNodes, ClientError> {
-        match self.cluster_request(Action::Nodes(ClusterNodesRequest {})).await? {
-            Some(Body::Nodes(nodes)) => Ok(nodes),
-            _ => Err(unexpected("wrong response type for a node list request")),
-        }
+        body!(self.cluster_request(Action::Nodes(ClusterNodesRequest {})).await?, Nodes)
     }
 
     /// Lists the Raft groups and their replicas: one group per shard, including the system shard.
     pub async fn cluster_groups(&self) -> Result<RaftGroups, ClientError> {
-        match self.cluster_request(Action::Groups(ClusterGroupsRequest {})).await? {
-            Some(Body::Groups(groups)) => Ok(groups),
-            _ => Err(unexpected("wrong response type for a shard list request")),
-        }
+        body!(self.cluster_request(Action::Groups(ClusterGroupsRequest {})).await?, Groups)
     }
 
     /// Makes every replica of a Raft group compute a digest of its state at the same log entry.
     /// Group 0 is the system shard.
     pub async fn verify_group(&self, group: u32) -> Result<ReplicaComparison, ClientError> {
-        match self.cluster_request(Action::Verify(ClusterVerifyRequest { group })).await? {
-            Some(Body::Verdict(verdict)) => Ok(verdict),
-            _ => Err(unexpected("wrong response type for a verify request")),
-        }
+        body!(self.cluster_request(Action::Verify(ClusterVerifyRequest { group })).await?, Verdict)
     }
 
     /// Resets a Raft group's replicated time to its leader's clock. That time normally never
@@ -48,10 +50,10 @@ impl Client {
         group: u32,
         dry_run: bool,
     ) -> Result<ClockRepair, ClientError> {
-        match self.cluster_request(Action::RepairClock(RepairClock { group, dry_run })).await? {
-            Some(Body::ClockRepair(repair)) => Ok(repair),
-            _ => Err(unexpected("wrong response type for a clock repair request")),
-        }
+        body!(
+            self.cluster_request(Action::RepairClock(RepairClock { group, dry_run })).await?,
+            ClockRepair
+        )
     }
 
     /// Resumes a Raft group's delivery, which is paused after a restore. Changes nothing if it is
@@ -62,10 +64,7 @@ impl Client {
         overdue: Overdue,
     ) -> Result<DeliveryResumed, ClientError> {
         let request = ResumeDelivery { group, overdue: overdue.into() };
-        match self.cluster_request(Action::ResumeDelivery(request)).await? {
-            Some(Body::DeliveryResumed(resumed)) => Ok(resumed),
-            _ => Err(unexpected("wrong response type for a resume request")),
-        }
+        body!(self.cluster_request(Action::ResumeDelivery(request)).await?, DeliveryResumed)
     }
 
     /// Counts one page of the tasks that [`Client::resume_delivery`] would affect. `after` is the
@@ -75,10 +74,10 @@ impl Client {
         group: u32,
         after: Option<OverduePosition>,
     ) -> Result<OverdueCounts, ClientError> {
-        match self.cluster_request(Action::CountOverdue(CountOverdue { group, after })).await? {
-            Some(Body::OverdueCounts(counts)) => Ok(counts),
-            _ => Err(unexpected("wrong response type for an overdue count request")),
-        }
+        body!(
+            self.cluster_request(Action::CountOverdue(CountOverdue { group, after })).await?,
+            OverdueCounts
+        )
     }
 
     /// Starts moving a replica from one node to another. Returns before the move completes.
@@ -111,10 +110,7 @@ impl Client {
 
     /// Lists the shards that would not keep a quorum of healthy, caught-up voters without a node.
     pub async fn ok_to_stop(&self, node_id: u64) -> Result<StopCheck, ClientError> {
-        match self.cluster_request(Action::OkToStop(OkToStop { node_id })).await? {
-            Some(Body::StopCheck(check)) => Ok(check),
-            _ => Err(unexpected("wrong response type for an ok-to-stop request")),
-        }
+        body!(self.cluster_request(Action::OkToStop(OkToStop { node_id })).await?, StopCheck)
     }
 
     /// Makes a node transfer its leaderships away until it restarts, or with `undo`, lets it lead
@@ -132,10 +128,10 @@ impl Client {
         node_id: u64,
         start: bool,
     ) -> Result<CompactionProgress, ClientError> {
-        match self.cluster_request(Action::Compact(CompactNode { node_id, start })).await? {
-            Some(Body::Compaction(progress)) => Ok(progress),
-            _ => Err(unexpected("wrong response type for a compaction request")),
-        }
+        body!(
+            self.cluster_request(Action::Compact(CompactNode { node_id, start })).await?,
+            Compaction
+        )
     }
 
     /// Sets the number of shards and starts redistributing the slots (the hash buckets of the data)
@@ -161,10 +157,18 @@ impl Client {
     }
 
     async fn cluster_request(&self, action: Action) -> Result<Option<Body>, ClientError> {
-        match self.request(Payload::ClusterRequest(ClusterRequest { action: Some(action) })).await?
-        {
-            Payload::ClusterResponse(response) => Ok(response.body),
-            _ => Err(unexpected("wrong response type for a cluster request")),
-        }
+        Ok(self.call(ClusterRequest { action: Some(action) }).await?.body)
+    }
+
+    /// The shards currently led by the node at `address`, which must be the `host:port` that the
+    /// cluster advertises.
+    pub async fn shards_led_by(&self, address: &str) -> Result<Vec<ShardId>, ClientError> {
+        Ok(self.router.fresh_map().await?.shards_led_by(address))
+    }
+
+    /// The current assignment of slots to shards. A slot is one of the 4,096 hash buckets of the
+    /// data; a task's ID contains its slot.
+    pub async fn slots(&self) -> Result<Slots, ClientError> {
+        Ok(self.router.fresh_map().await?.slots.clone())
     }
 }

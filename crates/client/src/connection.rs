@@ -40,7 +40,7 @@ const LONG_POLL_SILENCE_MAX: Duration = Duration::from_secs(4);
 /// exceeds the largest `--frame-max`, because a backup page can hold a row of about that size.
 const RESPONSE_BYTES_MAX: usize = 72 * 1024 * 1024;
 
-/// Fits about a thousand registration responses in one read.
+/// Fits about a thousand responses to new tasks in one read.
 const READ_BYTES: usize = 64 * 1024;
 
 /// A write buffer that has grown beyond this capacity is freed after the write.

@@ -87,7 +87,28 @@ impl ClientError {
     /// Returns an error unless the status is `OK`. Use it for parts of a response that carry their
     /// own status, such as batch entries.
     pub fn check(response_status: ResponseStatus<'_>) -> Result<(), Self> {
-        check(response_status)
+        if response_status.status == Status::Ok as i32 {
+            return Ok(());
+        }
+        let text = response_status.text;
+        let (status, message) = match Status::try_from(response_status.status) {
+            Ok(status) if text.is_empty() => (status, "the node gave no reason".to_owned()),
+            Ok(status) => (status, text.to_owned()),
+            Err(_) => {
+                let number = response_status.status;
+                (Status::Error, format!("status {number}, unknown to this client: {text}"))
+            }
+        };
+        let Detail { retry_after_ms, version, occurrence, attempt, .. } =
+            response_status.detail.cloned().unwrap_or_default();
+        Err(ClientError::Server {
+            status,
+            message,
+            retry_after: (retry_after_ms > 0).then(|| Duration::from_millis(retry_after_ms)),
+            code: Code::from_status(&response_status).unwrap_or(Code::Failed),
+            version: (version > 0).then_some(version),
+            in_flight: (attempt > 0).then_some((occurrence, attempt)),
+        })
     }
 
     /// The response status, if the node responded with an error.
@@ -180,32 +201,6 @@ pub(super) fn unexpected(description: &str) -> ClientError {
     ClientError::Protocol(description.to_owned())
 }
 
-/// Returns an error unless the response status is `OK`.
-pub(super) fn check(response_status: ResponseStatus<'_>) -> Result<(), ClientError> {
-    if response_status.status == Status::Ok as i32 {
-        return Ok(());
-    }
-    let text = response_status.text;
-    let (status, message) = match Status::try_from(response_status.status) {
-        Ok(status) if text.is_empty() => (status, "the node gave no reason".to_owned()),
-        Ok(status) => (status, text.to_owned()),
-        Err(_) => {
-            let number = response_status.status;
-            (Status::Error, format!("status {number}, unknown to this client: {text}"))
-        }
-    };
-    let Detail { retry_after_ms, version, occurrence, attempt, .. } =
-        response_status.detail.cloned().unwrap_or_default();
-    Err(ClientError::Server {
-        status,
-        message,
-        retry_after: (retry_after_ms > 0).then(|| Duration::from_millis(retry_after_ms)),
-        code: Code::from_status(&response_status).unwrap_or(Code::Failed),
-        version: (version > 0).then_some(version),
-        in_flight: (attempt > 0).then_some((occurrence, attempt)),
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -213,7 +208,7 @@ mod tests {
     use boomerang_wire::proto::{CancellationResponse, ErrorResponse, RegistrationResponse};
 
     fn error_of(response: &Payload) -> ClientError {
-        check(ResponseStatus::from_payload(response).unwrap()).unwrap_err()
+        ClientError::check(ResponseStatus::from_payload(response).unwrap()).unwrap_err()
     }
 
     #[test]

@@ -90,7 +90,7 @@ impl FakeNode {
     }
 }
 
-/// A simulated cluster with one shard. The leader stores and deduplicates registrations; the other
+/// A simulated cluster with one shard. The leader stores and deduplicates new tasks; the other
 /// nodes redirect or forward them. A test can change the leader, kill nodes and drop responses.
 pub struct FakeCluster {
     addresses: Vec<String>,
@@ -120,7 +120,7 @@ struct ClusterState {
     /// How many of the next executed requests get no response: the node drops the connection
     /// instead.
     responses_to_drop: usize,
-    /// The number of registrations to reject as overloaded, once `responses_to_drop` has reached
+    /// The number of new tasks to reject as overloaded, once `responses_to_drop` has reached
     /// zero.
     registrations_to_reject: usize,
 }
@@ -181,7 +181,7 @@ impl FakeCluster {
         self.state().responses_to_drop = count;
     }
 
-    pub fn reject_registrations(&self, count: usize) {
+    pub fn reject_tasks(&self, count: usize) {
         self.state().registrations_to_reject = count;
     }
 
@@ -533,7 +533,7 @@ pub fn task_id_in(slot: u16, random: u64) -> TaskId {
     TaskId::new(1_700_000_000_000, Slot(slot), random)
 }
 
-pub fn registered(due_ms: u64) -> Payload {
+pub fn created(due_ms: u64) -> Payload {
     Payload::RegistrationResponse(proto::RegistrationResponse {
         task_id: task_id(due_ms).to_string(),
         scheduled_time_ms: due_ms,

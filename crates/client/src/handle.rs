@@ -7,10 +7,12 @@
 
 use std::fmt;
 use std::future::Future;
+use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use futures::TryFutureExt;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
@@ -18,7 +20,6 @@ use super::connection::{Connection, ResponseResult, Sent, closed};
 use super::error::unexpected;
 use super::router::Router;
 use super::{ClientError, Options, long_poll, session};
-use boomerang_core::InstantMs;
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 
@@ -45,20 +46,20 @@ impl Client {
         Ok(Self { router: Arc::new(Router::connect(options).await?), traceparent: None })
     }
 
-    /// Sends a request without waiting for its response, which the returned [`InFlight`] yields.
-    /// This lets one caller pipeline thousands of requests.
+    /// Sends any protocol request without waiting for its response, which the returned future
+    /// yields as [`Client::call`] does. This lets one caller pipeline thousands of requests.
     ///
     /// Waits while `inflight_max` requests are in flight, or while there is no connection. A
-    /// request stops counting against the limit when its response arrives, even if the [`InFlight`]
-    /// is never polled.
-    pub fn submit(
+    /// request stops counting against the limit when its response arrives, even if the future is
+    /// never polled.
+    pub fn send<R: Request>(
         &self,
-        payload: Payload,
-    ) -> impl Future<Output = Result<InFlight, ClientError>> + Send {
-        self.submit_boxed(Box::new(payload))
+        request: R,
+    ) -> impl Future<Output = Result<Pending<R>, ClientError>> + Send {
+        self.submit(Box::new(request.into())).map_ok(|response| Pending(response, PhantomData))
     }
 
-    async fn submit_boxed(&self, payload: Box<Payload>) -> Result<InFlight, ClientError> {
+    async fn submit(&self, payload: Box<Payload>) -> Result<InFlight, ClientError> {
         let permit = self.permit(&payload).await?;
         if self.router.is_cluster() {
             let (sender, receiver) = oneshot::channel();
@@ -79,6 +80,14 @@ impl Client {
             });
             return Ok(InFlight(State::Spawned(receiver)));
         }
+        self.submit_to_seed(payload, permit).await
+    }
+
+    async fn submit_to_seed(
+        &self,
+        payload: Box<Payload>,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<InFlight, ClientError> {
         let deadline = self.router.seed().deadline();
         let (connection, sent) = self.router.seed().send(payload, Some(permit)).await?;
         Ok(InFlight(State::Sent { router: self.router.clone(), connection, sent, deadline }))
@@ -103,13 +112,6 @@ impl Client {
         Ok(())
     }
 
-    /// Sends a request and waits for its response. A rejection is returned as an error.
-    pub(super) async fn request(&self, payload: Payload) -> ResponseResult {
-        let response = self.submit(payload).await?.await?;
-        session::check(&response)?;
-        Ok(response)
-    }
-
     /// Sends any protocol request and waits for its response. A rejection is returned as an error.
     /// The request's `wait_ms` extends the timeout.
     ///
@@ -118,8 +120,7 @@ impl Client {
     /// nonzero `wait_ms`) per connection, and rejects further ones with `limit_reached`. To run
     /// more at once, use several clients.
     pub async fn call<R: Request>(&self, request: R) -> Result<R::Response, ClientError> {
-        let response = self.request(request.into()).await?;
-        R::response_in(response).ok_or_else(|| unexpected("wrong response type for the request"))
+        self.send(request).await?.await
     }
 
     /// Like [`Self::call`], but always sends the request to a node in [`Options::addresses`], and
@@ -128,27 +129,7 @@ impl Client {
     pub async fn call_unrouted<R: Request>(&self, request: R) -> Result<R::Response, ClientError> {
         let payload: Box<Payload> = Box::new(request.into());
         let permit = self.permit(&payload).await?;
-        let deadline = self.router.seed().deadline();
-        let (connection, sent) = self.router.seed().send(payload, Some(permit)).await?;
-        let router = self.router.clone();
-        let response = InFlight(State::Sent { router, connection, sent, deadline }).await?;
-        session::check(&response)?;
-        R::response_in(response).ok_or_else(|| unexpected("wrong response type for the request"))
-    }
-
-    /// Extends the session and returns its new expiry time, in Unix milliseconds by the node's
-    /// clock. Rarely needed, because the client refreshes sessions automatically.
-    pub async fn refresh(&self) -> Result<InstantMs, ClientError> {
-        let seed = self.router.seed();
-        let connection = seed.connection(seed.deadline()).await?;
-        let number = connection.session_number();
-        match session::refresh(&connection).await {
-            Err(ClientError::Server { .. }) => {
-                session::renew(&connection, self.router.options(), number).await?;
-                Ok(connection.session().expires_at_ms)
-            }
-            result => result,
-        }
+        Pending::<R>(self.submit_to_seed(payload, permit).await?, PhantomData).await
     }
 
     /// Waits for all in-flight requests to complete or time out, then closes the connections. Later
@@ -177,7 +158,21 @@ impl fmt::Debug for Client {
 
 /// The pending response to a sent request. Dropping it does not cancel the request.
 #[must_use = "only the response shows whether the request was executed"]
-pub struct InFlight(State);
+pub struct Pending<R>(InFlight, PhantomData<fn() -> R>);
+
+impl<R: Request> Future for Pending<R> {
+    type Output = Result<R::Response, ClientError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let response = ready!(Pin::new(&mut self.0).poll(context))?;
+        session::check(&response)?;
+        let response = R::response_in(response);
+        Poll::Ready(response.ok_or_else(|| unexpected("wrong response type for the request")))
+    }
+}
+
+/// The part of [`Pending`] that does not depend on the request's type.
+struct InFlight(State);
 
 enum State {
     Sent {
@@ -243,16 +238,11 @@ mod tests {
     use tokio::time::Instant;
 
     use super::super::fake::{self, FakeNode};
-    use super::super::{Due, Registration};
     use super::*;
     use boomerang_wire::proto::{self, Status};
 
-    fn due_in_one_second() -> Registration {
-        Registration {
-            payload: Bytes::from_static(b"x"),
-            due: Due::In(1_000),
-            ..Default::default()
-        }
+    fn due_in_one_second() -> proto::Task {
+        proto::Task { payload: Bytes::from_static(b"x"), delay_ms: 1_000, ..Default::default() }
     }
 
     #[tokio::test]
@@ -261,7 +251,7 @@ mod tests {
         let (client, mut peer) = fake.connect(fake.options()).await;
         let mut pending = Vec::new();
         for _ in 0..100 {
-            pending.push(client.register_nowait(due_in_one_second()).await.unwrap());
+            pending.push(client.send(due_in_one_second()).await.unwrap());
         }
         let mut requests = Vec::new();
         for _ in 0..100 {
@@ -271,10 +261,10 @@ mod tests {
         }
         assert_eq!(requests[0], 2, "the handshake should have used request ID 1");
         for request_id in requests.iter().rev() {
-            peer.send(*request_id, fake::registered(*request_id)).await;
+            peer.send(*request_id, fake::created(*request_id)).await;
         }
         for (response, request_id) in pending.into_iter().zip(requests) {
-            assert_eq!(response.await.unwrap().due_ms, request_id);
+            assert_eq!(response.await.unwrap().scheduled_time_ms, request_id);
         }
     }
 
@@ -313,17 +303,17 @@ mod tests {
     async fn inflight_limit_blocks_next_request() {
         let fake = FakeNode::start().await;
         let (client, mut peer) = fake.connect(Options { inflight_max: 2, ..fake.options() }).await;
-        let first = client.register_nowait(due_in_one_second()).await.unwrap();
-        let _second = client.register_nowait(due_in_one_second()).await.unwrap();
-        let mut third = Box::pin(client.register_nowait(due_in_one_second()));
+        let first = client.send(due_in_one_second()).await.unwrap();
+        let _second = client.send(due_in_one_second()).await.unwrap();
+        let mut third = Box::pin(client.send(due_in_one_second()));
         assert!(
             poll_once(third.as_mut()).await.is_none(),
             "the third request should wait for a permit"
         );
         let request = peer.next().await.unwrap();
-        peer.send(request.request_id, fake::registered(7)).await;
+        peer.send(request.request_id, fake::created(7)).await;
         let _third = third.await.unwrap();
-        assert_eq!(first.await.unwrap().due_ms, 7);
+        assert_eq!(first.await.unwrap().scheduled_time_ms, 7);
     }
 
     #[tokio::test(start_paused = true)]
@@ -333,8 +323,8 @@ mod tests {
         let request_timeout = Duration::from_millis(200);
         let (client, mut peer) =
             fake.connect(Options { inflight_max: 1, request_timeout, ..fake.options() }).await;
-        let first = tokio::spawn(client.register_nowait(due_in_one_second()).await.unwrap());
-        let mut second = Box::pin(client.register_nowait(due_in_one_second()));
+        let first = tokio::spawn(client.send(due_in_one_second()).await.unwrap());
+        let mut second = Box::pin(client.send(due_in_one_second()));
         assert!(
             poll_once(second.as_mut()).await.is_none(),
             "the second request should wait for the only permit"
@@ -366,7 +356,7 @@ mod tests {
     async fn concurrent_requests_share_one_session_renewal() {
         let fake = FakeNode::start().await;
         let (client, mut peer) = fake.connect(fake.options()).await;
-        let registrations = register_many(&client, 3).await;
+        let registrations = create_many(&client, 3).await;
         let serve = async {
             for _ in 0..3 {
                 let request = peer.next().await.unwrap();
@@ -384,13 +374,13 @@ mod tests {
                     matches!(request.payload, Some(Payload::RegistrationRequest(_))),
                     "all three requests should share one handshake"
                 );
-                peer.send(request.request_id, fake::registered(9)).await;
+                peer.send(request.request_id, fake::created(9)).await;
             }
             &mut peer
         };
         let (peer, ()) = tokio::join!(serve, async {
             for response in registrations {
-                assert_eq!(response.await.unwrap().unwrap().due_ms, 9);
+                assert_eq!(response.await.unwrap().unwrap().scheduled_time_ms, 9);
             }
         });
         // The third rejection in a row is returned to the caller.
@@ -409,18 +399,17 @@ mod tests {
                 peer.send(request.request_id, fake::rejection(Status::SessionExpired, "again"))
                     .await;
             },
-            client.register(due_in_one_second())
+            client.call(due_in_one_second())
         );
         assert_eq!(result.unwrap_err().status(), Some(Status::SessionExpired));
     }
 
-    type RegistrationHandle =
-        tokio::task::JoinHandle<Result<super::super::Registered, ClientError>>;
+    type CreateHandle = tokio::task::JoinHandle<Result<proto::RegistrationResponse, ClientError>>;
 
-    async fn register_many(client: &Client, count: usize) -> Vec<RegistrationHandle> {
+    async fn create_many(client: &Client, count: usize) -> Vec<CreateHandle> {
         let mut registrations = Vec::new();
         for _ in 0..count {
-            let response = client.register_nowait(due_in_one_second()).await.unwrap();
+            let response = client.send(due_in_one_second()).await.unwrap();
             registrations.push(tokio::spawn(response));
         }
         registrations
@@ -440,7 +429,7 @@ mod tests {
     #[tokio::test]
     async fn session_is_refreshed_before_expiry() {
         let fake = FakeNode::start().await;
-        let (client, mut peer) = fake.connect_with_expiry(fake.options(), now_ms() + 200).await;
+        let (_client, mut peer) = fake.connect_with_expiry(fake.options(), now_ms() + 200).await;
         let request = peer.next().await.unwrap();
         assert!(matches!(request.payload, Some(Payload::SessionRefresh(_))));
         peer.send(request.request_id, refreshed(now_ms() + 200)).await;
@@ -452,36 +441,26 @@ mod tests {
         let request = peer.next().await.unwrap();
         assert!(matches!(request.payload, Some(Payload::SessionRefresh(_))));
         assert_eq!(request.session_id, "session-2");
-        peer.send(request.request_id, refreshed(now_ms() + 3_600_000)).await;
-        let ((), expires) = tokio::join!(
-            async {
-                let request = peer.next().await.unwrap();
-                assert_eq!(request.session_id, "session-2");
-                peer.send(request.request_id, refreshed(5)).await;
-            },
-            client.refresh()
-        );
-        assert_eq!(expires.unwrap(), 5);
     }
 
     #[tokio::test]
     async fn broken_connection_fails_inflight_requests_and_reconnects() {
         let fake = FakeNode::start().await;
         let (client, mut peer) = fake.connect(fake.options()).await;
-        let response = client.register_nowait(due_in_one_second()).await.unwrap();
+        let response = client.send(due_in_one_second()).await.unwrap();
         peer.next().await.unwrap();
         drop(peer);
         let error = response.await.unwrap_err();
         assert!(matches!(error, ClientError::ConnectionLost { .. }), "{error}");
 
-        let (registered, ()) = tokio::join!(client.register(due_in_one_second()), async {
+        let (created, ()) = tokio::join!(client.call(due_in_one_second()), async {
             let mut peer = fake.accept().await;
             peer.accept_handshake("session-b", 0).await;
             let request = peer.next().await.unwrap();
             assert_eq!((request.session_id.as_str(), request.request_id), ("session-b", 2));
-            peer.send(request.request_id, fake::registered(3)).await;
+            peer.send(request.request_id, fake::created(3)).await;
         });
-        assert_eq!(registered.unwrap().due_ms, 3);
+        assert_eq!(created.unwrap().scheduled_time_ms, 3);
     }
 
     #[tokio::test]
@@ -507,9 +486,9 @@ mod tests {
         drop((fake, peer));
         let started = Instant::now();
         // The first request may still use the old connection.
-        let mut error = client.register(due_in_one_second()).await.unwrap_err();
+        let mut error = client.call(due_in_one_second()).await.unwrap_err();
         if matches!(error, ClientError::ConnectionLost { .. }) {
-            error = client.register(due_in_one_second()).await.unwrap_err();
+            error = client.call(due_in_one_second()).await.unwrap_err();
         }
         assert!(matches!(error, ClientError::Connect { .. }), "{error}");
         assert!(started.elapsed() < Duration::from_secs(5));
@@ -521,14 +500,14 @@ mod tests {
         let fake = FakeNode::start().await;
         let options = Options { request_timeout: Duration::from_millis(200), ..fake.options() };
         let (client, mut peer) = fake.connect(options).await;
-        let error = client.register(due_in_one_second()).await.unwrap_err();
+        let error = client.call(due_in_one_second()).await.unwrap_err();
         assert!(matches!(error, ClientError::Timeout { .. }), "{error}");
         let timed_out_request = peer.next().await.unwrap();
-        let response = client.register_nowait(due_in_one_second()).await.unwrap();
+        let response = client.send(due_in_one_second()).await.unwrap();
         let request = peer.next().await.unwrap();
-        peer.send(timed_out_request.request_id, fake::registered(1)).await;
-        peer.send(request.request_id, fake::registered(2)).await;
-        assert_eq!(response.await.unwrap().due_ms, 2);
+        peer.send(timed_out_request.request_id, fake::created(1)).await;
+        peer.send(request.request_id, fake::created(2)).await;
+        assert_eq!(response.await.unwrap().scheduled_time_ms, 2);
     }
 
     #[tokio::test]
@@ -536,13 +515,13 @@ mod tests {
         let fake = FakeNode::start().await;
         let (client, mut peer) = fake.connect(fake.options()).await;
         for (request_id, response, expected) in [
-            (0, fake::registered(1), "without a request ID"),
-            (99, fake::registered(1), "never sent"),
+            (0, fake::created(1), "without a request ID"),
+            (99, fake::created(1), "never sent"),
             (0, fake::rejection(Status::InvalidRequest, "bad frame"), "bad frame"),
         ] {
             let registration = tokio::spawn({
                 let client = client.clone();
-                async move { client.register(due_in_one_second()).await }
+                async move { client.call(due_in_one_second()).await }
             });
             if !matches!(peer.next().await, Some(request) if request.request_id == 2) {
                 peer = fake.accept().await;
@@ -559,16 +538,13 @@ mod tests {
     async fn close_drains_inflight_requests_and_rejects_new_ones() {
         let fake = FakeNode::start().await;
         let (client, mut peer) = fake.connect(fake.options()).await;
-        let response = client.register_nowait(due_in_one_second()).await.unwrap();
+        let response = client.send(due_in_one_second()).await.unwrap();
         let other_handle = client.clone();
         let request = peer.next().await.unwrap();
         let ((), ()) =
-            tokio::join!(client.close(), peer.send(request.request_id, fake::registered(4)));
-        assert_eq!(response.await.unwrap().due_ms, 4);
-        assert!(matches!(
-            other_handle.register(due_in_one_second()).await,
-            Err(ClientError::Closed)
-        ));
+            tokio::join!(client.close(), peer.send(request.request_id, fake::created(4)));
+        assert_eq!(response.await.unwrap().scheduled_time_ms, 4);
+        assert!(matches!(other_handle.call(due_in_one_second()).await, Err(ClientError::Closed)));
         assert!(peer.next().await.is_none(), "the socket should be closed");
     }
 
@@ -603,11 +579,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn wrong_response_type_is_protocol_error() {
+        let cancel = async |client: Client| client.cancel_task("key:k").await;
+        let (_, result) = fake::exchange(fake::created(1), cancel).await;
+        assert!(matches!(result, Err(ClientError::Protocol(_))), "{result:?}");
+    }
+
+    #[tokio::test]
     async fn oversized_request_is_not_sent() {
         let fake = FakeNode::start().await;
         let (client, _peer) =
             fake.connect(Options { frame_bytes_max: 1024, ..fake.options() }).await;
-        let large = Registration { payload: Bytes::from(vec![0; 1024]), ..due_in_one_second() };
-        assert!(matches!(client.register(large).await, Err(ClientError::TooLarge { .. })));
+        let large = proto::Task { payload: Bytes::from(vec![0; 1024]), ..due_in_one_second() };
+        assert!(matches!(client.call(large).await, Err(ClientError::TooLarge { .. })));
     }
 }

@@ -51,15 +51,14 @@
 //!
 //! # Methods
 //!
-//! Use the methods that are named after the HTTP API's operations, as in the other SDKs:
+//! The methods are named after the HTTP API's operations, as in the other SDKs:
 //! [`Client::create_task`], [`Client::create_job`], [`Client::put_schedule`],
 //! [`Client::create_run`] and so on. Their types are in [`api`]. Concurrent calls share a
 //! connection to each node.
 //!
-//! Below them are methods that follow the TCP protocol, such as [`Client::register_nowait`] and
-//! [`Client::cancel_batch`], whose types are at the top level of this crate. They take raw bytes
-//! and parsed IDs, and let one caller pipeline requests. [`Client::call`] sends any protobuf
-//! request.
+//! For any other operation, pass its protobuf request to [`Client::call`], or page through it with
+//! [`Client::listing`]. [`Client::send`] and [`Client::send_tasks`] return before the response
+//! arrives, so that one caller can pipeline requests.
 //!
 //! # Retries
 //!
@@ -74,8 +73,8 @@
 //! - A request that was certainly not executed (wrong leader, expired session, no connection) is
 //!   resent to the current leader.
 //! - A request that may have been executed is resent only if it is idempotent. This covers reads
-//!   and registrations. A node recognizes a resent registration by its idempotency key, or else
-//!   by a sequence number that the client assigns (see [`Options::retry_registrations`]). A
+//!   and requests that create something. A node recognizes a resent task by its idempotency key, or
+//!   else by a sequence number that the client assigns (see [`Options::retry_creation`]). A
 //!   new job or run gets a random idempotency key if it has none. A failover therefore only delays
 //!   these requests, and nothing is stored twice.
 //! - A cancellation, update or pause whose response is lost fails with
@@ -88,79 +87,47 @@
 //! # Internals
 //!
 //! ```text
-//!   Client::submit ── permit ──> pick node ──> connection buffer ──> writer task ──> batched write
-//!         InFlight <── response, matched by request ID ───────────── reader task <── batched read
+//!   Client::send ── permit ──> pick node ──> connection buffer ──> writer task ──> batched write
+//!        Pending <── response, matched by request ID ───────────── reader task <── batched read
 //! ```
 //!
 //! - [`api`]: methods named after the HTTP API's operations, with the types of `boomerang-model`
 //! - `handle`: [`Client`], backpressure and response futures
 //! - `router`, `senders`: routing, retries and sequence numbers
 //! - `link`, `connection`, `session`, `liveness`, `long_poll`: connections and sessions
-//! - `registration`, `requests`, `schedules`, `dead_letters`, `events`, `administration`,
-//!   `cluster`: low-level requests
-//! - `views`, `error`: parsed responses and errors
+//! - `batch`: batches of tasks, split by leader
+//! - `cluster`: cluster administration
+//! - `error`: [`ClientError`]
 
 #![warn(missing_docs)]
 
-mod administration;
 pub mod api;
+mod batch;
 mod cluster;
 mod connection;
-mod dead_letters;
 mod error;
-mod events;
 mod handle;
 mod link;
 mod liveness;
 mod long_poll;
 mod options;
-mod registration;
-mod requests;
 mod router;
-mod schedules;
 mod senders;
 mod session;
 #[cfg(feature = "tls")]
 mod tls;
-mod views;
 
 #[cfg(any(test, feature = "fake"))]
 #[allow(missing_docs, reason = "for the tests of this workspace")]
 pub mod fake;
 
-pub use administration::{ApiKey, ClientSettings, Removed, TaskDisposition};
+pub use batch::{BatchResult, PendingBatch};
 pub use boomerang_core::{
-    Callback, CallbackOptions, Due, Headers, Invalid, Protocol, Recurrence, Retry, Secret, Tags,
-    TaskId, TaskRef, Timetable,
+    Callback, CallbackOptions, Invalid, Protocol, Retry, Secret, TaskId, TaskRef,
 };
 pub use boomerang_wire::problems::Code;
-pub use boomerang_wire::proto::{
-    ApiKey as ApiKeyDetails, AuditEntry, ClientAccount, ListAuditResponse, Namespace,
-};
-pub use boomerang_wire::proto::{
-    ClusterNode, ClusterNodes, ClusterReplica, RaftGroup, RaftGroups, ReplicaComparison,
-    ReplicaDigest, StopBlocker, StopCheck,
-};
-pub use boomerang_wire::proto::{
-    Event, LabelCount, OnConflict, TaskAttempt, TaskState, event::Kind as EventKind,
-    occurrence::Outcome, occurrence::Reason,
-};
-pub use dead_letters::{
-    DeadLetterFilter, DeadLetterPage, DeadLetterSelection, PurgePage, ReplayPage, Replayed,
-};
 pub use error::{ClientError, found};
-pub use events::{EventCursor, EventFilter, EventPage};
-pub use handle::{Client, InFlight};
+pub use handle::{Client, Pending};
 pub use options::{Credentials, Options};
-pub use registration::{
-    BatchResult, IdempotencyKey, PendingBatch, PendingRegistration, Registered, Registration,
-    TaskSettings,
-};
-pub use requests::{
-    Cancelled, LabelFilter, LabelPage, Page, Paused, Resumed, TaskFilter, TaskUpdate, Triggered,
-    Updated,
-};
-pub use schedules::HistoryPage;
 #[cfg(feature = "tls")]
 pub use tls::{Tls, TlsError};
-pub use views::{DeadLetter, FailureView, PastOccurrence, TaskHistory, TaskView};

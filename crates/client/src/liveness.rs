@@ -115,10 +115,11 @@ fn others_lead(map: &proto::GetShardMapResponse, silent_address: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Client;
     use crate::fake::{self, FakeCluster};
-    use crate::{Cancelled, Client, Registration};
+    use boomerang_wire::proto;
 
-    /// Starts three nodes and a client configured with node 0, registers a task, then freezes
+    /// Starts three nodes and a client configured with node 0, creates a task, then freezes
     /// `leader`.
     async fn with_frozen_leader(leader: usize, request_timeout: Duration) -> (FakeCluster, Client) {
         let cluster = FakeCluster::start(3).await;
@@ -127,7 +128,7 @@ mod tests {
         let options =
             Options { request_timeout, connect_timeout: request_timeout, ..cluster.options() };
         let client = Client::connect(options).await.unwrap();
-        client.register(Registration::default()).await.unwrap();
+        client.call(proto::Task::default()).await.unwrap();
         cluster.freeze(leader);
         (cluster, client)
     }
@@ -141,7 +142,7 @@ mod tests {
             let (cluster, client) = with_frozen_leader(frozen_node, LONG_TIMEOUT).await;
             cluster.set_leader(2, 2);
             assert_eq!(
-                client.register(Registration::default()).await.unwrap().due_ms,
+                client.call(proto::Task::default()).await.unwrap().scheduled_time_ms,
                 2,
                 "node 2 should store the task"
             );
@@ -158,16 +159,16 @@ mod tests {
                 .await
                 .unwrap();
         cluster.freeze(0);
-        assert_eq!(client.cancel(fake::task_id(1)).await.unwrap(), Cancelled::Cancelled);
+        client.cancel_task(&fake::task_id(1).to_string()).await.unwrap();
     }
 
     #[tokio::test]
     async fn cancellation_on_frozen_leader_is_unknown_and_next_succeeds() {
         let (cluster, client) = with_frozen_leader(0, LONG_TIMEOUT).await;
         cluster.set_leader(2, 2);
-        let error = client.cancel(fake::task_id(1)).await.unwrap_err();
+        let error = client.cancel_task(&fake::task_id(1).to_string()).await.unwrap_err();
         assert!(matches!(error, ClientError::ConnectionLost { .. }), "{error}");
-        assert_eq!(client.cancel(fake::task_id(2)).await.unwrap(), Cancelled::Cancelled);
+        client.cancel_task(&fake::task_id(2).to_string()).await.unwrap();
         assert_eq!(cluster.cancellations(), 1);
     }
 
@@ -175,17 +176,18 @@ mod tests {
     async fn connection_to_slow_leader_stays_open() {
         let (cluster, client) = with_frozen_leader(0, LONG_TIMEOUT).await;
         let thaw_after_two_queries = async {
-            // Three map requests: one for the registration, then two witness queries.
+            // Three map requests: one for the new task, then two witness queries.
             for _ in 0..3 {
                 cluster.wait_for_map_request().await;
             }
             cluster.thaw();
         };
+        let task_id = fake::task_id(1).to_string();
         let (cancelled, thawed) = tokio::join!(
-            client.cancel(fake::task_id(1)),
+            client.cancel_task(&task_id),
             timeout(LONG_TIMEOUT, thaw_after_two_queries)
         );
-        assert_eq!((cancelled.unwrap(), thawed), (Cancelled::Cancelled, Ok(())));
+        assert_eq!((cancelled.unwrap().in_flight, thawed), (false, Ok(())));
     }
 
     #[tokio::test(start_paused = true)]
@@ -195,7 +197,7 @@ mod tests {
         cluster.thaw();
         cluster.set_leader(2, 2);
         cluster.delay_cancellation(2);
-        assert_eq!(client.cancel(fake::task_id(1)).await.unwrap(), Cancelled::Cancelled);
+        client.cancel_task(&fake::task_id(1).to_string()).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
@@ -203,7 +205,7 @@ mod tests {
         boomerang_testkit::step_paused_clock();
         let (_cluster, client) = with_frozen_leader(0, Duration::from_secs(2)).await;
         let connection = client.router.seed().open_connection().unwrap();
-        client.cancel(fake::task_id(1)).await.unwrap_err();
+        client.cancel_task(&fake::task_id(1).to_string()).await.unwrap_err();
         timeout(LONG_TIMEOUT, connection.wait_closed()).await.unwrap();
         // No other node has been reached yet, so the frozen one is redialed exactly once.
         let seed = client.router.seed();

@@ -30,8 +30,8 @@ mod tests {
     use crate::fake::FakeNode;
     use crate::{ClientError, Options};
 
-    fn poll() -> Payload {
-        proto::PollQueuesRequest { wait_ms: WAIT_MS_MAX, ..Default::default() }.into()
+    fn poll() -> proto::PollQueuesRequest {
+        proto::PollQueuesRequest { wait_ms: WAIT_MS_MAX, ..Default::default() }
     }
 
     #[tokio::test(start_paused = true)]
@@ -40,7 +40,7 @@ mod tests {
         let fake = FakeNode::start().await;
         let request_timeout = Duration::from_secs(1);
         let (client, mut peer) = fake.connect(Options { request_timeout, ..fake.options() }).await;
-        let pending_poll = client.submit(poll()).await.unwrap();
+        let pending_poll = client.send(poll()).await.unwrap();
         let get_result =
             client.call(proto::GetJobRequest { wait_ms: 10, ..Default::default() }).await;
         assert!(
@@ -56,7 +56,7 @@ mod tests {
     async fn jobs_from_abandoned_poll_are_released() {
         let fake = FakeNode::start().await;
         let (client, mut peer) = fake.connect(fake.options()).await;
-        drop(client.submit(poll()).await.unwrap());
+        drop(client.send(poll()).await.unwrap());
         let leases = vec![proto::Lease {
             job: Some(Default::default()),
             token: "1.2".into(),

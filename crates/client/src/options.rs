@@ -56,10 +56,10 @@ pub struct Options {
     /// Enables TLS and verifies node certificates. `None` connects in plaintext.
     #[cfg(feature = "tls")]
     pub tls: Option<super::Tls>,
-    /// Overrides the client's registered callback for tasks registered with these options.
+    /// Overrides the client's registered callback for tasks created with these options.
     pub callback: Option<Callback>,
-    /// Overrides the client's registered retry policy. See
-    /// [`TaskSettings::retry`](crate::TaskSettings::retry).
+    /// Overrides the client's registered retry policy. For callbacks, start from
+    /// [`Retry::CALLBACK`], because `Retry::default()` gives up after 15 seconds.
     pub retry: Option<Retry>,
     /// Overrides the client's registered dead-letter destination.
     pub dead_letter: Option<String>,
@@ -71,15 +71,15 @@ pub struct Options {
     /// Maximum number of in-flight requests, from 1 to 1,048,576. Further requests wait. Default:
     /// 4,096.
     pub inflight_max: usize,
-    /// In a cluster, assigns a sequence number to each registration that has no idempotency key,
+    /// In a cluster, assigns a sequence number to each new task that has no idempotency key,
     /// so that it can be retried after a lost response and still be stored only once. A job, a run
     /// or a task with a `key` gets a random idempotency key instead. Default: `true`.
-    pub retry_registrations: bool,
+    pub retry_creation: bool,
     /// Retries a request that a node rejects as overloaded, if the node's retry delay is at most
     /// two seconds. If this is `false`, or once `request_timeout` has elapsed, the caller gets the
     /// rejection. Default: `true`.
     ///
-    /// A registration that may already be stored is retried regardless, because only a retry can
+    /// A new task that may already be stored is retried regardless, because only a retry can
     /// reveal its outcome.
     pub wait_for_capacity: bool,
     /// Maximum request size in bytes. Larger requests fail locally, because a node closes the
@@ -102,7 +102,7 @@ impl Options {
             connect_timeout: Duration::from_secs(5),
             request_timeout: Duration::from_secs(10),
             inflight_max: INFLIGHT_MAX_DEFAULT,
-            retry_registrations: true,
+            retry_creation: true,
             wait_for_capacity: true,
             frame_bytes_max: boomerang_wire::FRAME_BYTES_MAX,
         }

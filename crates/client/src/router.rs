@@ -56,14 +56,14 @@ const LEADER_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// meantime.
 const MAP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Wall-clock time is divided into windows of this length. When free to choose a shard, all clients
-/// pick the same few during a window, so that their registrations share Raft log entries. Clock
+/// pick the same few during a window, so that their new tasks share Raft log entries. Clock
 /// skew only makes this batching less effective.
 const BATCH_WINDOW_MS: u128 = 50;
 /// A window uses one shard per this many nodes. A shard normally has three replicas, so one shard
 /// keeps three nodes busy.
 const NODES_PER_WINDOW_SHARD: usize = 3;
 /// A client uses one more shard per this many requests in flight, up to one shard per node. It then
-/// has enough registrations for several large log entries, which commit in parallel.
+/// has enough new tasks for several large log entries, which commit in parallel.
 const REQUESTS_PER_WINDOW_SHARD: usize = 100;
 /// A request with at least this many tasks fills a log entry by itself, so it gains nothing from
 /// [`BATCH_WINDOW_MS`]. Such requests go to the shards round-robin.
@@ -188,7 +188,7 @@ impl ShardMap {
         })
     }
 
-    /// The slot for a request with `tasks` registrations that may go to any shard. `window` is the
+    /// The slot for a request with this many new `tasks` that may go to any shard. `window` is the
     /// number of the current [`BATCH_WINDOW_MS`] window. `counter` increases with each request, and
     /// `in_flight` is the number of requests that the client has in flight.
     ///
@@ -211,7 +211,7 @@ impl ShardMap {
             let nodes = self.addresses.len().max(1);
             let shards =
                 nodes.div_ceil(NODES_PER_WINDOW_SHARD) + in_flight / REQUESTS_PER_WINDOW_SHARD;
-            // Hash the window number so that a client that registers at regular intervals still
+            // Hash the window number so that a client that creates tasks at regular intervals still
             // uses all shards.
             let first = usize::try_from(window.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32);
             first.expect("the value fits in 32 bits").wrapping_add(counter % shards.min(nodes))
@@ -348,15 +348,15 @@ impl Router {
         })
     }
 
-    /// Picks a shard for `count` registrations, and assigns their sequence numbers. If no shard has
-    /// a known leader, the registrations wait for an election. Returns `None` if registration
-    /// retries are disabled.
+    /// Picks a shard for `count` new tasks, and assigns their sequence numbers. If no shard has
+    /// a known leader, the new tasks wait for an election. Returns `None` unless
+    /// [`Options::retry_creation`] is set.
     fn assign_sequence(
         &self,
         map: &ShardMap,
         count: usize,
     ) -> Option<(proto::Origin, SequenceGuard)> {
-        if !self.options.retry_registrations {
+        if !self.options.retry_creation {
             return None;
         }
         let window = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()
@@ -907,15 +907,14 @@ impl Router {
                     let received_count = response.responses.len();
                     vec![
                         Err(ClientError::Protocol(format!(
-                            "{received_count} results for {count} registrations"
+                            "{received_count} results for {count} new tasks"
                         )));
                         count
                     ]
                 }
                 Ok(response) => {
-                    let wrong_type = || {
-                        ClientError::Protocol("wrong response type for a registration batch".into())
-                    };
+                    let wrong_type =
+                        || ClientError::Protocol("wrong response type for a batch of tasks".into());
                     let error = unknown_outcome.or_else(|| session::check(&response).err());
                     vec![Err(error.unwrap_or_else(wrong_type)); count]
                 }
@@ -962,7 +961,7 @@ pub(super) type BatchEntryResult = Result<proto::RegistrationResponse, ClientErr
 fn into_entry_result(response: ResponseResult) -> BatchEntryResult {
     match response? {
         Payload::RegistrationResponse(response) => Ok(response),
-        _ => Err(ClientError::Protocol("wrong response type for a registration".into())),
+        _ => Err(ClientError::Protocol("wrong response type for a new task".into())),
     }
 }
 
@@ -1052,8 +1051,8 @@ async fn back_off(backoff: &mut JitteredBackoff, delay_max: Option<Duration>, de
 
 #[cfg(test)]
 mod tests {
+    use super::super::Client;
     use super::super::fake::{self, FakeCluster};
-    use super::super::{Cancelled, Client, IdempotencyKey, Registration};
     use super::*;
 
     fn shard_leader(node_id: u64, term: u64) -> proto::ShardLeader {
@@ -1206,10 +1205,7 @@ mod tests {
         let rejected = || Ok(fake::rejection(Status::NotLeader, "no leader"));
         assert!(final_result(rejected(), Some(lost())).unwrap_err().is_unknown());
         assert!(final_result(Err(ClientError::Closed), Some(lost())).unwrap_err().is_unknown());
-        assert_eq!(
-            final_result(Ok(fake::registered(7)), Some(lost())).unwrap(),
-            fake::registered(7)
-        );
+        assert_eq!(final_result(Ok(fake::created(7)), Some(lost())).unwrap(), fake::created(7));
         assert_eq!(final_result(rejected(), None).unwrap(), rejected().unwrap());
     }
 
@@ -1220,16 +1216,15 @@ mod tests {
         let client = Client::connect(cluster.options()).await.unwrap();
         for (leader, term) in [(2, 1), (0, 2)] {
             cluster.set_leader(leader, term);
-            client.register(Registration::default()).await.unwrap();
+            client.call(proto::Task::default()).await.unwrap();
         }
         cluster.restart_slowly(0);
-        let (registered, elected_at) =
-            tokio::join!(client.register(Registration::default()), async {
-                cluster.wait_for_stalled_connection().await;
-                cluster.set_leader(2, 3);
-                Instant::now()
-            });
-        registered.unwrap();
+        let (created, elected_at) = tokio::join!(client.call(proto::Task::default()), async {
+            cluster.wait_for_stalled_connection().await;
+            cluster.set_leader(2, 3);
+            Instant::now()
+        });
+        created.unwrap();
         assert!(
             elected_at.elapsed() < LEADER_CONNECT_TIMEOUT.mul_f64(0.9),
             "failover should not wait for the connect timeout, but took {:?}",
@@ -1288,24 +1283,23 @@ mod tests {
             change(&mut options);
             Client::connect(options).await.unwrap()
         };
-        let batch = || vec![Registration::default(); 3];
-        let single_result = client(2, 5, |_| {}).await.register(Registration::default()).await;
-        assert_eq!(single_result.unwrap().due_ms, 2);
-        let batch_result = client(2, 5, |_| {}).await.register_batch(batch()).await;
+        let batch = || vec![proto::Task::default(); 3];
+        let single_result = client(2, 5, |_| {}).await.call(proto::Task::default()).await;
+        assert_eq!(single_result.unwrap().scheduled_time_ms, 2);
+        let batch_result = client(2, 5, |_| {}).await.send_tasks(batch()).await.unwrap().await;
         assert!(
             batch_result.unwrap().iter().all(Result::is_ok),
             "a rejected batch should be retried as a whole"
         );
-        let rejection_status = async |client: Client| {
-            client.register(Registration::default()).await.unwrap_err().status()
-        };
+        let rejection_status =
+            async |client: Client| client.call(proto::Task::default()).await.unwrap_err().status();
         let non_retrying = client(1, 5, |options| options.wait_for_capacity = false).await;
         assert_eq!(
             rejection_status(non_retrying.clone()).await,
             Some(Status::Overloaded),
             "the caller should get the rejection when overload retries are disabled"
         );
-        assert_eq!(non_retrying.register(Registration::default()).await.unwrap().due_ms, 2);
+        assert_eq!(non_retrying.call(proto::Task::default()).await.unwrap().scheduled_time_ms, 2);
         let long_delay = client(usize::MAX, 2_001, |_| {}).await;
         assert_eq!(
             rejection_status(long_delay).await,
@@ -1332,7 +1326,7 @@ mod tests {
         let client = Client::connect(busy_node(REJECTED, 100).await).await.unwrap();
         let mut pending = Vec::new();
         for _ in 0..REJECTED {
-            pending.push(client.register_nowait(Registration::default()).await.unwrap());
+            pending.push(client.send(proto::Task::default()).await.unwrap());
         }
         let started = Instant::now();
         for registration in pending {
@@ -1363,11 +1357,11 @@ mod tests {
                 peer.accept_handshake(session, 0).await;
             }
             let request = peer.next().await.unwrap();
-            peer.send(request.request_id, fake::registered(9)).await;
+            peer.send(request.request_id, fake::created(9)).await;
             &mut peer
         };
-        let (_peer, registered) = tokio::join!(serve, client.register(Registration::default()));
-        assert_eq!(registered.unwrap().due_ms, 9);
+        let (_peer, created) = tokio::join!(serve, client.call(proto::Task::default()));
+        assert_eq!(created.unwrap().scheduled_time_ms, 9);
     }
 
     #[tokio::test]
@@ -1376,14 +1370,14 @@ mod tests {
         cluster.set_leader(0, 5);
         let client = Client::connect(cluster.options()).await.unwrap();
         assert_eq!(
-            client.register(Registration::default()).await.unwrap().due_ms,
+            client.call(proto::Task::default()).await.unwrap().scheduled_time_ms,
             0,
             "node 0 should store the task"
         );
         // This makes the client's map stale.
         cluster.set_leader(1, 6);
         assert_eq!(
-            client.register(Registration::default()).await.unwrap().due_ms,
+            client.call(proto::Task::default()).await.unwrap().scheduled_time_ms,
             1,
             "node 1 should store the task"
         );
@@ -1406,17 +1400,15 @@ mod tests {
         cluster.set_leader(0, 1);
         let client = Client::connect(cluster.options()).await.unwrap();
         cluster.drop_responses(1);
-        let registered = client.register(Registration::default()).await.unwrap();
-        assert!(!registered.duplicate, "an internal retry should not be reported as a duplicate");
+        let created = client.call(proto::Task::default()).await.unwrap();
+        assert!(!created.duplicate, "an internal retry should not be reported as a duplicate");
         assert_eq!(cluster.stored().len(), 1);
 
-        let idempotency_key = IdempotencyKey { key: "mine".into(), ttl_ms: None };
-        let registration =
-            Registration { idempotency_key: Some(idempotency_key), ..Default::default() };
+        let registration = proto::Task { idempotency_key: "mine".into(), ..Default::default() };
         cluster.drop_responses(2);
-        let registered = client.register(registration).await.unwrap();
+        let created = client.call(registration).await.unwrap();
         assert!(
-            registered.duplicate,
+            created.duplicate,
             "a retry with the caller's key should be reported as a duplicate"
         );
         assert_eq!(cluster.stored().len(), 2);
@@ -1432,20 +1424,21 @@ mod tests {
         let client = Client::connect(Options { wait_for_capacity: false, ..cluster.options() })
             .await
             .unwrap();
-        cluster.reject_registrations(1);
-        let rejected = client.register(Registration::default()).await.unwrap_err();
+        cluster.reject_tasks(1);
+        let rejected = client.call(proto::Task::default()).await.unwrap_err();
         assert_eq!(
             rejected.status(),
             Some(Status::Overloaded),
-            "a registration that was certainly not stored should not be retried"
+            "a new task that was certainly not stored should not be retried"
         );
         cluster.drop_responses(1);
-        cluster.reject_registrations(1);
-        client.register(Registration::default()).await.unwrap();
+        cluster.reject_tasks(1);
+        client.call(proto::Task::default()).await.unwrap();
         assert_eq!(cluster.stored().len(), 1);
         cluster.drop_responses(1);
-        cluster.reject_registrations(1);
-        let results = client.register_batch(vec![Registration::default(); 3]).await.unwrap();
+        cluster.reject_tasks(1);
+        let results =
+            client.send_tasks(vec![proto::Task::default(); 3]).await.unwrap().await.unwrap();
         assert!(results.iter().all(Result::is_ok), "{results:?}");
         assert_eq!(cluster.stored().len(), 4);
     }
@@ -1456,13 +1449,13 @@ mod tests {
         cluster.set_leader(0, 1);
         cluster.advertise_unreachable(1);
         let client = Client::connect(cluster.options()).await.unwrap();
-        assert_eq!(client.register(Registration::default()).await.unwrap().due_ms, 0);
+        assert_eq!(client.call(proto::Task::default()).await.unwrap().scheduled_time_ms, 0);
         cluster.set_leader(1, 2);
         for _ in 0..3 {
             assert_eq!(
-                client.register(Registration::default()).await.unwrap().due_ms,
+                client.call(proto::Task::default()).await.unwrap().scheduled_time_ms,
                 0,
-                "node 0 should forward the registration"
+                "node 0 should forward the new task"
             );
         }
         assert_eq!(cluster.stored().len(), 4);
@@ -1473,26 +1466,30 @@ mod tests {
         let cluster = FakeCluster::start(3).await;
         cluster.set_leader(0, 1);
         let client = Client::connect(cluster.options()).await.unwrap();
-        client.register(Registration::default()).await.unwrap();
+        client.call(proto::Task::default()).await.unwrap();
         // Node 0 is the only configured address. The client knows the others from the map.
         cluster.kill(0);
-        let (registered, ()) = tokio::join!(client.register(Registration::default()), async {
+        let (created, ()) = tokio::join!(client.call(proto::Task::default()), async {
             cluster.wait_for_map_request().await;
             cluster.set_leader(2, 2);
         });
-        assert_eq!(registered.unwrap().due_ms, 2);
+        assert_eq!(created.unwrap().scheduled_time_ms, 2);
     }
 
     #[tokio::test]
     async fn registration_without_leader_gets_sequence_number() {
         let cluster = FakeCluster::start(2).await;
         let client = Client::connect(cluster.options()).await.unwrap();
-        let (registered, ()) = tokio::join!(client.register(Registration::default()), async {
+        let (created, ()) = tokio::join!(client.call(proto::Task::default()), async {
             cluster.wait_for_map_request().await;
             cluster.drop_responses(1);
             cluster.set_leader(1, 1);
         });
-        assert_eq!(registered.unwrap().due_ms, 1, "the registration should be resent to node 1");
+        assert_eq!(
+            created.unwrap().scheduled_time_ms,
+            1,
+            "the new task should be resent to node 1"
+        );
         assert_eq!(cluster.stored().len(), 1);
     }
 
@@ -1501,16 +1498,15 @@ mod tests {
         let cluster = FakeCluster::start(2).await;
         cluster.set_leader(0, 1);
         let client = Client::connect(cluster.options()).await.unwrap();
-        client.register(Registration::default()).await.unwrap();
+        client.call(proto::Task::default()).await.unwrap();
         cluster.set_leader(1, 2);
         let task_id = fake::task_id_in(0, 7);
-        assert_eq!(
-            client.cancel(task_id).await.unwrap(),
-            Cancelled::Cancelled,
+        assert!(
+            client.cancel_task(&task_id.to_string()).await.is_ok(),
             "a redirected cancellation should be resent"
         );
         cluster.drop_responses(1);
-        let error = client.cancel(task_id).await.unwrap_err();
+        let error = client.cancel_task(&task_id.to_string()).await.unwrap_err();
         assert!(matches!(error, ClientError::ConnectionLost { .. }), "{error}");
         assert_eq!(cluster.cancellations(), 2);
     }
@@ -1520,18 +1516,16 @@ mod tests {
         let cluster = FakeCluster::start(2).await;
         cluster.set_leader(0, 1);
         let client = Client::connect(cluster.options()).await.unwrap();
-        client.register(Registration::default()).await.unwrap();
+        client.call(proto::Task::default()).await.unwrap();
         let ids: Vec<TaskId> = (0..30).map(|n| fake::task_id_in(0, n)).collect();
-        let is_cancelled =
-            |result: &Result<Cancelled, ClientError>| matches!(result, Ok(Cancelled::Cancelled));
-        assert!(client.cancel_batch(&ids).await.unwrap().iter().all(is_cancelled));
+        assert!(client.cancel_task_batch(&ids).await.unwrap().iter().all(Result::is_ok));
         assert_eq!(cluster.cancellations(), 30);
         // This makes the client's map stale.
         cluster.set_leader(1, 2);
-        assert!(client.cancel_batch(&ids).await.unwrap().iter().all(is_cancelled));
+        assert!(client.cancel_task_batch(&ids).await.unwrap().iter().all(Result::is_ok));
         assert_eq!(cluster.cancellations(), 60);
         cluster.drop_responses(1);
-        let results = client.cancel_batch(&ids).await.unwrap();
+        let results = client.cancel_task_batch(&ids).await.unwrap();
         assert!(
             results.iter().all(|result| result.as_ref().is_err_and(ClientError::is_unknown)),
             "{results:?}"
@@ -1548,16 +1542,14 @@ mod tests {
         let cluster = FakeCluster::start(2).await;
         cluster.set_leader(0, 1);
         let client = Client::connect(cluster.options()).await.unwrap();
-        client.register(Registration::default()).await.unwrap();
+        client.call(proto::Task::default()).await.unwrap();
         cluster.set_leader(1, 2);
         cluster.drop_responses(1);
         let batch =
-            (0..50).map(|n: u8| Registration { payload: vec![n].into(), ..Default::default() });
-        let results = client.register_batch(batch.collect()).await.unwrap();
+            (0..50).map(|n: u8| proto::Task { payload: vec![n].into(), ..Default::default() });
+        let results = client.send_tasks(batch.collect()).await.unwrap().await.unwrap();
         assert!(
-            results
-                .iter()
-                .all(|result| result.as_ref().is_ok_and(|registered| !registered.duplicate)),
+            results.iter().all(|result| result.as_ref().is_ok_and(|created| !created.duplicate)),
             "{results:?}"
         );
         let stored: Vec<u8> = cluster.stored()[1..].iter().map(|task| task.payload[0]).collect();

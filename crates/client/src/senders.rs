@@ -1,8 +1,8 @@
-//! Sequence numbers that make registration retries idempotent.
+//! Sequence numbers that make it safe to resend a new task.
 //!
-//! A sender is an identity under which the client numbers its registrations, with one sequence per
+//! A sender is an identity under which the client numbers its new tasks, with one sequence per
 //! slot (hash bucket). The shard stores its response to each number, so that it can recognize a
-//! retry. Each registration also carries `acknowledged_below`: all lower numbers are complete, so
+//! retry. Each new task also carries `acknowledged_below`: all lower numbers are complete, so
 //! the shard can drop their responses. The shard rewrites the remaining responses with each of the
 //! sender's log entries, so a sender must not run far ahead of its oldest pending number. When a
 //! sender reaches that limit, the client uses another one until the oldest request completes.
@@ -73,7 +73,7 @@ impl Senders {
     /// `Origin` is sent with the request, and holds the sender ID and the first number.
     pub fn allocate(self: &Arc<Self>, slot: Slot, count: usize) -> (proto::Origin, SequenceGuard) {
         let count = count as u64;
-        debug_assert!(count > 0, "a request needs at least one registration");
+        debug_assert!(count > 0, "a request needs at least one task");
         let mut slots = self.slots.lock();
         let senders = slots.entry(slot).or_default();
         let index =

@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use boomerang_core::locks::Mutex;
 
 use super::connection::Connection;
-use super::{ClientError, Options, error};
+use super::{ClientError, Options};
 use boomerang_core::{ClientNumber, InstantMs, NamespaceId, Owner};
 use boomerang_wire::proto::{SessionRefreshRequest, boomerang_envelope::Payload};
 use boomerang_wire::responses::ResponseStatus;
@@ -39,7 +39,7 @@ pub(super) struct Session {
     pub expires_at_ms: InstantMs,
     /// The number of nodes in the cluster. 0 if not reported.
     pub nodes: u32,
-    /// The owner of tasks registered in this session. `None` if not reported.
+    /// The owner of tasks created in this session. `None` if not reported.
     pub owner: Option<Owner>,
     /// Whether the node forwards requests for shards that it does not lead, instead of redirecting
     /// them.
@@ -51,7 +51,7 @@ pub(super) struct Session {
 pub(super) struct ClusterInfo {
     /// The number of nodes. 0 if not reported.
     pub nodes: AtomicU32,
-    /// The owner of tasks that this client registers.
+    /// The owner of tasks that this client creates.
     pub owner: OnceLock<Owner>,
     /// Addresses at which a node has been reached.
     pub reached: Mutex<BTreeSet<String>>,
@@ -94,8 +94,8 @@ pub(super) async fn renew(
     open(connection, options).await
 }
 
-/// Extends the session. Returns the new expiry time, by the node's clock.
-pub(super) async fn refresh(connection: &Connection) -> Result<InstantMs, ClientError> {
+/// Extends the session.
+pub(super) async fn refresh(connection: &Connection) -> Result<(), ClientError> {
     let number = connection.session_number();
     let response = connection.call(Payload::SessionRefresh(SessionRefreshRequest {})).await?;
     check(&response)?;
@@ -107,7 +107,7 @@ pub(super) async fn refresh(connection: &Connection) -> Result<InstantMs, Client
             session.expires_at_ms = response.new_expires_at_ms;
         }
     });
-    Ok(response.new_expires_at_ms)
+    Ok(())
 }
 
 /// Refreshes the session, or renews it if it has expired, until the connection closes.
@@ -119,7 +119,7 @@ pub(super) async fn keep_alive(connection: Arc<Connection>, options: Arc<Options
             () = tokio::time::sleep(delay) => {}
         }
         let session = connection.session();
-        let mut result = refresh(&connection).await.map(drop);
+        let mut result = refresh(&connection).await;
         // Whatever the node's reason for rejecting the refresh, a new session is the remedy.
         if matches!(result, Err(ClientError::Server { .. })) {
             result = renew(&connection, &options, session.number).await;
@@ -134,7 +134,7 @@ pub(super) async fn keep_alive(connection: Arc<Connection>, options: Arc<Options
 /// Returns an error unless the response status is `OK`.
 pub(super) fn check(response: &Payload) -> Result<(), ClientError> {
     match ResponseStatus::from_payload(response) {
-        Some(status) => error::check(status),
+        Some(status) => ClientError::check(status),
         None => Err(ClientError::Protocol("received a request instead of a response".into())),
     }
 }

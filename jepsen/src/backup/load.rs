@@ -4,12 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use boomerang_client::{
-    Cancelled, Client, ClientError, Credentials, DeadLetterFilter, Due, IdempotencyKey, Options,
-    Registration, TaskFilter, TaskSettings,
-};
-use boomerang_core::{Callback, ClientId, Protocol, Recurrence, Retry, ShardId, TaskId};
+use boomerang_client::{Client, ClientError, Credentials, Options};
+use boomerang_core::{Callback, ClientId, Protocol, Recurrence, Retry, ShardId};
 use boomerang_receiver::{Received, Receiver, Reply, TimedReply};
+use boomerang_wire::convert::{callback_to, retry_to};
 use boomerang_wire::proto::{self, finish_job_request, job, run};
 use boomerang_wire::responses::ResponseMessage as _;
 use futures::future::{BoxFuture, join_all};
@@ -20,6 +18,7 @@ use tokio::time::{Instant, sleep};
 use super::{POLL_INTERVAL, TIMEOUT, retry};
 use crate::cluster::Cluster;
 use crate::history::backup::{BackupRecorder, Event, Kind, Listing, State};
+use crate::workload::{repeating, unfinished_tasks};
 
 /// The kinds of items that are created continuously.
 pub(super) const STEADY_KINDS: [Kind; 5] =
@@ -205,19 +204,17 @@ impl Load {
             interval_max_ms: RETRY_INTERVAL_MS,
             ..Retry::default()
         };
-        let task = Registration {
+        let task = proto::Task {
             payload: "task".into(),
-            due: Due::In(if kind == Kind::Marker { MARKER_DELAY_MS } else { 1_000 }),
-            recurrence: (kind == Kind::Recurring).then(|| Recurrence::every(RECURRING_INTERVAL_MS)),
-            idempotency_key: Some(IdempotencyKey { key, ttl_ms: None }),
-            settings: TaskSettings {
-                callback: Some(callback),
-                retry: Some(policy),
-                ..Default::default()
-            },
+            delay_ms: if kind == Kind::Marker { MARKER_DELAY_MS } else { 1_000 },
+            idempotency_key: key,
+            callback: Some(callback_to(&callback)),
+            retry: Some(retry_to(&policy)),
             ..Default::default()
         };
-        Ok(Box::pin(self.client.register(task)).await?.task_id.to_string())
+        let recurrence =
+            (kind == Kind::Recurring).then(|| Recurrence::every(RECURRING_INTERVAL_MS));
+        Ok(Box::pin(self.client.call(repeating(task, recurrence))).await?.task_id)
     }
 
     /// Returns whether the item is now certain to be cancelled.
@@ -232,8 +229,9 @@ impl Load {
                 !Box::pin(self.client.call(request)).await?.in_progress
             }
             Kind::Task | Kind::Marker | Kind::Recurring | Kind::QueueTask => {
-                let task: TaskId = id.parse()?;
-                Box::pin(self.client.cancel(task)).await? == Cancelled::Cancelled
+                let request = proto::CancellationRequest { task_id: id };
+                let response = Box::pin(self.client.call(request)).await?;
+                !response.duplicate && !response.in_flight
             }
         })
     }
@@ -304,23 +302,12 @@ impl Load {
         // Read the slots first, so that a final listing shows the items after the last migration.
         let is_rebalancing = Box::pin(self.client.slots()).await?.next_move(shards).is_some();
         let mut listing = Listing { is_rebalancing, ..Listing::default() };
-        let mut next = Some(String::new());
-        while let Some(token) = next {
-            let filter = TaskFilter { limit: PAGE_SIZE, token, ..Default::default() };
-            let page = Box::pin(self.client.list(filter)).await?;
-            for task in page.tasks {
-                listing.items.insert(task.task_id.to_string(), State::Pending);
-            }
-            next = page.next_token;
+        for task in unfinished_tasks(&self.client).page_size(PAGE_SIZE).all().await? {
+            listing.items.insert(task.task_id, State::Pending);
         }
-        let filter = DeadLetterFilter::default();
-        let mut next = Some(String::new());
-        while let Some(token) = next {
-            let page = Box::pin(self.client.dead_letter_page(&filter, PAGE_SIZE, &token)).await?;
-            for dead_letter in page.dead_letters {
-                listing.items.insert(dead_letter.task_id.to_string(), State::Failed);
-            }
-            next = page.next_token;
+        let dead_letters = self.client.list_dead_letters(Default::default());
+        for dead_letter in dead_letters.page_size(PAGE_SIZE).all().await? {
+            listing.items.insert(dead_letter.task, State::Failed);
         }
         let mut next = Some(String::new());
         while let Some(next_token) = next {

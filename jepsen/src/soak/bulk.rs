@@ -5,10 +5,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_client::{Client, Due, IdempotencyKey, Registration, TaskSettings};
+use boomerang_client::Client;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{Callback, ClientId, Protocol, Retry};
 use boomerang_receiver::{Received, Receiver, Reply};
+use boomerang_wire::convert::{callback_to, retry_to};
+use boomerang_wire::proto;
 use futures::future::join_all;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -94,25 +96,24 @@ impl BulkLoad {
             tasks.resize(numbers.end, TaskState::default());
             numbers
         };
-        let batch = numbers.clone().map(|number| self.registration(number)).collect();
+        let batch = numbers.clone().map(|number| self.task(number)).collect();
         // No guarantee applies to a task that was not acknowledged.
-        let results = self.client.register_batch(batch).await.unwrap_or_default();
+        let results =
+            async { self.client.send_tasks(batch).await?.await }.await.unwrap_or_default();
         for (task, result) in self.tasks.lock()[numbers].iter_mut().zip(results) {
             task.acknowledged = result.is_ok();
         }
     }
 
-    fn registration(&self, number: usize) -> Registration {
-        let key = || IdempotencyKey { key: number.to_string(), ttl_ms: Some(KEY_TTL_MS) };
-        Registration {
+    fn task(&self, number: usize) -> proto::Task {
+        let is_keyed = number.is_multiple_of(KEYED_ONE_IN);
+        proto::Task {
             payload: format!("{number:<PAYLOAD_BYTES$}").into(),
-            due: Due::In(rand::random_range(DELAY_MS)),
-            idempotency_key: number.is_multiple_of(KEYED_ONE_IN).then(key),
-            settings: TaskSettings {
-                callback: Some(self.callback.clone()),
-                retry: Some(Retry { attempts_max: ATTEMPTS, ..Retry::default() }),
-                ..Default::default()
-            },
+            delay_ms: rand::random_range(DELAY_MS),
+            idempotency_key: if is_keyed { number.to_string() } else { String::new() },
+            idempotency_ttl_ms: if is_keyed { KEY_TTL_MS } else { 0 },
+            callback: Some(callback_to(&self.callback)),
+            retry: Some(retry_to(&Retry { attempts_max: ATTEMPTS, ..Retry::default() })),
             ..Default::default()
         }
     }

@@ -1,6 +1,7 @@
 //! Tasks whose receiver rejects some or all attempts. A task that exhausts its attempts becomes a
 //! dead letter. Half of the tasks also name a receiver that is sent a copy of their dead letter.
 
+use boomerang_wire::convert::dead_letter_to;
 use rand::RngExt;
 
 use super::WorkloadProcess;
@@ -21,8 +22,10 @@ pub(super) async fn run(process: &mut WorkloadProcess) {
         let due = Due::In(process.rng.random_range(0..DELAY_MS_MAX));
         let registration = Registration { due, ..process.registration(payload, ATTEMPTS) };
         let mut request = process.request(payload, ATTEMPTS);
-        request.settings.dead_letters =
-            process.rng.random_ratio(1, 2).then(|| process.shared.receivers.dead_letter_url());
+        request.dlq = process
+            .rng
+            .random_ratio(1, 2)
+            .then(|| dead_letter_to(&process.shared.receivers.dead_letter_url()));
         process.requester.register(registration, request).await;
     }
 }

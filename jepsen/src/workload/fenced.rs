@@ -1,12 +1,11 @@
 //! Tasks whose receiver tracks fencing tokens. The receiver must apply each occurrence's side
 //! effect only once, even if the occurrence is delivered again.
 
-use boomerang_client::Registration as Request;
 use boomerang_core::Recurrence;
 use rand::RngExt;
 
-use super::WorkloadProcess;
 use super::one_shot::ATTEMPTS;
+use super::{WorkloadProcess, repeating};
 use crate::history::{Due, Registration};
 use crate::payload::Payload;
 
@@ -30,7 +29,7 @@ pub(super) async fn run(process: &mut WorkloadProcess) {
             count: repeat.and_then(|recurrence| recurrence.count),
             ..process.registration(payload, ATTEMPTS)
         };
-        let request = Request { recurrence: repeat, ..process.request(payload, ATTEMPTS) };
+        let request = repeating(process.request(payload, ATTEMPTS), repeat);
         process.requester.register(registration, request).await;
     }
 }

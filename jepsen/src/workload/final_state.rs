@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use boomerang_client::{Client, ClientError, DeadLetterFilter, TaskFilter, TaskView};
+use boomerang_client::Client;
+use boomerang_wire::proto;
 
-use super::WorkloadError;
+use super::{WorkloadError, unfinished_tasks};
 use crate::history::{EventType, FinalState, FinalTask, Recorder};
 use crate::payload::Payload;
 use crate::polling;
@@ -20,7 +21,7 @@ pub(super) async fn record(
     timeout: Duration,
 ) -> Result<(), WorkloadError> {
     let check_empty = || async {
-        match list_tasks(admin).await {
+        match unfinished_tasks(admin).page_size(PAGE_SIZE).all().await {
             Ok(tasks) if tasks.is_empty() => Ok(()),
             remaining => Err(remaining),
         }
@@ -31,45 +32,20 @@ pub(super) async fn record(
     };
     for task in tasks {
         let token = Payload::parse(&task.payload).map(|payload| payload.token);
-        let state = FinalState::Pending { due_ms: task.due_ms, occurrence: task.occurrence };
-        recorder.record(EventType::Left(FinalTask {
-            token,
-            task: task.task_id.to_string(),
-            state,
-        }));
+        let state = FinalState::Pending { due_ms: task.expiration_ms, occurrence: task.occurrence };
+        recorder.record(EventType::Left(FinalTask { token, task: task.task_id, state }));
     }
-    let mut page_token = String::new();
-    loop {
-        let page =
-            admin.dead_letter_page(&DeadLetterFilter::default(), PAGE_SIZE, &page_token).await?;
-        for dead_letter in page.dead_letters {
-            let token = Payload::parse(&dead_letter.payload).map(|payload| payload.token);
-            let state = FinalState::DeadLetter {
-                occurrence: dead_letter.occurrence,
-                attempts: dead_letter.attempts,
-            };
-            recorder.record(EventType::Left(FinalTask {
-                token,
-                task: dead_letter.task_id.to_string(),
-                state,
-            }));
-        }
-        match page.next_token {
-            Some(next) => page_token = next,
-            None => return Ok(()),
-        }
+    let dead_letters = admin.listing(
+        |limit, next_token| proto::ListDeadLettersRequest { filter: None, limit, next_token },
+        |page| (page.dead_letters, page.next_token),
+    );
+    for dead_letter in dead_letters.page_size(PAGE_SIZE).all().await? {
+        let token = Payload::parse(&dead_letter.payload).map(|payload| payload.token);
+        let state = FinalState::DeadLetter {
+            occurrence: dead_letter.occurrence,
+            attempts: dead_letter.attempts,
+        };
+        recorder.record(EventType::Left(FinalTask { token, task: dead_letter.task_id, state }));
     }
-}
-
-async fn list_tasks(admin: &Client) -> Result<Vec<TaskView>, ClientError> {
-    let mut all = Vec::new();
-    let mut token = String::new();
-    loop {
-        let page = admin.list(TaskFilter { limit: PAGE_SIZE, token, ..Default::default() }).await?;
-        all.extend(page.tasks);
-        match page.next_token {
-            Some(next) => token = next,
-            None => return Ok(all),
-        }
-    }
+    Ok(())
 }

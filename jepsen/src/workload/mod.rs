@@ -37,11 +37,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use boomerang_client::{
-    Client, ClientError, ClientSettings, Credentials, Options, Registration as Request,
-    TaskSettings,
+use boomerang_client::api::Listing;
+use boomerang_client::{Client, ClientError, Credentials, Options};
+use boomerang_core::{
+    Callback, CallbackOptions, ClientId, Invalid, Missed, Protocol, Recurrence, Retry,
 };
-use boomerang_core::{Callback, CallbackOptions, ClientId, Invalid, Missed, Protocol, Retry};
+use boomerang_wire::convert::{callback_to, recurrence_to, retry_to};
+use boomerang_wire::proto;
 use flows::FlowWorkloads;
 use flows::requests::Caller;
 use jobs::JobWorkload;
@@ -215,16 +217,16 @@ impl WorkloadProcess {
 
     /// Returns the client request that corresponds to [`Self::registration`], with a callback to a
     /// test receiver.
-    fn request(&mut self, payload: Payload, attempts_max: u32) -> Request {
+    fn request(&mut self, payload: Payload, attempts_max: u32) -> proto::Task {
         let interval_ms = RETRY_INTERVAL_MS;
         let interval_max_ms = RETRY_INTERVAL_MS_MAX;
         let retry = Retry { attempts_max, interval_ms, interval_max_ms, ..Retry::default() };
-        let settings = TaskSettings {
-            callback: Some(self.callback()),
-            retry: Some(retry),
+        proto::Task {
+            payload: payload.bytes(),
+            callback: Some(callback_to(&self.callback())),
+            retry: Some(retry_to(&retry)),
             ..Default::default()
-        };
-        Request { payload: payload.bytes(), settings, ..Default::default() }
+        }
     }
 
     async fn run(mut self) {
@@ -285,7 +287,7 @@ impl Workloads {
         let mut task_processes = Vec::new();
         for workload in workloads {
             let client_id: ClientId = format!("jepsen-{workload}").parse()?;
-            admin.register_client(ClientSettings::new(client_id.clone(), PASSWORD)).await?;
+            put_client(&admin, &client_id, &[]).await?;
             for number in 0..process_count(workload) {
                 // Half of the clients automatically retry registrations that get no response.
                 let client = connect(target, &client_id, PASSWORD, number % 2 == 0).await?;
@@ -309,7 +311,7 @@ impl Workloads {
         let mut flows = None;
         if is_enabled(TIMETABLES) || is_enabled(WORKFLOWS) || is_enabled(KEYS) {
             let client_id: ClientId = "jepsen-flows".parse()?;
-            admin.register_client(ClientSettings::new(client_id.clone(), PASSWORD)).await?;
+            put_client(&admin, &client_id, &[]).await?;
             let client = connect(target, &client_id, PASSWORD, true).await?;
             let caller = Caller::new(
                 client,
@@ -402,6 +404,44 @@ pub(crate) async fn connect(
     let mut options = Options::new(target.addresses.clone(), credentials);
     options.request_timeout = REQUEST_TIMEOUT;
     options.connect_timeout = CONNECT_TIMEOUT;
-    options.retry_registrations = retry;
+    options.retry_creation = retry;
     Client::connect(options).await
+}
+
+/// Creates a client with the workloads' password.
+async fn put_client(
+    admin: &Client,
+    client_id: &ClientId,
+    roles: &[&str],
+) -> Result<(), ClientError> {
+    let request = proto::ClientRegistrationRequest {
+        client_id: client_id.to_string(),
+        password: PASSWORD.to_owned(),
+        roles: roles.iter().map(|role| (*role).to_owned()).collect(),
+        ..Default::default()
+    };
+    admin.call(request).await.map(drop)
+}
+
+/// Makes a task repeat, unless `recurrence` is `None`.
+pub fn repeating(task: proto::Task, recurrence: Option<Recurrence>) -> proto::Task {
+    proto::Task {
+        repeat_interval_ms: recurrence.map_or(0, |recurrence| recurrence.interval_ms),
+        recurrence: recurrence.as_ref().map(recurrence_to),
+        ..task
+    }
+}
+
+/// Lists protobuf messages, because the checkers need each payload's bytes.
+pub fn unfinished_tasks(client: &Client) -> Listing<proto::TaskDetails> {
+    let finished = Some(false);
+    client.listing(
+        move |limit, next_token| proto::ListTasksRequest {
+            limit,
+            next_token,
+            finished,
+            ..Default::default()
+        },
+        |page| (page.tasks, page.next_token),
+    )
 }

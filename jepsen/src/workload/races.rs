@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use boomerang_client::{Registration as Request, Updated};
 use boomerang_core::{Recurrence, TaskId};
 use futures::future::join_all;
 use rand::RngExt;
@@ -14,7 +13,8 @@ use rand::seq::IndexedRandom;
 use tokio::task::JoinSet;
 
 use super::one_shot::ATTEMPTS;
-use super::{POLL_INTERVAL, WorkloadProcess};
+use super::requester::EditOutcome;
+use super::{POLL_INTERVAL, WorkloadProcess, repeating};
 use crate::history::{Due, Registration};
 use crate::payload::Payload;
 use crate::polling;
@@ -105,7 +105,7 @@ impl Race {
             ..process.registration(payload, ATTEMPTS)
         };
         let recurrence = count.map(|_| Recurrence { count, ..Recurrence::every(INTERVAL_MS) });
-        let request = Request { recurrence, ..process.request(payload, ATTEMPTS) };
+        let request = repeating(process.request(payload, ATTEMPTS), recurrence);
         let registered = process.requester.register(registration, request).await?;
         Some(Self {
             process,
@@ -170,11 +170,11 @@ impl Race {
         }
         for (edited, due_ms) in join_all(requests).await {
             match edited {
-                Some(Updated::Updated { version, .. }) => {
+                Some(EditOutcome::Applied { version }) => {
                     self.version = Some(version);
                     self.due_ms = due_ms;
                 }
-                Some(_) => {}
+                Some(EditOutcome::Rejected) => {}
                 None => self.version = None,
             }
         }

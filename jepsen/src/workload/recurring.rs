@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use boomerang_client::Registration as Request;
 use boomerang_core::{Missed, Recurrence};
 use rand::RngExt;
 
-use super::WorkloadProcess;
 use super::one_shot::ATTEMPTS;
+use super::{WorkloadProcess, repeating};
 use crate::history::{Due, Registration};
 use crate::payload::Payload;
 
@@ -35,8 +34,7 @@ pub(super) async fn run(process: &mut WorkloadProcess) {
             ..process.registration(payload, ATTEMPTS)
         };
         let recurrence = Recurrence { missed, count: Some(count), ..Recurrence::every(every_ms) };
-        let request =
-            Request { recurrence: Some(recurrence), ..process.request(payload, ATTEMPTS) };
+        let request = repeating(process.request(payload, ATTEMPTS), Some(recurrence));
         let registered = process.requester.register(registration, request).await;
         // Each task causes many deliveries, so limit the load: half of the time, wait for part of
         // the task's lifetime before registering the next one.

@@ -6,21 +6,33 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use boomerang_client::{
-    Cancelled, Client, ClientError, IdempotencyKey, Paused, Registered, Registration as Request,
-    TaskFilter, TaskUpdate, Updated,
-};
+use boomerang_client::{Client, ClientError, Code, found};
 use boomerang_core::{ClientId, TaskId};
+use boomerang_wire::proto;
 use futures::FutureExt;
 
 use crate::history::{
     Call, CallResult, Completion, Due, EventType, Process, Recorder, Registration,
 };
 use crate::payload::Payload;
+use crate::workload::unfinished_tasks;
 
 const PAGE_SIZE: u32 = 500;
 /// The due time that a response gives for a paused task.
 const PAUSED_DUE_MS: u64 = 0;
+
+/// A task that a node has acknowledged.
+#[derive(Clone, Copy)]
+pub struct Created {
+    pub task_id: TaskId,
+    pub due_ms: u64,
+}
+
+/// The known outcome of an edit.
+pub enum EditOutcome {
+    Applied { version: u64 },
+    Rejected,
+}
 
 pub struct Requester {
     process: AtomicU32,
@@ -62,29 +74,43 @@ impl Requester {
     pub async fn register(
         &self,
         registration: Registration,
-        request: Request,
-    ) -> Option<Registered> {
-        let due = registration.due;
-        let idempotency_key =
-            registration.key.clone().map(|key| IdempotencyKey { key, ttl_ms: None });
-        let request = Request { due, idempotency_key, ..request };
-        self.record_ok(Call::Create(registration), self.client.register(request), |registered| {
-            let Registered { task_id, due_ms, duplicate, .. } = *registered;
+        request: proto::Task,
+    ) -> Option<Created> {
+        let (delay_ms, due_ms) = match registration.due {
+            Due::In(delay_ms) => (delay_ms, 0),
+            Due::At(due_ms) => (0, due_ms),
+        };
+        let idempotency_key = registration.key.clone().unwrap_or_default();
+        let request = proto::Task { delay_ms, due_ms, idempotency_key, ..request };
+        let response = async {
+            let response = self.client.call(request).await?;
+            let task_id = response.task_id.parse()?;
+            Ok((Created { task_id, due_ms: response.scheduled_time_ms }, response.duplicate))
+        };
+        self.record_ok(Call::Create(registration), response, |&(created, duplicate)| {
+            let Created { task_id, due_ms } = created;
             CallResult::Created { task: task_id.to_string(), due_ms, duplicate }
         })
+        .map(|result| result.map(|(created, _)| created))
         .await
     }
 
-    pub async fn cancel(&self, payload: Payload, task: TaskId) -> Option<Cancelled> {
+    pub async fn cancel(&self, payload: Payload, task: TaskId) -> Option<CallResult> {
         let call = Call::Cancel { token: payload.token, task: task.to_string() };
-        self.record_ok(call, self.client.cancel(task), |cancelled| match *cancelled {
-            Cancelled::Cancelled => CallResult::Cancelled,
-            Cancelled::TooLate { occurrence, attempt } => {
-                CallResult::CancelledTooLate { occurrence, attempt }
+        let request = proto::CancellationRequest { task_id: task.to_string() };
+        // The history does not distinguish a finished task from one that is not found.
+        let response = self.client.call(request).map(|response| match response {
+            Ok(response) if response.duplicate => Ok(CallResult::NotFound),
+            Ok(response) => Ok(match response.occurrence.zip(response.attempt) {
+                Some((occurrence, attempt)) => CallResult::CancelledTooLate { occurrence, attempt },
+                None => CallResult::Cancelled,
+            }),
+            Err(error) if matches!(error.code(), Some(Code::NotFound | Code::TooLate)) => {
+                Ok(CallResult::NotFound)
             }
-            Cancelled::NotFound => CallResult::NotFound,
-        })
-        .await
+            Err(error) => Err(error),
+        });
+        self.record_ok(call, response, CallResult::clone).await
     }
 
     /// Replaces the task's payload and due time, if it has the `expected` version.
@@ -94,7 +120,7 @@ impl Requester {
         task: TaskId,
         due_ms: u64,
         expected: Option<u64>,
-    ) -> Option<Updated> {
+    ) -> Option<EditOutcome> {
         let call = Call::Edit {
             token: payload.token,
             task: task.to_string(),
@@ -102,33 +128,36 @@ impl Requester {
             version: payload.version,
             expected,
         };
-        let update = TaskUpdate {
-            expected_version: expected,
-            due: Some(Due::At(due_ms)),
+        let request = proto::UpdateTaskRequest {
+            task_id: task.to_string(),
+            expected_version: expected.unwrap_or(0),
+            due_ms: Some(due_ms),
             payload: Some(payload.bytes()),
             ..Default::default()
         };
-        self.record_ok(call, self.client.update(task, update), |updated| match *updated {
-            // A paused task reports no due time. It gets the requested one when it is resumed.
-            Updated::Updated { due_ms: PAUSED_DUE_MS, .. } => CallResult::Edited { due_ms },
-            Updated::Updated { due_ms, .. } => CallResult::Edited { due_ms },
-            Updated::TooLate { occurrence, attempt } => {
-                CallResult::EditTooLate { occurrence, attempt }
+        let response = self.client.call(request).map(|response| match response {
+            Ok(proto::UpdateTaskResponse { version, scheduled_time_ms, .. }) => {
+                let due_ms =
+                    if scheduled_time_ms == PAUSED_DUE_MS { due_ms } else { scheduled_time_ms };
+                Ok((CallResult::Edited { due_ms }, EditOutcome::Applied { version }))
             }
-            Updated::Conflict { .. } => CallResult::EditConflict,
-            Updated::NotFound => CallResult::NotFound,
-        })
-        .await
+            Err(error) => rejected_edit(error).map(|result| (result, EditOutcome::Rejected)),
+        });
+        self.record_ok(call, response, |(result, _)| result.clone())
+            .map(|result| result.map(|(_, edit)| edit))
+            .await
     }
 
     pub async fn pause(
         &self,
         payload: Payload,
         task: TaskId,
-    ) -> Result<Option<Paused>, ClientError> {
+    ) -> Result<Option<proto::PauseTaskResponse>, ClientError> {
         let call = Call::Pause { token: payload.token, task: task.to_string() };
-        self.record(call, self.client.pause(task), |paused| match paused {
-            Some(paused) => CallResult::Paused { in_flight: paused.maybe_in_flight },
+        self.record(call, self.set_paused(task, true), |paused| match paused {
+            Some(paused) => CallResult::Paused {
+                in_flight: paused.occurrence_in_flight.zip(paused.attempt_in_flight),
+            },
             None => CallResult::NotFound,
         })
         .await
@@ -137,42 +166,46 @@ impl Requester {
     /// Returns whether there was a response.
     pub async fn resume(&self, payload: Payload, task: TaskId) -> bool {
         let call = Call::Resume { token: payload.token, task: task.to_string() };
-        let result = self.record(call, self.client.resume(task), |resumed| match resumed {
+        let result = self.record(call, self.set_paused(task, false), |resumed| match resumed {
             Some(_) => CallResult::Resumed,
             None => CallResult::NotFound,
         });
         result.await.is_ok()
     }
 
+    async fn set_paused(
+        &self,
+        task: TaskId,
+        paused: bool,
+    ) -> Result<Option<proto::PauseTaskResponse>, ClientError> {
+        let task_id = task.to_string();
+        let request = proto::PauseTaskRequest { task_id, paused, note: String::new() };
+        found(self.client.call(request).await)
+    }
+
     pub async fn get(&self, payload: Payload, task: TaskId) {
         let call = Call::Get { token: payload.token, task: task.to_string() };
-        self.record_ok(call, self.client.get(task), |found| match found {
-            None => CallResult::NotFound,
-            Some(view) => CallResult::Found {
-                due_ms: view.due_ms,
+        let request = proto::GetTaskRequest { task_id: task.to_string(), ..Default::default() };
+        let response =
+            self.client.call(request).map(|response| found(response.map(|get| get.task)));
+        self.record_ok(call, response, |task| match task {
+            Some(Some(view)) if view.ended_ms == 0 => CallResult::Found {
+                due_ms: view.expiration_ms,
                 occurrence: view.occurrence,
                 attempt: view.attempt,
                 version: Payload::parse(&view.payload).map_or(0, |payload| payload.version),
             },
+            _ => CallResult::NotFound,
         })
         .await;
     }
 
     /// Lists all of this client's tasks, recording the pages as one operation.
     pub async fn list(&self) {
-        let pages = async {
-            let mut tasks = Vec::new();
-            let mut token = String::new();
-            loop {
-                let filter = TaskFilter { limit: PAGE_SIZE, token, ..Default::default() };
-                let page = self.client.list(filter).await?;
-                tasks.extend(page.tasks.into_iter().map(|view| view.task_id.to_string()));
-                match page.next_token {
-                    Some(next) => token = next,
-                    None => return Ok(tasks),
-                }
-            }
-        };
+        let pages = unfinished_tasks(&self.client)
+            .page_size(PAGE_SIZE)
+            .all()
+            .map(|tasks| Ok(Vec::from_iter(tasks?.into_iter().map(|task| task.task_id))));
         let call = Call::List { client: self.client_id.to_string() };
         self.record_ok(call, pages, |tasks| CallResult::Listed { tasks: tasks.clone() }).await;
     }
@@ -207,5 +240,18 @@ impl Requester {
         }
         self.recorder.record(EventType::End(process, end));
         result
+    }
+}
+
+/// Converts a rejection that reports the state of the task, and returns any other error.
+fn rejected_edit(error: ClientError) -> Result<CallResult, ClientError> {
+    let ClientError::Server { code, in_flight, .. } = error else { return Err(error) };
+    match (code, in_flight) {
+        (Code::TooLate, Some((occurrence, attempt))) => {
+            Ok(CallResult::EditTooLate { occurrence, attempt })
+        }
+        (Code::TooLate | Code::NotFound, _) => Ok(CallResult::NotFound),
+        (Code::Conflict, _) => Ok(CallResult::EditConflict),
+        _ => Err(error),
     }
 }

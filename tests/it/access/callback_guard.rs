@@ -14,13 +14,14 @@ use std::time::Instant;
 use crate::common::cluster::Cluster;
 use crate::common::etcd::Etcd;
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess, inject_fault};
+use crate::common::tasks::TaskRequests;
 use crate::common::{TIMEOUT, eventually};
-use boomerang_client::{
-    Client, Credentials, DeadLetterFilter, Due, Options, Registration, TaskSettings,
-};
+use boomerang_client::{Client, Credentials, Options, api};
 use boomerang_core::locks::Mutex;
-use boomerang_core::{Backoff, Callback, FailureClass, Retry, TaskId};
+use boomerang_core::{Backoff, Callback, Retry, TaskId};
 use boomerang_receiver::{Received, Receiver};
+use boomerang_wire::convert::{callback_to, dead_letter_to, retry_to};
+use boomerang_wire::proto;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::mpsc;
 
@@ -72,43 +73,38 @@ impl Fixture {
             interval_max_ms: 1,
             jitter_percent: 0,
         };
-        let callback = Some(Callback::from_url(url).unwrap().unwrap());
-        let task = Registration {
+        let callback = Some(callback_to(&Callback::from_url(url).unwrap().unwrap()));
+        let task = proto::Task {
             payload: bytes::Bytes::from_static(b"payload"),
-            due: Due::In(0),
-            settings: TaskSettings {
-                callback,
-                retry: Some(retry),
-                dead_letters: Some(self.dead_letter_url.clone()),
-            },
-            ..Registration::default()
+
+            callback,
+            retry: Some(retry_to(&retry)),
+            dlq: Some(dead_letter_to(&self.dead_letter_url)),
+            ..proto::Task::default()
         };
-        let registered = self.client.register(task).await;
+        let registered = self.client.create(task).await;
         registered.map(|registered| registered.task_id).map_err(|error| error.to_string())
     }
 
     /// Registers a task for `url`, waits until both attempts fail, and returns the last failure's
     /// class and text.
-    async fn failure(&mut self, url: &str) -> (FailureClass, String) {
+    async fn failure(&mut self, url: &str) -> (String, String) {
         let task_id = self.register(url).await;
         let copy = tokio::time::timeout(TIMEOUT, self.deliveries.recv()).await;
         let copy = copy.unwrap_or_else(|_| panic!("{url}: no dead letter copy arrived")).unwrap();
         assert_eq!(copy.task_id, task_id, "{url}");
-        let filter = DeadLetterFilter { task_id: Some(task_id), ..Default::default() };
-        let page = self.client.dead_letter_page(&filter, 1, "").await.unwrap();
-        let dead_letter =
-            page.dead_letters.into_iter().next().unwrap_or_else(|| panic!("{url}: no dead letter"));
+        let filter =
+            api::DeadLetterFilter { task: Some(task_id.to_string()), ..Default::default() };
+        let listed = self.client.list_dead_letters(filter).next().await.unwrap();
+        let dead_letter = listed.unwrap_or_else(|| panic!("{url}: no dead letter"));
         assert_eq!(dead_letter.attempts, 2, "{url}: must be retried like any other failure");
         let failure = dead_letter.failure.unwrap();
-        (failure.class.unwrap(), failure.text)
+        (failure.class, failure.error)
     }
 
     async fn assert_forbidden(&mut self, url: &str, expected: &str) {
         let (class, text) = self.failure(url).await;
-        assert!(
-            class == FailureClass::Forbidden && text.contains(expected),
-            "{url}: {class}: {text}"
-        );
+        assert!(class == "forbidden" && text.contains(expected), "{url}: {class}: {text}");
     }
 }
 
@@ -193,7 +189,7 @@ async fn callbacks_to_cluster_nodes_and_etcd_are_forbidden() {
     // Other addresses are allowed.
     let (address, count) = counting_listener(ANY_LOCAL_PORT).await;
     let (class, text) = fixture.failure(&format!("tcp://{address}")).await;
-    assert!(class == FailureClass::Broken && count.load(Ordering::Relaxed) > 0, "{class}: {text}");
+    assert!(class == "broken" && count.load(Ordering::Relaxed) > 0, "{class}: {text}");
 }
 
 /// A DNS server that resolves each name to one address on the first query and to another on later
@@ -284,7 +280,7 @@ async fn dns_rebinding_cannot_bypass_guard() {
     // Without an open connection, the node resolves the name again after a few seconds.
     drop(receiver);
     let start = Instant::now();
-    while fixture.failure(&format!("tcp://name-0.test:{port}")).await.0 != FailureClass::Forbidden {
+    while fixture.failure(&format!("tcp://name-0.test:{port}")).await.0 != "forbidden" {
         assert!(start.elapsed() < TIMEOUT, "the node keeps using the first resolved address");
     }
     assert!(
@@ -302,7 +298,7 @@ async fn dev_node_allows_loopback_callbacks_except_to_itself() {
     let mut fixture = Fixture::new(|_| node.insert(NodeProcess::start_dev()).started.tcp).await;
     let (address, count) = counting_listener(ANY_LOCAL_PORT).await;
     let (class, text) = fixture.failure(&format!("tcp://{address}")).await;
-    assert!(class == FailureClass::Broken && count.load(Ordering::Relaxed) > 0, "{class}: {text}");
+    assert!(class == "broken" && count.load(Ordering::Relaxed) > 0, "{class}: {text}");
     let started = node.as_ref().unwrap().started.clone();
     for endpoint in [started.tcp, started.http] {
         fixture.assert_forbidden(&format!("http://{endpoint}/"), CLUSTER_ADDRESS_ERROR).await;
@@ -329,11 +325,8 @@ async fn guard_applies_to_dead_letter_copies() {
             (node.metric("boomerang_attempts_failed_total") >= 3.0).then_some(())
         })
     });
-    let filter = DeadLetterFilter { task_id: Some(task_id), ..Default::default() };
-    assert_eq!(
-        fixture.client.dead_letter_page(&filter, 1, "").await.unwrap().dead_letters.len(),
-        1
-    );
+    let filter = api::DeadLetterFilter { task: Some(task_id.to_string()), ..Default::default() };
+    assert_eq!(fixture.client.list_dead_letters(filter).all().await.unwrap().len(), 1);
     assert_eq!(count.load(Ordering::Relaxed), 0, "a dead letter copy reached a forbidden address");
 }
 
@@ -351,8 +344,5 @@ async fn disabled_guard_is_detected() {
     .await;
     let (address, count) = counting_listener(ANY_LOCAL_PORT).await;
     let (class, text) = fixture.failure(&format!("tcp://{address}")).await;
-    assert!(
-        class != FailureClass::Forbidden && count.load(Ordering::Relaxed) > 0,
-        "{class}: {text}"
-    );
+    assert!(class != "forbidden" && count.load(Ordering::Relaxed) > 0, "{class}: {text}");
 }

@@ -2,14 +2,13 @@
 //! log.
 
 use boomerang_service::auth::test_issuer as issuer;
+use boomerang_wire::convert::callback_to;
+use boomerang_wire::proto::client_deregistration_request::Tasks;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use boomerang_client::{
-    Cancelled, Client, ClientError, ClientSettings, Credentials, Due, Options, Registration,
-    TaskDisposition, TaskFilter, TaskSettings,
-};
+use boomerang_client::{Client, ClientError, Credentials, Options};
 use boomerang_core::{Callback, CallbackOptions, ClientId, Protocol, Secret};
 use boomerang_receiver::{Received, Receiver, Reply};
 use boomerang_testkit::assert_timing;
@@ -25,6 +24,7 @@ use tokio::sync::mpsc;
 
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess, serve_until_exit};
 use crate::common::raw::RawConnection;
+use crate::common::tasks::{TaskRequests, list_unfinished, new_client};
 use crate::common::three_nodes::ThreeNodes;
 use crate::common::{self, until};
 
@@ -52,13 +52,21 @@ async fn login(
 }
 
 async fn put_client(admin: &Client, name: &str, roles: &[&str]) {
-    let roles = roles.iter().map(|role| role.parse().unwrap()).collect();
-    let settings = ClientSettings { roles, ..ClientSettings::new(name.parse().unwrap(), "secret") };
-    admin.register_client(settings).await.unwrap();
+    let roles = roles.iter().map(|role| role.to_string()).collect();
+    let settings = proto::ClientRegistrationRequest { roles, ..new_client(name, "secret") };
+    admin.call(settings).await.unwrap();
 }
 
-fn task_due_in_an_hour() -> Registration {
-    Registration { due: Due::In(3_600_000), ..Registration::default() }
+fn remove_client(name: &str, tasks: Tasks) -> proto::ClientDeregistrationRequest {
+    proto::ClientDeregistrationRequest { client_id: name.into(), tasks: tasks.into() }
+}
+
+fn new_api_key(client: &str, valid_for_ms: u64) -> proto::CreateApiKeyRequest {
+    proto::CreateApiKeyRequest { client_id: client.into(), valid_for_ms, ..Default::default() }
+}
+
+fn task_due_in_an_hour() -> proto::Task {
+    proto::Task { delay_ms: 3_600_000, ..proto::Task::default() }
 }
 
 fn assert_unauthorized<T: std::fmt::Debug>(description: &str, result: Result<T, ClientError>) {
@@ -70,50 +78,59 @@ fn assert_unauthorized<T: std::fmt::Debug>(description: &str, result: Result<T, 
 async fn namespaces_isolate_tasks_and_roles() {
     let node = NodeProcess::start(&[]);
     let admin = login(&node, "admin", None).await.unwrap();
-    admin.put_namespace(&"shop".parse().unwrap(), "what is sold").await.unwrap();
+    admin
+        .call(proto::PutNamespaceRequest {
+            name: "shop".into(),
+            note: "what is sold".into(),
+            ..Default::default()
+        })
+        .await
+        .unwrap();
     put_client(&admin, "till", &["producer@shop"]).await;
     put_client(&admin, "guard", &["operator@shop", "viewer"]).await;
 
     // A client with a role in only one namespace logs in to that namespace by default.
     let producer = login(&node, "till", None).await.unwrap();
-    let shop_task = producer.register(task_due_in_an_hour()).await.unwrap().task_id;
-    let default_task = admin.register(task_due_in_an_hour()).await.unwrap().task_id;
+    let shop_task = producer.create(task_due_in_an_hour()).await.unwrap().task_id;
+    let default_task = admin.create(task_due_in_an_hour()).await.unwrap().task_id;
     assert_eq!(
-        admin.get(shop_task).await.unwrap(),
+        admin.get_unfinished(shop_task).await.unwrap(),
         None,
         "a task in another namespace must not be visible"
     );
     let shop_admin = login(&node, "admin", Some("shop")).await.unwrap();
     assert!(
-        shop_admin.get(shop_task).await.unwrap().is_some(),
+        shop_admin.get_unfinished(shop_task).await.unwrap().is_some(),
         "a global administrator should be able to access every namespace"
     );
-    let listed = shop_admin.list(TaskFilter::default()).await.unwrap().tasks;
+    let listed = shop_admin.call(list_unfinished()).await.unwrap().tasks;
     assert_eq!(
-        listed.iter().map(|task| task.task_id).collect::<Vec<_>>(),
-        [shop_task],
+        listed.into_iter().map(|task| task.task_id).collect::<Vec<_>>(),
+        [shop_task.to_string()],
         "a listing should cover only one namespace"
     );
 
     let operator = login(&node, "guard", None).await.unwrap();
     assert!(
-        operator.get(default_task).await.unwrap().is_some(),
+        operator.get_unfinished(default_task).await.unwrap().is_some(),
         "a viewer should be able to read other clients' tasks"
     );
-    assert_unauthorized("cancelling a task as a viewer", operator.cancel(default_task).await);
+    assert_unauthorized(
+        "cancelling a task as a viewer",
+        operator.cancel_task(&default_task.to_string()).await,
+    );
     let operator = login(&node, "guard", Some("shop")).await.unwrap();
     assert_unauthorized(
         "registering a task as an operator",
-        operator.register(task_due_in_an_hour()).await,
+        operator.create(task_due_in_an_hour()).await,
     );
     assert_eq!(
-        operator.cancel(default_task).await.unwrap(),
-        Cancelled::NotFound,
+        operator.cancel_task(&default_task.to_string()).await.unwrap_err().status(),
+        Some(Status::NotFound),
         "a role should apply only in its namespace"
     );
-    assert_eq!(
-        operator.cancel(shop_task).await.unwrap(),
-        Cancelled::Cancelled,
+    assert!(
+        !operator.cancel_task(&shop_task.to_string()).await.unwrap().in_flight,
         "an operator should be able to cancel any task"
     );
     assert_unauthorized(
@@ -157,20 +174,19 @@ fn open_sessions(
 async fn revoking_key_or_role_ends_sessions_on_every_node() {
     let cluster = ThreeNodes::start();
     let admin = login(&cluster.nodes[0], "admin", None).await.unwrap();
-    let orders: ClientId = "orders".parse().unwrap();
     let password_handshake = proto::AuthHandshake {
-        client_id: orders.to_string(),
+        client_id: "orders".into(),
         password: "secret".into(),
         protocol: PROTOCOL,
         ..Default::default()
     };
     put_client(&admin, "orders", &["producer", "viewer"]).await;
-    let api_key = admin.create_api_key(&orders, "a test", None).await.unwrap();
+    let api_key = admin.call(new_api_key("orders", 0)).await.unwrap();
     let key_handshake =
         proto::AuthHandshake { token: api_key.key, protocol: PROTOCOL, ..Default::default() };
     let key_sessions = open_sessions(&cluster, &key_handshake);
     let password_sessions = open_sessions(&cluster, &password_handshake);
-    admin.revoke_api_key(&api_key.key_id).await.unwrap();
+    admin.call(proto::RevokeApiKeyRequest { key_id: api_key.key_id }).await.unwrap();
     assert_sessions_end(key_sessions, "key revocation");
     put_client(&admin, "orders", &["producer"]).await;
     assert_sessions_end(password_sessions, "role removal");
@@ -184,23 +200,21 @@ async fn removing_client_cancels_its_tasks_on_all_nodes() {
     let admin = login(&cluster.nodes[0], "admin", None).await.unwrap();
     put_client(&admin, "orders", &["producer"]).await;
     let orders = login(&cluster.nodes[0], "orders", None).await.unwrap();
-    let registered = orders.register_batch(vec![task_due_in_an_hour(); TASKS]).await.unwrap();
+    let registered = orders.create_batch(vec![task_due_in_an_hour(); TASKS]).await.unwrap();
     // A batch without idempotency keys goes to one shard. Keys spread the other tasks over the
     // shards of all nodes.
     let mut task_ids: Vec<_> =
         registered.into_iter().map(|result| result.unwrap().task_id).collect();
     for n in 0..20 {
-        let idempotency_key =
-            Some(boomerang_client::IdempotencyKey { key: n.to_string(), ttl_ms: None });
-        let task = Registration { idempotency_key, ..task_due_in_an_hour() };
-        task_ids.push(orders.register(task).await.unwrap().task_id);
+        let idempotency_key = n.to_string();
+        let task = proto::Task { idempotency_key, ..task_due_in_an_hour() };
+        task_ids.push(orders.create(task).await.unwrap().task_id);
     }
-    let name: ClientId = "orders".parse().unwrap();
-    let removed = admin.deregister_client(&name, TaskDisposition::Cancel).await.unwrap();
+    let removed = admin.call(remove_client("orders", Tasks::Cancel)).await.unwrap();
     assert_eq!((removed.tasks, removed.more), (task_ids.len() as u64, false));
     for task_id in task_ids {
         assert_eq!(
-            admin.get(task_id).await.unwrap(),
+            admin.get_unfinished(task_id).await.unwrap(),
             None,
             "the removed client's task must be cancelled"
         );
@@ -224,23 +238,21 @@ async fn session_expires_with_its_api_key() {
     let node = NodeProcess::start(&[]);
     let admin = login(&node, "admin", None).await.unwrap();
     put_client(&admin, "orders", &[]).await;
-    let orders: ClientId = "orders".parse().unwrap();
-    let api_key =
-        admin.create_api_key(&orders, "for a moment", Some(Duration::from_secs(3))).await.unwrap();
+    let api_key = admin.call(new_api_key("orders", 3_000)).await.unwrap();
     let key_client =
         Client::connect(options(&node, Credentials::Token(api_key.key))).await.unwrap();
-    key_client.register(task_due_in_an_hour()).await.unwrap();
-    let error = until("the API key expires", async || {
-        key_client.register(task_due_in_an_hour()).await.err()
-    })
-    .await;
+    key_client.create(task_due_in_an_hour()).await.unwrap();
+    let error =
+        until("the API key expires", async || key_client.create(task_due_in_an_hour()).await.err())
+            .await;
     assert_eq!(
         error.status(),
         Some(Status::Unauthorized),
         "an expired key must not open a new session: {error}"
     );
-    let (keys, _) = admin.api_keys(Some(&orders), "").await.unwrap();
-    assert_eq!((keys.len(), Some(keys[0].expires_at_ms)), (1, api_key.expires_at_ms));
+    let request = proto::ListApiKeysRequest { client_id: "orders".into(), ..Default::default() };
+    let keys = admin.call(request).await.unwrap().keys;
+    assert_eq!((keys.len(), keys[0].expires_at_ms), (1, api_key.expires_at_ms));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -254,10 +266,9 @@ async fn audit_log_persists_admin_actions_and_rejected_logins() {
             Client::connect(options(&node, password("orders", "guessed"))).await,
         );
     }
-    let orders: ClientId = "orders".parse().unwrap();
-    admin.deregister_client(&orders, TaskDisposition::Reject).await.unwrap();
+    admin.call(remove_client("orders", Tasks::Reject)).await.unwrap();
     let entries = async |admin: &Client| {
-        let page = admin.audit(String::new(), 0).await.unwrap();
+        let page = admin.call(proto::ListAuditRequest::default()).await.unwrap();
         let lines = page.entries.into_iter().map(|entry| {
             let source = if entry.address.is_empty() { "node".to_owned() } else { entry.address };
             format!(
@@ -316,9 +327,12 @@ async fn secrets_key_encrypts_webhook_secrets_at_rest() {
         let url = format!("http://{}/due", receiver.local_addr());
         let options = CallbackOptions { secret, ..CallbackOptions::default() };
         let callback = Callback::new(Protocol::Http, &url).unwrap().with_options(options).unwrap();
-        let settings = TaskSettings { callback: Some(callback), ..TaskSettings::default() };
-        let registration = Registration { due: Due::In(500), settings, ..Registration::default() };
-        let task_id = admin.register(registration).await.unwrap().task_id;
+        let registration = proto::Task {
+            delay_ms: 500,
+            callback: Some(callback_to(&callback)),
+            ..proto::Task::default()
+        };
+        let task_id = admin.create(registration).await.unwrap().task_id;
         assert_eq!(
             any_file_contains(&node.data_dir(), SECRET.as_bytes()),
             is_readable,
@@ -410,7 +424,10 @@ async fn jwt_grants_access_until_it_expires() {
         ["--jwt-keys", keys.to_str().unwrap(), "--jwt-issuer", "us", "--jwt-audience", "boomerang"];
     let node = NodeProcess::start(&[&flags[..], &["--jwt-leeway", "0s"]].concat());
     let admin = login(&node, "admin", None).await.unwrap();
-    admin.put_namespace(&"shop".parse().unwrap(), "").await.unwrap();
+    admin
+        .call(proto::PutNamespaceRequest { name: "shop".into(), ..Default::default() })
+        .await
+        .unwrap();
     let now_s = common::now_ms() / 1000;
     let claims = |exp: u64, roles: &[&str]| json!({ "iss": "us", "aud": "boomerang", "sub": "lena", "exp": exp, "roles": roles });
     let connect =
@@ -422,20 +439,20 @@ async fn jwt_grants_access_until_it_expires() {
     ))
     .await
     .unwrap();
-    let task_id = lena.register(task_due_in_an_hour()).await.unwrap().task_id;
+    let task_id = lena.create(task_due_in_an_hour()).await.unwrap().task_id;
     let second_session =
         connect(hs256_token(SHARED_SECRET, &claims(now_s + 3_600, &["producer@shop"])))
             .await
             .unwrap();
     assert!(
-        second_session.get(task_id).await.unwrap().is_some(),
+        second_session.get_unfinished(task_id).await.unwrap().is_some(),
         "tokens with the same subject should identify the same client"
     );
     // A registered client named like the JWT's subject is a different identity.
     put_client(&admin, "lena", &["producer@shop"]).await;
     let registered_client = login(&node, "lena", None).await.unwrap();
     assert_eq!(
-        registered_client.get(task_id).await.unwrap(),
+        registered_client.get_unfinished(task_id).await.unwrap(),
         None,
         "a registered client must not see the JWT subject's tasks"
     );
@@ -468,8 +485,7 @@ async fn jwt_grants_access_until_it_expires() {
     let short_lived =
         connect(hs256_token(SHARED_SECRET, &claims(expires_s, &["viewer"]))).await.unwrap();
     let error =
-        until("the JWT expires", async || short_lived.list(TaskFilter::default()).await.err())
-            .await;
+        until("the JWT expires", async || short_lived.call(list_unfinished()).await.err()).await;
     assert_eq!(
         error.status(),
         Some(Status::Unauthorized),

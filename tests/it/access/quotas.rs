@@ -5,14 +5,13 @@ use std::time::{Duration, Instant};
 
 use crate::common::cluster::Cluster;
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
+use crate::common::tasks::{TaskRequests, new_client};
 use crate::common::three_nodes::ThreeNodes;
 use crate::common::{eventually, until};
-use boomerang_client::{
-    Client, ClientError, ClientSettings, Credentials, Due, Options, Registration,
-};
-use boomerang_core::{Callback, Protocol, Quota};
+use boomerang_client::{Client, ClientError, Credentials, Options};
+use boomerang_core::{Callback, Protocol};
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::{self, GetStatsRequest, boomerang_envelope::Payload};
+use boomerang_wire::proto::{self, GetStatsRequest, Quota, boomerang_envelope::Payload};
 use futures::future::join_all;
 
 const TASKS_MAX: u64 = 1_000;
@@ -30,8 +29,8 @@ async fn login(node: &NodeProcess, name: &str, password: &str) -> Client {
     Client::connect(options).await.unwrap()
 }
 
-fn task_due_in_an_hour() -> Registration {
-    Registration { due: Due::In(3_600_000), ..Registration::default() }
+fn task_due_in_an_hour() -> proto::Task {
+    proto::Task { delay_ms: 3_600_000, ..proto::Task::default() }
 }
 
 fn is_stored<T>(result: Result<T, ClientError>) -> bool {
@@ -49,8 +48,10 @@ fn is_stored<T>(result: Result<T, ClientError>) -> bool {
 /// Creates a client with `quota` and returns one connection to each node.
 async fn connect_with_quota(cluster: &ThreeNodes, name: &str, quota: Quota) -> Vec<Client> {
     let admin = login(&cluster.nodes[0], "admin", ADMIN_PASSWORD).await;
-    admin.register_client(ClientSettings::new(name.parse().unwrap(), "secret")).await.unwrap();
-    admin.put_quota(Some(&name.parse().unwrap()), quota).await.unwrap();
+    admin.call(new_client(name, "secret")).await.unwrap();
+    let request =
+        proto::PutQuotaRequest { client_id: name.into(), quota: Some(quota), ..Default::default() };
+    admin.call(request).await.unwrap();
     for node in 0..cluster.nodes.len() {
         let mut admin = cluster.proto_client(node, false);
         eventually("the node has received the quota", || {
@@ -60,7 +61,7 @@ async fn connect_with_quota(cluster: &ThreeNodes, name: &str, quota: Quota) -> V
             else {
                 return None;
             };
-            usage.client?.quota.filter(|quota| *quota != proto::Quota::default())
+            usage.client?.quota.filter(|quota| *quota != Quota::default())
         });
     }
     join_all(cluster.nodes.iter().map(|node| login(node, name, "secret"))).await
@@ -100,10 +101,10 @@ async fn register_over_quota(clients: &[Client]) -> u64 {
     let registrations = workers.map(async |(client, number)| {
         let mut stored = 0;
         for _ in 0..TASKS_MAX / 32 {
-            stored += u64::from(is_stored(client.register(task_due_in_an_hour()).await));
+            stored += u64::from(is_stored(client.create(task_due_in_an_hour()).await));
             if number == 0 {
                 let results =
-                    client.register_batch(vec![task_due_in_an_hour(); BATCH]).await.unwrap();
+                    client.create_batch(vec![task_due_in_an_hour(); BATCH]).await.unwrap();
                 stored +=
                     results.into_iter().map(|result| u64::from(is_stored(result))).sum::<u64>();
             }
@@ -117,7 +118,7 @@ async fn fill_the_quota(clients: &[Client]) -> Result<(), String> {
     let stored = register_over_quota(clients).await;
     // If a node is too busy to respond, other replicas report its usage, and they may lag.
     until("the reported usage matches the acknowledged tasks", || async {
-        let usage = clients[0].usage(None, false).await.unwrap();
+        let usage = clients[0].call(GetStatsRequest::default()).await.unwrap();
         (usage.client.unwrap().tasks == stored).then_some(())
     })
     .await;
@@ -135,7 +136,7 @@ async fn register_at_full_speed(clients: &[Client]) -> Result<(), String> {
     let registering = clients.iter().flat_map(|client| [client; 8]).map(async |client| {
         let mut stored = 0;
         while start.elapsed() < duration {
-            stored += u64::from(is_stored(client.register(task_due_in_an_hour()).await));
+            stored += u64::from(is_stored(client.create(task_due_in_an_hour()).await));
         }
         stored
     });
@@ -152,16 +153,16 @@ async fn register_at_full_speed(clients: &[Client]) -> Result<(), String> {
 #[ignore = "ci: cluster"]
 async fn quotas_hold_across_nodes() {
     let cluster = ThreeNodes::start();
-    let tasks = Quota { tasks: Some(TASKS_MAX), ..Quota::default() };
+    let tasks = Quota { tasks: TASKS_MAX, ..Quota::default() };
     // The quota coordinator's first response counts as an incomplete check. Trigger it now, so that
     // it cannot excuse a failure of the first round.
     let warmup = connect_with_quota(&cluster, "early", tasks).await;
     until("the quota coordinator has started", || async {
-        warmup[0].register(task_due_in_an_hour()).await.ok()
+        warmup[0].create(task_due_in_an_hour()).await.ok()
     })
     .await;
     assert_quota_holds(&cluster, "tasks", tasks, fill_the_quota).await;
-    let rate = Quota { registrations_per_second: Some(REGISTRATIONS_MAX), ..Quota::default() };
+    let rate = Quota { registrations_per_second: REGISTRATIONS_MAX, ..Quota::default() };
     assert_quota_holds(&cluster, "rate", rate, register_at_full_speed).await;
 }
 
@@ -170,8 +171,7 @@ async fn quotas_hold_across_nodes() {
 async fn per_node_counting_fault_exceeds_quota() {
     let cluster = ThreeNodes::from_nodes(Cluster::with_fault(3, "count-local-only").nodes);
     let clients =
-        connect_with_quota(&cluster, "shop", Quota { tasks: Some(TASKS_MAX), ..Quota::default() })
-            .await;
+        connect_with_quota(&cluster, "shop", Quota { tasks: TASKS_MAX, ..Quota::default() }).await;
     let stored = register_over_quota(&clients).await;
     assert!(
         stored > TASKS_MAX * 101 / 100,

@@ -10,11 +10,11 @@ use crate::common::node::{
     ADMIN_PASSWORD, NodeProcess, TOOL_TIMEOUT, boomerang, boomtool, run_boomerang, run_to_exit,
     serve_until_exit,
 };
+use crate::common::tasks::{list_unfinished, new_client};
 use crate::common::{eventually, until};
-use boomerang_client::{
-    Client, ClientError, ClientSettings, Credentials, Options, TaskDisposition, TaskFilter, Tls,
-};
+use boomerang_client::{Client, ClientError, Credentials, Options, Tls};
 use boomerang_testkit::{Certs, Signal};
+use boomerang_wire::proto;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -78,7 +78,7 @@ fn tls_listeners_reject_plaintext() {
     let http = node.started.http;
     block_on(async {
         let client = login(tcp, Some(tls(&node_certs))).await.unwrap();
-        client.list(TaskFilter::default()).await.unwrap();
+        client.call(list_unfinished()).await.unwrap();
         let error = format!("{:?}", login(tcp, Some(tls(&foreign_certs))).await.err().unwrap());
         assert!(error.contains("InvalidCertificate"), "{error}");
         assert!(login(tcp, None).await.is_err(), "login without TLS should fail");
@@ -202,14 +202,14 @@ fn client_certificate_authenticates_client() {
         assert_rejected(dir.path(), "orders", "names 'orders', and no such client is registered")
             .await;
         assert_rejected(other_dir.path(), "admin", "UnknownCA").await;
-        admin
-            .register_client(ClientSettings::new("orders".parse().unwrap(), "not used"))
-            .await
-            .unwrap();
+        admin.call(new_client("orders", "not used")).await.unwrap();
         let orders =
             login_with_certificate(&node, &node_certs, dir.path(), "orders").await.unwrap();
         let error = orders
-            .deregister_client(&"admin".parse().unwrap(), TaskDisposition::Keep)
+            .call(proto::ClientDeregistrationRequest {
+                client_id: "admin".into(),
+                ..Default::default()
+            })
             .await
             .unwrap_err()
             .to_string();
@@ -226,7 +226,7 @@ fn client_certificate_authenticates_client() {
         std::fs::write(dir.path().join("soon.key"), key.serialize_pem()).unwrap();
         let orders = login_with_certificate(&node, &node_certs, dir.path(), "soon").await.unwrap();
         let error = until("the session ends when its certificate expires", async || {
-            orders.list(TaskFilter::default()).await.err()
+            orders.call(list_unfinished()).await.err()
         })
         .await;
         assert!(error.to_string().contains("the certificate has expired"), "{error}");
@@ -273,7 +273,7 @@ fn certificate_reload_keeps_connections_open() {
     copy(&new_cert, &cert);
     eventually("the new certificate is in use", || can_connect(tls(&new_certs)).then_some(()));
     assert!(!can_connect(tls(&old_certs)), "the old certificate should no longer be in use");
-    runtime.block_on(existing_client.list(TaskFilter::default())).unwrap();
+    runtime.block_on(existing_client.call(list_unfinished())).unwrap();
     assert!(
         !node.log().contains("certificate expires soon"),
         "a long-lived certificate should not cause an expiry warning"

@@ -1,6 +1,7 @@
 //! Tests that the cluster emits events when a node goes down and comes back up.
 
-use boomerang_client::{Client, Credentials, EventCursor, EventFilter, EventKind, Options};
+use boomerang_client::api::{EventFilter, EventKind};
+use boomerang_client::{Client, Credentials, Options};
 
 use crate::common::node::ADMIN_PASSWORD;
 use crate::common::three_nodes::ThreeNodes;
@@ -12,14 +13,15 @@ async fn wait_for_event(
     client: &Client,
     event_type: EventKind,
     node_id: u64,
-    after: EventCursor,
-) -> EventCursor {
-    let filter = EventFilter { event_types: vec![event_type], ..EventFilter::default() };
+    after: Option<String>,
+) -> String {
     until(&format!("a {event_type:?} event is emitted for node {node_id}"), || async {
         // The request fails while any shard has no leader.
-        let page = client.events(filter.clone(), after.clone()).await.ok()?;
+        let filter =
+            EventFilter { event: vec![event_type], cursor: after.clone(), ..Default::default() };
+        let page = client.list_events(filter).await.ok()?;
         let event = page.events.into_iter().find(|event| event.about_node == Some(node_id))?;
-        Some(EventCursor::After(event.token))
+        Some(event.id)
     })
     .await
 }
@@ -38,7 +40,7 @@ async fn down_and_up_events_cover_the_reporting_node() {
             .unwrap();
     // Node 2 leads shard 0, which makes it the node that reports liveness events.
     cluster.nodes[1].kill();
-    let down = wait_for_event(&client, EventKind::NodeDown, 2, EventCursor::Oldest).await;
+    let down = wait_for_event(&client, EventKind::NodeDown, 2, None).await;
     cluster.nodes[1].restart();
-    wait_for_event(&client, EventKind::NodeUp, 2, down).await;
+    wait_for_event(&client, EventKind::NodeUp, 2, Some(down)).await;
 }

@@ -12,13 +12,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use boomerang_client::{
-    Client, ClusterNodes, Credentials, Due, Options, RaftGroups, Registered, Registration,
-    TaskSettings,
-};
+use boomerang_client::{Client, Credentials, Options};
 use boomerang_core::locks::Mutex;
 use boomerang_core::{Callback, Protocol};
+use boomerang_wire::convert::callback_to;
 use boomerang_wire::proto::raft_group::State;
+use boomerang_wire::proto::{self, ClusterNodes, RaftGroups};
 use etcd_client::{AlarmAction, AlarmType};
 use tokio::time::MissedTickBehavior;
 
@@ -27,6 +26,7 @@ use crate::common::node::{
     ADMIN_PASSWORD, NodeProcess, Release, administer, free_address, serve_until_exit,
 };
 use crate::common::receiver::Receiver;
+use crate::common::tasks::{Created, TaskRequests};
 use crate::common::{
     corrupt_payload, corrupt_sst_files, corrupt_wal, eventually_within, random_payloads,
 };
@@ -144,7 +144,7 @@ impl TestCluster {
 }
 
 fn describe_groups(groups: &RaftGroups) -> Vec<String> {
-    let replicas = |group: &boomerang_client::RaftGroup| -> Vec<String> {
+    let replicas = |group: &proto::RaftGroup| -> Vec<String> {
         group
             .replicas
             .iter()
@@ -159,7 +159,7 @@ fn describe_groups(groups: &RaftGroups) -> Vec<String> {
             .collect()
     };
     let line = |group| -> String {
-        let group: &boomerang_client::RaftGroup = group;
+        let group: &proto::RaftGroup = group;
         format!(
             "g{} {:?} leader {} {:?}",
             group.group,
@@ -306,14 +306,14 @@ async fn register_until_stopped(
             entry.insert(client);
         }
         let payload = format!("task {number}").into_bytes();
-        let registration = Registration {
+        let registration = proto::Task {
             payload: payload.clone().into(),
-            due: Due::In(DELAY_MS),
-            settings: TaskSettings { callback: Some(callback.clone()), ..TaskSettings::default() },
-            ..Registration::default()
+            delay_ms: DELAY_MS,
+            callback: Some(callback_to(&callback)),
+            ..proto::Task::default()
         };
-        match clients[&node].register(registration).await {
-            Ok(Registered { due_ms, .. }) => {
+        match clients[&node].create(registration).await {
+            Ok(Created { due_ms, .. }) => {
                 acknowledged.lock().insert(payload, due_ms);
             }
             // The request was rejected or its outcome is unknown. Either way, the next task gets a
@@ -453,14 +453,14 @@ fn nightly_scrub_finds_corruption_and_node_repairs_itself() {
     });
     let callback = Callback::new(Protocol::Tcp, "127.0.0.1:1").unwrap();
     for payload in &payloads {
-        let registration = Registration {
+        let registration = proto::Task {
             payload: payload.clone().into(),
-            due: Due::In(MONTHS_MS),
-            settings: TaskSettings { callback: Some(callback.clone()), ..TaskSettings::default() },
-            ..Registration::default()
+            delay_ms: MONTHS_MS,
+            callback: Some(callback_to(&callback)),
+            ..proto::Task::default()
         };
         wait_for("a task is registered", || {
-            cluster.runtime.block_on(client.register(registration.clone()))
+            cluster.runtime.block_on(client.create(registration.clone()))
         });
     }
     let wait_until_replicas_agree = || {

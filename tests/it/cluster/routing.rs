@@ -10,12 +10,10 @@ use std::time::{Duration, Instant};
 use crate::common::cluster::SHARDS;
 use crate::common::legacy::{self, ERROR, ListTasksRequest, OK, SESSION_EXPIRED};
 use crate::common::node::ADMIN_PASSWORD;
+use crate::common::tasks::{Created, TaskRequests, list_unfinished};
 use crate::common::three_nodes::{ProtoClient, ThreeNodes};
 use crate::common::{TIMEOUT, eventually, http_get};
-use boomerang_client::{
-    Cancelled, Client, ClientError, Credentials, Due, IdempotencyKey, Options, Registration,
-    TaskFilter,
-};
+use boomerang_client::{Client, ClientError, Credentials, Options};
 use boomerang_core::{
     Callback, ClientNumber, IdempotencyHash, NamespaceId, Owner, Protocol, Slot, Slots, TaskId,
 };
@@ -394,8 +392,8 @@ fn options(cluster: &ThreeNodes, nodes: &[usize], receiver: &Receiver) -> Option
     options
 }
 
-fn task_due_in(payload: String, delay_ms: u64) -> Registration {
-    Registration { payload: payload.into(), due: Due::In(delay_ms), ..Default::default() }
+fn task_due_in(payload: String, delay_ms: u64) -> proto::Task {
+    proto::Task { payload: payload.into(), delay_ms: delay_ms, ..Default::default() }
 }
 
 /// Kills a leader while thousands of registrations are in flight, and then sends more, singly and
@@ -421,17 +419,18 @@ async fn rust_client_hides_leader_failure() {
             // client has discovered the others.
             cluster.nodes[0].kill();
         }
-        pending.push(client.register_nowait(task_due_in(n.to_string(), due(n))).await.unwrap());
+        pending.push(client.send(task_due_in(n.to_string(), due(n))).await.unwrap());
     }
     let mut batches = Vec::new();
     for batch in 0..BATCHES {
         let tasks = (0..BATCH).map(|n| task_due_in(format!("{batch}.{n}"), due(n)));
-        batches.push(client.register_batch_nowait(tasks.collect()).await.unwrap());
+        batches.push(client.send_tasks(tasks.collect()).await.unwrap());
     }
     let mut expected: HashMap<TaskId, String> = HashMap::new();
     let started = Instant::now();
     for (n, pending) in pending.into_iter().enumerate() {
-        let registered_task = pending.await.unwrap_or_else(|error| panic!("task {n}: {error}"));
+        let registered_task =
+            pending.await.map(Created::from).unwrap_or_else(|error| panic!("task {n}: {error}"));
         assert!(
             !registered_task.duplicate,
             "task {n} was registered once but reported as a duplicate: {registered_task:?}"
@@ -444,8 +443,9 @@ async fn rust_client_hides_leader_failure() {
     }
     for (batch, pending) in batches.into_iter().enumerate() {
         for (n, registered_task) in pending.await.unwrap().into_iter().enumerate() {
-            let registered_task =
-                registered_task.unwrap_or_else(|error| panic!("batch {batch}, task {n}: {error}"));
+            let registered_task = registered_task
+                .map(Created::from)
+                .unwrap_or_else(|error| panic!("batch {batch}, task {n}: {error}"));
             expected.insert(registered_task.task_id, format!("{batch}.{n}"));
         }
     }
@@ -484,61 +484,57 @@ async fn rust_client_works_after_failover() {
     let client = Client::connect(options(&cluster, &[1], &receiver)).await.unwrap();
     let mut ids = Vec::new();
     for n in 0..40 {
-        let idempotency_key =
-            (n % 2 == 0).then(|| IdempotencyKey { key: format!("k{n}"), ttl_ms: None });
-        let registration = Registration { idempotency_key, ..task_due_in(n.to_string(), HOUR_MS) };
-        ids.push(client.register(registration).await.unwrap().task_id);
+        let idempotency_key = if n % 2 == 0 { format!("k{n}") } else { String::new() };
+        let registration = proto::Task { idempotency_key, ..task_due_in(n.to_string(), HOUR_MS) };
+        ids.push(client.create(registration).await.unwrap().task_id);
     }
     cluster.nodes[2].kill();
     let killed = Instant::now();
     for id in &ids {
         assert_eq!(
-            client.get(*id).await.unwrap().map(|task| task.task_id),
-            Some(*id),
+            client.get_unfinished(*id).await.unwrap().map(|task| task.task_id),
+            Some(id.to_string()),
             "task lookup after the leader was killed"
         );
     }
     println!("all {} were found {:?} after the kill", ids.len(), killed.elapsed());
-    let again = Registration {
-        idempotency_key: Some(IdempotencyKey { key: "k0".into(), ttl_ms: None }),
-        ..task_due_in("0".into(), HOUR_MS)
-    };
-    let again = client.register(again).await.unwrap();
+    let again = proto::Task { idempotency_key: "k0".into(), ..task_due_in("0".into(), HOUR_MS) };
+    let again = client.create(again).await.unwrap();
     assert!(
         again.duplicate && again.task_id == ids[0],
         "the caller's idempotency key should survive the failover: {again:?}"
     );
-    let filter = TaskFilter { limit: 1_000, ..Default::default() };
+    let filter = proto::ListTasksRequest { limit: 1_000, ..list_unfinished() };
     assert_eq!(
-        client.list(filter.clone()).await.unwrap().tasks.len(),
+        client.call(filter.clone()).await.unwrap().tasks.len(),
         ids.len(),
         "tasks listed after the leader was killed"
     );
     // Cancel half of them in one batch, which is routed to the current leaders.
     let (batch, ids) = ids.split_at(20);
-    let cancelled = client.cancel_batch(batch).await.unwrap();
+    let cancelled = client.cancel_task_batch(batch).await.unwrap();
     assert!(
-        cancelled.iter().all(|result| matches!(result, Ok(Cancelled::Cancelled))),
+        cancelled.iter().all(|result| matches!(result, Ok(task) if !task.in_flight)),
         "{cancelled:?}"
     );
     for id in ids {
         // The client does not retry a cancellation that a failover interrupts, but the failover is
         // over by now.
-        match client.cancel(*id).await {
-            Ok(cancelled) => assert_eq!(cancelled, Cancelled::Cancelled),
+        match client.cancel_task(&id.to_string()).await {
+            Ok(cancelled) => assert!(!cancelled.in_flight, "{cancelled:?}"),
             Err(ClientError::ConnectionLost { .. }) => {
                 panic!("connection lost after the failover had finished")
             }
             Err(error) => panic!("{error}"),
         }
     }
-    let remaining = client.list(filter).await.unwrap().tasks;
+    let remaining = client.call(filter).await.unwrap().tasks;
     assert!(remaining.is_empty(), "no task should remain after all were cancelled: {remaining:?}");
     // The two surviving nodes lead all shards. The killed node rejoins as a follower.
     cluster.nodes[2].restart();
     let timeout = Duration::from_secs(30);
     tokio::time::timeout(timeout, async {
-        while client.register(task_due_in("more".into(), HOUR_MS)).await.is_err() {}
+        while client.create(task_due_in("more".into(), HOUR_MS)).await.is_err() {}
     })
     .await
     .unwrap();

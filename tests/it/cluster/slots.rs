@@ -3,29 +3,28 @@
 
 use std::collections::BTreeSet;
 
-use boomerang_client::{
-    Client, Credentials, Due, IdempotencyKey, Options, Registration, TaskFilter,
-};
+use boomerang_client::{Client, Credentials, Options, api};
 use boomerang_core::timetable::{Timetable, bundled_zones};
 use boomerang_core::{Callback, Protocol, TaskId};
-use boomerang_wire::proto::{UpdateZonesRequest, ZoneData};
+use boomerang_wire::convert::timetable_to;
+use boomerang_wire::proto::{self, UpdateZonesRequest, ZoneData};
 use bytes::Bytes;
 
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
-use crate::common::tasks::register_all;
+use crate::common::tasks::{TaskRequests, create_all};
 use crate::common::{now_ms, until};
 
 const SHARDS_BEFORE: u16 = 3;
 const SHARDS_AFTER: u16 = 24;
 const TASKS: usize = 3_000;
 
-fn task_due_in_an_hour(number: usize) -> Registration {
-    let idempotency_key = Some(IdempotencyKey { key: format!("key-{number}"), ttl_ms: None });
-    Registration {
+fn task_due_in_an_hour(number: usize) -> proto::Task {
+    let idempotency_key = format!("key-{number}");
+    proto::Task {
         payload: Bytes::from(vec![b'x'; 100]),
-        due: Due::In(3_600_000),
+        delay_ms: 3_600_000,
         idempotency_key,
-        ..Registration::default()
+        ..proto::Task::default()
     }
 }
 
@@ -42,15 +41,9 @@ pub async fn admin(node: &NodeProcess) -> Client {
 
 /// Returns the IDs of all pending tasks, across all pages.
 async fn list_task_ids(client: &Client) -> Vec<TaskId> {
-    let mut found = Vec::new();
-    let mut token = String::new();
-    loop {
-        let page =
-            client.list(TaskFilter { limit: 500, token, ..TaskFilter::default() }).await.unwrap();
-        found.extend(page.tasks.iter().map(|task| task.task_id));
-        let Some(next) = page.next_token else { return found };
-        token = next;
-    }
+    let filter = api::TaskFilter { finished: Some(false), ..Default::default() };
+    let tasks = client.list_tasks(filter).page_size(500).all().await.unwrap();
+    tasks.iter().map(|task| task.id.parse().unwrap()).collect()
 }
 
 #[tokio::test]
@@ -58,7 +51,7 @@ async fn list_task_ids(client: &Client) -> Vec<TaskId> {
 async fn rebalance_to_more_shards_loses_no_tasks() {
     let mut node = NodeProcess::start(&["--shards", &SHARDS_BEFORE.to_string()]);
     let client = admin(&node).await;
-    let registered = register_all(&client, (0..TASKS).map(task_due_in_an_hour).collect()).await;
+    let registered = create_all(&client, (0..TASKS).map(task_due_in_an_hour).collect()).await;
     let all_ids: BTreeSet<TaskId> = registered.iter().map(|task| task.task_id).collect();
     let error = client.rebalance(SHARDS_BEFORE - 1).await.unwrap_err().to_string();
     assert!(error.contains("the cluster has 3, and the count cannot be reduced"), "{error}");
@@ -75,8 +68,11 @@ async fn rebalance_to_more_shards_loses_no_tasks() {
                 "the listed tasks differ from the registered ones"
             );
             let sample = &registered[checks * 7 % TASKS];
-            assert_eq!(client.get(sample.task_id).await.unwrap().unwrap().due_ms, sample.due_ms);
-            let again = client.register(task_due_in_an_hour(checks * 11 % TASKS)).await.unwrap();
+            assert_eq!(
+                client.get_unfinished(sample.task_id).await.unwrap().unwrap().expiration_ms,
+                sample.due_ms
+            );
+            let again = client.create(task_due_in_an_hour(checks * 11 % TASKS)).await.unwrap();
             assert!(
                 again.duplicate && again.task_id == registered[checks * 11 % TASKS].task_id,
                 "the idempotency key should still match: {again:?}"
@@ -90,7 +86,7 @@ async fn rebalance_to_more_shards_loses_no_tasks() {
     assert_eq!(owners.len(), usize::from(SHARDS_AFTER), "every shard should own some tasks");
     // New tasks go to the new shards too, and all tasks survive a restart.
     let added_tasks =
-        register_all(&client, (TASKS..2 * TASKS).map(task_due_in_an_hour).collect()).await;
+        create_all(&client, (TASKS..2 * TASKS).map(task_due_in_an_hour).collect()).await;
     node.kill();
     node.restart();
     let client = admin(&node).await;
@@ -100,7 +96,7 @@ async fn rebalance_to_more_shards_loses_no_tasks() {
         all_ids.into_iter().chain(added_tasks.iter().map(|task| task.task_id)).collect()
     );
     for task in registered.iter().chain(&added_tasks).step_by(10) {
-        client.cancel(task.task_id).await.unwrap();
+        client.cancel_task(&task.task_id.to_string()).await.unwrap();
     }
     let remaining = 2 * TASKS - 2 * TASKS / 10;
     until("the pending count excludes the cancelled tasks", async || {
@@ -118,12 +114,12 @@ async fn timetables_follow_zone_updates_during_and_after_migration() {
     let start_ms = (now_ms() + HOUR_MS).next_multiple_of(24 * HOUR_MS);
     let noon =
         Timetable { start_ms: Some(start_ms), ..Timetable::cron("CRON_TZ=Etc/GMT+1 0 12 * * *") };
-    let task = |number| Registration {
-        timetable: Some(Box::new(noon.clone())),
-        due: Registration::default().due,
+    let task = |number| proto::Task {
+        timetable: Some(Box::new(timetable_to(&noon))),
+        delay_ms: 0,
         ..task_due_in_an_hour(number)
     };
-    let tasks = register_all(&client, (0..20).map(task).collect()).await;
+    let tasks = create_all(&client, (0..20).map(task).collect()).await;
     client.rebalance(2).await.unwrap();
     for hours in [2, 3] {
         let version = format!("Etc/GMT+{hours}");
@@ -137,7 +133,9 @@ async fn timetables_follow_zone_updates_during_and_after_migration() {
         let due_ms = start_ms + (12 + hours) * HOUR_MS;
         for task in &tasks {
             until("the due time follows the new zone rules", async || {
-                (client.get(task.task_id).await.unwrap().unwrap().due_ms == due_ms).then_some(())
+                (client.get_unfinished(task.task_id).await.unwrap().unwrap().expiration_ms
+                    == due_ms)
+                    .then_some(())
             })
             .await;
         }

@@ -1,12 +1,10 @@
-//! Bulk task registration for test setup.
-//!
-//! On a busy machine, a node may reject registrations as overloaded. They are retried after the
-//! delay that the node specifies.
+//! Helpers for tests that send protobuf requests through the Rust client.
 
 use std::time::{Duration, Instant};
 
-use boomerang_client::{Client, ClientError, Registered, Registration};
-use boomerang_wire::proto::Status;
+use boomerang_client::{Client, ClientError, found};
+use boomerang_core::TaskId;
+use boomerang_wire::proto::{self, Status};
 use futures::StreamExt;
 
 use super::TIMEOUT;
@@ -15,16 +13,77 @@ use super::TIMEOUT;
 const BATCH: usize = 512;
 const BATCHES_IN_FLIGHT: usize = 4;
 
-/// Registers all tasks, and returns the results in the same order.
-pub async fn register_all(client: &Client, tasks: Vec<Registration>) -> Vec<Registered> {
+/// An acknowledged task. The ID is parsed, so that it can be compared with that of a delivery.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Created {
+    pub task_id: TaskId,
+    pub due_ms: u64,
+    pub duplicate: bool,
+}
+
+impl From<proto::RegistrationResponse> for Created {
+    fn from(response: proto::RegistrationResponse) -> Self {
+        let task_id = response.task_id.parse().unwrap();
+        Self { task_id, due_ms: response.scheduled_time_ms, duplicate: response.duplicate }
+    }
+}
+
+pub trait TaskRequests {
+    async fn create(&self, task: proto::Task) -> Result<Created, ClientError>;
+
+    /// Unlike `Client::create_tasks`, does not limit the size of the batch.
+    async fn create_batch(
+        &self,
+        tasks: Vec<proto::Task>,
+    ) -> Result<Vec<Result<Created, ClientError>>, ClientError>;
+
+    /// Returns `None` if the task has finished or is not found.
+    async fn get_unfinished(&self, id: TaskId) -> Result<Option<proto::TaskDetails>, ClientError>;
+}
+
+impl TaskRequests for Client {
+    async fn create(&self, task: proto::Task) -> Result<Created, ClientError> {
+        self.call(task).await.map(Created::from)
+    }
+
+    async fn create_batch(
+        &self,
+        tasks: Vec<proto::Task>,
+    ) -> Result<Vec<Result<Created, ClientError>>, ClientError> {
+        let results = self.send_tasks(tasks).await?.await?;
+        Ok(results.into_iter().map(|result| result.map(Created::from)).collect())
+    }
+
+    async fn get_unfinished(&self, id: TaskId) -> Result<Option<proto::TaskDetails>, ClientError> {
+        let request = proto::GetTaskRequest { task_id: id.to_string(), ..Default::default() };
+        let task = found(self.call(request).await)?.and_then(|response| response.task);
+        Ok(task.filter(|task| task.ended_ms == 0))
+    }
+}
+
+/// Requests the first page of unfinished tasks.
+pub fn list_unfinished() -> proto::ListTasksRequest {
+    proto::ListTasksRequest { finished: Some(false), ..Default::default() }
+}
+
+/// A request that creates a producer.
+pub fn new_client(name: &str, password: &str) -> proto::ClientRegistrationRequest {
+    let client_id = name.to_owned();
+    proto::ClientRegistrationRequest { client_id, password: password.into(), ..Default::default() }
+}
+
+/// Creates all tasks, and returns the results in the same order. A busy node may reject some as
+/// overloaded. They are retried after the delay that the node specifies.
+pub async fn create_all(client: &Client, tasks: Vec<proto::Task>) -> Vec<Created> {
     // Collect the futures first: a stream over borrowed closures is not `Send`.
-    let batches: Vec<_> = tasks.chunks(BATCH).map(|batch| register_batch(client, batch)).collect();
+    let batches: Vec<_> =
+        tasks.chunks(BATCH).map(|batch| create_with_retries(client, batch)).collect();
     futures::stream::iter(batches).buffered(BATCHES_IN_FLIGHT).concat().await
 }
 
-async fn register_batch(client: &Client, tasks: &[Registration]) -> Vec<Registered> {
+async fn create_with_retries(client: &Client, tasks: &[proto::Task]) -> Vec<Created> {
     let deadline = Instant::now() + TIMEOUT;
-    let mut stored: Vec<Option<Registered>> = vec![None; tasks.len()];
+    let mut stored: Vec<Option<Created>> = vec![None; tasks.len()];
     loop {
         let remaining: Vec<usize> =
             (0..tasks.len()).filter(|index| stored[*index].is_none()).collect();
@@ -33,13 +92,13 @@ async fn register_batch(client: &Client, tasks: &[Registration]) -> Vec<Register
         }
         let batch = remaining.iter().map(|index| tasks[*index].clone()).collect();
         let results = client
-            .register_batch(batch)
+            .create_batch(batch)
             .await
             .unwrap_or_else(|error| vec![Err(error); remaining.len()]);
         let mut retry_delay = Duration::ZERO;
         for (index, result) in remaining.into_iter().zip(results) {
             match result {
-                Ok(registered) => stored[index] = Some(registered),
+                Ok(created) => stored[index] = Some(created),
                 Err(ClientError::Server {
                     status: Status::Overloaded,
                     retry_after: Some(after),
@@ -47,7 +106,7 @@ async fn register_batch(client: &Client, tasks: &[Registration]) -> Vec<Register
                 }) if Instant::now() + after < deadline => {
                     retry_delay = retry_delay.max(after);
                 }
-                Err(error) => panic!("task registration failed: {error}"),
+                Err(error) => panic!("cannot create a task: {error}"),
             }
         }
         tokio::time::sleep(retry_delay).await;

@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-use boomerang_client::{Client, ClientSettings, Credentials, Options, Tls};
-use boomerang_core::ClientId;
+use boomerang_client::{Client, Credentials, Options, Tls};
 use boomerang_testkit::{Process, ProcessHandle, Signal, clear_boomerang_env};
 use boomerang_wire::proto::event::Kind as EventKind;
 use boomerang_wire::proto::job::State;
@@ -13,6 +12,7 @@ use boomerang_wire::proto::{self};
 use tempfile::TempDir;
 
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess, program, run_boomerang};
+use crate::common::tasks::new_client;
 use crate::common::{TIMEOUT, until};
 
 /// Shell script that prints its PID, then sleeps on the worker `first` and succeeds on any other.
@@ -190,19 +190,20 @@ async fn shell_job_failure_cancellation_and_timeout_are_reported() {
 #[tokio::test]
 async fn worker_role_agent_connects_over_tls_with_key_or_certificate() {
     let fixture = Fixture::start_with_tls().await;
-    let builder: ClientId = "builder".parse().unwrap();
-    let roles = vec!["worker".parse().unwrap()];
+    let roles = vec!["worker".to_owned()];
     fixture
         .client
-        .register_client(ClientSettings {
-            roles,
-            ..ClientSettings::new(builder.clone(), "not used")
-        })
+        .call(proto::ClientRegistrationRequest { roles, ..new_client("builder", "not used") })
         .await
         .unwrap();
     let token = format!(
         "--token={}",
-        fixture.client.create_api_key(&builder, "a test", None).await.unwrap().key
+        fixture
+            .client
+            .call(proto::CreateApiKeyRequest { client_id: "builder".into(), ..Default::default() })
+            .await
+            .unwrap()
+            .key
     );
     let [ca, cert, key] = ["ca.pem", "builder.pem", "builder.key"]
         .map(|name| fixture.dir.path().join(name).display().to_string());

@@ -1,11 +1,12 @@
 //! Tests that one client's burst does not delay the tasks of another.
 
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
-use crate::common::tasks::register_all;
+use crate::common::tasks::{create_all, new_client};
 use crate::common::{TIMEOUT, now_ms};
-use boomerang_client::{Client, ClientSettings, Credentials, Due, Options, Registration};
+use boomerang_client::{Client, Credentials, Options};
 use boomerang_core::{Callback, Protocol};
 use boomerang_receiver::Receiver;
+use boomerang_wire::proto;
 
 const BURST_TASKS: usize = 4_000;
 const STEADY: &str = "steady";
@@ -20,8 +21,8 @@ async fn connect(node: &NodeProcess, receiver: &Receiver, client: &str) -> Clien
     Client::connect(options).await.unwrap()
 }
 
-fn task(payload: &'static str, due_ms: u64) -> Registration {
-    Registration { payload: payload.into(), due: Due::At(due_ms), ..Registration::default() }
+fn task(payload: &'static str, due_ms: u64) -> proto::Task {
+    proto::Task { payload: payload.into(), due_ms: due_ms, ..proto::Task::default() }
 }
 
 /// Returns how many tasks of a burst arrive before another client's task that is due just after
@@ -32,16 +33,12 @@ async fn burst_tasks_delivered_first(lead_ms: u64) -> Option<usize> {
     let (receiver, mut deliveries) =
         Receiver::channel("127.0.0.1:0", 2 * BURST_TASKS).await.unwrap();
     let admin = connect(&node, &receiver, "admin").await;
-    admin
-        .register_client(ClientSettings::new(STEADY.parse().unwrap(), ADMIN_PASSWORD))
-        .await
-        .unwrap();
+    admin.call(new_client(STEADY, ADMIN_PASSWORD)).await.unwrap();
     let steady = connect(&node, &receiver, STEADY).await;
     let burst_ms = now_ms() + lead_ms;
     // A burst is throttled only if another client had a task due shortly before it.
-    register_all(&steady, vec![task("before", burst_ms - 100), task("after", burst_ms + 100)])
-        .await;
-    register_all(&admin, vec![task("burst", burst_ms); BURST_TASKS]).await;
+    create_all(&steady, vec![task("before", burst_ms - 100), task("after", burst_ms + 100)]).await;
+    create_all(&admin, vec![task("burst", burst_ms); BURST_TASKS]).await;
     if now_ms() >= burst_ms {
         return None;
     }

@@ -4,12 +4,14 @@ use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
-use crate::common::tasks::register_all;
+use crate::common::tasks::{TaskRequests, create_all, list_unfinished, new_client};
 use crate::common::{self, TIMEOUT};
-use boomerang_client::{Client, Credentials, Due, Options, Registration, TaskFilter, TaskSettings};
+use boomerang_client::{Client, Credentials, Options};
 use boomerang_core::{Backoff, Callback, Protocol, Retry, TaskId};
 use boomerang_receiver::Receiver;
 use boomerang_testkit::{assert_timing, report_timing};
+use boomerang_wire::convert::{callback_to, retry_to};
+use boomerang_wire::proto;
 use tokio::sync::mpsc;
 
 async fn admin(node: &NodeProcess) -> Client {
@@ -20,7 +22,7 @@ async fn admin(node: &NodeProcess) -> Client {
     Client::connect(Options::new(vec![node.started.tcp.to_string()], credentials)).await.unwrap()
 }
 
-fn task(callback: &Callback, delay_ms: u64) -> Registration {
+fn task(callback: &Callback, delay_ms: u64) -> proto::Task {
     let retry = Retry {
         attempts_max: 3,
         backoff: Backoff::Fixed,
@@ -28,15 +30,12 @@ fn task(callback: &Callback, delay_ms: u64) -> Registration {
         interval_max_ms: 200,
         jitter_percent: 0,
     };
-    Registration {
+    proto::Task {
         payload: bytes::Bytes::from_static(b"payload"),
-        due: Due::In(delay_ms),
-        settings: TaskSettings {
-            callback: Some(callback.clone()),
-            retry: Some(retry),
-            dead_letters: None,
-        },
-        ..Registration::default()
+        delay_ms: delay_ms,
+        callback: Some(callback_to(callback)),
+        retry: Some(retry_to(&retry)),
+        ..proto::Task::default()
     }
 }
 
@@ -46,7 +45,7 @@ async fn register_many(
     delays: impl Iterator<Item = u64>,
 ) -> HashSet<TaskId> {
     let tasks = delays.map(|delay_ms| task(callback, delay_ms)).collect();
-    register_all(client, tasks).await.into_iter().map(|registered| registered.task_id).collect()
+    create_all(client, tasks).await.into_iter().map(|registered| registered.task_id).collect()
 }
 
 /// Waits for all `ids` to be delivered, and returns their lateness in ascending order.
@@ -162,10 +161,7 @@ async fn many_hung_receivers_do_not_block_other_clients() {
         (node.metric("boomerang_attempts_waiting") > 9_000.0).then_some(())
     });
     let client_id: boomerang_core::ClientId = "other".parse().unwrap();
-    client
-        .register_client(boomerang_client::ClientSettings::new(client_id.clone(), "secret"))
-        .await
-        .unwrap();
+    client.call(new_client(client_id.as_str(), "secret")).await.unwrap();
     let credentials = Credentials::Password { client_id, password: "secret".to_owned() };
     let other_client =
         Client::connect(Options::new(vec![node.started.tcp.to_string()], credentials))
@@ -218,7 +214,7 @@ async fn dead_receiver_exhausts_attempts_with_few_dispatches() {
         (node.metric("boomerang_attempts_waiting"), node.metric("boomerang_attempts_in_flight")),
         (0.0, 0.0)
     );
-    let remaining = client.list(TaskFilter::default()).await.unwrap().tasks;
+    let remaining = client.call(list_unfinished()).await.unwrap().tasks;
     assert!(remaining.is_empty(), "dead letters are still listed as tasks: {remaining:?}");
     report_timing!(elapsed < Duration::from_secs(30), "exhausting all attempts took {elapsed:?}");
 }
@@ -232,9 +228,9 @@ async fn deliveries_resume_when_receiver_recovers() {
     let address = common::node::free_address();
     let callback = Callback::new(Protocol::Tcp, &address).unwrap();
     let mut registration = task(&callback, 0);
-    registration.settings.retry.as_mut().unwrap().attempts_max = 200;
+    registration.retry.as_mut().unwrap().max_attempts = 200;
     for _ in 0..200 {
-        client.register(registration.clone()).await.unwrap();
+        client.create(registration.clone()).await.unwrap();
     }
     common::eventually("attempts fail", || {
         (node.metric("boomerang_attempts_failed_total") > 300.0).then_some(())
@@ -269,9 +265,10 @@ async fn all_protocols_deliver_same_fields() {
         };
         let mut callback = Callback::new(protocol, &endpoint).unwrap();
         callback.options.acknowledge = protocol == Protocol::Udp;
-        let tags = boomerang_core::Tags::new("nightly", []).unwrap();
-        let registered =
-            client.register(Registration { tags, ..task(&callback, 100) }).await.unwrap();
+        let registered = client
+            .create(proto::Task { name: "nightly".into(), ..task(&callback, 100) })
+            .await
+            .unwrap();
         let received =
             tokio::time::timeout(TIMEOUT, deliveries.recv()).await.expect("a delivery").unwrap();
         assert_eq!(

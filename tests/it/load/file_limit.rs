@@ -7,12 +7,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use crate::common::node::{
     ADMIN_PASSWORD, LOOPBACK, NodeProcess, command_with_file_limit, run_to_exit,
 };
-use crate::common::tasks::register_all;
+use crate::common::tasks::create_all;
 use crate::common::{TIMEOUT, http_get};
-use boomerang_client::{Client, Credentials, Due, Options, Registration, TaskSettings};
+use boomerang_client::{Client, Credentials, Options};
 use boomerang_core::{Callback, Protocol, Retry};
 use boomerang_receiver::Receiver;
 use boomerang_testkit::raise_open_file_limit;
+use boomerang_wire::convert::{callback_to, retry_to};
+use boomerang_wire::proto;
 use futures::future::join_all;
 use tokio::net::{TcpSocket, TcpStream};
 
@@ -26,13 +28,14 @@ async fn connect(to: SocketAddr, number: u32) -> Option<TcpStream> {
     socket.connect(to).await.ok()
 }
 
-fn task(receiver: SocketAddr, delay_ms: u64) -> Registration {
+fn task(receiver: SocketAddr, delay_ms: u64) -> proto::Task {
     let callback = Callback::new(Protocol::Tcp, &receiver.to_string()).unwrap();
     let retry = Retry { attempts_max: 1, ..Retry::default() };
-    Registration {
-        due: Due::In(delay_ms),
-        settings: TaskSettings { callback: Some(callback), retry: Some(retry), dead_letters: None },
-        ..Registration::default()
+    proto::Task {
+        delay_ms: delay_ms,
+        callback: Some(callback_to(&callback)),
+        retry: Some(retry_to(&retry)),
+        ..proto::Task::default()
     }
 }
 
@@ -75,13 +78,13 @@ async fn connection_flood_does_not_exhaust_descriptors() {
     let address = |n| {
         SocketAddr::from((Ipv4Addr::from_bits(Ipv4Addr::new(127, 2, 0, 1).to_bits() + n), port))
     };
-    register_all(&client, (0..HUNG_DESTINATIONS).map(|n| task(address(n), 0)).collect()).await;
+    create_all(&client, (0..HUNG_DESTINATIONS).map(|n| task(address(n), 0)).collect()).await;
     // Healthy receivers must still get every task, although each task has only one attempt.
     let receivers = join_all((0..20).map(|_| Receiver::channel("127.0.0.1:0", 100))).await;
     let mut receivers: Vec<_> = receivers.into_iter().map(Result::unwrap).collect();
     for (receiver, _) in &receivers {
         let tasks = (0..10).map(|n| task(receiver.local_addr(), 100 * n)).collect();
-        register_all(&client, tasks).await;
+        create_all(&client, tasks).await;
     }
     for (_, deliveries) in &mut receivers {
         let mut delivered = HashSet::new();

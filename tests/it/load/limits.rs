@@ -2,14 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use boomerang_client::{Client, Credentials, Due, Options, Registration, TaskSettings};
+use boomerang_client::{Client, Credentials, Options};
 use boomerang_core::Callback;
 use boomerang_testkit::{assert_timing, report_timing};
-use boomerang_wire::proto::{DestinationSettings, PauseDestinationRequest, PutDestinationRequest};
+use boomerang_wire::convert::callback_to;
+use boomerang_wire::proto::{
+    self, DestinationSettings, PauseDestinationRequest, PutDestinationRequest,
+};
 
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
 use crate::common::receiver::Receiver;
-use crate::common::tasks::register_all;
+use crate::common::tasks::create_all;
 use crate::common::three_nodes::ThreeNodes;
 use crate::common::{TIMEOUT, eventually_within, now_ms};
 
@@ -34,10 +37,9 @@ async fn set_paused(client: &Client, name: &str, paused: bool) {
     client.call(PauseDestinationRequest { name: name.into(), paused }).await.unwrap();
 }
 
-fn task(destination: &str, due: Due) -> Registration {
+fn task(destination: &str) -> proto::Task {
     let callback = Callback::from_url(&format!("destination://{destination}")).unwrap().unwrap();
-    let settings = TaskSettings { callback: Some(callback), ..TaskSettings::default() };
-    Registration { due, settings, ..Registration::default() }
+    proto::Task { callback: Some(callback_to(&callback)), ..proto::Task::default() }
 }
 
 /// Appends the times of the deliveries that arrive within `duration`.
@@ -68,7 +70,7 @@ async fn rate_limit_holds_across_three_nodes_and_a_failover() {
     for node in &cluster.nodes {
         let client = admin(node).await;
         for _ in 0..12 {
-            register_all(&client, vec![task("crm", Due::In(1)); 60]).await;
+            create_all(&client, vec![proto::Task { delay_ms: 1, ..task("crm") }; 60]).await;
         }
     }
     set_paused(&client, "crm", false).await;
@@ -99,9 +101,9 @@ async fn other_lateness_ms(client: &Client, receiver: &Receiver, from_ms: u64, c
     let tasks = (0..count).map(|n| {
         let due_ms = from_ms + 10 * n;
         let payload = due_ms.to_be_bytes().to_vec().into();
-        Registration { payload, ..task("other", Due::At(due_ms)) }
+        proto::Task { payload, due_ms, ..task("other") }
     });
-    register_all(client, tasks.collect()).await;
+    create_all(client, tasks.collect()).await;
     tokio::time::sleep(Duration::from_millis(from_ms.saturating_sub(now_ms()))).await;
     let lateness = (0..count).map(|_| {
         let delivery = receiver.next();
@@ -125,7 +127,7 @@ async fn manual_million_paused_tasks_use_no_memory_and_delay_no_other() {
     set_paused(&client, "crm", true).await;
     let due_ms = now_ms() + 60_000;
     for _ in 0..TASKS / 10_000 {
-        register_all(&client, vec![task("crm", Due::At(due_ms)); 10_000]).await;
+        create_all(&client, vec![proto::Task { due_ms, ..task("crm") }; 10_000]).await;
     }
     let from_ms = due_ms.max(now_ms() + 1_000);
     let while_parking_ms = other_lateness_ms(&client, &other, from_ms, 1_000).await;

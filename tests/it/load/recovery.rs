@@ -8,12 +8,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
-use crate::common::tasks::register_all;
+use crate::common::tasks::{TaskRequests, create_all};
 use crate::common::{TIMEOUT, now_ms};
-use boomerang_client::{Client, Credentials, Due, Options, Registration};
+use boomerang_client::{Client, Credentials, Options};
 use boomerang_core::{Callback, Fence, Protocol, Retry, ShardId, Slots, TaskId};
 use boomerang_receiver::{Received, Receiver};
 use boomerang_testkit::seed;
+use boomerang_wire::proto;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::sync::mpsc;
 
@@ -85,10 +86,10 @@ async fn random_kills_under_load_lose_nothing() {
                     }
                 };
                 while !stop.load(Ordering::Relaxed) {
-                    let due = Due::In(rng.random_range(0..4_000));
+                    let delay_ms = rng.random_range(0..4_000);
                     let payload = bytes::Bytes::from_static(b"survivor");
-                    let registration = Registration { payload, due, ..Default::default() };
-                    match client.register(registration).await {
+                    let registration = proto::Task { payload, delay_ms, ..Default::default() };
+                    match client.create(registration).await {
                         Ok(registered) => {
                             let _ = acknowledged.send((registered.task_id, registered.due_ms));
                         }
@@ -179,10 +180,10 @@ async fn overdue_tasks_dispatch_in_due_order() {
     let tasks = (0..TASKS).map(|n| {
         // Due late enough that none fires before the kill, and in a different order than
         // registered.
-        let due = Due::In(3_600_000 + (n * 7_919) % 1_000);
-        Registration { payload: bytes::Bytes::new(), due, ..Default::default() }
+        let delay_ms = 3_600_000 + (n * 7_919) % 1_000;
+        proto::Task { payload: bytes::Bytes::new(), delay_ms, ..Default::default() }
     });
-    let registered = register_all(&client, tasks.collect()).await;
+    let registered = create_all(&client, tasks.collect()).await;
     let last_due_ms = registered.iter().map(|registered| registered.due_ms).max().unwrap();
     node.kill();
     assert!(deliveries.try_recv().is_err(), "nothing should have fired yet");
@@ -219,20 +220,24 @@ async fn acknowledged_task_survives_kill() {
     let (receiver, _deliveries) = Receiver::channel("127.0.0.1:0", 10).await.unwrap();
     let client = Client::connect(options(&node, &receiver)).await.unwrap();
     for round in 0..5u64 {
-        let registration = Registration {
+        let registration = proto::Task {
             payload: bytes::Bytes::from(format!("{round}")),
-            due: Due::In(3_600_000),
+            delay_ms: 3_600_000,
             ..Default::default()
         };
-        let registered = client.register(registration).await.unwrap();
+        let registered = client.create(registration).await.unwrap();
         node.kill();
         tokio::task::block_in_place(|| node.restart());
         let task = client
-            .get(registered.task_id)
+            .get_unfinished(registered.task_id)
             .await
             .unwrap()
             .expect("the acknowledged task should still exist");
         let expected = (registered.due_ms, bytes::Bytes::from(format!("{round}")));
-        assert_eq!((task.due_ms, task.payload), expected, "due time and payload after the kill");
+        assert_eq!(
+            (task.expiration_ms, task.payload),
+            expected,
+            "due time and payload after the kill"
+        );
     }
 }

@@ -10,13 +10,15 @@ use std::time::Duration;
 use crate::common;
 use crate::common::cluster::Cluster;
 use crate::common::legacy::password_of;
-use crate::common::tasks::register_all;
+use crate::common::tasks::create_all;
 use crate::common::three_nodes::ThreeNodes;
-use boomerang_client::{Client, Credentials, Due, Options, Registration, TaskSettings};
+use boomerang_client::{Client, Credentials, Options};
 use boomerang_core::locks::Mutex;
 use boomerang_core::{Callback, Protocol};
 use boomerang_testkit::assert_timing;
 use boomerang_testkit::cluster::{Membership, Node};
+use boomerang_wire::convert::callback_to;
+use boomerang_wire::proto;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -182,17 +184,17 @@ async fn register(clients: &[Client], receivers: &[String], delays_ms: impl Iter
         let endpoint = format!("http://{}/", receivers[n % RECEIVERS]);
         let mut callback = Callback::new(Protocol::Http, &endpoint).unwrap();
         callback.options.timeout_ms = Some(CALLBACK_TIMEOUT_MS);
-        Registration {
+        proto::Task {
             payload: bytes::Bytes::from_static(b"payload"),
-            due: Due::In(delay_ms),
-            settings: TaskSettings { callback: Some(callback), ..TaskSettings::default() },
-            ..Registration::default()
+            delay_ms: delay_ms,
+            callback: Some(callback_to(&callback)),
+            ..proto::Task::default()
         }
     };
-    let mut tasks: Vec<Registration> = delays_ms.enumerate().map(registration).collect();
+    let mut tasks: Vec<proto::Task> = delays_ms.enumerate().map(registration).collect();
     let share = tasks.len().div_ceil(clients.len());
     for client in clients {
-        register_all(client, tasks.split_off(tasks.len().saturating_sub(share))).await;
+        create_all(client, tasks.split_off(tasks.len().saturating_sub(share))).await;
     }
 }
 

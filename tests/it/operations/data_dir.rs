@@ -6,13 +6,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use boomerang_client::{Credentials, Due, Options, Registration};
+use boomerang_client::{Credentials, Options};
 use boomerang_core::GroupId;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Write;
 use boomerang_store::{LogWrite, Store};
 use boomerang_testkit::{blocking, report_timing};
+use boomerang_wire::proto;
 
 use crate::common::legacy::{Client, ListTasksRequest, OK, UNAUTHORIZED, password_of};
 use crate::common::node::{
@@ -20,7 +21,7 @@ use crate::common::node::{
 };
 use crate::common::raw::RawConnection;
 use crate::common::receiver::{Receiver, ReceiverAction, ServeMode};
-use crate::common::tasks::register_all;
+use crate::common::tasks::create_all;
 use crate::common::{corrupt_payload, corrupt_wal, eventually, random_payloads};
 
 /// Maximum time for a node with existing data to print its start line, which reports its listening
@@ -760,14 +761,14 @@ fn node_replays_log_before_reporting_ready() {
         password: password_of("orders"),
     };
     let options = Options::new(vec![node.started.tcp.to_string()], credentials);
-    let task = Registration {
+    let task = proto::Task {
         payload: vec![b'x'; 100].into(),
-        due: Due::In(3_600_000),
-        ..Registration::default()
+        delay_ms: 3_600_000,
+        ..proto::Task::default()
     };
     blocking(async {
         let client = boomerang_client::Client::connect(options).await.unwrap();
-        register_all(&client, vec![task; TASKS]).await;
+        create_all(&client, vec![task; TASKS]).await;
     });
     // Nothing was flushed, so the restarted node must replay the log before it reports ready.
     node.kill();

@@ -17,14 +17,15 @@ use crate::common::cluster::Cluster;
 use crate::common::node::{
     ADMIN_PASSWORD, NodeProcess, TOOL_TIMEOUT, boomerang_bench, run_to_exit,
 };
+use crate::common::tasks::TaskRequests;
 use crate::common::three_nodes::ThreeNodes;
 use crate::common::{eventually, eventually_within, http_get};
-use boomerang_client::{Client, ClientError, Credentials, Due, Options, Registration};
+use boomerang_client::{Client, ClientError, Credentials, Options};
 use boomerang_core::{Callback, Protocol, TaskId};
 use boomerang_receiver::{Received, Receiver};
 use boomerang_testkit::assert_timing;
 use boomerang_testkit::cluster::Membership;
-use boomerang_wire::proto::Status;
+use boomerang_wire::proto::{self, Status};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use tokio::sync::mpsc;
 
@@ -92,8 +93,8 @@ async fn connect(node: &NodeProcess, receiver: &Receiver) -> Client {
 
 async fn register(client: &Client, delay_ms: u64) -> Result<TaskId, ClientError> {
     let payload = bytes::Bytes::from_static(b"kept");
-    let registration = Registration { payload, due: Due::In(delay_ms), ..Default::default() };
-    client.register(registration).await.map(|registered| registered.task_id)
+    let registration = proto::Task { payload, delay_ms: delay_ms, ..Default::default() };
+    client.create(registration).await.map(|registered| registered.task_id)
 }
 
 /// Registers tasks until the node rejects one with `expected`, then checks its health endpoints.
@@ -202,17 +203,20 @@ async fn node_survives_and_recovers_from_full_disk() {
     let second_filler = disk.fill("second", 0);
     wait_until_rejected(&client, &node, "nothing is written").await;
     assert!(
-        client.cancel(distant_task).await.is_err(),
+        client.cancel_task(&distant_task.to_string()).await.is_err(),
         "a cancellation must be rejected instead of hanging"
     );
-    assert!(client.get(distant_task).await.unwrap().is_some(), "reads must still work");
+    assert!(client.get_unfinished(distant_task).await.unwrap().is_some(), "reads must still work");
     assert_eq!(node.exit_code(), None, "a full disk must not stop the node");
 
     // The node restarts although no byte is free and its reserve is gone.
     node.kill();
     let third_filler = (disk.free() > 0).then(|| disk.fill("third", 0));
     tokio::task::block_in_place(|| node.restart());
-    assert!(client.get(distant_task).await.unwrap().is_some(), "reads must work after a restart");
+    assert!(
+        client.get_unfinished(distant_task).await.unwrap().is_some(),
+        "reads must work after a restart"
+    );
     if let Some(third_filler) = third_filler {
         std::fs::remove_file(third_filler).unwrap();
     }
@@ -227,7 +231,7 @@ async fn node_survives_and_recovers_from_full_disk() {
     node.kill();
     tokio::task::block_in_place(|| node.restart());
     assert!(
-        client.get(distant_task).await.unwrap().is_some(),
+        client.get_unfinished(distant_task).await.unwrap().is_some(),
         "a task acknowledged before the disk filled must survive"
     );
 }
@@ -242,8 +246,8 @@ async fn nightly_cancelling_most_tasks_frees_a_self_filled_disk() {
     let client = connect(&node, &receiver).await;
     let payload: bytes::Bytes = (0..256 * 1024).map(|_| rand::random::<u8>()).collect();
     let register_large = || {
-        let due = Due::In(3_600_000);
-        client.register(Registration { payload: payload.clone(), due, ..Default::default() })
+        let delay_ms = 3_600_000;
+        client.create(proto::Task { payload: payload.clone(), delay_ms, ..Default::default() })
     };
     let mut tasks = Vec::new();
     loop {
@@ -254,7 +258,7 @@ async fn nightly_cancelling_most_tasks_frees_a_self_filled_disk() {
         }
     }
     for task in tasks.chunks(4).flat_map(|chunk| &chunk[1..]) {
-        client.cancel(*task).await.unwrap();
+        client.cancel_task(&task.to_string()).await.unwrap();
     }
     let deadline = Instant::now() + 9 * TIMEOUT;
     let is_state_pass = |line: &str| line.contains("store compacted") && line.contains("state");
@@ -263,7 +267,10 @@ async fn nightly_cancelling_most_tasks_frees_a_self_filled_disk() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     register_with_retry(&client, 3_600_000).await;
-    assert!(client.get(tasks[0]).await.unwrap().is_some(), "the other tasks must remain");
+    assert!(
+        client.get_unfinished(tasks[0]).await.unwrap().is_some(),
+        "the other tasks must remain"
+    );
 }
 
 /// Starts one node per data directory. `None` selects a temporary directory.

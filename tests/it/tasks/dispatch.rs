@@ -5,13 +5,13 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
-use crate::common::tasks::register_all;
+use crate::common::tasks::{TaskRequests, create_all, new_client};
 use crate::common::{TIMEOUT, now_ms};
-use boomerang_client::{
-    Cancelled, Client, ClientSettings, Credentials, Due, Options, Registration,
-};
+use boomerang_client::api::TaskState;
+use boomerang_client::{Client, Code, Credentials, Options};
 use boomerang_core::{Callback, Protocol};
 use boomerang_receiver::Receiver;
+use boomerang_wire::proto;
 
 fn options(node: &NodeProcess, receiver: &Receiver, client: &str, password: &str) -> Options {
     let credentials =
@@ -22,10 +22,10 @@ fn options(node: &NodeProcess, receiver: &Receiver, client: &str, password: &str
     options
 }
 
-fn task_due_in(delay_ms: u64) -> Registration {
-    Registration {
+fn task_due_in(delay_ms: u64) -> proto::Task {
+    proto::Task {
         payload: bytes::Bytes::from_static(b"mine"),
-        due: Due::In(delay_ms),
+        delay_ms: delay_ms,
         ..Default::default()
     }
 }
@@ -37,20 +37,19 @@ async fn task_fires_after_rejected_cancel_by_other_client() {
     let node = NodeProcess::start(&[]);
     let (receiver, mut deliveries) = Receiver::channel("127.0.0.1:0", 100).await.unwrap();
     let admin = Client::connect(options(&node, &receiver, "admin", ADMIN_PASSWORD)).await.unwrap();
-    let other_client = ClientSettings::new("other".parse().unwrap(), "secret");
-    admin.register_client(other_client).await.unwrap();
+    let other_client = new_client("other", "secret");
+    admin.call(other_client).await.unwrap();
     let other_client = Client::connect(options(&node, &receiver, "other", "secret")).await.unwrap();
     let mut expected = HashSet::new();
     for n in 0..20 {
-        let registered = admin.register(task_due_in(3_000 + 10 * n)).await.unwrap();
-        let result = other_client.cancel(registered.task_id).await.unwrap();
-        assert_eq!(result, Cancelled::NotFound, "another client's task must not be visible");
+        let registered = admin.create(task_due_in(3_000 + 10 * n)).await.unwrap();
+        let error = other_client.cancel_task(&registered.task_id.to_string()).await.unwrap_err();
+        assert_eq!(error.code(), Some(Code::NotFound), "another client's task must not be visible");
         expected.insert(registered.task_id);
     }
-    let cancelled = admin.register(task_due_in(3_000)).await.unwrap();
-    assert_eq!(
-        admin.cancel(cancelled.task_id).await.unwrap(),
-        Cancelled::Cancelled,
+    let cancelled = admin.create(task_due_in(3_000)).await.unwrap();
+    assert!(
+        !admin.cancel_task(&cancelled.task_id.to_string()).await.unwrap().in_flight,
         "the owner should be able to cancel a task before it is due"
     );
     while !expected.is_empty() {
@@ -63,11 +62,8 @@ async fn task_fires_after_rejected_cancel_by_other_client() {
             "a task was delivered twice or after its cancellation: {received:?}"
         );
     }
-    assert_eq!(
-        admin.cancel(cancelled.task_id).await.unwrap(),
-        Cancelled::NotFound,
-        "a cancelled task should no longer exist"
-    );
+    let task = admin.get_task(&cancelled.task_id.to_string()).await.unwrap();
+    assert_eq!(task.state, TaskState::Cancelled, "the task should stay cancelled");
 }
 
 /// With far more tasks than the timing wheels can hold, the timer window (the range of due
@@ -81,7 +77,7 @@ async fn all_tasks_fire_when_timing_wheels_are_full() {
     let client = Client::connect(options(&node, &receiver, "admin", ADMIN_PASSWORD)).await.unwrap();
     // Due times are shuffled over the range from 8 to 13 seconds.
     let tasks = (0..TASKS).map(|n| task_due_in(8_000 + (n * 7_919) % 5_000)).collect();
-    let registered = register_all(&client, tasks).await;
+    let registered = create_all(&client, tasks).await;
     // The timer limit does not apply to tasks due within five seconds, a quarter of the window.
     let timers = tokio::task::block_in_place(|| node.metric("boomerang_wheel_timers"));
     let soon_until_ms = now_ms() + 5_000;

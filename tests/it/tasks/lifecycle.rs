@@ -7,22 +7,21 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
-use crate::common::tasks::register_all;
+use crate::common::tasks::{Created, TaskRequests, create_all, list_unfinished, new_client};
 use crate::common::{LATENESS_MAX_MS, TIMEOUT, now_ms, until};
-use boomerang_client::{
-    Client, ClientSettings, Credentials, DeadLetter, DeadLetterFilter, DeadLetterSelection, Due,
-    IdempotencyKey, Options, PastOccurrence, Registered, Registration, TaskFilter, TaskSettings,
-    TaskUpdate, TaskView, Updated,
+use boomerang_client::api::{
+    DeadLetter, DeadLetterFilter, DeadLetterReplay, DeadLetterSelection, Task, TaskFilter,
+    TaskState, TaskUpdate, Timestamp,
 };
-use boomerang_core::{
-    Backoff, Callback, ClientLimits, FailureClass, Headers, Missed, Protocol, Recurrence, Retry,
-    Tags, TaskId,
-};
+use boomerang_client::{Client, ClientError, Code, Credentials, Options, api, found};
+use boomerang_core::{Backoff, Callback, Headers, Missed, Protocol, Recurrence, Retry, TaskId};
 use boomerang_receiver::{Received, Receiver, Reply, TimedReply};
 use boomerang_testkit::{assert_timing, report_timing};
+use boomerang_wire::convert::{callback_to, dead_letter_to, headers_to, recurrence_to, retry_to};
 use boomerang_wire::proto::occurrence::Outcome;
-use boomerang_wire::proto::{Status, TaskState};
+use boomerang_wire::proto::{self, ClientLimits, Status};
 use bytes::Bytes;
+use serde_json::json;
 use tokio::sync::mpsc;
 
 fn options(node: &NodeProcess, client: &str, password: &str) -> Options {
@@ -35,7 +34,7 @@ async fn admin(node: &NodeProcess) -> Client {
     Client::connect(options(node, "admin", ADMIN_PASSWORD)).await.unwrap()
 }
 
-/// Registers a non-admin client and connects as it.
+/// Creates a non-admin client and connects as it.
 async fn non_admin_client(
     node: &NodeProcess,
     admin: &Client,
@@ -43,8 +42,8 @@ async fn non_admin_client(
     limits: ClientLimits,
 ) -> Client {
     let settings =
-        ClientSettings { limits, ..ClientSettings::new(name.parse().unwrap(), "secret") };
-    admin.register_client(settings).await.unwrap();
+        proto::ClientRegistrationRequest { limits: Some(limits), ..new_client(name, "secret") };
+    admin.call(settings).await.unwrap();
     Client::connect(options(node, name, "secret")).await.unwrap()
 }
 
@@ -61,52 +60,40 @@ fn fixed_retry(attempts_max: u32, interval_ms: u64) -> Retry {
     Retry { attempts_max, backoff: Backoff::Fixed, interval_ms, interval_max_ms, jitter_percent: 0 }
 }
 
-fn task(callback: Callback, retry: Retry, delay_ms: u64) -> Registration {
-    Registration {
+fn task(callback: Callback, retry: Retry, delay_ms: u64) -> proto::Task {
+    proto::Task {
         payload: Bytes::from_static(b"payload"),
-        due: Due::In(delay_ms),
-        settings: TaskSettings { callback: Some(callback), retry: Some(retry), dead_letters: None },
-        ..Registration::default()
+        delay_ms: delay_ms,
+        callback: Some(callback_to(&callback)),
+        retry: Some(retry_to(&retry)),
+        ..proto::Task::default()
     }
 }
 
-fn tags_with(name: &str, label: Option<(&str, &str)>) -> Tags {
-    Tags::new(name, label.map(|(key, value)| (key.to_owned(), value.to_owned()))).unwrap()
+fn repeating(recurrence: Recurrence, task: proto::Task) -> proto::Task {
+    let repeat_interval_ms = recurrence.interval_ms;
+    proto::Task { repeat_interval_ms, recurrence: Some(recurrence_to(&recurrence)), ..task }
 }
 
-async fn list_dead_letters(client: &Client, filter: &DeadLetterFilter) -> Vec<DeadLetter> {
-    let mut all = Vec::new();
-    let mut token = String::new();
-    loop {
-        let page = client.dead_letter_page(filter, 3, &token).await.unwrap();
-        assert!(
-            page.dead_letters.len() <= 3,
-            "{} dead letters on a page of 3",
-            page.dead_letters.len()
-        );
-        all.extend(page.dead_letters);
-        match page.next_token {
-            Some(next) => token = next,
-            None => return all,
-        }
-    }
+/// Uses small pages, to test paging too.
+async fn list_dead_letters(client: &Client, filter: DeadLetterFilter) -> Vec<DeadLetter> {
+    client.list_dead_letters(filter).page_size(3).all().await.unwrap()
 }
 
-async fn list_tasks(client: &Client, filter: TaskFilter) -> Vec<TaskView> {
-    let mut all = Vec::new();
-    let mut filter = TaskFilter { limit: 4, ..filter };
-    loop {
-        let page = client.list(filter.clone()).await.unwrap();
-        all.extend(page.tasks);
-        match page.next_token {
-            Some(token) => filter.token = token,
-            None => return all,
-        }
-    }
+/// Lists unfinished tasks, in small pages.
+async fn list_tasks(client: &Client, filter: TaskFilter) -> Vec<Task> {
+    let filter = TaskFilter { finished: Some(false), ..filter };
+    client.list_tasks(filter).page_size(4).all().await.unwrap()
 }
 
-async fn task_history(client: &Client, id: TaskId) -> Vec<PastOccurrence> {
-    client.get_with_history(id).await.unwrap().map_or_else(Vec::new, |found| found.past)
+async fn task_history(client: &Client, id: TaskId) -> Vec<proto::Occurrence> {
+    let task_id = id.to_string();
+    let request = proto::GetTaskRequest { task_id, history: true, ..Default::default() };
+    found(client.call(request).await).unwrap().map_or_else(Vec::new, |found| found.history)
+}
+
+fn replay_one(id: &str) -> DeadLetterReplay {
+    DeadLetterReplay { ids: Some(vec![id.to_owned()]), ..Default::default() }
 }
 
 async fn recv_unbounded(deliveries: &mut mpsc::UnboundedReceiver<Received>) -> Received {
@@ -142,25 +129,23 @@ async fn start_receiver(
 async fn attempt_count_and_last_failure_survive_restart() {
     let mut node = NodeProcess::start_on_fixed_port(&[]);
     let client = admin(&node).await;
-    let registered = client
-        .register(task(tcp_callback(CLOSED_ADDRESS), fixed_retry(4, 2_000), 0))
-        .await
-        .unwrap();
+    let registered =
+        client.create(task(tcp_callback(CLOSED_ADDRESS), fixed_retry(4, 2_000), 0)).await.unwrap();
     let retrying = until("the first attempt has failed", async || {
-        client.get(registered.task_id).await.unwrap().filter(|task| task.attempt >= 2)
+        client.get_unfinished(registered.task_id).await.unwrap().filter(|task| task.attempt >= 2)
     });
     let retrying = retrying.await;
-    let failure = retrying.last_failure.expect("the task should record its last failure");
+    let failure = retrying.last_failure.clone().expect("the task should record its last failure");
     assert_eq!(
-        (failure.class, retrying.state),
-        (Some(FailureClass::Refused), TaskState::Retrying),
+        (failure.class(), retrying.state()),
+        (proto::FailureClass::Refused, proto::TaskState::Retrying),
         "{failure:?}"
     );
     assert!(failure.text.contains(CLOSED_ADDRESS), "{failure:?}");
     node.kill();
     tokio::task::block_in_place(|| node.restart());
     let after = client
-        .get(registered.task_id)
+        .get_unfinished(registered.task_id)
         .await
         .unwrap()
         .expect("a retrying task should survive a restart");
@@ -169,24 +154,24 @@ async fn attempt_count_and_last_failure_survive_restart() {
         "the restart lost an attempt: {after:?}"
     );
     let all = until("the task is dead-lettered", async || {
-        Some(list_dead_letters(&client, &Default::default()).await).filter(|all| !all.is_empty())
+        Some(list_dead_letters(&client, Default::default()).await).filter(|all| !all.is_empty())
     });
     let dead_letter = all.await.remove(0);
     assert_eq!(
-        (dead_letter.task_id, dead_letter.attempts),
-        (registered.task_id, 4),
+        (dead_letter.task, dead_letter.attempts),
+        (registered.task_id.to_string(), 4),
         "attempts before the restart should count"
     );
     let class = dead_letter.failure.unwrap().class;
-    assert_eq!(class, Some(FailureClass::Refused), "failure class for a closed port");
+    assert_eq!(class, "refused", "failure class for a closed port");
     assert_eq!(
-        client.get(registered.task_id).await.unwrap(),
+        client.get_unfinished(registered.task_id).await.unwrap(),
         None,
         "a dead-lettered task should be deleted"
     );
     let history = task_history(&client, registered.task_id).await;
     assert_eq!(
-        (history.len(), history[0].outcome, history[0].attempts),
+        (history.len(), history[0].outcome(), history[0].attempts),
         (1, Outcome::Failed, 4),
         "task history: {history:?}"
     );
@@ -204,22 +189,22 @@ async fn headers_survive_restart_dead_lettering_and_replay() {
         })
         .await;
     let headers = Headers::new("application/json", "order-7", "").unwrap();
+    let sent = headers.as_deref().map(headers_to);
     let registration =
-        Registration { headers: headers.clone(), ..task(callback, fixed_retry(1, 0), 3_000) };
-    let registered = client.register(registration).await.unwrap();
-    assert_eq!(client.get(registered.task_id).await.unwrap().unwrap().headers, headers);
+        proto::Task { headers: sent.clone(), ..task(callback, fixed_retry(1, 0), 3_000) };
+    let registered = client.create(registration).await.unwrap();
+    assert_eq!(client.get_unfinished(registered.task_id).await.unwrap().unwrap().headers, sent);
     node.kill();
     tokio::task::block_in_place(|| node.restart());
     assert_eq!(recv_unbounded(&mut deliveries).await.headers, headers);
     let all = until("the task is dead-lettered", async || {
-        Some(list_dead_letters(&client, &Default::default()).await).filter(|all| !all.is_empty())
+        Some(list_dead_letters(&client, Default::default()).await).filter(|all| !all.is_empty())
     });
     let dead_letter = all.await.remove(0);
-    assert_eq!(dead_letter.headers, headers);
-    client
-        .replay_dead_letter_page(&DeadLetterSelection::Ids(vec![dead_letter.id]), 0, "")
-        .await
-        .unwrap();
+    let api::Payload { content_type, correlation_id, .. } = dead_letter.payload;
+    assert_eq!(content_type.as_deref(), Some("application/json"));
+    assert_eq!(correlation_id.as_deref(), Some("order-7"));
+    client.replay_dead_letters(replay_one(&dead_letter.id)).await.unwrap();
     assert_eq!(recv_unbounded(&mut deliveries).await.headers, headers);
 }
 
@@ -238,41 +223,45 @@ async fn dead_letters_are_listed_replayed_and_purged() {
         .await;
     let mut ids = HashSet::new();
     for n in 0..10 {
-        let tags = tags_with(if n < 4 { "even" } else { "odd" }, None);
+        let name = if n < 4 { "even" } else { "odd" }.to_owned();
         let registered = client
-            .register(Registration { tags, ..task(callback.clone(), fixed_retry(1, 0), 0) })
+            .create(proto::Task { name, ..task(callback.clone(), fixed_retry(1, 0), 0) })
             .await
             .unwrap();
         ids.insert(registered.task_id);
     }
     let unreachable_task =
-        client.register(task(tcp_callback(CLOSED_ADDRESS), fixed_retry(1, 0), 0)).await.unwrap();
+        client.create(task(tcp_callback(CLOSED_ADDRESS), fixed_retry(1, 0), 0)).await.unwrap();
     let all = until("all tasks are dead-lettered", async || {
-        Some(list_dead_letters(&client, &Default::default()).await).filter(|all| all.len() == 11)
+        Some(list_dead_letters(&client, Default::default()).await).filter(|all| all.len() == 11)
     })
     .await;
     assert!(
-        all.is_sorted_by_key(|dead_letter| dead_letter.died_ms),
+        all.is_sorted_by_key(|dead_letter| dead_letter.failed.0),
         "dead letters should be listed oldest first: {all:?}"
     );
     let matching = async |filter: DeadLetterFilter| -> Vec<TaskId> {
-        list_dead_letters(&client, &filter)
+        list_dead_letters(&client, filter)
             .await
             .into_iter()
-            .map(|dead_letter| dead_letter.task_id)
+            .map(|dead_letter| dead_letter.task.parse().unwrap())
             .collect()
     };
-    let even = matching(DeadLetterFilter { name_prefix: "ev".into(), ..Default::default() }).await;
+    let even =
+        matching(DeadLetterFilter { name_prefix: Some("ev".into()), ..Default::default() }).await;
     assert_eq!(even.len(), 4, "filter by name prefix");
-    let class = Some(FailureClass::Refused);
+    let class = Some("refused".into());
     let by_class = matching(DeadLetterFilter { class, ..Default::default() }).await;
     assert_eq!(by_class, [unreachable_task.task_id], "filter by failure class");
-    let task_id = Some(unreachable_task.task_id);
-    let by_task = matching(DeadLetterFilter { task_id, ..Default::default() }).await;
+    let by_task = matching(DeadLetterFilter {
+        task: Some(unreachable_task.task_id.to_string()),
+        ..Default::default()
+    })
+    .await;
     assert_eq!(by_task, [unreachable_task.task_id], "filter by task ID");
-    let middle = Some(all[5].died_ms);
-    let early = matching(DeadLetterFilter { died_before_ms: middle, ..Default::default() }).await;
-    let late = matching(DeadLetterFilter { died_after_ms: middle, ..Default::default() }).await;
+    let middle = Some(all[5].failed);
+    let early = matching(DeadLetterFilter { failed_before: middle, ..Default::default() }).await;
+    let late = matching(DeadLetterFilter { failed_after: middle, ..Default::default() }).await;
     assert_eq!(
         early.len() + late.len(),
         11,
@@ -280,22 +269,18 @@ async fn dead_letters_are_listed_replayed_and_purged() {
     );
 
     // Other clients can neither see nor change these dead letters.
-    assert_eq!(
-        list_dead_letters(&other_client, &Default::default()).await,
-        [],
-        "list by another client"
-    );
-    assert_eq!(other_client.dead_letter(all[0].id).await.unwrap(), None, "get by another client");
-    let selection = DeadLetterSelection::Ids(vec![all[0].id]);
-    let replayed = other_client.replay_dead_letter_page(&selection, 0, "").await.unwrap().replayed;
-    assert_eq!(replayed[0].task_id, None, "replay by another client");
-    assert_eq!(
-        other_client.purge_dead_letter_page(&selection, 0, "").await.unwrap().purged,
-        0,
-        "purge by another client"
-    );
-    let read_by_owner = client.dead_letter(all[0].id).await.unwrap();
-    assert_eq!(read_by_owner.as_ref(), Some(&all[0]), "get by the owner");
+    let listed = list_dead_letters(&other_client, Default::default()).await;
+    assert!(listed.is_empty(), "list by another client: {listed:?}");
+    let id = &all[0].id;
+    let error = other_client.get_dead_letter(id).await.unwrap_err();
+    assert_eq!(error.code(), Some(Code::NotFound), "get by another client");
+    let replayed = other_client.replay_dead_letters(replay_one(id)).await.unwrap();
+    assert_eq!(replayed[0].task, None, "replay by another client");
+    let selection = DeadLetterSelection { ids: Some(vec![id.clone()]), ..Default::default() };
+    let purged = other_client.purge_dead_letters(selection).await.unwrap();
+    assert_eq!(purged, 0, "purge by another client");
+    let read_by_owner = client.get_dead_letter(id).await.unwrap();
+    assert_eq!(json!(read_by_owner), json!(all[0]), "get by the owner");
 
     // Dead letters survive a restart. Replay one by ID, then the rest of its failure class by
     // filter.
@@ -303,46 +288,31 @@ async fn dead_letters_are_listed_replayed_and_purged() {
     tokio::task::block_in_place(|| node.restart());
     accepting.store(1, Ordering::Relaxed);
     while deliveries.try_recv().is_ok() {}
-    let chosen = client.dead_letter(all[3].id).await.unwrap().unwrap();
-    let page = client
-        .replay_dead_letter_page(&DeadLetterSelection::Ids(vec![chosen.id]), 0, "")
-        .await
-        .unwrap();
-    let replay_task_id = page.replayed[0].task_id.expect("the dead letter should exist");
+    let chosen = client.get_dead_letter(&all[3].id).await.unwrap();
+    let replayed = client.replay_dead_letters(replay_one(&chosen.id)).await.unwrap();
     let delivery = recv_unbounded(&mut deliveries).await;
-    let actual = (delivery.task_id, delivery.occurrence, delivery.due_ms);
+    let actual = (delivery.task_id.to_string(), delivery.occurrence, delivery.due_ms);
     assert_eq!(
         actual,
-        (chosen.task_id, 0, chosen.due_ms),
+        (chosen.task.clone(), 0, chosen.due.0),
         "a replay should be delivered under the original task's ID"
     );
-    assert_eq!(replay_task_id, chosen.task_id, "a one-time task should keep its ID");
-    let filter = DeadLetterFilter { class: Some(FailureClass::BadStatus), ..Default::default() };
-    let mut token = String::new();
-    let mut replayed = 0;
-    loop {
-        let choice = DeadLetterSelection::Filter(filter.clone());
-        let page = client.replay_dead_letter_page(&choice, 2, &token).await.unwrap();
-        replayed += page.replayed.len();
-        match page.next_token {
-            Some(next) => token = next,
-            None => break,
-        }
-    }
+    assert_eq!(replayed[0].task, Some(chosen.task), "a one-time task should keep its ID");
+    let class = Some("bad_status".into());
+    let filter = Some(DeadLetterFilter { class, limit: Some(2), ..Default::default() });
+    let replay = DeadLetterReplay { filter, ..Default::default() };
+    let replayed = client.replay_dead_letters(replay).await.unwrap().len();
     assert_eq!(replayed, 9, "dead letters replayed by failure class, across all pages");
     let mut seen = HashSet::from([delivery.task_id]);
     while seen.len() < 10 {
         seen.insert(recv_unbounded(&mut deliveries).await.task_id);
     }
     assert_eq!(seen, ids, "replayed tasks that were delivered");
-    let everything = DeadLetterSelection::Filter(DeadLetterFilter::default());
-    let purged = client.purge_dead_letter_page(&everything, 0, "").await.unwrap().purged;
+    let everything = DeadLetterSelection { all: true, ..Default::default() };
+    let purged = client.purge_dead_letters(everything).await.unwrap();
     assert_eq!(purged, 1, "remaining dead letters purged");
-    assert_eq!(
-        list_dead_letters(&client, &Default::default()).await,
-        [],
-        "dead letters after replay and purge"
-    );
+    let remaining = list_dead_letters(&client, Default::default()).await;
+    assert!(remaining.is_empty(), "dead letters after replay and purge: {remaining:?}");
     node.wait_for_metric("boomerang_dead_letters", 0.0);
     node.wait_for_metric("boomerang_tasks_pending", 0.0);
 }
@@ -358,9 +328,9 @@ async fn dead_letter_copy_is_delivered_with_its_own_retries() {
     })
     .await;
     let mut registration = task(tcp_callback(CLOSED_ADDRESS), fixed_retry(2, 10), 0);
-    registration.settings.dead_letters = Some(format!("tcp://{}", destination.endpoint));
-    registration.tags = tags_with("precious", None);
-    let registered = client.register(registration).await.unwrap();
+    registration.dlq = Some(dead_letter_to(&format!("tcp://{}", destination.endpoint)));
+    registration.name = "precious".into();
+    let registered = client.create(registration).await.unwrap();
     let mut copy = tokio::time::timeout(TIMEOUT, copies.recv()).await.unwrap().unwrap();
     while copy.attempt == 1 {
         copy = tokio::time::timeout(TIMEOUT, copies.recv()).await.unwrap().unwrap();
@@ -378,13 +348,13 @@ async fn dead_letter_copy_is_delivered_with_its_own_retries() {
         "{copy_details:?}"
     );
     let dead_letter = until("the copy is settled", async || {
-        list_dead_letters(&client, &Default::default())
+        list_dead_letters(&client, Default::default())
             .await
             .pop()
             .filter(|dead_letter| dead_letter.copy == "delivered")
     })
     .await;
-    assert_eq!(dead_letter.id.to_string(), copy_details.id, "dead letter ID in the copy");
+    assert_eq!(dead_letter.id, copy_details.id, "dead letter ID in the copy");
     node.wait_for_metric("boomerang_tasks_pending", 0.0);
     let remaining = list_tasks(&client, TaskFilter::default()).await;
     assert!(remaining.is_empty(), "the task and its copy should both be deleted: {remaining:?}");
@@ -396,26 +366,26 @@ async fn idempotency_key_is_honored_across_restart() {
     let client = admin(&node).await;
     let other_client = non_admin_client(&node, &client, "other", ClientLimits::default()).await;
     let (_receiver, callback, mut deliveries) = start_receiver(|_| Reply::Accept.into()).await;
-    let with_key = |key: &str, ttl_ms| Registration {
-        idempotency_key: Some(IdempotencyKey { key: key.into(), ttl_ms }),
+    let with_key = |key: &str, ttl_ms: Option<u64>| proto::Task {
+        idempotency_key: key.into(),
+        idempotency_ttl_ms: ttl_ms.unwrap_or(0),
         ..task(callback.clone(), fixed_retry(1, 0), 1_500)
     };
-    let first = client.register(with_key("order-7", None)).await.unwrap();
+    let first = client.create(with_key("order-7", None)).await.unwrap();
     assert!(!first.duplicate, "the first use of a key should not be a duplicate: {first:?}");
-    // A duplicate reports the task's current state, which changes during the test.
-    let assert_repeats_first = |again: Registered, case: &str| {
-        assert_eq!(again, Registered { duplicate: true, state: again.state, ..first }, "{case}");
+    let assert_repeats_first = |again: Created, case: &str| {
+        assert_eq!(again, Created { duplicate: true, ..first }, "{case}");
     };
     let duplicates =
-        client.register_batch((0..50).map(|_| with_key("order-7", None)).collect()).await.unwrap();
+        client.create_batch((0..50).map(|_| with_key("order-7", None)).collect()).await.unwrap();
     for registered in duplicates {
         assert_repeats_first(registered.unwrap(), "the same key in a batch");
     }
-    let other_task = other_client.register(with_key("order-7", None)).await.unwrap();
+    let other_task = other_client.create(with_key("order-7", None)).await.unwrap();
     assert_ne!(other_task.task_id, first.task_id, "keys should be scoped to their client");
     node.kill();
     tokio::task::block_in_place(|| node.restart());
-    let again = client.register(with_key("order-7", None)).await.unwrap();
+    let again = client.create(with_key("order-7", None)).await.unwrap();
     assert_repeats_first(again, "the same key after a restart");
     let delivered =
         [deliveries.recv().await.unwrap().task_id, deliveries.recv().await.unwrap().task_id];
@@ -425,15 +395,15 @@ async fn idempotency_key_is_honored_across_restart() {
         first.task_id
     );
     // The key outlives its task. Once the key expires, it can be used for a new task.
-    let again = client.register(with_key("order-7", None)).await.unwrap();
+    let again = client.create(with_key("order-7", None)).await.unwrap();
     assert_repeats_first(again, "the same key after its task finished");
-    let short = client.register(with_key("short", Some(50))).await.unwrap();
+    let short = client.create(with_key("short", Some(50))).await.unwrap();
     let again = until("the key expires", async || {
-        Some(client.register(with_key("short", Some(50))).await.unwrap())
+        Some(client.create(with_key("short", Some(50))).await.unwrap())
             .filter(|again| !again.duplicate)
     });
     assert_ne!(again.await.task_id, short.task_id, "an expired key should create a new task");
-    let error = client.register(with_key(&"x".repeat(300), None)).await.unwrap_err();
+    let error = client.create(with_key(&"x".repeat(300), None)).await.unwrap_err();
     assert_eq!(error.status(), Some(Status::InvalidRequest), "{error}");
 }
 
@@ -445,12 +415,12 @@ async fn invalid_batch_items_fail_individually() {
     let callback = tcp_callback(&receiver.local_addr().to_string());
     let batch = (0..300).map(|n| {
         let size = if n % 3 == 0 { 1_001 } else { 10 };
-        Registration {
+        proto::Task {
             payload: vec![b'x'; size].into(),
             ..task(callback.clone(), fixed_retry(1, 0), 50)
         }
     });
-    let replies = client.register_batch(batch.collect()).await.unwrap();
+    let replies = client.create_batch(batch.collect()).await.unwrap();
     let mut expected = HashSet::new();
     for (n, reply) in replies.into_iter().enumerate() {
         match reply {
@@ -472,10 +442,10 @@ async fn invalid_batch_items_fail_individually() {
         expected.remove(&recv_bounded(&mut deliveries).await.task_id);
     }
     let too_many = (0..1_001).map(|_| task(callback.clone(), fixed_retry(1, 0), 50)).collect();
-    let error = client.register_batch(too_many).await.unwrap_err();
+    let error = client.create_batch(too_many).await.unwrap_err();
     assert!(error.to_string().contains("1000"), "{error}");
     assert_eq!(
-        client.register_batch(Vec::new()).await.unwrap().len(),
+        client.create_batch(Vec::new()).await.unwrap().len(),
         0,
         "replies to an empty batch"
     );
@@ -493,17 +463,16 @@ async fn recurring_tasks_honor_interval_overlap_and_end() {
         _ => Reply::Accept.into(),
     };
     let (_receiver, callback, mut deliveries) = start_receiver(respond).await;
-    let every = |recurrence: Recurrence, name: &str| Registration {
-        recurrence: Some(recurrence),
-        tags: tags_with(name, None),
-        ..task(callback.clone(), fixed_retry(1, 0), 200)
+    let every = |recurrence: Recurrence, name: &str| proto::Task {
+        name: name.into(),
+        ..repeating(recurrence, task(callback.clone(), fixed_retry(1, 0), 200))
     };
     let quick = Recurrence { count: Some(8), ..Recurrence::every(100) };
     let slow = Recurrence { until_ms: Some(now_ms() + 4_000), ..Recurrence::every(200) };
     let overlapping = Recurrence { overlap: true, count: Some(6), ..Recurrence::every(200) };
-    let quick = client.register(every(quick, "quick")).await.unwrap();
-    let slow_task = client.register(every(slow, "slow")).await.unwrap();
-    let overlapping = client.register(every(overlapping, "overlapping")).await.unwrap();
+    let quick = client.create(every(quick, "quick")).await.unwrap();
+    let slow_task = client.create(every(slow, "slow")).await.unwrap();
+    let overlapping = client.create(every(overlapping, "overlapping")).await.unwrap();
     let mut seen: HashMap<TaskId, Vec<Received>> = HashMap::new();
     let all = [quick.task_id, slow_task.task_id, overlapping.task_id];
     loop {
@@ -558,7 +527,7 @@ async fn recurring_tasks_honor_interval_overlap_and_end() {
     let due = (slow.until_ms.unwrap() - slow_task.due_ms) / 200 + 1;
     assert_eq!(accounted, due, "the history should count each due time once: {history:?}");
     assert!(
-        history.iter().any(|entry| entry.outcome == Outcome::Merged),
+        history.iter().any(|entry| entry.outcome() == Outcome::Merged),
         "missed occurrences should be merged: {history:?}"
     );
     let history = task_history(&client, quick.task_id).await;
@@ -574,11 +543,11 @@ async fn task_recurring_faster_than_disk_writes_is_delivered() {
     let client = admin(&node).await;
     let (_receiver, callback, mut deliveries) = start_receiver(|_| Reply::Accept.into()).await;
     for missed in [Missed::Once, Missed::Skip, Missed::All { max: 1 }] {
-        let every_ms = |count| Some(Recurrence { missed, count, ..Recurrence::every(1) });
+        let every_ms = |count| Recurrence { missed, count, ..Recurrence::every(1) };
         let register = async |recurrence| {
             let registration =
-                Registration { recurrence, ..task(callback.clone(), fixed_retry(1, 0), 100) };
-            client.register(registration).await.unwrap().task_id
+                repeating(recurrence, task(callback.clone(), fixed_retry(1, 0), 100));
+            client.create(registration).await.unwrap().task_id
         };
         let id = register(every_ms(None)).await;
         let mut delivered = 0;
@@ -589,14 +558,14 @@ async fn task_recurring_faster_than_disk_writes_is_delivered() {
                 .unwrap();
             delivered += usize::from(received.task_id == id);
         }
-        client.cancel(id).await.unwrap();
+        client.cancel_task(&id.to_string()).await.unwrap();
         until("the cancelled task is deleted", async || {
-            client.get(id).await.unwrap().is_none().then_some(())
+            client.get_unfinished(id).await.unwrap().is_none().then_some(())
         })
         .await;
         let id = register(every_ms(Some(500))).await;
         until("the task reaches its count", async || {
-            client.get(id).await.unwrap().is_none().then_some(())
+            client.get_unfinished(id).await.unwrap().is_none().then_some(())
         })
         .await;
     }
@@ -609,12 +578,9 @@ async fn occurrences_missed_during_downtime_follow_policy() {
     let (_receiver, callback, mut deliveries) = start_receiver(|_| Reply::Accept.into()).await;
     let mut tasks = Vec::new();
     for missed in [Missed::Skip, Missed::Once, Missed::All { max: 4 }] {
-        let recurrence = Some(Recurrence { missed, ..Recurrence::every(200) });
-        let registered = client.register(Registration {
-            recurrence,
-            ..task(callback.clone(), fixed_retry(1, 0), HOUR_MS)
-        });
-        tasks.push(registered.await.unwrap());
+        let recurrence = Recurrence { missed, ..Recurrence::every(200) };
+        let task = repeating(recurrence, task(callback.clone(), fixed_retry(1, 0), HOUR_MS));
+        tasks.push(client.create(task).await.unwrap());
     }
     node.kill();
     assert!(deliveries.try_recv().is_err(), "no task should have fired yet");
@@ -641,7 +607,7 @@ async fn occurrences_missed_during_downtime_follow_policy() {
         "occurrences should be consecutive: {all:?}"
     );
     for (n, task) in tasks.iter().enumerate() {
-        client.cancel(task.task_id).await.unwrap();
+        client.cancel_task(&task.task_id.to_string()).await.unwrap();
         let history = task_history(&client, task.task_id).await;
         // When the node skipped or merged the missed occurrences that precede the first delivery.
         let skipped_ms = history
@@ -678,69 +644,64 @@ async fn a_task_is_edited_paused_and_resumed() {
     let other_client = non_admin_client(&node, &client, "other", ClientLimits::default()).await;
     let (_receiver, callback, mut deliveries) = start_receiver(|_| Reply::Accept.into()).await;
     let registered = client
-        .register(task(tcp_callback(CLOSED_ADDRESS), fixed_retry(1, 0), 3_600_000))
+        .create(task(tcp_callback(CLOSED_ADDRESS), fixed_retry(1, 0), 3_600_000))
         .await
         .unwrap();
     let id = registered.task_id;
-    let payload = TaskUpdate { payload: Some(Bytes::from_static(b"new")), ..TaskUpdate::default() };
+    let reference = id.to_string();
+    let payload = || TaskUpdate { payload: api::json("new").unwrap(), ..Default::default() };
+    let error = other_client.update_task(&reference, payload(), None).await.unwrap_err();
+    assert_eq!(error.code(), Some(Code::NotFound), "update by another client");
+    let error = other_client.pause_task(&reference, "").await.unwrap_err();
+    assert_eq!(error.code(), Some(Code::NotFound), "pause by another client");
+    let edited = client.update_task(&reference, payload(), None).await.unwrap();
     assert_eq!(
-        other_client.update(id, payload.clone()).await.unwrap(),
-        Updated::NotFound,
-        "update by another client"
-    );
-    assert_eq!(other_client.pause(id).await.unwrap(), None, "pause by another client");
-    let edited = client.update(id, payload.clone()).await.unwrap();
-    let expected = Updated::Updated { version: 2, due_ms: registered.due_ms };
-    assert_eq!(
-        edited, expected,
+        (edited.version, edited.due),
+        (2, Some(Timestamp(registered.due_ms))),
         "a payload update should increment the version and keep the due time"
     );
-    let stale = TaskUpdate { expected_version: Some(1), ..payload };
-    let conflict = client.update(id, stale).await.unwrap();
-    assert_eq!(conflict, Updated::Conflict { version: 2 }, "update with a stale version");
-    let empty_update = client.update(id, TaskUpdate::default()).await.unwrap_err();
+    let conflict = client.update_task(&reference, payload(), Some(1)).await.unwrap_err();
+    assert!(
+        matches!(conflict, ClientError::Server { code: Code::Conflict, version: Some(2), .. }),
+        "update with a stale version: {conflict:?}"
+    );
+    let empty_update = client.update_task(&reference, Default::default(), None).await.unwrap_err();
     assert_eq!(empty_update.status(), Some(Status::InvalidRequest), "{empty_update}");
-    let paused = client.pause(id).await.unwrap().unwrap();
+    let paused = client.pause_task(&reference, "").await.unwrap();
     assert_eq!(
-        paused.maybe_in_flight, None,
+        paused.attempt_in_flight, None,
         "a task due in an hour should have no attempt in flight"
     );
-    assert_eq!(
-        client.get(id).await.unwrap().unwrap().state,
-        TaskState::Paused,
-        "state of a paused task"
-    );
+    let state = client.get_task(&reference).await.unwrap().state;
+    assert_eq!(state, TaskState::Paused, "state of a paused task");
     let reschedule = TaskUpdate {
-        expected_version: Some(2),
-        due: Some(Due::In(100)),
-        settings: TaskSettings { callback: Some(callback), ..TaskSettings::default() },
-        ..TaskUpdate::default()
+        delay: Some(api::Span(100)),
+        callback: Some(format!("tcp://{}", callback.endpoint).as_str().into()),
+        ..Default::default()
     };
-    let edited = client.update(id, reschedule).await.unwrap();
-    assert!(
-        matches!(edited, Updated::Updated { version: 3, .. }),
-        "a paused task should be editable: {edited:?}"
-    );
+    let edited = client.update_task(&reference, reschedule, Some(2)).await.unwrap();
+    assert_eq!(edited.version, 3, "a paused task should be editable");
     node.kill();
     tokio::task::block_in_place(|| node.restart());
-    let task = client.get(id).await.unwrap().unwrap();
-    let restored = (task.state, task.version, task.payload.as_ref());
+    let task = client.get_unfinished(id).await.unwrap().unwrap();
+    let restored = (task.state(), task.version, task.payload.as_ref());
     assert_eq!(
         restored,
-        (TaskState::Paused, 3, &b"new"[..]),
+        (proto::TaskState::Paused, 3, &b"new"[..]),
         "state, version and payload after a restart"
     );
     let delivery = deliveries.try_recv();
     assert!(delivery.is_err(), "a paused task was delivered: {delivery:?}");
-    client.resume(id).await.unwrap().unwrap();
+    client.resume_task(&reference).await.unwrap();
     let received = tokio::time::timeout(TIMEOUT, deliveries.recv()).await.unwrap().unwrap();
     let delivery = (received.task_id, received.payload.as_ref());
     assert_eq!(delivery, (id, &b"new"[..]), "task and payload after an edit");
     let settled = until("the task is settled", async || {
-        client.get(id).await.unwrap().is_none().then_some(())
+        client.get_unfinished(id).await.unwrap().is_none().then_some(())
     });
     settled.await;
-    assert_eq!(client.resume(id).await.unwrap(), None, "a finished task should not be resumable");
+    let error = client.resume_task(&reference).await.unwrap_err();
+    assert_eq!(error.code(), Some(Code::NotFound), "a finished task should not be resumable");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -750,37 +711,37 @@ async fn list_applies_filters() {
     let other_client = non_admin_client(&node, &client, "other", ClientLimits::default()).await;
     let mut own_tasks = Vec::new();
     for n in 0..12u64 {
-        let recurrence = (n % 3 == 0).then(|| Recurrence::every(1_000_000));
-        let tags = tags_with(
-            &format!("job-{}-{n}", n % 2),
-            Some(("env", if n < 5 { "prod" } else { "test" })),
-        );
-        let registration = Registration {
-            recurrence,
-            tags,
+        let registration = proto::Task {
+            repeat_interval_ms: if n % 3 == 0 { 1_000_000 } else { 0 },
+            name: format!("job-{}-{n}", n % 2),
+            labels: [("env".into(), if n < 5 { "prod" } else { "test" }.into())].into(),
             ..task(tcp_callback(CLOSED_ADDRESS), fixed_retry(9, 3_600_000), 1_000_000 + 1_000 * n)
         };
-        own_tasks.push(client.register(registration).await.unwrap());
+        own_tasks.push(client.create(registration).await.unwrap());
     }
-    let tags = tags_with("job-others", None);
+    let name = "job-others".to_owned();
     let other_task = other_client
-        .register(Registration {
-            tags,
+        .create(proto::Task {
+            name,
             ..task(tcp_callback(CLOSED_ADDRESS), fixed_retry(1, 0), 2_000_000)
         })
         .await
         .unwrap();
     let failing = client
-        .register(task(tcp_callback(CLOSED_ADDRESS), fixed_retry(9, 3_600_000), 0))
+        .create(task(tcp_callback(CLOSED_ADDRESS), fixed_retry(9, 3_600_000), 0))
         .await
         .unwrap();
-    client.pause(own_tasks[11].task_id).await.unwrap().unwrap();
+    client.pause_task(&own_tasks[11].task_id.to_string(), "").await.unwrap();
     until("the task is retrying", async || {
-        client.get(failing.task_id).await.unwrap().filter(|task| task.state == TaskState::Retrying)
+        client
+            .get_unfinished(failing.task_id)
+            .await
+            .unwrap()
+            .filter(|task| task.state() == proto::TaskState::Retrying)
     })
     .await;
     let ids = async |client: &Client, filter: TaskFilter| -> Vec<TaskId> {
-        list_tasks(client, filter).await.iter().map(|task| task.task_id).collect()
+        list_tasks(client, filter).await.iter().map(|task| task.id.parse().unwrap()).collect()
     };
     let ids_at =
         |numbers: &[usize]| numbers.iter().map(|n| own_tasks[*n].task_id).collect::<Vec<_>>();
@@ -791,14 +752,14 @@ async fn list_applies_filters() {
         [other_task.task_id],
         "a non-admin should see only its own tasks"
     );
-    let by_client = |name: &str| TaskFilter { client_id: Some(name.parse().unwrap()), ..all() };
+    let by_client = |name: &str| TaskFilter { client: Some(name.into()), ..all() };
     assert_eq!(
         ids(&client, by_client("other")).await,
         [other_task.task_id],
         "another client's tasks, listed by an administrator"
     );
     assert_eq!(ids(&client, by_client("admin")).await.len(), 13, "the administrator's own tasks");
-    let error = other_client.list(by_client("admin")).await.unwrap_err();
+    let error = other_client.list_tasks(by_client("admin")).next().await.unwrap_err();
     assert_eq!(
         error.status(),
         Some(Status::Unauthorized),
@@ -815,8 +776,8 @@ async fn list_applies_filters() {
         "recurring"
     );
     let range = TaskFilter {
-        due_after_ms: Some(own_tasks[2].due_ms),
-        due_before_ms: Some(own_tasks[5].due_ms),
+        due_after: Some(Timestamp(own_tasks[2].due_ms)),
+        due_before: Some(Timestamp(own_tasks[5].due_ms)),
         ..by_client("admin")
     };
     let in_range = ids(&client, range).await;
@@ -825,7 +786,7 @@ async fn list_applies_filters() {
         2,
         "{in_range:?}"
     );
-    let name = |prefix: &str| TaskFilter { name_prefix: prefix.into(), ..by_client("admin") };
+    let name = |prefix: &str| TaskFilter { name_prefix: Some(prefix.into()), ..by_client("admin") };
     assert_eq!(
         ids(&client, name("job-1-")).await,
         ids_at(&[1, 11, 3, 5, 7, 9]),
@@ -833,21 +794,28 @@ async fn list_applies_filters() {
     );
     assert_eq!(ids(&client, name("job-1-3")).await, ids_at(&[3]), "by full name");
     assert_eq!(ids(&client, name("nothing")).await, [], "by unknown name");
-    let label = |label: &str| TaskFilter { labels: vec![label.into()], ..by_client("admin") };
+    let label = |label: &str| TaskFilter { label: vec![label.into()], ..by_client("admin") };
     assert_eq!(ids(&client, label("env=pr*")).await.len(), 5, "by label value prefix");
     assert_eq!(ids(&client, label("env=*")).await.len(), 12, "by label with any value");
     let paused = TaskFilter { state: Some(TaskState::Paused), ..label("env=*") };
     assert_eq!(ids(&client, paused).await, ids_at(&[11]), "by label and state");
-    let all_clients = ids(&client, TaskFilter { name_prefix: "job".into(), ..all() }).await;
+    let all_clients = ids(&client, TaskFilter { name_prefix: Some("job".into()), ..all() }).await;
     assert!(
         all_clients.contains(&other_task.task_id) && all_clients.len() == 13,
         "by name, across all clients: {all_clients:?}"
     );
-    let token = client.list(TaskFilter { limit: 1, ..all() }).await.unwrap().next_token.unwrap();
-    let token_error = client.list(TaskFilter { token, ..name("job") }).await.unwrap_err();
+    let first_page = proto::ListTasksRequest { limit: 1, ..list_unfinished() };
+    let next_token = client.call(first_page).await.unwrap().next_token;
+    let by_name = name("job").into_message();
+    let request = proto::ListTasksRequest { next_token, finished: Some(false), ..by_name };
+    let token_error = client.call(request).await.unwrap_err();
     assert!(token_error.to_string().contains("next_token"), "{token_error}");
-    let task = client.get(own_tasks[3].task_id).await.unwrap().unwrap();
-    assert_eq!(task.tags, tags_with("job-1-3", Some(("env", "prod"))), "name and label");
+    let task = client.get_unfinished(own_tasks[3].task_id).await.unwrap().unwrap();
+    assert_eq!(
+        (task.name.as_str(), task.labels["env"].as_str()),
+        ("job-1-3", "prod"),
+        "name and label"
+    );
 }
 
 /// Listing a client's 10 tasks must not get slower when another client has 100,000.
@@ -859,22 +827,22 @@ async fn list_latency_is_independent_of_task_count() {
     let client = admin(&node).await;
     let small_client = non_admin_client(&node, &client, "small", ClientLimits::default()).await;
     for n in 0..10 {
-        let tags = tags_with(&format!("mine-{n}"), None);
+        let name = format!("mine-{n}");
         small_client
-            .register(Registration {
-                tags,
+            .create(proto::Task {
+                name,
                 ..task(tcp_callback(CLOSED_ADDRESS), fixed_retry(1, 0), 3_000_000)
             })
             .await
             .unwrap();
     }
-    let median_latency = async |client: &Client, filter: TaskFilter| {
+    let median_latency = async |client: &Client, filter: proto::ListTasksRequest| {
         let mut latency = Vec::new();
         for _ in 0..21 {
             let start = Instant::now();
-            let page = client.list(filter.clone()).await.unwrap();
+            let page = client.call(filter.clone()).await.unwrap();
             latency.push(start.elapsed());
-            let found = (page.tasks.len(), page.next_token.is_some());
+            let found = (page.tasks.len(), !page.next_token.is_empty());
             assert_eq!(
                 found,
                 (10, filter.limit > 0),
@@ -884,21 +852,21 @@ async fn list_latency_is_independent_of_task_count() {
         latency.sort();
         latency[latency.len() / 2]
     };
-    let own_tasks = TaskFilter::default();
-    let by_name = TaskFilter { name_prefix: "mine".into(), ..TaskFilter::default() };
-    let first_page = TaskFilter { limit: 10, ..TaskFilter::default() };
+    let own_tasks = list_unfinished();
+    let by_name = proto::ListTasksRequest { name_prefix: "mine".into(), ..list_unfinished() };
+    let first_page = proto::ListTasksRequest { limit: 10, ..list_unfinished() };
     let before = [
         median_latency(&small_client, own_tasks.clone()).await,
         median_latency(&small_client, by_name.clone()).await,
     ];
     let others = (0..OTHERS as u64).map(|n| {
         let delay_ms = 1_000_000 + (n / 1_000 % 7) * 600_000;
-        Registration {
+        proto::Task {
             payload: Bytes::new(),
             ..task(tcp_callback(CLOSED_ADDRESS), fixed_retry(1, 0), delay_ms)
         }
     });
-    register_all(&client, others.collect()).await;
+    create_all(&client, others.collect()).await;
     let after = [
         median_latency(&small_client, own_tasks).await,
         median_latency(&small_client, by_name).await,
@@ -924,23 +892,22 @@ async fn history_records_outcomes_unless_disabled() {
         _ => Reply::Accept.into(),
     })
     .await;
-    let registered = client.register(task(callback.clone(), fixed_retry(3, 10), 50)).await.unwrap();
+    let registered = client.create(task(callback.clone(), fixed_retry(3, 10), 50)).await.unwrap();
     let history_for = async |client: &Client| task_history(client, registered.task_id).await;
     let entry = until("the task is settled", async || history_for(&client).await.pop()).await;
-    let actual = (entry.outcome, entry.attempts, entry.due_ms);
+    let actual = (entry.outcome(), entry.attempts, entry.due_ms);
     assert_eq!(
         actual,
         (Outcome::Succeeded, 2, registered.due_ms),
         "outcome, attempts and due time: {entry:?}"
     );
-    let dispatched_ms = entry.dispatched_ms.unwrap();
+    let dispatched_ms = entry.dispatched_ms;
     assert!(dispatched_ms >= entry.due_ms + 10 && entry.ended_ms >= dispatched_ms, "{entry:?}");
     assert_eq!(history_for(&other_client).await, [], "history read by another client");
-    let cancelled =
-        client.register(task(callback.clone(), fixed_retry(1, 0), 60_000)).await.unwrap();
-    client.cancel(cancelled.task_id).await.unwrap();
+    let cancelled = client.create(task(callback.clone(), fixed_retry(1, 0), 60_000)).await.unwrap();
+    client.cancel_task(&cancelled.task_id.to_string()).await.unwrap();
     let cancelled_history = task_history(&client, cancelled.task_id).await;
-    assert_eq!(cancelled_history[0].outcome, Outcome::Cancelled, "{cancelled_history:?}");
+    assert_eq!(cancelled_history[0].outcome(), Outcome::Cancelled, "{cancelled_history:?}");
     node.kill();
     tokio::task::block_in_place(|| node.restart());
     assert_eq!(history_for(&client).await, [entry], "history after a restart");
@@ -951,9 +918,9 @@ async fn history_records_outcomes_unless_disabled() {
     let flags =
         ["--admin-password", ADMIN_PASSWORD, "--tcp-addr", &tcp, "--history-retention", "0s"];
     tokio::task::block_in_place(|| node.restart_with(&flags));
-    let registered = client.register(task(callback, fixed_retry(3, 10), 0)).await.unwrap();
+    let registered = client.create(task(callback, fixed_retry(3, 10), 0)).await.unwrap();
     until("the task is settled", async || {
-        client.get(registered.task_id).await.unwrap().is_none().then_some(())
+        client.get_unfinished(registered.task_id).await.unwrap().is_none().then_some(())
     })
     .await;
     assert_eq!(task_history(&client, registered.task_id).await, [], "history with zero retention");
@@ -963,44 +930,41 @@ async fn history_records_outcomes_unless_disabled() {
 async fn per_client_limits_are_enforced() {
     let node = NodeProcess::start(&[]);
     let client = admin(&node).await;
-    let limits = ClientLimits {
-        delay_max_ms: Some(60_000),
-        payload_bytes_max: Some(10),
-        interval_min_ms: Some(50),
-    };
+    let limits = ClientLimits { delay_max_ms: 60_000, payload_bytes_max: 10, interval_min_ms: 50 };
     let small_client = non_admin_client(&node, &client, "small", limits).await;
     let valid = small_client
-        .register(task(tcp_callback(CLOSED_ADDRESS), fixed_retry(1, 0), 60_000))
+        .create(task(tcp_callback(CLOSED_ADDRESS), fixed_retry(1, 0), 60_000))
         .await
         .unwrap();
     let delay_error = small_client
-        .register(task(tcp_callback(CLOSED_ADDRESS), fixed_retry(1, 0), 60_001))
+        .create(task(tcp_callback(CLOSED_ADDRESS), fixed_retry(1, 0), 60_001))
         .await
         .unwrap_err();
     assert!(delay_error.to_string().contains("60000 ms"), "{delay_error}");
-    let large = Registration {
+    let large = proto::Task {
         payload: Bytes::from_static(&[0; 11]),
         ..task(tcp_callback(CLOSED_ADDRESS), fixed_retry(1, 0), 0)
     };
-    let payload_error = small_client.register(large).await.unwrap_err();
+    let payload_error = small_client.create(large).await.unwrap_err();
     assert!(payload_error.to_string().contains("10 bytes"), "{payload_error}");
-    let every = |every_ms| Registration {
-        recurrence: Some(Recurrence { count: Some(1), ..Recurrence::every(every_ms) }),
-        ..task(tcp_callback(CLOSED_ADDRESS), fixed_retry(1, 0), 60_000)
+    let every = |every_ms| {
+        let recurrence = Recurrence { count: Some(1), ..Recurrence::every(every_ms) };
+        repeating(recurrence, task(tcp_callback(CLOSED_ADDRESS), fixed_retry(1, 0), 60_000))
     };
-    small_client.register(every(50)).await.unwrap();
+    small_client.create(every(50)).await.unwrap();
     for (client, every_ms, expected) in
         [(&small_client, 49, "the minimum is 50 ms"), (&client, 99, "the minimum is 100 ms")]
     {
-        let interval_error = client.register(every(every_ms)).await.unwrap_err().to_string();
+        let interval_error = client.create(every(every_ms)).await.unwrap_err().to_string();
         assert!(interval_error.contains(expected), "every {every_ms} ms: {interval_error}");
     }
-    let update =
-        TaskUpdate { payload: Some(Bytes::from_static(&[0; 11])), ..TaskUpdate::default() };
-    let error = small_client.update(valid.task_id, update).await.unwrap_err();
+    let update = TaskUpdate { payload: api::json("eleven long").unwrap(), ..TaskUpdate::default() };
+    let error =
+        small_client.update_task(&valid.task_id.to_string(), update, None).await.unwrap_err();
     assert!(error.to_string().contains("10 bytes"), "update over the payload limit: {error}");
-    let update = TaskUpdate { due: Some(Due::In(100_000)), ..TaskUpdate::default() };
-    let error = small_client.update(valid.task_id, update).await.unwrap_err();
+    let update = TaskUpdate { delay: Some(api::Span(100_000)), ..TaskUpdate::default() };
+    let error =
+        small_client.update_task(&valid.task_id.to_string(), update, None).await.unwrap_err();
     assert!(error.to_string().contains("60000 ms"), "update over the delay limit: {error}");
-    client.register(task(tcp_callback(CLOSED_ADDRESS), fixed_retry(1, 0), 60_001)).await.unwrap();
+    client.create(task(tcp_callback(CLOSED_ADDRESS), fixed_retry(1, 0), 60_001)).await.unwrap();
 }

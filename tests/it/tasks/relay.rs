@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use boomerang_client::{
-    Client, Credentials, Due, IdempotencyKey, Options, Registration, TaskSettings,
-};
+use boomerang_client::{Client, Credentials, Options};
 use boomerang_core::{Callback, CallbackOptions, Protocol, Secret};
 use boomerang_receiver::{Received, Receiver, Reply};
 use boomerang_testkit::cluster::Membership;
+use boomerang_wire::convert::callback_to;
+use boomerang_wire::proto;
 use reqwest::Method;
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use crate::api::rest;
 use crate::common::cluster::Cluster;
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess, bind_mount};
+use crate::common::tasks::TaskRequests;
 use crate::common::three_nodes::ThreeNodes;
 use crate::common::{TIMEOUT, until};
 
@@ -39,13 +40,12 @@ async fn deliver_until_relayed(
     for number in 0..200 {
         // The keys spread the tasks over all shards.
         let key = format!("{}-{number}", callback.protocol);
-        let task = Registration {
-            due: Due::In(0),
-            idempotency_key: Some(IdempotencyKey { key, ttl_ms: None }),
-            settings: TaskSettings { callback: Some(callback.clone()), ..TaskSettings::default() },
-            ..Registration::default()
+        let task = proto::Task {
+            idempotency_key: key,
+            callback: Some(callback_to(&callback)),
+            ..proto::Task::default()
         };
-        let task_id = client.register(task).await.unwrap().task_id;
+        let task_id = client.create(task).await.unwrap().task_id;
         // A leader change on a busy machine may repeat an earlier task.
         let delivery = loop {
             let delivery = timeout(TIMEOUT, deliveries.recv()).await;

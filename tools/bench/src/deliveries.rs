@@ -11,8 +11,7 @@ use std::time::UNIX_EPOCH;
 use boomerang_core::locks::Mutex;
 use hdrhistogram::Histogram;
 
-use boomerang_client::Due;
-use boomerang_core::{Fence, InstantMs, TaskId};
+use boomerang_core::{Due, Fence, InstantMs, TaskId};
 use boomerang_receiver::{Percentiles, Received};
 
 /// Largest duration that a histogram records (one hour). Larger values are clamped.

@@ -9,12 +9,12 @@ use tokio::time::{interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::args::IsolationBench;
-use super::load::{RegistrationStats, micros};
+use super::load::{RegistrationStats, created, micros, put_client};
 use super::local_cluster::LocalCluster;
 use super::report::Report;
 use super::workflow::start_with_retries;
 use super::{Bench, configuration};
-use boomerang_client::{Client, ClientSettings, Credentials, Due, Options, Registration};
+use boomerang_client::{Client, Credentials, Options};
 use boomerang_core::Protocol;
 use boomerang_receiver::Percentiles;
 use boomerang_wire::problems::Code;
@@ -42,10 +42,10 @@ pub(super) async fn run(args: IsolationBench, global: &Global) -> Result<Report,
         json!({ "rate": rate, "steps": steps, "time_ms": millis(time), "wait_ms": millis(wait) });
     let configuration = configuration(&load, cluster.configuration(), params);
     let attacker = Client::connect(create_tenant("attacker", cluster.options()).await?).await?;
-    // The victim must never retry. `retry_registrations: false` disables retries after a lost
+    // The victim must never retry. `retry_creation: false` disables retries after a lost
     // response, and `Bench::connect` disables retries after an overload rejection.
     let options =
-        Options { retry_registrations: false, ..create_tenant("victim", cluster.options()).await? };
+        Options { retry_creation: false, ..create_tenant("victim", cluster.options()).await? };
     let victim = Bench::connect(&load, options, Protocol::Tcp, 0).await?.without_cleanup();
     let total = Box::pin(offer(&victim, rate, sleep(WARM_UP))).await;
     let mut test = IsolationTest {
@@ -243,8 +243,9 @@ async fn offer(victim: &Bench, rate: u32, end: impl Future<Output = ()>) -> Regi
     });
     let register = |(number, scheduled): (usize, tokio::time::Instant)| async move {
         let payload = victim.spec.payloads.get(number as u64);
-        let task = Registration { payload, due: Due::In(DELAY_MS), ..Default::default() };
-        let response = victim.clients[number % victim.clients.len()].register(task).await;
+        let task = proto::Task { payload, delay_ms: DELAY_MS, ..Default::default() };
+        let response =
+            victim.clients[number % victim.clients.len()].call(task).await.and_then(created);
         (response, scheduled.elapsed())
     };
     let mut responses =
@@ -311,11 +312,8 @@ async fn waiting_jobs(client: &Client) -> Result<u64, ToolError> {
 /// options to connect as that client.
 async fn create_tenant(name: &str, admin: Options) -> Result<Options, ToolError> {
     let client = Client::connect(admin.clone()).await?;
-    client.put_namespace(&name.parse()?, "").await?;
-    let roles = vec![format!("producer@{name}").parse()?];
-    client
-        .register_client(ClientSettings { roles, ..ClientSettings::new(name.parse()?, PASSWORD) })
-        .await?;
+    client.call(proto::PutNamespaceRequest { name: name.into(), ..Default::default() }).await?;
+    put_client(&client, name, PASSWORD, vec![format!("producer@{name}")]).await?;
     client.close().await;
     let credentials =
         Credentials::Password { client_id: name.parse()?, password: PASSWORD.to_owned() };

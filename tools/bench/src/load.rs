@@ -19,11 +19,10 @@ use tokio::task::JoinSet;
 
 use super::deliveries::{DueTimes, histogram};
 use super::progress::Progress;
-use boomerang_client::{
-    BatchResult, Cancelled, Client, ClientError, IdempotencyKey, PendingBatch, PendingRegistration,
-    Registered, Registration,
-};
-use boomerang_core::{InstantMs, TaskId};
+use boomerang_client::api::TaskCancelled;
+use boomerang_client::{Client, ClientError, Code, PendingBatch};
+use boomerang_core::{Due, InstantMs, TaskId};
+use boomerang_wire::proto;
 pub(super) use boomtool::now_ms;
 
 /// Size of the random buffer that payloads are sliced from. It is much larger than a compressor's
@@ -65,6 +64,47 @@ impl Payloads {
     }
 }
 
+/// A task with only a payload and a due time.
+pub(super) fn new_task(payload: Bytes, due: Due) -> proto::Task {
+    let task = proto::Task { payload, ..Default::default() };
+    match due {
+        Due::In(delay_ms) => proto::Task { delay_ms, ..task },
+        Due::At(due_ms) => proto::Task { due_ms, ..task },
+    }
+}
+
+/// The ID and due time of an acknowledged task or job.
+pub(super) type Created = (TaskId, InstantMs);
+
+pub(super) fn created(response: proto::RegistrationResponse) -> Result<Created, ClientError> {
+    Ok((response.task_id.parse()?, response.scheduled_time_ms))
+}
+
+/// Waits for a batch of this many `tasks`, and returns one result per task.
+pub(super) async fn batch_results(
+    batch: Result<PendingBatch, ClientError>,
+    tasks: usize,
+) -> Vec<Result<Created, ClientError>> {
+    match async { batch?.await }.await {
+        Ok(results) => results.into_iter().map(|result| result.and_then(created)).collect(),
+        Err(error) => vec![Err(error); tasks],
+    }
+}
+
+/// Creates a client that logs in with a password.
+pub(super) async fn put_client(
+    admin: &Client,
+    name: &str,
+    password: &str,
+    roles: Vec<String>,
+) -> Result<(), ClientError> {
+    let client_id = name.to_owned();
+    let password = password.to_owned();
+    let request =
+        proto::ClientRegistrationRequest { client_id, password, roles, ..Default::default() };
+    admin.call(request).await.map(drop)
+}
+
 /// Describes the registration requests that each connection sends.
 #[derive(Clone)]
 pub(super) struct RequestSpec {
@@ -78,19 +118,14 @@ pub(super) struct RequestSpec {
 }
 
 impl RequestSpec {
-    fn task(&self, number: u64, due_times: DueTimes) -> Registration {
+    fn task(&self, number: u64, due_times: DueTimes) -> proto::Task {
+        let mut task = new_task(self.payloads.get(number), due_times.due(number));
         // Use random keys. Sequential keys would be adjacent in the store, which would make them
         // unrealistically cheap.
-        let idempotency_key = self.idempotency_keys.then(|| IdempotencyKey {
-            key: format!("bench-{:032x}", rand::random::<u128>()),
-            ttl_ms: None,
-        });
-        Registration {
-            payload: self.payloads.get(number),
-            due: due_times.due(number),
-            idempotency_key,
-            ..Default::default()
+        if self.idempotency_keys {
+            task.idempotency_key = format!("bench-{:032x}", rand::random::<u128>());
         }
+        task
     }
 
     /// Registers the tasks with these `numbers` in one request.
@@ -102,11 +137,8 @@ impl RequestSpec {
     ) -> Result<Pending, ClientError> {
         let task = |number: &u64| self.task(*number, due_times);
         match numbers {
-            [single] => client.register_nowait(task(single)).await.map(Either::Left),
-            batch => client
-                .register_batch_nowait(batch.iter().map(task).collect())
-                .await
-                .map(Either::Right),
+            [single] => client.send(task(single)).await.map(Either::Left),
+            batch => client.send_tasks(batch.iter().map(task).collect()).await.map(Either::Right),
         }
     }
 }
@@ -151,7 +183,7 @@ impl RegistrationStats {
     /// Records the results of one request and returns the number of tasks acknowledged.
     pub fn record(
         &mut self,
-        results: impl IntoIterator<Item = Result<Registered, ClientError>>,
+        results: impl IntoIterator<Item = Result<Created, ClientError>>,
         latency: Duration,
         acknowledged_at_us: u64,
     ) -> u64 {
@@ -159,7 +191,7 @@ impl RegistrationStats {
         let now_ms = now_ms();
         for task_result in results {
             match task_result {
-                Ok(Registered { task_id, due_ms, .. }) => {
+                Ok((task_id, due_ms)) => {
                     self.acknowledged.push((task_id, due_ms));
                     self.late += u64::from(now_ms > due_ms);
                 }
@@ -189,13 +221,13 @@ impl RegistrationStats {
 }
 
 /// A registration or batch that is in flight.
-type Pending = Either<PendingRegistration, PendingBatch>;
+type Pending = Either<boomerang_client::Pending<proto::Task>, PendingBatch>;
 
 /// Waits for a request and returns one result per task.
-async fn await_results(pending: Pending, tasks: usize) -> BatchResult {
+async fn await_results(pending: Pending, tasks: usize) -> Vec<Result<Created, ClientError>> {
     match pending {
-        Either::Left(single) => vec![single.await],
-        Either::Right(batch) => batch.await.unwrap_or_else(|error| vec![Err(error); tasks]),
+        Either::Left(single) => vec![single.await.and_then(created)],
+        Either::Right(batch) => batch_results(Ok(batch), tasks).await,
     }
 }
 
@@ -309,11 +341,11 @@ pub(super) struct CancellationStats {
 
 impl CancellationStats {
     /// Records the result of one cancellation and returns its error, if any.
-    fn record(&mut self, result: Result<Cancelled, ClientError>) -> Option<ClientError> {
+    fn record(&mut self, result: Result<TaskCancelled, ClientError>) -> Option<ClientError> {
         match result {
-            Ok(Cancelled::Cancelled) => self.cancelled += 1,
-            Ok(Cancelled::TooLate { .. }) => self.too_late += 1,
-            Ok(Cancelled::NotFound) => self.not_found += 1,
+            Ok(cancelled) if cancelled.in_flight => self.too_late += 1,
+            Ok(_) => self.cancelled += 1,
+            Err(error) if is_gone(&error) => self.not_found += 1,
             Err(error) => {
                 count_failure(&mut self.failures, &error, 1);
                 return Some(error);
@@ -349,8 +381,9 @@ pub(super) async fn cancel(
             let cancel = |batch: Vec<TaskId>| {
                 let client = client.clone();
                 async move {
-                    let results = client.cancel_batch(&batch).await;
-                    results.unwrap_or_else(|error| vec![Err(error); batch.len()])
+                    let results = client.cancel_task_batch(&batch).await;
+                    results
+                        .unwrap_or_else(|error| batch.iter().map(|_| Err(error.clone())).collect())
                 }
             };
             let mut results =
@@ -383,17 +416,18 @@ pub(super) async fn cancel(
     total
 }
 
+/// Whether a change was rejected because its task has finished or does not exist.
+pub(super) fn is_gone(error: &ClientError) -> bool {
+    use Code::{NotFound, TooLate};
+    matches!(error, ClientError::Server { code: NotFound | TooLate, in_flight: None, .. })
+}
+
 pub(super) fn is_overloaded(error: &ClientError) -> bool {
-    matches!(error, ClientError::Server { status: boomerang_wire::proto::Status::Overloaded, .. })
+    matches!(error, ClientError::Server { status: proto::Status::Overloaded, .. })
 }
 
 pub(super) async fn back_off_if_overloaded(error: &ClientError) {
-    if let ClientError::Server {
-        status: boomerang_wire::proto::Status::Overloaded,
-        retry_after,
-        ..
-    } = error
-    {
+    if let ClientError::Server { status: proto::Status::Overloaded, retry_after, .. } = error {
         tokio::time::sleep(retry_after.unwrap_or(OVERLOAD_BACKOFF)).await;
     }
 }

@@ -27,12 +27,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::args::{LoginsBench, RequestKind};
 use super::deliveries::rate;
-use super::load::micros;
+use super::load::{micros, put_client};
 use super::local_cluster::LocalCluster;
 use super::overload::{LoadGenerator, RequestStats, wait_for_pending};
 use super::report::{Counts, Report, Timing};
 use super::{Bench, configuration};
-use boomerang_client::ClientSettings;
 use boomerang_core::Protocol;
 use boomerang_receiver::Percentiles;
 use boomtool::{Global, ToolError, millis};
@@ -65,11 +64,8 @@ pub(super) async fn run(args: LoginsBench, global: &Global) -> Result<Report, To
     // No deliveries are expected.
     let bench = Bench::connect(&load, cluster.options(), Protocol::Tcp, 0).await?;
     for number in 0..NAMES {
-        let settings = ClientSettings::new(
-            client_name(number).parse()?,
-            format!("{:032x}", rand::random::<u128>()),
-        );
-        bench.clients[0].register_client(settings).await?;
+        let password = format!("{:032x}", rand::random::<u128>());
+        put_client(&bench.clients[0], &client_name(number), &password, Vec::new()).await?;
     }
     let generator = LoadGenerator::new(bench, vec![RequestKind::Single], 1);
     let offered_rates = BTreeMap::from([(RequestKind::Single, per_second as f64)]);

@@ -446,7 +446,7 @@ mod tests {
             fake.serve(move |request| match request {
                 Payload::RegistrationRequest(task) => {
                     node_keys.lock().insert(task.idempotency_key);
-                    fake::registered(1_896_076_800_000)
+                    fake::created(1_896_076_800_000)
                 }
                 Payload::CancelTasksRequest(batch) => cancellation_response(&batch),
                 _ => fake::rejection(Status::InvalidRequest, "not in this test"),

@@ -29,18 +29,16 @@ use tokio::time::MissedTickBehavior;
 use super::args::{OverloadBench, RequestKind};
 use super::deliveries::{histogram, rate};
 use super::load::{
-    Payloads, back_off_if_overloaded, count_failure, merge_failures, micros, now_ms,
+    Created, Payloads, back_off_if_overloaded, batch_results, count_failure, created, is_gone,
+    merge_failures, micros, new_task, now_ms,
 };
 use super::local_cluster::LocalCluster;
 use super::report::{Counts, Report, Timing};
 use super::{Bench, configuration};
-use boomerang_client::{
-    Cancelled, Client, ClientError, Due, IdempotencyKey, Registered, Registration, TaskFilter,
-    TaskUpdate, Updated,
-};
-use boomerang_core::{InstantMs, Invalid, Protocol, TaskId};
+use boomerang_client::{Client, ClientError};
+use boomerang_core::{Due, InstantMs, Invalid, Protocol, TaskId};
 use boomerang_receiver::Percentiles;
-use boomerang_wire::proto::Status;
+use boomerang_wire::proto::{self, Status};
 use boomtool::{Global, ToolError, millis};
 
 /// Goal for the p99 latency of accepted registrations.
@@ -273,10 +271,6 @@ impl LoadGenerator {
         if kind == RequestKind::Batch { self.batch } else { 1 }
     }
 
-    fn registration(&self, number: u64, due: Due) -> Registration {
-        Registration { payload: self.payloads.get(number), due, ..Default::default() }
-    }
-
     /// Picks the due time for a `single`, `keyed` or `batch` task, and returns whether to expect
     /// its delivery. Usually the result is a far task, which is never delivered. Occasionally it is
     /// a sampled task, which is delivered before the benchmark ends.
@@ -312,15 +306,12 @@ impl LoadGenerator {
         number: u64,
         (due, expect_delivery): (Due, bool),
     ) -> Option<ClientError> {
-        let mut registration = self.registration(number, due);
+        let mut task = new_task(self.payloads.get(number), due);
         if kind == RequestKind::Keyed {
-            registration.idempotency_key = Some(IdempotencyKey {
-                key: format!("{:016x}", rand::random::<u64>()),
-                ttl_ms: None,
-            });
+            task.idempotency_key = format!("{:016x}", rand::random::<u64>());
         }
         let sent_at = Instant::now();
-        let result = self.client(number).register(registration).await;
+        let result = self.client(number).call(task).await.and_then(created);
         self.stats(kind).record(&result, micros(sent_at.elapsed()), 1);
         self.track_registration(&result, expect_delivery, kind != RequestKind::Fire);
         result.err()
@@ -328,12 +319,11 @@ impl LoadGenerator {
 
     async fn register_batch(&self, number: u64) -> Option<ClientError> {
         let due_times: Vec<_> = (0..self.batch).map(|_| self.pick_due_time()).collect();
-        let tasks = due_times.iter().map(|(due, _)| self.registration(number, *due)).collect();
+        let tasks =
+            due_times.iter().map(|(due, _)| new_task(self.payloads.get(number), *due)).collect();
         let sent_at = Instant::now();
-        let results = match self.client(number).register_batch(tasks).await {
-            Ok(results) => results,
-            Err(error) => vec![Err(error); due_times.len()],
-        };
+        let batch = self.client(number).send_tasks(tasks).await;
+        let results = batch_results(batch, due_times.len()).await;
         let elapsed_us = micros(sent_at.elapsed());
         let mut first_error = None;
         for (result, (_, expect_delivery)) in results.into_iter().zip(due_times) {
@@ -348,16 +338,14 @@ impl LoadGenerator {
     /// the benchmark. `changeable` allows a far task to be edited or cancelled later.
     fn track_registration(
         &self,
-        result: &Result<Registered, ClientError>,
+        result: &Result<Created, ClientError>,
         expect_delivery: bool,
         changeable: bool,
     ) {
         let mut tracker = self.tracker();
         match result {
-            Ok(Registered { task_id, due_ms, .. }) if expect_delivery => {
-                tracker.expected.push((*task_id, *due_ms))
-            }
-            Ok(Registered { task_id, .. }) => {
+            Ok((task_id, due_ms)) if expect_delivery => tracker.expected.push((*task_id, *due_ms)),
+            Ok((task_id, _)) => {
                 tracker.far += 1;
                 if changeable && tracker.changeable.len() < CHANGEABLE_MAX {
                     tracker.changeable.push_back(*task_id);
@@ -380,13 +368,16 @@ impl LoadGenerator {
     async fn cancel(&self, number: u64) -> Option<ClientError> {
         let task_id = self.take_changeable().await?;
         let sent_at = Instant::now();
-        let result = self.client(number).cancel(task_id).await;
+        let result = match self.client(number).cancel_task(&task_id.to_string()).await {
+            Err(error) if is_gone(&error) => Ok(None),
+            result => result.map(Some),
+        };
         self.stats(RequestKind::Cancel).record(&result, micros(sent_at.elapsed()), 1);
         let mut tracker = self.tracker();
         match &result {
-            Ok(Cancelled::Cancelled) => tracker.cancelled += 1,
-            Ok(Cancelled::TooLate { .. }) => tracker.too_late += 1,
-            Ok(Cancelled::NotFound) => tracker.not_found += 1,
+            Ok(Some(cancelled)) if cancelled.in_flight => tracker.too_late += 1,
+            Ok(Some(_)) => tracker.cancelled += 1,
+            Ok(None) => tracker.not_found += 1,
             Err(error) if error.is_unknown() => tracker.cancels_unknown += 1,
             // The cancellation was not executed, so the task is available again.
             Err(_) => tracker.changeable.push_back(task_id),
@@ -397,21 +388,27 @@ impl LoadGenerator {
 
     async fn edit(&self, number: u64) -> Option<ClientError> {
         let task_id = self.take_changeable().await?;
-        let due = Due::In(FAR_MS + rand::random_range(0..FAR_MS));
-        let update = TaskUpdate {
-            due: Some(due),
+        let update = proto::UpdateTaskRequest {
+            task_id: task_id.to_string(),
+            delay_ms: Some(FAR_MS + rand::random_range(0..FAR_MS)),
             payload: Some(self.payloads.get(number)),
-            ..TaskUpdate::default()
+            ..Default::default()
         };
         let sent_at = Instant::now();
-        let result = self.client(number).update(task_id, update).await;
+        // A rejection that reports the task's state counts as a response, not as a failure.
+        let result = match self.client(number).call(update).await {
+            Err(error) if error.status() == Some(Status::TooLate) || is_gone(&error) => {
+                Ok(Some(error))
+            }
+            result => result.map(|_| None),
+        };
         self.stats(RequestKind::Edit).record(&result, micros(sent_at.elapsed()), 1);
         let mut tracker = self.tracker();
         match &result {
-            Ok(Updated::TooLate { .. }) => tracker.too_late += 1,
-            Ok(Updated::NotFound | Updated::Conflict { .. }) => tracker.not_found += 1,
+            Ok(Some(rejection)) if is_gone(rejection) => tracker.not_found += 1,
+            Ok(Some(_)) => tracker.too_late += 1,
             // The task still exists, whether or not the update was applied.
-            Ok(Updated::Updated { .. }) | Err(_) => tracker.changeable.push_back(task_id),
+            Ok(None) | Err(_) => tracker.changeable.push_back(task_id),
         }
         drop(tracker);
         result.err()
@@ -421,7 +418,11 @@ impl LoadGenerator {
         let sent_at = Instant::now();
         let result = self
             .client(number)
-            .list(TaskFilter { limit: PAGE_SIZE, ..TaskFilter::default() })
+            .call(proto::ListTasksRequest {
+                limit: PAGE_SIZE,
+                finished: Some(false),
+                ..Default::default()
+            })
             .await;
         self.stats(RequestKind::List).record(&result, micros(sent_at.elapsed()), 1);
         result.err()

@@ -14,17 +14,17 @@ use tokio::task::JoinSet;
 use super::args::WorkBench;
 use super::deliveries::{Arrival, Arrivals, DueTimes, rate};
 use super::load::{
-    Payloads, RETRY_TIMEOUT, RegistrationStats, back_off_if_overloaded, count_failure, lead_for,
-    merge_failures, micros, now_ms,
+    Created, Payloads, RETRY_TIMEOUT, RegistrationStats, back_off_if_overloaded, count_failure,
+    lead_for, merge_failures, micros, now_ms,
 };
 use super::local_cluster::Nodes;
 use super::progress::Progress;
 use super::report::Report;
 use super::{LINGER, POLL_INTERVAL};
 use boomerang_client::api::QueueSettings;
-use boomerang_client::{Client, ClientError, Due, Registered};
-use boomerang_core::InstantMs;
+use boomerang_client::{Client, ClientError};
 use boomerang_core::locks::Mutex;
+use boomerang_core::{Due, InstantMs};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{self, finish_job_request::Outcome};
 use boomerang_wire::responses::ResponseMessage;
@@ -260,15 +260,9 @@ impl Producer {
 }
 
 /// Converts one job's entry in a response. Returns an error if the job was rejected.
-fn submitted(job: &proto::JobCreated) -> Result<Registered, ClientError> {
+fn submitted(job: &proto::JobCreated) -> Result<Created, ClientError> {
     ClientError::check(job.response_status())?;
-    Ok(Registered {
-        task_id: job.job_id.parse()?,
-        due_ms: job.due_ms,
-        duplicate: job.duplicate,
-        replaced: job.replaced,
-        state: Default::default(),
-    })
+    Ok((job.job_id.parse()?, job.due_ms))
 }
 
 /// State shared by all workers.

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use boomerang_model::jobs::DEFAULT_QUEUE;
 use boomerang_wire::proto::{self, CreateJobsRequest, ListJobsRequest, ReadJobLogRequest};
-use boomerang_wire::responses::ResponseMessage;
 use prost::Message;
 use tokio::time::sleep;
 
@@ -14,8 +13,8 @@ use super::{
     NewJob, POLL_INTERVAL, Reschedule, Rescheduled, Result, Timestamp, convert_all, long_poll,
     required, wait_until_finished,
 };
-use crate::error::unexpected;
-use crate::{Client, ClientError, Code, Invalid};
+use crate::batch::{check_count, checked};
+use crate::{Client, Code, Invalid};
 
 /// A job that is ready to be sent.
 #[derive(Clone)]
@@ -89,12 +88,9 @@ impl Client {
         let (jobs, unique): (Vec<_>, Vec<_>) =
             jobs.into_iter().map(|job| (job.message, job.is_unique)).unzip();
         let stored = self.call(CreateJobsRequest { queue: queue.to_owned(), jobs }).await?.jobs;
-        if stored.len() != unique.len() {
-            return Err(unexpected(&format!("{} results for {} jobs", stored.len(), unique.len())));
-        }
+        check_count(stored.len(), unique.len())?;
         let results = stored.into_iter().zip(unique).map(|(job, is_unique)| {
-            ClientError::check(job.response_status())?;
-            Ok(JobCreated { duplicate: job.duplicate && !is_unique, ..job.into() })
+            Ok(JobCreated { duplicate: job.duplicate && !is_unique, ..checked(job)?.into() })
         });
         Ok(results.collect())
     }

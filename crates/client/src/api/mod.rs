@@ -158,7 +158,7 @@ impl Client {
     /// which it does only in a cluster. Returns whether it set one.
     fn add_idempotency_key(&self, key: &mut String) -> bool {
         let is_needed =
-            key.is_empty() && self.router.is_cluster() && self.router.options().retry_registrations;
+            key.is_empty() && self.router.is_cluster() && self.router.options().retry_creation;
         if is_needed {
             *key = format!("{:032x}", rand::random::<u128>());
         }

@@ -11,7 +11,7 @@ use super::{
     TaskCreated, TaskFilter, TaskRetried, TaskUpdate, TaskUpdated, Timestamp, TriggerResult,
     convert_all, required,
 };
-use crate::{Client, Registered};
+use crate::Client;
 
 /// A random idempotency key only has to outlive the retries of its request.
 const RANDOM_KEY_TTL_MS: u64 = 3_600_000;
@@ -36,9 +36,9 @@ impl Client {
         let mut results = Vec::with_capacity(messages.len());
         for batch in self.batches(messages, Message::encoded_len) {
             let count = batch.len();
-            let stored = async { self.send_batch(batch).await?.await }.await;
+            let stored = async { self.send_tasks(batch).await?.await }.await;
             let stored = stored.unwrap_or_else(|error| vec![Err(error); count]);
-            results.extend(stored.into_iter().map(|result| result.map(task_created)));
+            results.extend(stored.into_iter().map(|result| result.map(TaskCreated::from)));
         }
         Ok(results)
     }
@@ -163,16 +163,4 @@ impl Client {
 
 pub(super) fn get_request(id: &str) -> GetTaskRequest {
     GetTaskRequest { task_id: id.to_owned(), ..Default::default() }
-}
-
-fn task_created(
-    Registered { task_id, due_ms, duplicate, replaced, state }: Registered,
-) -> TaskCreated {
-    TaskCreated {
-        id: task_id.to_string(),
-        state: (state != proto::TaskState::Unspecified).then_some(state.into()),
-        due: Timestamp::unless_zero(due_ms),
-        duplicate,
-        replaced,
-    }
 }

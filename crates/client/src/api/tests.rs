@@ -136,6 +136,14 @@ async fn listing_continues_after_empty_page_and_error() {
 }
 
 #[tokio::test]
+async fn repeated_page_token_is_protocol_error() {
+    let page = proto::ReplayDeadLettersResponse { next_token: "1".into(), ..Default::default() };
+    let (client, _) = connect(1 << 20, move |_| page.clone().into()).await;
+    let replay = DeadLetterReplay { all: true, ..Default::default() };
+    assert!(matches!(client.replay_dead_letters(replay).await, Err(ClientError::Protocol(_))));
+}
+
+#[tokio::test]
 async fn empty_name_does_not_select_another_object() {
     let (client, _) = connect(1 << 20, |request| panic!("unexpected {request:?}")).await;
     assert_eq!(client.get_queue("").await.unwrap_err().field(), Some("name"));

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
-use boomerang_client::{Client, ClientSettings};
+use boomerang_client::Client;
 use boomerang_core::ClientId;
 use boomerang_wire::proto::ListQueuesRequest;
 use rand::rngs::StdRng;
@@ -62,13 +62,7 @@ impl JobWorkload {
         producers: &mut JoinSet<()>,
     ) -> Result<Self, WorkloadError> {
         let client_id: ClientId = format!("jepsen-{WORKERS}").parse()?;
-        let roles = vec!["producer".parse()?, "worker".parse()?];
-        admin
-            .register_client(ClientSettings {
-                roles,
-                ..ClientSettings::new(client_id.clone(), PASSWORD)
-            })
-            .await?;
+        super::put_client(admin, &client_id, &["producer", "worker"]).await?;
         let requester = |client, client_id| {
             Requester::new(next_process.clone(), client, client_id, shared.recorder.clone())
         };

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use boomerang_client::{Client, ClientError, Registration, TaskSettings};
+use boomerang_client::{Client, ClientError};
 use boomerang_core::{Callback, Fence, Missed, Protocol, Recurrence, Retry};
+use boomerang_wire::convert::{callback_to, retry_to};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{self, finish_job_request, job};
 use boomerang_wire::responses::ResponseMessage as _;
@@ -108,7 +109,7 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
         }
         JobCall::HandOver { token, queue, occurrences } => {
             let task = new_task(token, Callback::new(Protocol::Queue, &queue)?, occurrences);
-            JobCallResult::Created { task: client.register(task).await?.task_id.to_string() }
+            JobCallResult::Created { task: client.call(task).await?.task_id }
         }
         JobCall::WorkerHeartbeat { worker } => {
             let profile = Some(proto::WorkerProfile {
@@ -218,7 +219,7 @@ fn new_job(token: Token, due: Due, priority: u32, key: Option<Key>) -> proto::Ne
     job
 }
 
-fn new_task(token: Token, callback: Callback, occurrences: u64) -> Registration {
+fn new_task(token: Token, callback: Callback, occurrences: u64) -> proto::Task {
     let retry = Retry {
         attempts_max: ATTEMPTS,
         interval_ms: RETRY_INTERVAL_MS,
@@ -228,17 +229,14 @@ fn new_task(token: Token, callback: Callback, occurrences: u64) -> Registration 
     let missed = Missed::All { max: Missed::MAX_LIMIT };
     let recurrence =
         Recurrence { missed, count: Some(occurrences), ..Recurrence::every(TASK_INTERVAL_MS) };
-    Registration {
-        due: Due::In(TASK_INTERVAL_MS),
+    let task = proto::Task {
+        delay_ms: TASK_INTERVAL_MS,
         payload: token.to_string().into(),
-        recurrence: (occurrences > 1).then_some(recurrence),
-        settings: TaskSettings {
-            callback: Some(callback),
-            retry: Some(retry),
-            ..Default::default()
-        },
+        callback: Some(callback_to(&callback)),
+        retry: Some(retry_to(&retry)),
         ..Default::default()
-    }
+    };
+    crate::workload::repeating(task, (occurrences > 1).then_some(recurrence))
 }
 
 fn finish(outcome: Outcome) -> proto::FinishJobRequest {
