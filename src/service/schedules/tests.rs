@@ -301,13 +301,8 @@ async fn deleting_a_schedule_cancels_its_jobs() {
             })
             .await;
 
-        let rejection = fixture
-            .expect_rejection(
-                &fixture.client(),
-                proto::CancellationRequest { task_id: "@s".into() },
-            )
-            .await;
-        assert_problem("a delete", &rejection, Code::TooLate, "may be in flight");
+        let cancel = proto::CancellationRequest { task_id: "@s".into() };
+        assert!(fixture.call(&fixture.client(), cancel).await.unwrap().in_flight, "{overlap:?}");
         sleep(Duration::from_secs(5)).await;
         let states: Vec<_> = jobs().await.iter().map(proto::Job::state).collect();
         assert_eq!(states, vec![proto::job::State::Cancelled; count], "{overlap:?}");
