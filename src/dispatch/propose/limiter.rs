@@ -34,6 +34,8 @@ pub enum WorkKind {
     CancelJob,
     /// Removes one page of jobs from a queue.
     Purge,
+    /// Searches the history for a task that a cancellation or an edit did not find.
+    FindFinished,
 }
 
 impl WorkKind {
@@ -42,7 +44,7 @@ impl WorkKind {
         match self {
             Self::FallbackPoll => 1,
             Self::Advance | Self::Purge => 4,
-            Self::EndStep | Self::Target | Self::CancelJob => 32,
+            Self::EndStep | Self::Target | Self::CancelJob | Self::FindFinished => 32,
         }
     }
 }

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use boomerang_core::{AccessScope, GroupId, InstantMs, TaskId};
+use boomerang_dispatch::propose::limiter::WorkKind;
 use boomerang_schema::keys::{HISTORY_BUCKET_MS, HistoryId, Key};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{END_OF_TASK, HistoryRow, OccurrenceEnd};
@@ -73,8 +74,11 @@ impl Ending {
 /// Finds out why the state machine, which knows only unfinished tasks, did not find a task. Returns
 /// how the task finished, or a "not found" error.
 pub(super) async fn look_up(node: Arc<Node>, target: TargetTask) -> Result<Ending, Problem> {
-    let readers = node.readers.clone();
-    readers.read_without_timeout(move || read_ending(&node, target)).await
+    let reader_node = node.clone();
+    let read = node.readers.read_without_timeout(move || read_ending(&reader_node, target));
+    // One batch can cancel thousands of unknown IDs. Without a limit, their reads would fill the
+    // read pool, and the lists of all other namespaces would be rejected.
+    node.proposer.limiter().run(target.access_scope.namespace(), WorkKind::FindFinished, read).await
 }
 
 fn read_ending(node: &Node, target: TargetTask) -> Result<Ending, Problem> {
