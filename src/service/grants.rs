@@ -258,8 +258,8 @@ mod tests {
     use boomerang_wire::proto::callback_config::Protocol;
 
     use super::*;
-    use crate::admin::alarms::AlarmKind;
     use crate::test_util::{LOCAL_SHARD, ReceiverBehavior, TestNode, local_task};
+    use boomerang_wire::proto::AlarmKind;
 
     const SECOND: Duration = Duration::from_secs(1);
 

@@ -15,7 +15,7 @@ use super::{Context, ToolError};
 use boomerang_client::Code;
 use boomerang_client::api::{Span, Timestamp};
 use boomerang_core::{ClientNumber, Invalid};
-use boomerang_model::auth::{
+use boomerang_model::{
     ApiKey, ApiKeyCreated, AuditEntry, ClientAccount, ClientDeleted, ClientLimits, ClientSettings,
     Namespace, NewApiKey, NewNamespace,
 };
@@ -29,7 +29,8 @@ pub(super) async fn run(command: ClientCommand, context: &Context) -> Result<(),
     match command {
         ClientCommand::Add(args) => {
             let name = args.client_id.clone();
-            let request = settings(*args)?.into_message(name.clone())?;
+            let mut request = settings(*args)?.into_message()?;
+            request.client_id = name.clone();
             context.connect().await?.call(request).await?;
             output.done("name", &name, "registered")
         }
@@ -127,8 +128,7 @@ async fn remove(
 async fn create_key(key: NewApiKey, extra: Value, context: &Context) -> Result<(), ToolError> {
     let created = context.connect().await?.call(key.into_message()).await?;
     note("save this key now: it is not stored and cannot be shown again");
-    let expires = Timestamp::unless_zero(created.expires_at_ms);
-    let key = ApiKeyCreated { id: created.key_id, key: created.key, expires };
+    let key = ApiKeyCreated::from(created);
     context.output.print(format!("{}  {}", key.id, key.key), merged(key, extra))
 }
 
@@ -180,7 +180,8 @@ pub(super) async fn run_namespace(
             }
             let object = json!({ "name": name, "retry": defaults, "result": "stored" });
             let namespace = NewNamespace { note, retry: Some(defaults), ..Default::default() };
-            client.call(namespace.into_message(name.clone())?).await?;
+            let request = namespace.into_message()?;
+            client.call(proto::PutNamespaceRequest { name: name.clone(), ..request }).await?;
             output.print(format!("{name}  {text}"), object)
         }
         NamespaceCommand::List => {

@@ -10,7 +10,7 @@ use super::output::note;
 use super::{Context, ToolError, interrupted};
 use boomerang_client::{Client, ClientError};
 use boomerang_core::GroupId;
-use boomerang_model::admin as model;
+use boomerang_model as model;
 use boomerang_wire::proto::cluster_nodes::Placement;
 use boomerang_wire::proto::raft_group::State;
 use boomerang_wire::proto::{

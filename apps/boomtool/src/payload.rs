@@ -9,7 +9,7 @@ use super::args::item::PayloadArgs;
 use super::{Context, ToolError};
 use boomerang_client::api::{Json, Payload};
 use boomerang_core::Invalid;
-use boomerang_model::tasks::is_json;
+use boomerang_model::is_json;
 
 const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";

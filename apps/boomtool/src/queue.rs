@@ -5,7 +5,7 @@ use super::display::{optional, row};
 use super::output::progress;
 use super::{Context, ToolError};
 use boomerang_client::api::{Queue, QueueCounts};
-use boomerang_model::jobs::queues::QueuePurged;
+use boomerang_model::QueuePurged;
 
 const TITLES: &[&str] =
     &["QUEUE", "STATE", "PARTITIONS", "PENDING", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED"];

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::args::client::{QuotaCommand, QuotaSet};
 use super::display::{optional, row};
 use super::{Context, ToolError};
-use boomerang_model::quotas::{Quota, Usage};
+use boomerang_model::{Quota, Usage};
 use boomerang_wire::proto::{GetStatsRequest, PutQuotaRequest};
 
 const TITLES: &[&str] = &["CLIENT", "TASKS", "BYTES", "DEAD LETTERS", "PER SECOND"];

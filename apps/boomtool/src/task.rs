@@ -20,7 +20,7 @@ use super::{Context, ToolError, batch, interrupted, payload};
 use boomerang_client::api::{Listing, Occurrence, Task, TaskCreated, TaskUpdate, Timestamp};
 use boomerang_client::{Client, ClientError, found};
 use boomerang_core::Invalid;
-use boomerang_model::tasks::labels::LabelCount;
+use boomerang_model::LabelCount;
 use boomerang_model::times::MS_MAX;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::start_bulk_change_request::Filter;

@@ -7,7 +7,7 @@ use super::display::{due_text, key_value_table, or_dash};
 use super::output::note;
 use super::{Context, ToolError};
 use boomerang_core::Invalid;
-use boomerang_model::schedules::zones as model;
+use boomerang_model as model;
 use boomerang_wire::proto;
 
 pub(super) async fn run(command: TzCommand, context: &Context) -> Result<(), ToolError> {

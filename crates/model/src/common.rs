@@ -6,40 +6,16 @@ use boomerang_core::Invalid;
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
 
-use crate::ToSchema;
-use crate::times::{Instant, Span};
+use crate::{Instant, JobState, OnConflict, RunState, Span, TaskState, ToSchema};
 
 /// Marks an ID as an application key.
 pub const KEY_PREFIX: &str = "key:";
 
-/// What to do if an unfinished item already has the `key`. `keep` (the default) returns that item.
-/// `replace` replaces its content and due time; if it has already started, it finishes, and a new
-/// item follows it. `reject` fails with `conflict`
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum OnConflict {
-    Keep,
-    Replace,
-    Reject,
-}
-
-/// Returns the `key` and `on_conflict` of a protobuf request.
-pub(crate) fn key_fields(
-    key: Option<String>,
-    on_conflict: Option<OnConflict>,
-) -> Result<(String, i32), Invalid> {
-    if key.as_deref() == Some("") {
-        return Err(Invalid::new("key: must not be empty"));
+pub(crate) fn check_key(key: Option<&str>, on_conflict: Option<OnConflict>) -> Result<(), Invalid> {
+    match key.is_none() && on_conflict.is_some() {
+        true => Err(Invalid::new("on_conflict: requires a key")),
+        false => Ok(()),
     }
-    if key.is_none() && on_conflict.is_some() {
-        return Err(Invalid::new("on_conflict: requires a key"));
-    }
-    let on_conflict = match on_conflict {
-        None | Some(OnConflict::Keep) => proto::OnConflict::Keep,
-        Some(OnConflict::Replace) => proto::OnConflict::Replace,
-        Some(OnConflict::Reject) => proto::OnConflict::Reject,
-    };
-    Ok((key.unwrap_or_default(), on_conflict.into()))
 }
 
 pub(crate) fn check_delay_or_due(delay: Option<Span>, due: Option<Instant>) -> Result<(), Invalid> {
@@ -49,26 +25,17 @@ pub(crate) fn check_delay_or_due(delay: Option<Span>, due: Option<Instant>) -> R
     }
 }
 
-/// Returns the `delay_ms` and `due_ms` of a create request, in which 0 means unset.
-pub(crate) fn due_fields(delay: Option<Span>, due: Option<Instant>) -> Result<(u64, u64), Invalid> {
-    check_delay_or_due(delay, due)?;
-    Ok((delay.map_or(0, |delay| delay.0), due.map_or(0, |due| due.0.max(1))))
-}
-
-/// Rejects empty values in the filter of a destructive request. They often come from an unset
-/// script variable, and would match everything.
-pub(crate) fn check_not_empty(fields: &[(&str, &Option<String>)]) -> Result<(), Invalid> {
-    match fields.iter().find(|(_, text)| text.as_deref() == Some("")) {
-        Some((name, _)) => {
-            Err(Invalid::new(format!("{name}: is empty; omit it to match any value")))
+macro_rules! impl_is_finished {
+    ($($state:ty),+) => {$(
+        impl $state {
+            pub fn is_finished(self) -> bool {
+                matches!(self, Self::Succeeded | Self::Failed | Self::Cancelled)
+            }
         }
-        None => Ok(()),
-    }
+    )+};
 }
 
-pub(crate) fn non_empty(text: String) -> Option<String> {
-    Some(text).filter(|text| !text.is_empty())
-}
+impl_is_finished!(TaskState, JobState, RunState);
 
 /// A new due time for a job or run that has not started. Set exactly one field
 #[derive(Debug, Deserialize, ToSchema)]

@@ -6,8 +6,7 @@ use utoipa::openapi::schema::{AdditionalProperties, ObjectBuilder, SchemaType, T
 use utoipa::openapi::{KnownFormat, RefOr, Schema, SchemaFormat};
 use utoipa::{PartialSchema, ToSchema};
 
-use crate::times::{Instant, Span};
-use crate::workflows::WorkflowDefinition;
+use crate::{Instant, Span, WorkflowDefinition};
 
 impl PartialSchema for Span {
     fn schema() -> RefOr<Schema> {

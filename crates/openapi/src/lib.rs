@@ -8,6 +8,9 @@ use proc_macro::TokenStream;
 /// Declares a REST handler of `boomerang-server`. Takes the arguments of `#[utoipa::path]`, which
 /// it applies in tests only. They must start with the method and the path: `post, path = "/v1/x"`.
 ///
+/// The handler's name is the operation ID. The `namespace` parameter and the error responses are
+/// added for every handler.
+///
 /// Defines a type with the name of the handler. Its constant `ENDPOINT` is the handler's route.
 #[proc_macro_attribute]
 pub fn endpoint(arguments: TokenStream, handler: TokenStream) -> TokenStream {

@@ -127,15 +127,7 @@ impl ServerStreamingService<Payload> for SingleRequest {
 
 /// Executes a request and returns the encoded response.
 async fn call(caller: &HttpCaller, request: Payload) -> Result<Bytes, Failure> {
-    let response = match request {
-        Payload::PollQueuesRequest(request) => long_poll::poll(caller, request).await?.into(),
-        Payload::GetJobRequest(request) => long_poll::get_job(caller, request).await?.into(),
-        Payload::ReadJobLogRequest(request) => long_poll::read_log(caller, request).await?.into(),
-        Payload::GetRunRequest(request) => {
-            long_poll::get_workflow_run(caller, request).await?.into()
-        }
-        request => *caller.call_any(request).await?,
-    };
+    let response = long_poll::call_any(caller, request).await?;
     Ok(methods::encode(&response))
 }
 

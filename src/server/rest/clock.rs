@@ -6,21 +6,21 @@ use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use axum::response::Response;
 use boomerang_core::Permission;
-use boomerang_model::clock::{ClockAdvance, ClockTime};
-use boomerang_model::times::{Instant, Span};
+use boomerang_model::{ClockAdvance, ClockTime, Instant, Span};
+use boomerang_openapi::endpoint;
 use boomerang_service::advance::AdvanceTarget;
 use boomerang_service::problem::Problem;
 use boomerang_wire::problems::Code;
 
 use super::auth::caller::HttpCaller;
-use super::error::{ErrorResponses, Failure};
+use super::error::Failure;
 use super::json::{Json, ok};
 use super::{Endpoint, Rest, endpoints};
 
 const TIMEOUT_MS_DEFAULT: u64 = 60_000;
 const TIMEOUT_MS_MAX: u64 = 3_600_000;
 
-pub(super) const ENDPOINTS: &[Endpoint] = endpoints![now, advance];
+pub(super) const ENDPOINTS: &[Endpoint] = endpoints![get_clock, advance_clock];
 
 /// Rejects the request unless the node has a virtual clock. As a handler's first extractor, it
 /// does so before the credentials or the body are read.
@@ -45,11 +45,11 @@ impl FromRequestParts<Rest> for RequireVirtualClock {
 ///
 /// Only on a node that was started with `boomerang dev --virtual-clock`. Other nodes respond with
 /// 404.
-#[boomerang_openapi::endpoint(
-    get, path = "/v1/clock", tag = "clock", operation_id = "get_clock",
-    responses((status = 200, description = "The current time", body = ClockTime), ErrorResponses)
+#[endpoint(
+    get, path = "/v1/clock", tag = "clock",
+    responses((status = 200, description = "The current time", body = ClockTime))
 )]
-async fn now(
+async fn get_clock(
     _clock: RequireVirtualClock,
     State(rest): State<Rest>,
     _caller: HttpCaller,
@@ -65,11 +65,11 @@ async fn now(
 ///
 /// Responds with 409 if another advance is in progress, or if `timeout` expires. After a timeout or
 /// a disconnect, the clock keeps the time that it has reached, so it is not safe to resend `by`.
-#[boomerang_openapi::endpoint(
-    post, path = "/v1/clock/advance", tag = "clock", operation_id = "advance_clock", request_body = ClockAdvance,
-    responses((status = 200, description = "The new time. Everything due until then was delivered", body = ClockTime), ErrorResponses)
+#[endpoint(
+    post, path = "/v1/clock/advance", tag = "clock", request_body = ClockAdvance,
+    responses((status = 200, description = "The new time. Everything due until then was delivered", body = ClockTime))
 )]
-async fn advance(
+async fn advance_clock(
     _clock: RequireVirtualClock,
     State(rest): State<Rest>,
     caller: HttpCaller,

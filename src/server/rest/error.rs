@@ -76,6 +76,10 @@ fn rest_message(text: String) -> String {
     if text.starts_with("callback: workflow '") {
         return text["callback: ".len()..].to_owned();
     }
+    // REST names have no unit, so a field needs no entry in `FIELD_NAMES` for that alone.
+    if let Some(path) = field_path(&text).and_then(|path| path.strip_suffix("_ms")) {
+        return rest_message(text.replacen(&format!("{path}_ms"), path, 1));
+    }
     if let Some(reason) = text.strip_prefix("timetable: ") {
         return format!("cron, every, at: the timetable is invalid: {reason}");
     }
@@ -237,10 +241,6 @@ pub(super) fn page(code: Code) -> &'static str {
         Code::Failed => page!("failed"),
     }
 }
-
-/// The error responses of every operation. OpenAPI defines them once and refers to them by `$ref`.
-#[cfg_attr(not(test), expect(dead_code, reason = "used only to generate the OpenAPI document"))]
-pub(super) struct ErrorResponses;
 
 /// Returns the `Retry-After` value in seconds (at least 1), or `None` for a code that does not use
 /// that header.

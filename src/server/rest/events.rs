@@ -9,7 +9,8 @@ use axum::http::HeaderMap;
 use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use boomerang_model::error::ProblemDetails;
-use boomerang_model::events::{Event, Events, Filter};
+use boomerang_model::{Event, EventFilter, Events};
+use boomerang_openapi::endpoint;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::ListEventsRequest;
@@ -19,7 +20,7 @@ use tokio::time::{Instant as Moment, sleep_until, timeout, timeout_at};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::auth::caller::HttpCaller;
-use super::error::{ErrorResponses, Failure};
+use super::error::Failure;
 use super::json::{Query, ok};
 use super::stream_limiter::StreamPermit;
 use super::tasks::header;
@@ -38,7 +39,7 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// How long a client waits before it reconnects after a stream ends.
 const RETRY_MS: u64 = 500;
 
-pub(super) const ENDPOINTS: &[Endpoint] = endpoints![list];
+pub(super) const ENDPOINTS: &[Endpoint] = endpoints![list_events];
 
 /// List or stream recent events
 ///
@@ -51,18 +52,17 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![list];
 ///
 /// Each node retains only its last 10,000 events. For the authoritative outcome of a task, read its
 /// history.
-#[boomerang_openapi::endpoint(
-    get, path = "/v1/events", tag = "events", operation_id = "list_events",
-    params(Filter, ("Last-Event-ID" = Option<String>, Header, description = "For streams: resume after the event with this ID")),
+#[endpoint(
+    get, path = "/v1/events", tag = "events",
+    params(EventFilter, ("Last-Event-ID" = Option<String>, Header, description = "For streams: resume after the event with this ID")),
     responses(
         (status = 200, description = "A page of events, or an event stream", content((Events = "application/json"), (String = "text/event-stream"))),
-        ErrorResponses,
     )
 )]
-pub(super) async fn list(
+async fn list_events(
     caller: HttpCaller,
     headers: HeaderMap,
-    Query(filter): Query<Filter>,
+    Query(filter): Query<EventFilter>,
 ) -> Result<Response, Failure> {
     let request = filter.into_message()?;
     if header(&headers, ACCEPT.as_str())?.contains(EVENT_STREAM) {
@@ -76,11 +76,7 @@ pub(super) async fn list(
         return stream_response(caller, ListEventsRequest { next_token, from_now, ..request })
             .await;
     }
-    let page = caller.call(request).await?;
-    Ok(ok(&Events {
-        events: page.events.into_iter().map(Event::from).collect(),
-        next: page.next_token,
-    }))
+    Ok(ok(&Events::from(caller.call(request).await?)))
 }
 
 /// Events over the rate limit are only counted, and the counts are published as summary events once

@@ -8,17 +8,16 @@ use axum::body::{Body, to_bytes};
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::header::{CONTENT_TYPE, LOCATION};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use boomerang_model::Page;
-use boomerang_model::admin::overview::TaskCountQuery;
+use boomerang_model::QueryParams;
 use boomerang_model::json::{Object, explain_error};
-use boomerang_model::tasks::TaskPage;
 use boomerang_wire::decoded_size;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use url::form_urlencoded;
 
 use super::Rest;
 use super::error::Failure;
@@ -129,55 +128,56 @@ pub(crate) struct Query<T>(pub T);
 impl<T: DeserializeOwned> FromRequestParts<Rest> for Query<T> {
     type Rejection = Failure;
 
-    async fn from_request_parts(parts: &mut Parts, _: &Rest) -> Result<Self, Failure> {
-        parse_query(parts.uri.query().unwrap_or_default()).map(Self).map_err(Failure::invalid)
+    async fn from_request_parts(parts: &mut Parts, rest: &Rest) -> Result<Self, Failure> {
+        QueryString::from_request_parts(parts, rest).await?.parse().map(Self)
     }
 }
 
-fn parse_query<T: DeserializeOwned>(query: &str) -> Result<T, String> {
-    let query = serde_html_form::Deserializer::new(url::form_urlencoded::parse(query.as_bytes()));
-    serde_path_to_error::deserialize(query)
-        .map_err(|error| error_with_path(&error.path().to_string(), error.inner()))
+/// Extracts a query that holds several groups of parameters.
+pub(crate) struct QueryString {
+    uri: Uri,
+    /// The names of the parameters that have been read.
+    taken: Vec<&'static str>,
 }
 
-/// Query parameters that accompany a filter.
-pub(crate) trait QueryOptions: DeserializeOwned {
-    const NAMES: &'static [&'static str];
-}
-
-impl QueryOptions for Page {
-    const NAMES: &'static [&'static str] = &["namespace", "limit", "cursor"];
-}
-
-impl QueryOptions for TaskPage {
-    const NAMES: &'static [&'static str] = &["namespace", "limit", "cursor", "at"];
-}
-
-impl QueryOptions for TaskCountQuery {
-    const NAMES: &'static [&'static str] = &["namespace", "bucket", "buckets"];
-}
-
-/// Extracts a filter and its options from the query. They are separate types so that a bulk change
-/// can take the same filter in its body.
-pub(crate) struct FilterQuery<F, O>(pub F, pub O);
-
-impl<F: DeserializeOwned, O: QueryOptions> FromRequestParts<Rest> for FilterQuery<F, O> {
+impl FromRequestParts<Rest> for QueryString {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, _: &Rest) -> Result<Self, Failure> {
-        let pairs = parts.uri.query().unwrap_or_default().split('&');
-        let (options, filter): (Vec<&str>, Vec<&str>) = pairs.partition(|pair| {
-            let decoded = url::form_urlencoded::parse(pair.as_bytes()).next();
-            decoded.is_some_and(|(name, _)| O::NAMES.contains(&&*name))
-        });
-        let filter = parse_query(&filter.join("&")).map_err(|mut text| {
+        // `HttpCaller` reads this parameter of every request.
+        Ok(Self { uri: parts.uri.clone(), taken: vec!["namespace"] })
+    }
+}
+
+impl QueryString {
+    /// Parses the parameters of `T`, and leaves the others.
+    pub fn take<T: QueryParams>(&mut self) -> Result<T, Failure> {
+        self.taken.extend(T::NAMES);
+        self.parse_where(|name| T::NAMES.contains(&name)).map_err(Failure::invalid)
+    }
+
+    /// Parses all remaining parameters.
+    pub fn parse<T: DeserializeOwned>(self) -> Result<T, Failure> {
+        self.parse_where(|name| !self.taken.contains(&name)).map_err(|mut text| {
             // Complete the list of expected names.
             if text.contains("unknown field") {
-                text = format!("{text}, `{}`", O::NAMES.join("`, `"));
+                text = format!("{text}, `{}`", self.taken.join("`, `"));
             }
             Failure::invalid(text)
-        })?;
-        Ok(Self(filter, parse_query(&options.join("&")).map_err(Failure::invalid)?))
+        })
+    }
+
+    fn parse_where<T: DeserializeOwned>(
+        &self,
+        has_name: impl Fn(&str) -> bool,
+    ) -> Result<T, String> {
+        let pairs = self.uri.query().unwrap_or_default().split('&').filter(|pair| {
+            form_urlencoded::parse(pair.as_bytes()).next().is_some_and(|(name, _)| has_name(&name))
+        });
+        let query = pairs.collect::<Vec<_>>().join("&");
+        let query = serde_html_form::Deserializer::new(form_urlencoded::parse(query.as_bytes()));
+        serde_path_to_error::deserialize(query)
+            .map_err(|error| error_with_path(&error.path().to_string(), error.inner()))
     }
 }
 
@@ -208,10 +208,14 @@ pub(crate) fn json_response(status: StatusCode, value: &impl Serialize) -> Respo
     (status, [(CONTENT_TYPE, "application/json")], text).into_response()
 }
 
-/// The response to a create request: 200 if it returned or replaced an existing item, else 201.
+/// The response to a request that stores an item: 201 if the item is new, else 200.
+pub(crate) fn stored(is_new: bool, value: &impl Serialize) -> Response {
+    json_response(if is_new { StatusCode::CREATED } else { StatusCode::OK }, value)
+}
+
+/// The response to a create request, which may have returned or replaced an existing item.
 pub(crate) fn created(location: String, existed: bool, value: &impl Serialize) -> Response {
-    let status = if existed { StatusCode::OK } else { StatusCode::CREATED };
-    ([(LOCATION, location)], json_response(status, value)).into_response()
+    ([(LOCATION, location)], stored(!existed, value)).into_response()
 }
 
 pub(crate) fn ok(value: &impl Serialize) -> Response {

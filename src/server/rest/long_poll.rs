@@ -3,13 +3,9 @@
 
 use std::time::Duration;
 
-use boomerang_model::times::Span;
-use boomerang_wire::operations::Request as Operation;
-use boomerang_wire::operations::WAIT_MS_MAX;
-use boomerang_wire::proto::{
-    GetJobRequest, GetJobResponse, GetRunRequest, GetRunResponse, PollQueuesRequest,
-    PollQueuesResponse, ReadJobLogRequest, ReadJobLogResponse,
-};
+use boomerang_wire::operations::{Request as Operation, WAIT_MS_MAX};
+use boomerang_wire::proto::PollQueuesResponse;
+use boomerang_wire::proto::boomerang_envelope::Payload;
 use tokio::time::sleep;
 
 use super::auth::caller::HttpCaller;
@@ -23,80 +19,50 @@ const GRACE: Duration = Duration::from_millis(500);
 /// The longest wait on a connection that has too many long polls.
 const CROWDED_WAIT_MS: u64 = 500;
 
-/// Validates the `wait` parameter and returns it in milliseconds. The default is 0.
-pub(super) fn wait_ms(wait: Option<Span>) -> Result<u64, Failure> {
-    match wait.map_or(0, |wait| wait.0) {
-        ms @ 0..=WAIT_MS_MAX => Ok(ms),
-        _ => Err(Failure::invalid("wait: must be at most 50s")),
+fn wait_field(request: &mut Payload) -> Option<&mut u64> {
+    match request {
+        Payload::PollQueuesRequest(request) => Some(&mut request.wait_ms),
+        Payload::GetJobRequest(request) => Some(&mut request.wait_ms),
+        Payload::ReadJobLogRequest(request) => Some(&mut request.wait_ms),
+        Payload::GetRunRequest(request) => Some(&mut request.wait_ms),
+        _ => None,
     }
 }
 
-/// Executes the request. Returns `None` if the wait was interrupted because the connection is
-/// closing.
-async fn call_unless_closing<O: Operation>(
+/// Like [`HttpCaller::call`], for a request that may wait.
+pub(crate) async fn call<O: Operation>(
     caller: &HttpCaller,
-    mut request: O,
-    wait_field: fn(&mut O) -> &mut u64,
-) -> Result<Option<O::Response>, Failure> {
-    let wait_ms = *wait_field(&mut request);
-    // An excessive wait is left for the operation to reject.
-    let is_long = (CROWDED_WAIT_MS..=WAIT_MS_MAX).contains(&wait_ms);
-    let permit = is_long.then(|| caller.long_poll_permit());
-    if matches!(permit, Some(None)) {
-        *wait_field(&mut request) = CROWDED_WAIT_MS;
-    }
-    let closed = async {
-        caller.closing().await;
-        sleep(GRACE).await;
-    };
-    tokio::select! {
-        biased;
-        response = Box::pin(caller.call(request)) => response.map(Some),
-        () = closed, if wait_ms > 0 => Ok(None),
-    }
+    request: O,
+) -> Result<O::Response, Failure> {
+    let response = Box::pin(call_any(caller, request.into())).await?;
+    Ok(O::response_in(*response).expect("the response type matches the request type"))
 }
 
-pub(crate) async fn poll(
+pub(crate) async fn call_any(
     caller: &HttpCaller,
-    request: PollQueuesRequest,
-) -> Result<PollQueuesResponse, Failure> {
-    Ok(call_unless_closing(caller, request, |request| &mut request.wait_ms)
-        .await?
-        .unwrap_or_default())
-}
-
-pub(crate) async fn get_job(
-    caller: &HttpCaller,
-    request: GetJobRequest,
-) -> Result<GetJobResponse, Failure> {
-    if let Some(response) =
-        call_unless_closing(caller, request.clone(), |request| &mut request.wait_ms).await?
-    {
-        return Ok(response);
+    mut request: Payload,
+) -> Result<Box<Payload>, Failure> {
+    if let Some(wait_ms) = wait_field(&mut request).filter(|wait_ms| **wait_ms > 0) {
+        // An excessive wait is left for the operation to reject.
+        let is_long = (CROWDED_WAIT_MS..=WAIT_MS_MAX).contains(wait_ms);
+        let permit = is_long.then(|| caller.long_poll_permit());
+        if matches!(permit, Some(None)) {
+            *wait_ms = CROWDED_WAIT_MS;
+        }
+        // An interrupted read is repeated without waiting. An interrupted poll claims nothing.
+        let read = (!matches!(request, Payload::PollQueuesRequest(_))).then(|| request.clone());
+        let closed = async {
+            caller.closing().await;
+            sleep(GRACE).await;
+        };
+        tokio::select! {
+            biased;
+            response = caller.call_any(request) => return response,
+            () = closed => {}
+        }
+        let Some(read) = read else { return Ok(Box::new(PollQueuesResponse::default().into())) };
+        request = read;
+        *wait_field(&mut request).expect("the request has waited") = 0;
     }
-    caller.call(GetJobRequest { wait_ms: 0, ..request }).await
-}
-
-pub(crate) async fn read_log(
-    caller: &HttpCaller,
-    request: ReadJobLogRequest,
-) -> Result<ReadJobLogResponse, Failure> {
-    if let Some(response) =
-        call_unless_closing(caller, request.clone(), |request| &mut request.wait_ms).await?
-    {
-        return Ok(response);
-    }
-    caller.call(ReadJobLogRequest { wait_ms: 0, ..request }).await
-}
-
-pub(crate) async fn get_workflow_run(
-    caller: &HttpCaller,
-    request: GetRunRequest,
-) -> Result<GetRunResponse, Failure> {
-    if let Some(response) =
-        call_unless_closing(caller, request.clone(), |request| &mut request.wait_ms).await?
-    {
-        return Ok(response);
-    }
-    caller.call(GetRunRequest { wait_ms: 0, ..request }).await
+    caller.call_any(request).await
 }

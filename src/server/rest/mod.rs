@@ -3,8 +3,9 @@
 //! A handler decodes a [`boomerang_model`] type, converts it to a protobuf request, calls the
 //! service and converts the response. Scheduling rules belong in the service, not here.
 //!
-//! Each feature module lists its handlers in `ENDPOINTS`. The `endpoint` attribute of a handler
-//! defines both its route and its entry in `docs/openapi.json`, which a test generates.
+//! A handler that does nothing else is generated from its declaration in `proto/rest`. The others
+//! are written by hand, and each module lists them in `ENDPOINTS`. The `endpoint` attribute of a
+//! handler defines both its route and its entry in `docs/openapi.json`, which a test generates.
 
 // Many types are named only in `endpoint` attributes. The test build checks the imports.
 #![cfg_attr(not(test), allow(unused_imports))]
@@ -12,12 +13,10 @@
 mod admin;
 pub(crate) mod auth;
 mod clock;
-mod dead_letters;
-mod destinations;
 mod docs;
 pub(crate) mod error;
 pub(crate) mod events;
-mod feed;
+mod generated;
 pub(crate) mod jobs;
 pub(crate) mod json;
 pub(crate) mod long_poll;
@@ -26,7 +25,6 @@ pub(crate) mod middleware;
 #[cfg(test)]
 mod openapi;
 pub mod panel;
-mod quotas;
 mod schedules;
 mod stream_limiter;
 pub(crate) mod tasks;
@@ -107,21 +105,18 @@ macro_rules! endpoints {
 use endpoints;
 
 /// The order here is the order of paths in the OpenAPI document.
-const ENDPOINTS: [&[Endpoint]; 14] = [
+const ENDPOINTS: [&[Endpoint]; 11] = [
     // axum routes this one by a wildcard path, which OpenAPI cannot express.
-    &[Endpoint { path: "/v1/publish/{*url}", ..tasks::publish::publish::ENDPOINT }],
+    &[Endpoint { path: "/v1/publish/{*url}", ..tasks::publish::publish_task::ENDPOINT }],
     tasks::ENDPOINTS,
     schedules::ENDPOINTS,
-    destinations::ENDPOINTS,
-    dead_letters::ENDPOINTS,
     jobs::ENDPOINTS,
     workflows::ENDPOINTS,
     events::ENDPOINTS,
-    feed::ENDPOINTS,
-    auth::ENDPOINTS,
-    quotas::ENDPOINTS,
+    tasks::bulk::ENDPOINTS,
     admin::ENDPOINTS,
-    auth::SESSION_ENDPOINTS,
+    generated::ENDPOINTS,
+    auth::ENDPOINTS,
     clock::ENDPOINTS,
 ];
 

@@ -1,18 +1,16 @@
 //! Generates `docs/openapi.json` from the annotations of the handlers and of [`boomerang_model`].
 
-use std::collections::BTreeMap;
-
 use utoipa::__dev::{SchemaReferences, Tags};
 use utoipa::openapi::schema::AllOfBuilder;
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::openapi::{
-    Content, OpenApi, Ref, RefOr, Required, Response, ResponseBuilder, Schema, SecurityRequirement,
+    Content, OpenApi, Ref, RefOr, Required, ResponseBuilder, Schema, SecurityRequirement,
 };
-use utoipa::{IntoResponses, Modify, Path};
+use utoipa::{IntoParams, Modify, Path};
 
 use super::ENDPOINTS;
-use super::error::ErrorResponses;
-use super::workflows::control::PATHS_WITH_OPTIONAL_BODY;
+use super::auth::caller::NamespaceParam;
+use super::generated::WITH_OPTIONAL_BODY;
 
 #[derive(utoipa::OpenApi)]
 #[openapi(
@@ -79,15 +77,8 @@ const ERROR_RESPONSES: [(u16, &str, &str); 11] = [
     (504, "GatewayTimeout", "The request may or may not have been applied"),
 ];
 
-impl IntoResponses for ErrorResponses {
-    fn responses() -> BTreeMap<String, RefOr<Response>> {
-        ERROR_RESPONSES
-            .map(|(status, name, _)| {
-                (status.to_string(), RefOr::Ref(Ref::from_response_name(name)))
-            })
-            .into()
-    }
-}
+/// The error responses of every operation. OpenAPI defines them once and refers to them by `$ref`.
+struct ErrorResponses;
 
 impl Modify for ErrorResponses {
     fn modify(&self, openapi: &mut OpenApi) {
@@ -105,10 +96,31 @@ impl Modify for ErrorResponses {
     }
 }
 
-/// Adds an endpoint and its schemas. `P` is the type that `#[utoipa::path]` defines for a handler.
+/// The query of `publish_task` belongs to the receiver's URL, and the clock has no namespace.
+const WITHOUT_NAMESPACE_PARAM: [&str; 3] = ["publish_task", "get_clock", "advance_clock"];
+
+/// Adds an endpoint and its schemas, with the parameter and the errors that all endpoints share.
+/// `P` is the type that `#[utoipa::path]` defines for a handler.
 pub(super) fn describe<P: Path + Tags<'static> + SchemaReferences>(openapi: &mut OpenApi) {
     let mut operation = P::operation();
     operation.tags = Some(P::tags().into_iter().map(str::to_owned).collect());
+    let id = operation.operation_id.clone().unwrap_or_default();
+    // An operation with its own security requirements needs no caller.
+    if operation.security.is_none() && !WITHOUT_NAMESPACE_PARAM.contains(&&*id) {
+        let namespace = NamespaceParam::into_params(|| None).into_iter().map(Into::into);
+        operation.parameters.get_or_insert_default().extend(namespace);
+    }
+    if id != "list_login_methods" {
+        operation.responses.responses.extend(ERROR_RESPONSES.map(|(status, name, _)| {
+            (status.to_string(), RefOr::Ref(Ref::from_response_name(name)))
+        }));
+    }
+    // `request_body = Option<T>` would make the schema nullable, which generators handle poorly.
+    if let Some(RefOr::T(body)) = &mut operation.request_body
+        && WITH_OPTIONAL_BODY.contains(&&*id)
+    {
+        body.required = Some(Required::False);
+    }
     openapi.paths.add_path_operation(P::path(), P::methods(), operation);
     let mut schemas = Vec::new();
     P::schemas(&mut schemas);
@@ -119,14 +131,6 @@ pub(super) fn generate_openapi() -> String {
     let mut openapi = <ApiDoc as utoipa::OpenApi>::openapi();
     for endpoint in ENDPOINTS.into_iter().flatten() {
         (endpoint.describe)(&mut openapi);
-    }
-    // `request_body = Option<T>` would make the schema nullable, which generators handle poorly.
-    for path in PATHS_WITH_OPTIONAL_BODY {
-        let operation = openapi.paths.paths.get_mut(path).and_then(|item| item.post.as_mut());
-        let Some(RefOr::T(body)) = operation.and_then(|post| post.request_body.as_mut()) else {
-            panic!("POST {path} has no request body");
-        };
-        body.required = Some(Required::False);
     }
     let scheme = |scheme| SecurityScheme::Http(HttpBuilder::new().scheme(scheme).build());
     let components = openapi.components.get_or_insert_default();

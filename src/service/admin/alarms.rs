@@ -15,7 +15,7 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::cluster_request::Action;
 use boomerang_wire::proto::cluster_response::Body;
-use boomerang_wire::proto::raft_group;
+use boomerang_wire::proto::{AlarmKind, AlarmSeverity, raft_group};
 use tokio::time::timeout;
 
 use super::cluster::LIVENESS_TIMEOUT;
@@ -32,41 +32,11 @@ const CLOCK_SKEW_MS: u64 = 500;
 #[derive(Debug)]
 pub struct Alarm {
     pub kind: AlarmKind,
-    pub severity: Severity,
+    pub severity: AlarmSeverity,
     pub text: String,
     pub advice: &'static str,
     /// The node ID or quota name, if the alarm concerns one.
     pub subject: Option<String>,
-}
-
-#[derive(Debug, Clone, Copy)]
-pub enum AlarmKind {
-    NoLeader,
-    Paused,
-    QuorumLost,
-    NodeDown,
-    NodeStalled,
-    StoreCorrupt,
-    DiskLow,
-    CompactionBehind,
-    ClockSkew,
-    Relaying,
-    UnderReplicated,
-    TooFewNodes,
-    ReplicasDiverged,
-    NoController,
-    Overdue,
-    DeadLetters,
-    BackupFailing,
-    Quota,
-    Incomplete,
-}
-
-/// Sorts the most urgent first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Severity {
-    Critical,
-    Warning,
 }
 
 /// Returns the alarms that the caller may see. Every caller sees the alarms for shards that are
@@ -91,7 +61,7 @@ pub(crate) async fn list(
     if node.clock.as_held().is_some() {
         collector.alarms.push(Alarm {
             kind: AlarmKind::Paused,
-            severity: Severity::Critical,
+            severity: AlarmSeverity::Critical,
             text: format!(
                 "Delivery is paused and new work is rejected, because the system clock ({}) is far \
                  ahead of the node's last run ({}).",
@@ -181,7 +151,7 @@ struct AlarmCollector {
 
 impl AlarmCollector {
     fn raise(&mut self, kind: AlarmKind, subject: Option<String>, text: String) {
-        use Severity::{Critical, Warning};
+        use AlarmSeverity::{Critical, Warning};
         let (severity, advice) = match kind {
             AlarmKind::NoLeader => {
                 (Critical, "Restart the nodes that are down, or see 'boomerang recover --help'.")
@@ -409,7 +379,7 @@ mod tests {
             let mut collector = AlarmCollector::default();
             collector.check_node(&node);
             let alarm = &collector.alarms[0];
-            assert_eq!(alarm.severity, Severity::Critical, "{alarm:?}");
+            assert_eq!(alarm.severity, AlarmSeverity::Critical, "{alarm:?}");
             assert!(alarm.text.contains("the cause"), "{alarm:?}");
         }
     }

@@ -215,8 +215,8 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::admin::alarms::AlarmKind;
     use crate::test_util::{HOUR_MS, TestNode, assert_problem, local_task};
+    use boomerang_wire::proto::AlarmKind;
 
     /// The group of the shard that `local_task` is stored in.
     const GROUP: GroupId = GroupId(1);

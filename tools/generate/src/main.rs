@@ -2,6 +2,7 @@
 //! `cargo run -p boomerang-generate`, or use `make generate` to update all generated files.
 
 mod protobuf;
+mod rest;
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -18,6 +19,7 @@ struct GeneratedFile {
 /// Generates all files, and returns those whose copy in the repository differs or is missing.
 fn stale_files(root: &Path) -> io::Result<Vec<GeneratedFile>> {
     let mut files = protobuf::generate(root)?;
+    files.extend(rest::generate(root)?);
     files.retain(|file| !fs::read(root.join(&file.path)).is_ok_and(|old| old == file.content));
     Ok(files)
 }
@@ -26,7 +28,9 @@ fn main() -> io::Result<()> {
     let root = Path::new(ROOT);
     // Rewriting an unchanged file would make Cargo rebuild everything that depends on it.
     for file in stale_files(root)? {
-        fs::write(root.join(&file.path), file.content)?;
+        let path = root.join(&file.path);
+        fs::create_dir_all(path.parent().expect("the path is inside the repository"))?;
+        fs::write(path, file.content)?;
         println!("updated {}", file.path.display());
     }
     Ok(())

@@ -11,9 +11,7 @@ use super::{Id, Kind};
 use crate::secrets::expand;
 use crate::{Context, ToolError};
 use boomerang_core::{Invalid, QueueName, WorkflowName};
-use boomerang_model::destinations::NewDestination;
-use boomerang_model::jobs::queues::QueueSettings;
-use boomerang_model::schedules::NewSchedule;
+use boomerang_model::{NewDestination, NewSchedule, QueueSettings};
 use boomerang_wire::convert::timetable_from;
 use boomerang_wire::proto::{self, callback_config::Protocol};
 
@@ -125,7 +123,8 @@ fn request(kind: Kind, name: &str, body: Value, directory: &Path) -> Result<Requ
             expand_secrets(&mut body)?;
             expand_broker_secrets(&mut body, directory)?;
             let destination: NewDestination = from_body(body)?;
-            Request::Destination(Box::new(destination.into_message(name)))
+            let request = proto::PutDestinationRequest { name, ..destination.into_message() };
+            Request::Destination(Box::new(request))
         }
         Kind::Queue => {
             name.parse::<QueueName>().map_err(invalid)?;

@@ -196,6 +196,10 @@ impl Put {
             concurrency: self.concurrency,
             allowed_clients: self.allowed_clients,
         };
-        Ok(PutDestinationRequest { dry_run: self.dry_run, ..destination.into_message(self.name) })
+        Ok(PutDestinationRequest {
+            name: self.name,
+            dry_run: self.dry_run,
+            ..destination.into_message()
+        })
     }
 }

@@ -13,7 +13,7 @@ use boomerang_client::api::{
     Resources, Span,
 };
 use boomerang_core::{Invalid, QueueName, TaskId};
-use boomerang_model::jobs::job_reference;
+use boomerang_model::convert::job_reference;
 
 #[derive(Debug, Subcommand)]
 pub enum JobCommand {

@@ -10,7 +10,7 @@ use super::workflow::{GraphFormat, InputArgs, WorkflowRef, parse_workflow_ref};
 use super::{choice, parse_timeout};
 use boomerang_client::api::{self, RunState};
 use boomerang_core::Invalid;
-use boomerang_model::workflows::runs::run_reference;
+use boomerang_model::convert::run_reference;
 
 #[derive(Debug, Subcommand)]
 pub enum RunCommand {

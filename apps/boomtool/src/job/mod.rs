@@ -12,7 +12,7 @@ use super::display::{created_text, text_block};
 use super::output::note;
 use super::{Context, ToolError, payload};
 use boomerang_client::Client;
-use boomerang_model::jobs::job_reference;
+use boomerang_model::convert::job_reference;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::start_bulk_change_request::Filter;
 use display::{ATTEMPT_TITLES, JOB_TITLES, attempt_row, job_row};

@@ -17,7 +17,7 @@ use super::workflow::graph;
 use super::{Context, ToolError};
 use boomerang_client::Client;
 use boomerang_client::api::{NewRun, Run, RunCancellation, RunCancelled, StepCompletion};
-use boomerang_model::workflows::runs::run_reference;
+use boomerang_model::convert::run_reference;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::start_bulk_change_request::Filter;
 use inspect::{RUN_TITLES, run_row};

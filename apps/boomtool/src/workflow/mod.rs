@@ -60,7 +60,7 @@ pub(super) async fn run(command: WorkflowCommand, context: &Context) -> Result<(
             }
         }
         WorkflowCommand::Graph { workflow, format } => {
-            let steps = get(workflow).await?.graph.unwrap_or_default();
+            let steps = get(workflow).await?.graph;
             graph::print(&graph::definition_nodes(&steps), format, output)
         }
     }
@@ -100,13 +100,14 @@ async fn apply(client: &Client, args: Apply, context: &Context) -> Result<(), To
         secret: args.secret.as_ref().map_or("", Secret::expose).to_owned(),
     };
     let response = client.call(request).await?;
-    let workflow = Workflow::new(response.workflow.unwrap_or_default(), &response.graph);
-    let result = match (args.dry_run, response.created) {
+    let created = response.created;
+    let workflow = Workflow::from(response);
+    let result = match (args.dry_run, created) {
         (true, _) => "valid".to_owned(),
         (_, true) => format!("version {}  stored", workflow.version),
         (_, false) => format!("version {}  unchanged", workflow.version),
     };
-    let extra = json!({ "stored": response.created && !args.dry_run });
+    let extra = json!({ "stored": created && !args.dry_run });
     context.output.print(format!("{}  {result}", workflow.name), merged(workflow, extra))
 }
 

@@ -3,16 +3,11 @@
 use std::time::Duration;
 
 use boomerang_core::JitteredBackoff;
+use boomerang_wire::proto::StartBulkChangeRequest;
 use boomerang_wire::proto::bulk_change::Action;
-use boomerang_wire::proto::{
-    ListBulkChangesRequest, StartBulkChangeRequest, StopBulkChangeRequest,
-};
 use tokio::time::sleep;
 
-use super::{
-    BulkChange, JobBulkRequest, Listing, Result, RunBulkRequest, TaskBulkRequest, convert_all,
-    not_empty, required,
-};
+use super::{BulkChange, JobBulkRequest, Result, RunBulkRequest, TaskBulkRequest, required};
 use crate::Client;
 
 impl Client {
@@ -79,25 +74,5 @@ impl Client {
             change = self.get_bulk_change(&change.id).await?;
         }
         Ok(change)
-    }
-
-    /// Returns a bulk change with its progress.
-    pub async fn get_bulk_change(&self, id: &str) -> Result<BulkChange> {
-        let request =
-            ListBulkChangesRequest { id: not_empty("id", id)?, next_token: String::new() };
-        required(self.call(request).await?.changes.pop())
-    }
-
-    /// Lists the running and recent bulk changes.
-    pub fn list_bulk_changes(&self) -> Listing<BulkChange> {
-        self.listing(
-            |_, next_token| ListBulkChangesRequest { id: String::new(), next_token },
-            |page| (convert_all(page.changes), page.next_token),
-        )
-    }
-
-    /// Stops a bulk change. The items that it has changed stay changed.
-    pub async fn stop_bulk_change(&self, id: &str) -> Result<BulkChange> {
-        required(self.call(StopBulkChangeRequest { id: id.to_owned() }).await?.change)
     }
 }

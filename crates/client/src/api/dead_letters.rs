@@ -1,12 +1,11 @@
 //! Dead letters: occurrences whose attempts have all failed.
 
-use boomerang_model::dead_letters::Filter;
-use boomerang_model::page_cursor;
-use boomerang_wire::proto::{self, ReplayDeadLettersRequest};
+use boomerang_model::convert::non_empty;
+use boomerang_wire::proto::{ListDeadLettersRequest, ReplayDeadLettersRequest};
 
 use super::{
     DeadLetter, DeadLetterFilter, DeadLetterReplay, DeadLetterSelection, Listing,
-    ReplayedDeadLetter, Result, convert_all, required,
+    ReplayedDeadLetter, Result, convert_all,
 };
 use crate::Client;
 
@@ -14,33 +13,19 @@ impl Client {
     /// Lists dead letters, oldest first. The filter's `limit` is the default page size.
     pub fn list_dead_letters(&self, filter: DeadLetterFilter) -> Listing<DeadLetter> {
         let client = self.clone();
-        let filter = Filter::from(filter);
-        let message = filter.to_message();
-        let listing = Listing::new(filter.cursor.unwrap_or_default(), move |limit, next_token| {
+        let cursor = filter.cursor.clone().unwrap_or_default();
+        let request = filter.into_list_request();
+        Listing::new(cursor, move |limit, next_token| {
             let client = client.clone();
-            let message = message.clone();
+            let request = request.clone();
             async move {
-                let request =
-                    proto::ListDeadLettersRequest { filter: Some(message?), limit, next_token };
-                let page = client.call(request).await?;
-                Ok((convert_all(page.dead_letters), page_cursor(page.next_token)))
+                let request = request?;
+                let limit = if limit == 0 { request.limit } else { limit };
+                let page =
+                    client.call(ListDeadLettersRequest { limit, next_token, ..request }).await?;
+                Ok((convert_all(page.dead_letters), non_empty(page.next_token)))
             }
-        });
-        match filter.limit {
-            Some(limit) => listing.page_size(limit),
-            None => listing,
-        }
-    }
-
-    /// Returns a dead letter.
-    pub async fn get_dead_letter(&self, id: &str) -> Result<DeadLetter> {
-        let request = proto::GetDeadLetterRequest { dead_letter_id: id.to_owned() };
-        required(self.call(request).await?.dead_letter)
-    }
-
-    /// Deletes a dead letter permanently.
-    pub async fn delete_dead_letter(&self, id: &str) -> Result<()> {
-        self.call(proto::DeleteDeadLetterRequest { dead_letter_id: id.to_owned() }).await.map(drop)
+        })
     }
 
     /// Replaces each selected dead letter with a task that is due now. After an error, some may
@@ -73,7 +58,7 @@ impl Client {
         loop {
             let page = self.call(request.clone()).await?;
             purged += page.purged;
-            let Some(next_token) = page_cursor(page.next_token) else { return Ok(purged) };
+            let Some(next_token) = non_empty(page.next_token) else { return Ok(purged) };
             request.next_token = next_token;
         }
     }

@@ -9,9 +9,7 @@ use crate::Client;
 impl Client {
     /// Returns one page of events, after the filter's `cursor` or else from the oldest one.
     pub async fn list_events(&self, filter: EventFilter) -> Result<Events> {
-        let request = filter.into_message()?;
-        let page = self.call(request).await?;
-        Ok(Events { events: convert_all(page.events), next: page.next_token })
+        Ok(self.call(filter.into_message()?).await?.into())
     }
 
     /// Returns a listing that waits for new events and never ends. It starts after the filter's

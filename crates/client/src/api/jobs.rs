@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use boomerang_model::jobs::DEFAULT_QUEUE;
-use boomerang_wire::proto::{self, CreateJobsRequest, ListJobsRequest, ReadJobLogRequest};
+use boomerang_model::DEFAULT_QUEUE;
+use boomerang_wire::proto::{self, CreateJobsRequest, ReadJobLogRequest};
 use prost::Message;
 use tokio::time::sleep;
 
 use super::{
-    Job, JobAttempt, JobCancelled, JobCreated, JobFilter, JobRetried, JobState, Listing, LogChunk,
-    NewJob, POLL_INTERVAL, Reschedule, Rescheduled, Result, Timestamp, convert_all, long_poll,
-    required, wait_until_finished,
+    Job, JobAttempt, JobCreated, JobState, Listing, LogChunk, NewJob, POLL_INTERVAL, Reschedule,
+    Rescheduled, Result, Timestamp, convert_all, long_poll, required, wait_until_finished,
 };
 use crate::batch::{check_count, checked};
 use crate::{Client, Code, Invalid};
@@ -95,11 +94,6 @@ impl Client {
         Ok(results.collect())
     }
 
-    /// Returns a job with its last attempt, which holds the result.
-    pub async fn get_job(&self, id: &str) -> Result<Job> {
-        Ok(self.fetch_job(id.to_owned(), false, 0).await?.into())
-    }
-
     /// Waits until a job has finished or `timeout` has elapsed, and returns the job in either case.
     /// `Duration::MAX` waits indefinitely.
     pub async fn wait_for_job(&self, id: &str, timeout: Duration) -> Result<Job> {
@@ -124,30 +118,11 @@ impl Client {
         required(self.call(proto::GetJobRequest { job_id, all_attempts, wait_ms }).await?.job)
     }
 
-    /// Lists jobs, without their results.
-    pub fn list_jobs(&self, filter: JobFilter) -> Listing<Job> {
-        let request = ListJobsRequest { with_input: true, ..filter.into_message() };
-        self.listing(
-            move |limit, next_token| ListJobsRequest { limit, next_token, ..request.clone() },
-            |page| (convert_all(page.jobs), page.next_token),
-        )
-    }
-
     /// Changes the due time of a job that has not started. `due` is a `Duration` from now, or a
     /// `SystemTime`.
     pub async fn update_job(&self, id: &str, due: impl Into<Reschedule>) -> Result<Rescheduled> {
         let request = due.into().into_job_message(id.to_owned())?;
         Ok(Rescheduled { due: Timestamp(self.call(request).await?.due_ms) })
-    }
-
-    /// Cancels a job. If it is running, its worker stops it after the next heartbeat.
-    pub async fn cancel_job(&self, id: &str) -> Result<JobCancelled> {
-        Ok(self.call(proto::CancelJobRequest { job_id: id.to_owned() }).await?.into())
-    }
-
-    /// Queues a failed or cancelled job again.
-    pub async fn retry_job(&self, id: &str) -> Result<JobRetried> {
-        Ok(self.call(proto::RetryJobRequest { job_id: id.to_owned() }).await?.into())
     }
 
     /// Reads the log of the attempt with this `claim` number, or else of the latest attempt. With

@@ -2,7 +2,7 @@
 
 use std::{fmt, vec};
 
-use boomerang_model::{page_cursor, page_limit};
+use boomerang_model::convert::{non_empty, page_limit};
 use boomerang_wire::operations::Request;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
@@ -114,7 +114,7 @@ impl Client {
             let request = request(limit, token.clone());
             async move {
                 let (items, next) = page(client.call(request).await?);
-                match page_cursor(next) {
+                match non_empty(next) {
                     // The caller would loop forever.
                     Some(next) if next == token => Err(unexpected("a page token was repeated")),
                     next => Ok((items, next)),

@@ -29,6 +29,7 @@ mod bulk;
 mod dead_letters;
 mod destinations;
 mod events;
+mod generated;
 mod jobs;
 mod listing;
 mod queues;
@@ -40,66 +41,18 @@ mod workflows;
 
 use std::time::Duration;
 
-use boomerang_model::common::KEY_PREFIX;
 use boomerang_wire::operations::WAIT_MS_MAX;
 use boomerang_wire::proto;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::error::unexpected;
-use crate::{Client, ClientError, Code, Invalid};
+use crate::{Client, ClientError, Code};
 
-pub use boomerang_model::common::{OnConflict, Reschedule, Rescheduled};
-pub use boomerang_model::dead_letters::{
-    DeadLetter, DeadLetterFilter, DeadLetterReplay, DeadLetterSelection, ReplayedDeadLetter,
-};
-pub use boomerang_model::destinations::{
-    BrokerCredentials, BrokerTls, Destination, NewDestination,
-};
-pub use boomerang_model::events::{Event, EventKind, Events, Filter as EventFilter};
-pub use boomerang_model::jobs::logs::LogChunk;
-pub use boomerang_model::jobs::queues::{Queue, QueueCounts, QueueSettings};
-pub use boomerang_model::jobs::workers::{Worker, WorkerLoad, WorkerProfile, WorkerState};
-pub use boomerang_model::jobs::{
-    AttemptReport, Container, Job, JobAttempt, JobAttemptState, JobCancelled, JobCommand,
-    JobCreated, JobFilter, JobRetried, JobState, JobTemplate, NewJob, PullPolicy, Resources,
-};
-pub use boomerang_model::schedules::date_lists::{DateList, NewDateList};
-pub use boomerang_model::schedules::preview::{
-    DstEffect, NextTimes, PreviewRequest, PreviewedTime,
-};
-pub use boomerang_model::schedules::spec::{
-    DstGap, DstOverlap, MissedPolicy, OverlapPolicy, Timetable,
-};
-pub use boomerang_model::schedules::{
-    NewSchedule, Schedule, ScheduleChange, ScheduleStored, WorkflowTarget,
-};
-pub use boomerang_model::tasks::bulk::{
-    BulkChange, JobBulkRequest, RunBulkRequest, TaskBulkRequest,
-};
-pub use boomerang_model::tasks::occurrences::TriggerResult;
-pub use boomerang_model::tasks::policy::{
-    AttemptFailure, Backoff, Callback, CallbackDetails, RetryPolicy,
-};
-pub use boomerang_model::tasks::{
-    NewTask, Occurrence, OccurrenceOutcome, OccurrenceReason, PauseResult, Payload, Task,
-    TaskAttempt, TaskCancelled, TaskCreated, TaskFilter, TaskRetried, TaskState, TaskUpdate,
-    TaskUpdated,
-};
-pub use boomerang_model::times::{Instant as Timestamp, Span};
-pub use boomerang_model::workflows::control::{
-    RunCancellation, RunCancelled, RunRetried, StepCompletion,
-};
-pub use boomerang_model::workflows::runs::{
-    Run, RunFilter, RunHistoryEntry, RunState, Step, StepCounts, StepState, WaitingStep,
-};
-pub use boomerang_model::workflows::{
-    NewRun, RunCreated, Workflow, WorkflowDefinition, WorkflowEvent, WorkflowEventRun, WorkflowNode,
-};
+pub use boomerang_model::{Instant as Timestamp, *};
 pub use listing::Listing;
-pub use workflows::StepFilter;
 
 type Result<T> = std::result::Result<T, ClientError>;
 
@@ -196,15 +149,12 @@ fn required<T, U: From<T>>(part: Option<T>) -> Result<U> {
 
 /// Rejects an empty name or ID, which in a protobuf request would select everything.
 fn not_empty(field: &str, text: &str) -> Result<String> {
-    match text {
-        "" => Err(Invalid::new(format!("{field}: must not be empty")).into()),
-        _ => Ok(text.to_owned()),
-    }
+    optional(field, Some(text))
 }
 
 /// Like [`not_empty`], but `None` becomes the empty string.
 fn optional(field: &str, text: Option<&str>) -> Result<String> {
-    text.map_or(Ok(String::new()), |text| not_empty(field, text))
+    Ok(convert::not_empty(field, text.map(str::to_owned))?)
 }
 
 fn convert_all<T, U: From<T>>(items: Vec<T>) -> Vec<U> {
@@ -237,10 +187,10 @@ async fn wait_until_finished<T, F>(
 where
     F: Future<Output = Result<T>>,
 {
-    let started = Instant::now();
+    let started = tokio::time::Instant::now();
     let mut id = id.to_owned();
     loop {
-        let sent = Instant::now();
+        let sent = tokio::time::Instant::now();
         let remaining = timeout.saturating_sub(started.elapsed());
         let item = long_poll(remaining, |wait_ms| read(id.clone(), wait_ms)).await?;
         match unfinished_id(&item) {

@@ -2,14 +2,13 @@
 
 use std::time::SystemTime;
 
-use boomerang_model::page_limit;
-use boomerang_wire::proto::{self, GetTaskRequest, ListTasksRequest};
+use boomerang_model::convert::page_limit;
+use boomerang_wire::proto::{self, GetTaskRequest};
 use prost::Message;
 
 use super::{
-    Listing, NewTask, NextTimes, Occurrence, PauseResult, Result, Task, TaskAttempt, TaskCancelled,
-    TaskCreated, TaskFilter, TaskRetried, TaskUpdate, TaskUpdated, Timestamp, TriggerResult,
-    convert_all, required,
+    NewTask, NextTimes, PauseResult, Result, Task, TaskCreated, TaskUpdate, TaskUpdated, Timestamp,
+    TriggerResult, required,
 };
 use crate::Client;
 
@@ -54,16 +53,8 @@ impl Client {
 
     /// Returns a task. A finished task is returned until its retention ends.
     pub async fn get_task(&self, id: &str) -> Result<Task> {
-        required(self.call(get_request(id)).await?.task)
-    }
-
-    /// Lists tasks, including finished ones unless the filter excludes them.
-    pub fn list_tasks(&self, filter: TaskFilter) -> Listing<Task> {
-        let request = filter.into_message();
-        self.listing(
-            move |limit, next_token| ListTasksRequest { limit, next_token, ..request.clone() },
-            |page| (convert_all(page.tasks), page.next_token),
-        )
+        let request = GetTaskRequest { task_id: id.to_owned(), ..Default::default() };
+        required(self.call(request).await?.task)
     }
 
     /// Changes a task. Fails with `too_late` if an attempt is in flight or the task has finished,
@@ -78,45 +69,20 @@ impl Client {
             return Err(crate::Invalid::new("expected_version: must be at least 1").into());
         }
         let request = update.into_message(id.to_owned(), expected_version.unwrap_or(0))?;
-        let updated = self.call(request).await?;
-        Ok(TaskUpdated {
-            version: updated.version,
-            due: Timestamp::unless_zero(updated.scheduled_time_ms),
-        })
-    }
-
-    /// Cancels a task. The result says whether an attempt may still be delivered. Fails with
-    /// `too_late` if the task has succeeded or failed.
-    pub async fn cancel_task(&self, id: &str) -> Result<TaskCancelled> {
-        Ok(self.call(proto::CancellationRequest { task_id: id.to_owned() }).await?.into())
-    }
-
-    /// Retries a failed task now, with its full number of attempts.
-    pub async fn retry_task(&self, id: &str) -> Result<TaskRetried> {
-        Ok(self.call(proto::RetryTaskRequest { task_id: id.to_owned() }).await?.into())
+        Ok(self.call(request).await?.into())
     }
 
     /// Pauses a task. The `note`, which may be empty, is stored until the task is resumed.
     pub async fn pause_task(&self, id: &str, note: &str) -> Result<PauseResult> {
-        self.set_task_paused(id, true, note).await
-    }
-
-    /// Resumes a paused task.
-    pub async fn resume_task(&self, id: &str) -> Result<PauseResult> {
-        self.set_task_paused(id, false, "").await
-    }
-
-    async fn set_task_paused(&self, id: &str, paused: bool, note: &str) -> Result<PauseResult> {
         let request =
-            proto::PauseTaskRequest { task_id: id.to_owned(), paused, note: note.to_owned() };
+            proto::PauseTaskRequest { task_id: id.to_owned(), paused: true, note: note.to_owned() };
         Ok(self.call(request).await?.into())
     }
 
     /// Delivers a task now. For a recurring task, this creates a one-time copy.
     pub async fn trigger_task(&self, id: &str) -> Result<TriggerResult> {
         let request = proto::TriggerTaskRequest { task_id: id.to_owned(), ..Default::default() };
-        let response = self.call(request).await?;
-        Ok(TriggerResult { id: response.task_id, due: Timestamp(response.scheduled_time_ms) })
+        Ok(self.call(request).await?.into())
     }
 
     /// Delivers the occurrences of a recurring task that were due from `from` to `until`,
@@ -133,25 +99,6 @@ impl Client {
         Ok(self.call(request).await?.occurrences)
     }
 
-    /// Returns the last ten attempts of the task's latest occurrence that has any, newest first.
-    pub async fn list_task_attempts(&self, id: &str) -> Result<Vec<TaskAttempt>> {
-        let request = GetTaskRequest { attempts: true, ..get_request(id) };
-        Ok(convert_all(self.call(request).await?.attempts))
-    }
-
-    /// Lists the outcomes of a task's occurrences, newest first.
-    pub fn get_task_history(&self, id: &str) -> Listing<Occurrence> {
-        let request = GetTaskRequest { history: true, ..get_request(id) };
-        self.listing(
-            move |history_limit, history_token| GetTaskRequest {
-                history_limit,
-                history_token,
-                ..request.clone()
-            },
-            |page| (convert_all(page.history), page.next_history_token),
-        )
-    }
-
     /// Returns a task's next due times. `limit` is from 1 to 1,000.
     pub async fn get_task_next_times(&self, id: &str, limit: u32) -> Result<NextTimes> {
         let count = page_limit(Some(limit))?;
@@ -159,8 +106,4 @@ impl Client {
         let request = proto::PreviewScheduleRequest { task_id, count, ..Default::default() };
         Ok(self.call(request).await?.into())
     }
-}
-
-pub(super) fn get_request(id: &str) -> GetTaskRequest {
-    GetTaskRequest { task_id: id.to_owned(), ..Default::default() }
 }

@@ -40,8 +40,8 @@ pub fn timetable_from(message: &proto::Timetable) -> Result<Timetable, Invalid> 
         except_dates: message.except_dates.clone(),
         zone: (!message.zone.is_empty()).then(|| message.zone.clone()),
         dst_gap: match parse_enum("timetable.dst_gap", message.dst_gap)? {
-            timetable::DstGap::GapShift => DstGap::Shift,
-            timetable::DstGap::GapSkip => DstGap::Skip,
+            timetable::DstGap::Shift => DstGap::Shift,
+            timetable::DstGap::Skip => DstGap::Skip,
         },
         dst_overlap: DstOverlap::parse("timetable.dst_overlap", message.dst_overlap)?,
         spread_ms: message.spread_ms,
@@ -89,8 +89,8 @@ pub fn timetable_to(source: &Timetable) -> proto::Timetable {
         except_dates: source.except_dates.clone(),
         zone: source.zone.clone().unwrap_or_default(),
         dst_gap: match source.dst_gap {
-            DstGap::Shift => timetable::DstGap::GapShift.into(),
-            DstGap::Skip => timetable::DstGap::GapSkip.into(),
+            DstGap::Shift => timetable::DstGap::Shift.into(),
+            DstGap::Skip => timetable::DstGap::Skip.into(),
         },
         dst_overlap: source.dst_overlap.to_number(),
         spread_ms: source.spread_ms,

@@ -1082,23 +1082,23 @@ pub struct Task {
     /// Opaque bytes to deliver to the receiver.
     #[prost(bytes = "bytes", tag = "1")]
     pub payload: ::prost::bytes::Bytes,
-    /// Time from now until the task is first due.
+    /// Time from now until the task is first due. Default: due immediately.
     #[prost(uint64, tag = "2")]
     pub delay_ms: u64,
     /// Time between occurrences. 0 means that the task is due only once.
     #[prost(uint64, tag = "3")]
     pub repeat_interval_ms: u64,
-    /// Absolute due time, as an alternative to `delay_ms`. 0 uses `delay_ms`.
+    /// Absolute due time, as an alternative to `delay_ms`.
     #[prost(uint64, tag = "20")]
     pub due_ms: u64,
     /// Idempotency key. Until it expires, repeating the create request with the same client and key
     /// returns the first response and creates no second task.
     #[prost(string, tag = "21")]
     pub idempotency_key: ::prost::alloc::string::String,
-    /// How long the idempotency key is retained. 0 means 24 hours.
+    /// How long the idempotency key is retained. Default: 24 hours.
     #[prost(uint64, tag = "22")]
     pub idempotency_ttl_ms: u64,
-    /// Human-readable name, which can be searched. It need not be unique.
+    /// Name for display and filtering. It need not be unique.
     #[prost(string, tag = "23")]
     pub name: ::prost::alloc::string::String,
     /// Key-value pairs for filtering tasks.
@@ -1179,18 +1179,19 @@ pub struct Origin {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Recurrence {
+    /// How to handle occurrences that could not start on time. Default: `ONCE`.
     #[prost(enumeration = "recurrence::Missed", tag = "1")]
     pub missed: i32,
-    /// With `ALL`: the maximum number of missed occurrences to deliver. 0 means 100.
+    /// If `missed` is `ALL`: how many of the latest missed occurrences to deliver. Default: 100.
     #[prost(uint32, tag = "2")]
     pub missed_max: u32,
     /// Starts an occurrence even if the previous one is still in flight or being retried.
     #[prost(bool, tag = "3")]
     pub overlap: bool,
-    /// The task ends after this many occurrences, including missed ones. 0 means no limit.
+    /// The task ends after this many occurrences, including missed ones. Default: no limit.
     #[prost(uint64, tag = "4")]
     pub count: u64,
-    /// No occurrence is due after this time. 0 means no limit.
+    /// No occurrence is due after this time. Default: no limit.
     #[prost(uint64, tag = "5")]
     pub until_ms: u64,
 }
@@ -1268,7 +1269,7 @@ pub struct Timetable {
     /// `DateList`.
     #[prost(string, repeated, tag = "6")]
     pub except_dates: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// IANA time zone, such as `Europe/Berlin`. Empty uses the `CRON_TZ=` prefix of a cron expression,
+    /// IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron expression,
     /// or UTC if there is none.
     #[prost(string, tag = "7")]
     pub zone: ::prost::alloc::string::String,
@@ -1280,28 +1281,28 @@ pub struct Timetable {
     /// day.
     #[prost(uint64, tag = "10")]
     pub spread_ms: u64,
-    /// No occurrence is due before this time. 0 means no bound.
+    /// No occurrence is due before this time.
     #[prost(uint64, tag = "11")]
     pub start_ms: u64,
-    /// No occurrence is due after this time. 0 means no bound.
+    /// No occurrence is due after this time.
     #[prost(uint64, tag = "12")]
     pub until_ms: u64,
-    /// The task ends after this many occurrences, including skipped ones. 0 means no limit.
+    /// The task ends after this many occurrences, including skipped ones. Default: no limit.
     #[prost(uint64, tag = "13")]
     pub count: u64,
     /// How to handle occurrences that could not start within `grace_ms`.
     #[prost(enumeration = "recurrence::Missed", tag = "14")]
     pub missed: i32,
-    /// With `ALL`: the maximum number of missed occurrences to deliver. 0 means 100.
+    /// If `missed` is `ALL`: how many of the latest missed occurrences to deliver. Default: 100.
     #[prost(uint32, tag = "15")]
     pub missed_max: u32,
-    /// How late an occurrence may start before it counts as missed. 0 uses the time until the next
+    /// How late an occurrence may start before it counts as missed. Default: the time until the next
     /// occurrence, up to one minute. The effective value is at least one second.
     #[prost(uint64, tag = "16")]
     pub grace_ms: u64,
     #[prost(enumeration = "timetable::Overlap", tag = "17")]
     pub overlap: i32,
-    /// With `BUFFER_ALL`: the maximum number of waiting occurrences. 0 means 100.
+    /// If `overlap` is `BUFFER_ALL`: the maximum number of waiting occurrences. Default: 100.
     #[prost(uint32, tag = "18")]
     pub buffer_max: u32,
 }
@@ -1318,7 +1319,8 @@ pub mod timetable {
         #[prost(uint64, optional, tag = "2")]
         pub phase_ms: ::core::option::Option<u64>,
     }
-    /// How to handle a fixed local time that a daylight saving change skips.
+    /// How to handle a fixed local time that a daylight saving change skips. The default is to shift
+    /// it.
     #[allow(clippy::all)]
     #[derive(
         Clone,
@@ -1334,9 +1336,9 @@ pub mod timetable {
     #[repr(i32)]
     pub enum DstGap {
         /// Move the occurrence to the end of the gap. Skip it if the gap is longer than three hours.
-        GapShift = 0,
+        Shift = 0,
         /// Skip the occurrence.
-        GapSkip = 1,
+        Skip = 1,
     }
     impl DstGap {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -1345,20 +1347,21 @@ pub mod timetable {
         /// (if the ProtoBuf definition does not change) and safe for programmatic use.
         pub fn as_str_name(&self) -> &'static str {
             match self {
-                Self::GapShift => "GAP_SHIFT",
-                Self::GapSkip => "GAP_SKIP",
+                Self::Shift => "DST_GAP_SHIFT",
+                Self::Skip => "DST_GAP_SKIP",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
         pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
             match value {
-                "GAP_SHIFT" => Some(Self::GapShift),
-                "GAP_SKIP" => Some(Self::GapSkip),
+                "DST_GAP_SHIFT" => Some(Self::Shift),
+                "DST_GAP_SKIP" => Some(Self::Skip),
                 _ => None,
             }
         }
     }
-    /// How to handle a fixed local time that a daylight saving change repeats.
+    /// How to handle a fixed local time that a daylight saving change repeats. The default is the
+    /// first instance.
     #[allow(clippy::all)]
     #[derive(
         Clone,
@@ -1399,7 +1402,7 @@ pub mod timetable {
         }
     }
     /// How to handle an occurrence that becomes due while the previous one is in flight or being
-    /// retried.
+    /// retried. The default lets one occurrence wait.
     #[allow(clippy::all)]
     #[derive(
         Clone,
@@ -1461,11 +1464,13 @@ pub struct PreviewScheduleRequest {
     pub timetable: ::core::option::Option<Timetable>,
     #[prost(string, tag = "2")]
     pub task_id: ::prost::alloc::string::String,
-    /// With `timetable`: the name that the schedule will have. The name seeds the offsets of
-    /// `spread_ms` and the pseudorandom values that `H` and `~` stand for in cron expressions.
+    /// The name that the schedule will have. It seeds the offsets of `spread_ms` and the pseudorandom
+    /// values that `H` and `~` stand for in cron expressions.
+    ///
+    /// Used only with `timetable`.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
-    /// Returns due times strictly after this time. 0 means now.
+    /// Returns due times strictly after this time. Default: now.
     #[prost(uint64, tag = "4")]
     pub from_ms: u64,
     /// Number of due times. 0 means 10; the maximum is 1,000. The response may also contain up to the
@@ -1488,7 +1493,8 @@ pub struct PreviewScheduleResponse {
     /// The due times in ascending order, before any spread is added. Empty while the task is paused.
     #[prost(uint64, repeated, tag = "7")]
     pub times_ms: ::prost::alloc::vec::Vec<u64>,
-    /// Details of each due time and each excluded time, even while the task is paused.
+    /// Details of each due time and each excluded time, even while the task is paused. There are at
+    /// most as many excluded times as the requested number of due times.
     #[prost(message, repeated, tag = "3")]
     pub instants: ::prost::alloc::vec::Vec<PreviewedTime>,
     /// Human-readable description of the timetable.
@@ -1512,7 +1518,7 @@ pub struct PreviewedTime {
     /// The time in the timetable's zone, in RFC 3339 format.
     #[prost(string, tag = "2")]
     pub local: ::prost::alloc::string::String,
-    /// The time in `viewer_zone`, in RFC 3339 format. Empty if no such zone was requested.
+    /// The time in `viewer_zone`, in RFC 3339 format. Unset if no such zone was requested.
     #[prost(string, tag = "3")]
     pub viewer_local: ::prost::alloc::string::String,
     /// Time zone abbreviation, such as `CEST`.
@@ -1520,11 +1526,11 @@ pub struct PreviewedTime {
     pub abbreviation: ::prost::alloc::string::String,
     #[prost(enumeration = "previewed_time::Dst", tag = "5")]
     pub dst: i32,
-    /// Empty unless this time is excluded. Otherwise `cron:`, `schedule:` or `dates:`, followed by the
-    /// expression or name that excludes it.
+    /// The rule that excludes this time: `cron:`, `schedule:` or `dates:`, followed by the expression
+    /// or name. Unset if the time is not excluded.
     #[prost(string, tag = "6")]
     pub excluded_by: ::prost::alloc::string::String,
-    /// The delay that the spread adds to this occurrence.
+    /// The delay after `due_ms` that the spread adds to this occurrence.
     #[prost(uint64, tag = "7")]
     pub spread_ms: u64,
 }
@@ -1678,7 +1684,8 @@ pub struct PutDateListRequest {
     /// 1 to 64 letters, digits, `-`, `_` or `.`.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Dates in the form `2030-12-25`, at most 4,000.
+    /// Dates in the form `2030-12-25`, at most 4,000. Each timetable interprets them in its own time
+    /// zone.
     #[prost(string, repeated, tag = "2")]
     pub dates: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Human-readable note, at most 1,024 bytes.
@@ -1791,7 +1798,7 @@ pub struct RegistrationResponse {
     /// the one that holds the key, or an identical schedule.
     #[prost(bool, tag = "21")]
     pub duplicate: bool,
-    /// The task or schedule replaced an existing one with the same key or name.
+    /// The task or schedule replaced or follows an existing one with the same key or name.
     #[prost(bool, tag = "22")]
     pub replaced: bool,
     /// The task's current state. `UNSPECIFIED` if a duplicate's task is no longer retained.
@@ -1952,19 +1959,20 @@ pub struct BulkChange {
     pub action: i32,
     #[prost(bool, tag = "4")]
     pub dry_run: bool,
+    /// A change starts as `RUNNING`, and ends in any other state.
     #[prost(enumeration = "bulk_change::State", tag = "5")]
     pub state: i32,
-    /// Number of tasks found so far that match the filter and are not already in the requested state.
+    /// Number of items found so far that match the filter and are not already in the requested state.
     /// Except in a dry run, this is the sum of `done`, `not_found`, `too_late` and `rejected`.
     #[prost(uint64, tag = "6")]
     pub found: u64,
-    /// Number of tasks changed.
+    /// Number of items changed.
     #[prost(uint64, tag = "7")]
     pub done: u64,
-    /// Number of tasks that ended after they were found but before they could be changed.
+    /// Number of items that ended after they were found but before they could be changed.
     #[prost(uint64, tag = "8")]
     pub not_found: u64,
-    /// Number of tasks that may have had an attempt in flight.
+    /// Number of items not changed because an attempt may have been in flight.
     #[prost(uint64, tag = "9")]
     pub too_late: u64,
     /// Number of items not changed because of a quota or a conflict.
@@ -1976,7 +1984,7 @@ pub struct BulkChange {
     /// When the change was last updated.
     #[prost(uint64, tag = "11")]
     pub updated_ms: u64,
-    /// Why the change failed or is blocked. Empty otherwise.
+    /// Why the change failed or is blocked. Unset otherwise.
     #[prost(string, tag = "12")]
     pub error: ::prost::alloc::string::String,
     #[prost(enumeration = "bulk_change::Resource", tag = "14")]
@@ -2344,14 +2352,15 @@ pub struct ClientRegistrationRequest {
     pub dlq: ::core::option::Option<DlqPolicy>,
     #[prost(message, optional, tag = "20")]
     pub limits: ::core::option::Option<ClientLimits>,
-    /// The client's roles, such as `producer` (in the session's namespace), `operator@shop` (in the
-    /// namespace `shop`) or `admin@*` (in all namespaces). If empty, the client gets `producer`, or
-    /// `admin@*` if `is_admin` is set.
+    /// The client's roles, such as `producer` (in the current namespace), `operator@shop` (in the
+    /// namespace `shop`) or `admin@*` (in all namespaces). Default: `producer`.
+    ///
+    /// If `is_admin` is set, the default is `admin@*`.
     #[prost(string, repeated, tag = "21")]
     pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// Per-client limits on tasks. 0 uses the node's limit. The two maximums cannot exceed the node's
-/// limits.
+/// Per-client limits on tasks. An unset field uses the node's limit. The two maximums cannot exceed
+/// the node's limits.
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClientLimits {
@@ -2459,12 +2468,13 @@ pub struct ClientDeregistrationResponse {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateApiKeyRequest {
+    /// The client that owns the key. Required unless `replaces` is set.
     #[prost(string, tag = "1")]
     pub client_id: ::prost::alloc::string::String,
-    /// Human-readable label, at most 128 bytes.
+    /// Description of the key's purpose, at most 128 bytes.
     #[prost(string, tag = "2")]
     pub label: ::prost::alloc::string::String,
-    /// Lifetime of the key. 0 means until it is revoked.
+    /// Lifetime of the key. Default: until it is revoked.
     #[prost(uint64, tag = "20")]
     pub valid_for_ms: u64,
     /// ID of a key to rotate. The new key inherits the old key's client and label, so leave
@@ -2486,12 +2496,13 @@ pub struct CreateApiKeyResponse {
     /// The key's ID, which is also the first part of `key`. Use the ID to revoke the key.
     #[prost(string, tag = "3")]
     pub key_id: ::prost::alloc::string::String,
-    /// The API key. It is returned only here and cannot be retrieved later.
+    /// The secret, for use in `Authorization: Bearer`. It is returned only here and cannot be
+    /// retrieved later.
     #[prost(string, tag = "4")]
     pub key: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
-    /// 0 if the key never expires.
+    /// Unset if the key never expires.
     #[prost(uint64, tag = "21")]
     pub expires_at_ms: u64,
 }
@@ -2551,7 +2562,7 @@ pub struct ClientAccount {
     /// Numeric ID, which distinguishes clients that have had the same `client_id`.
     #[prost(uint64, tag = "2")]
     pub client_number: u64,
-    /// In the same format as in `ClientRegistrationRequest`.
+    /// Such as `producer`, `operator@shop` or `admin@*`.
     #[prost(string, repeated, tag = "3")]
     pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// When the client was registered.
@@ -2573,7 +2584,7 @@ pub struct ClientAccount {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListApiKeysRequest {
-    /// Empty lists the keys of all clients that `ListClientsRequest` would return.
+    /// Matches the keys of this client. Default: those of all clients that the caller may list.
     #[prost(string, tag = "1")]
     pub client_id: ::prost::alloc::string::String,
     /// Page size. 0 means 100; the maximum is 1,000.
@@ -2604,6 +2615,7 @@ pub struct ListApiKeysResponse {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ApiKey {
+    /// The public prefix of the key, used to revoke it.
     #[prost(string, tag = "1")]
     pub key_id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
@@ -2613,10 +2625,10 @@ pub struct ApiKey {
     /// When the key was created.
     #[prost(uint64, tag = "4")]
     pub since_ms: u64,
-    /// 0 if the key never expires.
+    /// Unset if the key never expires.
     #[prost(uint64, tag = "5")]
     pub expires_at_ms: u64,
-    /// When the key was last used to authenticate, accurate to a minute. 0 if it was never used.
+    /// When the key was last used to authenticate, accurate to a minute. Unset if it was never used.
     #[prost(uint64, tag = "6")]
     pub used_at_ms: u64,
 }
@@ -2626,13 +2638,15 @@ pub struct ApiKey {
 pub struct PutNamespaceRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Human-readable note, at most 256 bytes.
+    /// Description of the namespace, at most 256 bytes. If it is empty and the request has another
+    /// setting, the current one is kept.
     #[prost(string, tag = "2")]
     pub note: ::prost::alloc::string::String,
-    /// Replaces the namespace's default retry policies. If absent, they are left unchanged.
+    /// Replaces both of the namespace's default retry policies. If absent, they are left unchanged.
     #[prost(message, optional, tag = "4")]
     pub retry: ::core::option::Option<RetryDefaults>,
-    /// Enables, changes or disables the history feed. If absent, it is left unchanged.
+    /// Enables the history feed or changes its limits. Empty settings (`{}`) disable it. If absent, it
+    /// is left unchanged.
     #[prost(message, optional, tag = "5")]
     pub history_feed: ::core::option::Option<FeedSettings>,
 }
@@ -2705,7 +2719,7 @@ pub struct Quota {
     /// Maximum number of pending tasks, whether scheduled, retrying or paused.
     #[prost(uint64, tag = "1")]
     pub tasks: u64,
-    /// Maximum total size of stored payloads.
+    /// Maximum total payload size of pending tasks, in bytes.
     #[prost(uint64, tag = "2")]
     pub payload_bytes: u64,
     /// Maximum number of stored dead letters.
@@ -2745,7 +2759,7 @@ pub struct PutQuotaResponse {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetStatsRequest {
-    /// Empty means the caller. Querying another client requires permission to see all tasks in the
+    /// The client to report instead of the caller. This requires permission to see all tasks in the
     /// namespace.
     #[prost(string, tag = "1")]
     pub client_id: ::prost::alloc::string::String,
@@ -2762,13 +2776,13 @@ pub struct GetStatsResponse {
     pub status: i32,
     #[prost(string, tag = "2")]
     pub error_message: ::prost::alloc::string::String,
-    /// Usage of the requested client.
+    /// Usage of the requested client, or else of the caller.
     #[prost(message, optional, tag = "3")]
     pub client: ::core::option::Option<Usage>,
     /// Total usage of the namespace. Set only if the caller may see all tasks in it.
     #[prost(message, optional, tag = "4")]
     pub namespace: ::core::option::Option<Usage>,
-    /// Usage per client, if `each` was set.
+    /// With `each`: the usage of up to 1,000 clients that have a role or quota in the namespace.
     #[prost(message, repeated, tag = "5")]
     pub clients: ::prost::alloc::vec::Vec<Usage>,
     #[prost(message, optional, tag = "20")]
@@ -2778,7 +2792,7 @@ pub struct GetStatsResponse {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Usage {
-    /// Empty for a namespace total.
+    /// Unset for a namespace total.
     #[prost(string, tag = "1")]
     pub client_id: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
@@ -2789,6 +2803,7 @@ pub struct Usage {
     pub dead_letters: u64,
     #[prost(uint64, tag = "5")]
     pub dead_letter_bytes: u64,
+    /// The limits that apply.
     #[prost(message, optional, tag = "6")]
     pub quota: ::core::option::Option<Quota>,
 }
@@ -2976,7 +2991,7 @@ pub struct ListAuditResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
-/// One entry of the audit log.
+/// One entry of the audit log: an administrative action or a rejected login.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AuditEntry {
@@ -3024,7 +3039,7 @@ pub struct CallbackConfig {
     /// responses.
     #[prost(string, tag = "20")]
     pub secret: ::prost::alloc::string::String,
-    /// How long to wait for the receiver's response. 0 uses the node's default.
+    /// How long to wait for the receiver's response. Default: the node's timeout.
     #[prost(uint64, tag = "21")]
     pub timeout_ms: u64,
     /// UDP only: waits for a response datagram. If false, an attempt succeeds as soon as it is sent.
@@ -3037,7 +3052,7 @@ pub struct CallbackConfig {
     /// HTTP only: follows redirects. If false, a redirect fails the attempt.
     #[prost(bool, tag = "24")]
     pub follow_redirects: bool,
-    /// HTTP only: `POST`, `PUT`, `PATCH`, `DELETE` or `GET`. Empty means `POST`.
+    /// HTTP only: `POST`, `PUT`, `PATCH`, `DELETE` or `GET`. Unset means `POST`.
     #[prost(string, tag = "25")]
     pub method: ::prost::alloc::string::String,
     /// HTTP only: additional request headers. The values are secrets, and are never returned.
@@ -3046,7 +3061,9 @@ pub struct CallbackConfig {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// In responses: the names of `headers`, in lowercase and sorted.
+    /// The names of the additional request headers, in lowercase and sorted.
+    ///
+    /// Set only in responses.
     #[prost(string, repeated, tag = "27")]
     pub header_names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -3112,8 +3129,8 @@ pub mod callback_config {
         }
     }
 }
-/// A named endpoint of a namespace. Callbacks refer to it by name, so a change also applies to the
-/// tasks that already exist.
+/// A named endpoint of a namespace, without its credentials. Callbacks refer to it by name, so a
+/// change also applies to the tasks that already exist.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Destination {
@@ -3147,19 +3164,19 @@ pub struct DestinationSettings {
     /// `nats+tls`, `kafka+tls` and `amqps` use TLS. It must not contain credentials.
     #[prost(string, tag = "1")]
     pub url: ::prost::alloc::string::String,
-    /// HTTP only: the method for callbacks that set none. Empty means `POST`.
+    /// HTTP only: the method for callbacks that set none. Default: `POST`.
     #[prost(string, tag = "2")]
     pub method: ::prost::alloc::string::String,
-    /// The timeout for callbacks that set none. 0 uses the node's default.
+    /// The timeout for callbacks that set none. Default: the node's timeout.
     #[prost(uint64, tag = "3")]
     pub timeout_ms: u64,
-    /// Maximum number of attempts per `rate_period_ms`, evenly spaced. 0 means no limit.
+    /// Maximum number of attempts per `rate_period_ms`, evenly spaced. 0, the default, means no limit.
     #[prost(uint32, tag = "4")]
     pub rate_limit: u32,
-    /// 0 means 1,000.
+    /// The period for `rate_limit`. Default: one second.
     #[prost(uint64, tag = "5")]
     pub rate_period_ms: u64,
-    /// Maximum number of attempts in flight. 0 means no limit.
+    /// Maximum number of attempts in flight. 0, the default, means no limit.
     #[prost(uint32, tag = "6")]
     pub concurrency: u32,
     /// The clients that may use the destination, or `*` for all clients of the namespace. A client
@@ -3176,33 +3193,36 @@ pub struct PutDestinationRequest {
     pub name: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub settings: ::core::option::Option<DestinationSettings>,
-    /// If absent, the stored secrets are kept. That is rejected if the URL's origin changes.
+    /// Standard Webhooks secrets. Each delivery carries one signature per secret, which allows
+    /// rotation. Never returned. If absent, the stored secrets are kept. That is rejected if the URL's
+    /// origin changes.
     #[prost(message, optional, tag = "3")]
     pub secrets: ::core::option::Option<put_destination_request::Secrets>,
-    /// If absent, the stored headers are kept. That is rejected if the URL's origin changes.
+    /// Additional headers of an HTTP request or a broker's message. Their values are never returned.
+    /// If absent, they are kept like `secrets`.
     #[prost(message, optional, tag = "4")]
     pub headers: ::core::option::Option<put_destination_request::HttpHeaders>,
     /// Reports what would change without storing anything.
     #[prost(bool, tag = "5")]
     pub dry_run: bool,
-    /// If absent, the stored credentials are kept. That is rejected if the URL's scheme or servers
-    /// change.
+    /// Never returned. If absent, the stored credentials are kept. That is rejected if the URL's
+    /// scheme or servers change. Empty credentials (`{}`) remove the stored ones.
     #[prost(message, optional, tag = "6")]
     pub credentials: ::core::option::Option<put_destination_request::BrokerCredentials>,
-    /// If absent, the stored settings are kept, like `credentials`.
+    /// Never returned. If absent, the stored settings are kept, like `credentials`.
     #[prost(message, optional, tag = "7")]
     pub tls: ::core::option::Option<put_destination_request::BrokerTls>,
 }
 /// Nested message and enum types in `PutDestinationRequest`.
 pub mod put_destination_request {
-    /// Signing secrets. Each delivery carries one signature per secret, which allows rotation.
+    /// Signing secrets.
     #[allow(clippy::all)]
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Secrets {
         #[prost(string, repeated, tag = "1")]
         pub values: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     }
-    /// Additional headers of an HTTP request or a broker's message.
+    /// Additional headers.
     #[allow(clippy::all)]
     #[derive(Clone, PartialEq, ::prost::Message)]
     pub struct HttpHeaders {
@@ -3406,14 +3426,16 @@ pub struct DlqPolicy {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AttemptFailure {
+    /// The failure class.
     #[prost(enumeration = "FailureClass", tag = "1")]
     pub class: i32,
     /// Human-readable error message.
     #[prost(string, tag = "2")]
     pub text: ::prost::alloc::string::String,
+    /// When the attempt ended.
     #[prost(uint64, tag = "3")]
     pub at_ms: u64,
-    /// The status code, if an HTTP receiver responded. Otherwise 0.
+    /// The status code, if an HTTP receiver responded with an error.
     #[prost(uint32, tag = "4")]
     pub http_status: u32,
     /// The first 1,024 bytes of that response's body. Invalid UTF-8 is replaced.
@@ -3428,13 +3450,18 @@ pub struct AttemptFailure {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListTasksRequest {
-    /// Empty matches all tasks that the caller may see.
+    /// Matches tasks of this client, given by name or by a number such as `#17`. Default: all tasks
+    /// that the caller may see.
     #[prost(string, tag = "1")]
     pub client_id: ::prost::alloc::string::String,
-    /// Matches tasks due at or after this time, in Unix milliseconds.
+    /// Matches tasks due at or after this time.
+    ///
+    /// In Unix milliseconds.
     #[prost(uint64, tag = "2")]
     pub scheduled_after: u64,
-    /// Matches tasks due before this time, in Unix milliseconds. 0 means no bound.
+    /// Matches tasks due before this time.
+    ///
+    /// In Unix milliseconds. 0 means no bound.
     #[prost(uint64, tag = "3")]
     pub scheduled_before: u64,
     /// True matches only recurring tasks, and false only one-time tasks.
@@ -3506,7 +3533,8 @@ pub struct ListTasksResponse {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListLabelsRequest {
-    /// Empty covers all tasks that the caller may see.
+    /// Covers only the tasks of this client, given by name or by a number such as `#17`. Default: all
+    /// tasks that the caller may see.
     #[prost(string, tag = "1")]
     pub client_id: ::prost::alloc::string::String,
     /// Matches labels that start with this text, such as `team=`.
@@ -3771,17 +3799,20 @@ pub struct ListEventsRequest {
     /// If `next_token` is empty, skips past events.
     #[prost(bool, tag = "2")]
     pub from_now: bool,
-    /// Page size. 0 means 100; the maximum is 1,000.
+    /// Page size, at most 1,000. Default: 100.
     #[prost(uint32, tag = "3")]
     pub limit: u32,
     /// Matches only these event types. Empty matches all.
     #[prost(enumeration = "event::Kind", repeated, tag = "4")]
     pub kinds: ::prost::alloc::vec::Vec<i32>,
+    /// Matches events of this client, given by name or by a number such as `#17`.
     #[prost(string, tag = "5")]
     pub client_id: ::prost::alloc::string::String,
+    /// Matches events of this task. `@` followed by a name refers to a schedule.
     #[prost(string, tag = "6")]
     pub task_id: ::prost::alloc::string::String,
-    /// As in `ListTasksRequest`.
+    /// Matches events of tasks that have all of these labels. Each is `key=value` for an exact match,
+    /// or `key=prefix*` for a prefix match.
     #[prost(string, repeated, tag = "7")]
     pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Internal: the latest event time to return. The node that receives the request sets it.
@@ -3796,6 +3827,7 @@ pub struct ListEventsResponse {
     pub status: i32,
     #[prost(string, tag = "2")]
     pub error_message: ::prost::alloc::string::String,
+    /// In chronological order.
     #[prost(message, repeated, tag = "3")]
     pub events: ::prost::alloc::vec::Vec<Event>,
     /// Token for the next page. Always set, because more events can occur.
@@ -3820,10 +3852,10 @@ pub struct Event {
     pub node_id: u64,
     /// Normally 1. When a client causes too many events to report individually, the excess of each
     /// type is reported as one summary event per second. This is the number of events that the summary
-    /// stands for.
+    /// stands for. A summary is about a client, and has no `task_id` or `worker_id`.
     #[prost(uint64, tag = "5")]
     pub count: u64,
-    /// ID of the task, job or workflow run.
+    /// ID of the task, job or workflow run. In the events of a run, `name` is the workflow's name.
     #[prost(string, tag = "6")]
     pub task_id: ::prost::alloc::string::String,
     #[prost(string, tag = "7")]
@@ -3837,7 +3869,7 @@ pub struct Event {
     >,
     #[prost(uint64, tag = "10")]
     pub occurrence: u64,
-    /// Attempt number, starting at 1. 0 if the event is not about an attempt.
+    /// Attempt number, starting at 1. Unset if the event is not about an attempt.
     #[prost(uint32, tag = "11")]
     pub attempt: u32,
     #[prost(uint64, tag = "12")]
@@ -3903,8 +3935,7 @@ pub mod event {
         WorkerUp = 15,
         /// A worker missed three heartbeats.
         WorkerDead = 16,
-        /// A workflow run started. In all run events, `task_id` is the run ID and `name` is the workflow
-        /// name.
+        /// A workflow run started.
         RunStarted = 17,
         /// A workflow run was paused, resumed, retried or cancelled, or some of its steps changed state.
         RunChanged = 18,
@@ -4015,18 +4046,19 @@ pub struct GetTaskResponse {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TaskAttempt {
+    /// Occurrence number, starting at 0.
     #[prost(uint64, tag = "1")]
     pub occurrence: u64,
-    /// Starts at 1.
+    /// Attempt number, starting at 1.
     #[prost(uint32, tag = "2")]
     pub attempt: u32,
     /// `RUNNING`, `SUCCEEDED`, `FAILED`, or `CANCELLED` if the task was cancelled during the attempt.
     #[prost(enumeration = "TaskState", tag = "3")]
     pub state: i32,
-    /// 0 if unknown.
+    /// Unset if unknown.
     #[prost(uint64, tag = "4")]
     pub started_ms: u64,
-    /// 0 while the attempt is running.
+    /// Unset while the attempt is running.
     #[prost(uint64, tag = "5")]
     pub ended_ms: u64,
     #[prost(message, optional, tag = "6")]
@@ -4043,7 +4075,7 @@ pub struct Occurrence {
     pub outcome: i32,
     #[prost(uint64, tag = "3")]
     pub due_ms: u64,
-    /// When the last attempt was dispatched. 0 if none was, or if the task was cancelled.
+    /// When the last attempt was dispatched. Unset if none was, or if the task was cancelled.
     #[prost(uint64, tag = "4")]
     pub dispatched_ms: u64,
     #[prost(uint64, tag = "5")]
@@ -4061,11 +4093,11 @@ pub struct Occurrence {
     /// not include this delay.
     #[prost(uint64, tag = "10")]
     pub spread_ms: u64,
-    /// When the first attempt was dispatched. 0 if none was, or if the time is unknown.
+    /// When the first attempt was dispatched. Unset if none was, or if the time is unknown.
     #[prost(uint64, tag = "11")]
     pub fired_ms: u64,
-    /// Due time of the last occurrence that this entry covers. 0 if it covers only one, or if the time
-    /// is unknown.
+    /// Due time of the last occurrence that this entry covers. Unset if it covers only one, or if the
+    /// time is unknown.
     #[prost(uint64, tag = "12")]
     pub last_due_ms: u64,
 }
@@ -4188,6 +4220,7 @@ pub mod occurrence {
 pub struct TaskDetails {
     #[prost(string, tag = "1")]
     pub task_id: ::prost::alloc::string::String,
+    /// The client that owns the task.
     #[prost(string, tag = "2")]
     pub client_id: ::prost::alloc::string::String,
     /// When the task is next due. 0 while it is paused.
@@ -4197,7 +4230,7 @@ pub struct TaskDetails {
     pub repeat_interval_ms: u64,
     #[prost(bytes = "bytes", tag = "5")]
     pub payload: ::prost::bytes::Bytes,
-    /// Due time of the first occurrence.
+    /// Due time of the first occurrence. Equals `expiration_ms` once the task has finished.
     #[prost(uint64, tag = "20")]
     pub first_due_ms: u64,
     /// Number of the current occurrence, starting at 0.
@@ -4208,9 +4241,13 @@ pub struct TaskDetails {
     pub attempt: u32,
     #[prost(message, optional, tag = "23")]
     pub callback: ::core::option::Option<CallbackConfig>,
+    /// For a recurring task, the state of the current occurrence.
     #[prost(enumeration = "TaskState", tag = "24")]
     pub state: i32,
-    /// Increases each time a client updates the task. See `UpdateTaskRequest.expected_version`.
+    /// Increases each time a client changes the task. 0 once the task has finished. Over HTTP, it is
+    /// also returned in the `ETag` header.
+    ///
+    /// See `UpdateTaskRequest.expected_version`.
     #[prost(uint64, tag = "25")]
     pub version: u64,
     #[prost(string, tag = "26")]
@@ -4226,7 +4263,7 @@ pub struct TaskDetails {
     pub retry: ::core::option::Option<RetryPolicy>,
     #[prost(message, optional, tag = "30")]
     pub dlq: ::core::option::Option<DlqPolicy>,
-    /// While the task is being retried: why the previous attempt failed.
+    /// Why the last attempt failed, if the task is being retried or has failed.
     #[prost(message, optional, tag = "31")]
     pub last_failure: ::core::option::Option<AttemptFailure>,
     /// The owner's numeric ID. Unlike `client_id`, it is never reused for another client.
@@ -4234,11 +4271,14 @@ pub struct TaskDetails {
     pub client_number: u64,
     #[prost(message, optional, tag = "33")]
     pub headers: ::core::option::Option<Headers>,
-    /// The task is a schedule. See `Task.schedule`.
+    /// The task is a schedule, whose `name` is unique for its client.
+    ///
+    /// See `Task.schedule`.
     #[prost(bool, tag = "34")]
     pub schedule: bool,
-    /// The timetable as created. If it is set, `repeat_interval_ms` is 0 and `recurrence` is
-    /// absent.
+    /// The timing rules of a schedule, as it was created.
+    ///
+    /// If this is set, `repeat_interval_ms` is 0 and `recurrence` is absent.
     #[prost(message, optional, boxed, tag = "35")]
     pub timetable: ::core::option::Option<::prost::alloc::boxed::Box<Timetable>>,
     /// The reason given when the task was paused.
@@ -4252,7 +4292,7 @@ pub struct TaskDetails {
     pub key: ::prost::alloc::string::String,
     #[prost(uint64, tag = "38")]
     pub created_ms: u64,
-    /// 0 until the task has finished.
+    /// When the task succeeded, failed or was cancelled. Unset until then.
     #[prost(uint64, tag = "39")]
     pub ended_ms: u64,
     /// See `Task.job`. If it is set, `payload` is empty.
@@ -4265,12 +4305,14 @@ pub struct TaskDetails {
 pub struct DeadLetter {
     #[prost(string, tag = "1")]
     pub dead_letter_id: ::prost::alloc::string::String,
+    /// ID of the task that the occurrence belongs to.
     #[prost(string, tag = "2")]
     pub task_id: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub client_id: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "4")]
     pub payload: ::prost::bytes::Bytes,
+    /// Occurrence number, starting at 0.
     #[prost(uint64, tag = "5")]
     pub occurrence: u64,
     #[prost(uint64, tag = "6")]
@@ -4288,10 +4330,12 @@ pub struct DeadLetter {
     pub callback: ::core::option::Option<CallbackConfig>,
     #[prost(message, optional, tag = "11")]
     pub retry: ::core::option::Option<RetryPolicy>,
-    /// The task's `DLQPolicy.destination`.
+    /// The task's destination for a copy of the dead letter.
+    ///
+    /// See `DLQPolicy.destination`.
     #[prost(string, tag = "12")]
     pub destination: ::prost::alloc::string::String,
-    /// Status of the copy sent to `destination`: empty if there is no copy, `in progress` (followed by
+    /// Status of the copy sent to `destination`: unset if there is no copy, `in progress` (followed by
     /// the last error, if any) until it is delivered, `delivered`, or the error if it was given up.
     #[prost(string, tag = "13")]
     pub copy: ::prost::alloc::string::String,
@@ -4315,15 +4359,17 @@ pub struct DeadLetter {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeadLetterFilter {
-    /// Selecting another client's dead letters requires a role that covers the whole namespace.
+    /// Matches dead letters of this client, given by name or by a number such as `#17`. Selecting
+    /// another client's dead letters requires a role that covers the whole namespace.
     #[prost(string, tag = "1")]
     pub client_id: ::prost::alloc::string::String,
     /// Matches dead letters created at or after this time.
     #[prost(uint64, tag = "2")]
     pub died_after_ms: u64,
-    /// Matches dead letters created before this time. 0 means no bound.
+    /// Matches dead letters created before this time.
     #[prost(uint64, tag = "3")]
     pub died_before_ms: u64,
+    /// Matches dead letters of this task.
     #[prost(string, tag = "4")]
     pub task_id: ::prost::alloc::string::String,
     /// `UNKNOWN_FAILURE` matches any class.
@@ -4332,7 +4378,7 @@ pub struct DeadLetterFilter {
     /// Matches dead letters whose task name starts with this text.
     #[prost(string, tag = "6")]
     pub name_prefix: ::prost::alloc::string::String,
-    /// The full callback URL, as returned in `DeadLetterGroup.callback`.
+    /// Matches dead letters with exactly this callback URL, as returned in `DeadLetterGroup.callback`.
     #[prost(string, tag = "7")]
     pub callback: ::prost::alloc::string::String,
     /// Matches dead letters whose task has exactly this name.
@@ -4460,9 +4506,9 @@ pub struct ReplayDeadLettersResponse {
 pub struct ReplayedDeadLetter {
     #[prost(string, tag = "1")]
     pub dead_letter_id: ::prost::alloc::string::String,
-    /// ID of the task that delivers the occurrence again, or empty if the dead letter no longer
-    /// existed. A one-time task keeps its ID, unless another task now holds its key. Deliveries always
-    /// carry the original task ID and occurrence number.
+    /// ID of the task that delivers the occurrence again. Unset in a dry run, or if the dead letter no
+    /// longer existed. A one-time task keeps its ID, unless another task now holds its key. Deliveries
+    /// always carry the original task ID and occurrence number.
     #[prost(string, tag = "2")]
     pub task_id: ::prost::alloc::string::String,
 }
@@ -4709,6 +4755,7 @@ pub struct Setting {
     /// The flag name without the leading dashes.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
+    /// Empty if the setting has no value. Secrets are redacted.
     #[prost(string, tag = "2")]
     pub value: ::prost::alloc::string::String,
     /// True if set by a flag, environment variable or config file. False if this is the default.
@@ -4904,7 +4951,7 @@ pub struct OverdueOwner {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Rebalance {
-    /// Target number of shards. It cannot be lower than the current number.
+    /// Target number of shards, from the current number up to eight times that number.
     #[prost(uint32, tag = "1")]
     pub shards: u32,
 }
@@ -4925,7 +4972,7 @@ pub struct ReplicaComparison {
     pub group: u32,
     #[prost(message, repeated, tag = "2")]
     pub replicas: ::prost::alloc::vec::Vec<ReplicaDigest>,
-    /// Why the check could not start. Empty if all replicas were queried.
+    /// Why the check could not start. Unset if all replicas were queried.
     #[prost(string, tag = "3")]
     pub failed: ::prost::alloc::string::String,
 }
@@ -5026,6 +5073,7 @@ pub struct ClusterNodes {
     /// The cluster's name.
     #[prost(string, tag = "1")]
     pub cluster: ::prost::alloc::string::String,
+    /// How replicas are placed. `ALONE` means a single node.
     #[prost(enumeration = "cluster_nodes::Placement", tag = "2")]
     pub placement: i32,
     /// ID of the node that decides replica placement. 0 if there is none or it is unknown.
@@ -5033,7 +5081,7 @@ pub struct ClusterNodes {
     pub controller: u64,
     #[prost(message, repeated, tag = "4")]
     pub nodes: ::prost::alloc::vec::Vec<ClusterNode>,
-    /// The storage format that the nodes write. See `UpgradeClusterRequest`.
+    /// The storage format that the nodes write. See `boomtool cluster upgrade`.
     #[prost(uint32, tag = "5")]
     pub format: u32,
 }
@@ -5108,9 +5156,10 @@ pub struct ClusterNode {
     /// The node is reachable: it has responded within the last three seconds.
     #[prost(bool, tag = "7")]
     pub reachable: bool,
-    /// When the node became unreachable, if known. 0 while it is reachable.
+    /// When the node became unreachable. Unset if it is reachable or the time is unknown.
     #[prost(uint64, tag = "8")]
     pub unreachable_since_ms: u64,
+    /// The node's replicas are being moved to other nodes, so that it can be removed.
     #[prost(bool, tag = "9")]
     pub draining: bool,
     /// The node is transferring its leaderships and is about to shut down.
@@ -5125,8 +5174,9 @@ pub struct ClusterNode {
     /// How far the node's clock is ahead of the responding node's, in microseconds.
     #[prost(sint64, tag = "13")]
     pub clock_ahead_us: i64,
-    /// The newest storage format that the node supports, or 0 while it is unreachable. See
-    /// `UpgradeClusterRequest`.
+    /// The newest storage format that the node supports. Unset while it is unreachable.
+    ///
+    /// See `UpgradeClusterRequest`.
     #[prost(uint32, tag = "14")]
     pub format_known: u32,
     /// The node's disk is nearly full, so it accepts no new data.
@@ -5138,19 +5188,25 @@ pub struct ClusterNode {
     /// Number of callback origins that the node reaches only through another node.
     #[prost(uint32, tag = "35")]
     pub destinations_relayed: u32,
-    /// Number of shards that the node leads and whose delivery is paused. See `ResumeDelivery`.
+    /// Number of shards that the node leads and whose delivery is paused.
+    ///
+    /// See `ResumeDelivery`.
     #[prost(uint32, tag = "50")]
     pub paused_shards: u32,
-    /// Number of the node's replicas that are stuck or lost. See `ClusterReplica`.
+    /// Number of the node's replicas that are stuck or lost. Unset if there are none.
+    ///
+    /// See `ClusterReplica`.
     #[prost(uint32, tag = "40")]
     pub unusable_replicas: u32,
-    /// Why the node is stalled, for example by a hung disk. Empty if it is not stalled.
+    /// Why the node is stalled, for example by a hung disk. Unset if it is not stalled.
     #[prost(string, tag = "30")]
     pub stall: ::prost::alloc::string::String,
-    /// The node transfers its leaderships away because of a `TransferLeaders` request.
+    /// The node transfers its leaderships away, because an operator asked it to.
+    ///
+    /// See `TransferLeaders`.
     #[prost(bool, tag = "31")]
     pub avoids_leadership: bool,
-    /// The corruption that the node has found in its store and not repaired yet. Empty if there is
+    /// The corruption that the node has found in its store and not repaired yet. Unset if there is
     /// none.
     #[prost(string, tag = "60")]
     pub corruption: ::prost::alloc::string::String,
@@ -5169,9 +5225,10 @@ pub struct RaftGroup {
     /// Raft group ID. Group 0 is the system shard, and group `n` replicates shard `n - 1`.
     #[prost(uint32, tag = "1")]
     pub group: u32,
+    /// `MOVING` means that replicas are being added or removed.
     #[prost(enumeration = "raft_group::State", tag = "2")]
     pub state: i32,
-    /// Node ID of the leader, or 0 if there is none.
+    /// Node ID of the leader. Unset if there is none.
     #[prost(uint64, tag = "3")]
     pub leader_node: u64,
     #[prost(uint64, tag = "4")]
@@ -5289,7 +5346,7 @@ pub struct JobCommand {
     /// A command line to run with `sh -c`.
     #[prost(string, tag = "2")]
     pub shell: ::prost::alloc::string::String,
-    /// The complete environment. Nothing is inherited from the worker.
+    /// The complete environment of the command. Nothing is inherited from the worker.
     #[prost(map = "string, string", tag = "3")]
     pub env: ::std::collections::HashMap<
         ::prost::alloc::string::String,
@@ -5297,7 +5354,7 @@ pub struct JobCommand {
     >,
     #[prost(string, tag = "4")]
     pub working_dir: ::prost::alloc::string::String,
-    /// User name or numeric ID to run as. Empty uses the worker's user.
+    /// User name or numeric ID to run the command as. Default: the worker's user.
     #[prost(string, tag = "5")]
     pub user: ::prost::alloc::string::String,
 }
@@ -5376,7 +5433,7 @@ pub struct Resources {
 pub struct NewJob {
     #[prost(message, optional, tag = "1")]
     pub input: ::core::option::Option<JobInput>,
-    /// Human-readable name, which can be searched.
+    /// Name for display and filtering. It need not be unique.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
     /// Key-value pairs for filtering jobs.
@@ -5398,23 +5455,26 @@ pub struct NewJob {
     /// The resources that a worker must have free to run the job.
     #[prost(message, optional, tag = "7")]
     pub resources: ::core::option::Option<Resources>,
-    /// If absent, the queue's retry policy applies.
+    /// Default: the queue's retry policy.
     #[prost(message, optional, tag = "8")]
     pub retry: ::core::option::Option<RetryPolicy>,
-    /// Lease duration, from 100 ms to one day. 0 uses the queue's setting.
+    /// How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the queue's
+    /// `lease_ms`.
     #[prost(uint64, tag = "9")]
     pub lease_ms: u64,
-    /// Time limit for one attempt, at most one year. 0 means no limit.
+    /// Time limit for one attempt, at most one year. Default: no limit.
     #[prost(uint64, tag = "10")]
     pub timeout_ms: u64,
     /// Idempotency key, at most 256 bytes. While the queue retains a job with this key, even a
     /// finished one, submitting the key again returns that job. It is scoped by the job's `key`, or
-    /// else by its `concurrency_key`: with a different one, the submission is a separate request.
+    /// else by its `concurrency_key`: with a different one, the submission is a separate request. Over
+    /// HTTP, the `Idempotency-Key` header is equivalent.
     #[prost(string, tag = "11")]
     pub idempotency_key: ::prost::alloc::string::String,
-    /// The application's own name for the job, at most 256 bytes. At most one unfinished job of the
-    /// client in the queue holds the key. In a queue with several partitions, a job that also has a
-    /// `concurrency_key` must use the same value for both.
+    /// The application's own name for the job, such as `order-17`, at most 256 bytes. At most one
+    /// unfinished job of the client in the queue holds the key. In a queue with several partitions, a
+    /// job that also has a `concurrency_key` must use the same value for both. HTTP paths accept
+    /// `key:KEY` in place of an ID.
     #[prost(string, tag = "12")]
     pub key: ::prost::alloc::string::String,
     /// Groups jobs for fair queueing: different keys are served round-robin. The queue's
@@ -5469,10 +5529,11 @@ pub struct JobCreated {
     pub job_id: ::prost::alloc::string::String,
     #[prost(uint64, tag = "4")]
     pub due_ms: u64,
-    /// An existing job holds the idempotency key or key, and `job_id` refers to that job.
+    /// Nothing was stored, because an existing job holds the idempotency key or key. `job_id` refers
+    /// to that job.
     #[prost(bool, tag = "5")]
     pub duplicate: bool,
-    /// The job replaced an existing one with the same key.
+    /// The job replaced or follows an existing one with the same key.
     #[prost(bool, tag = "6")]
     pub replaced: bool,
     /// The job's current state.
@@ -5490,6 +5551,7 @@ pub struct Job {
     /// The queue partition that stores the job.
     #[prost(uint32, tag = "3")]
     pub partition: u32,
+    /// The client that owns the job.
     #[prost(string, tag = "4")]
     pub client_id: ::prost::alloc::string::String,
     #[prost(enumeration = "job::State", tag = "5")]
@@ -5509,7 +5571,7 @@ pub struct Job {
     pub created_ms: u64,
     #[prost(uint64, tag = "11")]
     pub due_ms: u64,
-    /// 0 until the job has finished.
+    /// Unset until the job has finished.
     #[prost(uint64, tag = "12")]
     pub ended_ms: u64,
     /// Number of the upcoming, current or final attempt, starting at 1. It does not increase if a
@@ -5626,15 +5688,18 @@ pub struct JobAttempt {
     /// once a worker has released the job or a client has retried it.
     #[prost(uint32, tag = "1")]
     pub claim: u32,
+    /// Attempt number, starting at 1. If the worker releases the job, the next claim has the same
+    /// attempt number.
     #[prost(uint32, tag = "2")]
     pub attempt: u32,
     #[prost(enumeration = "job_attempt::State", tag = "3")]
     pub state: i32,
     #[prost(string, tag = "4")]
     pub worker_id: ::prost::alloc::string::String,
-    /// The lease token, in the form `term.index` with two decimal numbers. It is also a fencing token:
-    /// compared as a pair of numbers, it is larger than the token of every earlier attempt of the job.
-    /// It is not a secret, because only the client that claimed the job can use it.
+    /// The lease token: the Raft term and log index, in the form `term.index` with two decimal
+    /// numbers. It is also a fencing token: compared as a pair of numbers, it is larger than the token
+    /// of every earlier attempt of the job. It is not a secret, because only the client that claimed
+    /// the job can use it.
     #[prost(string, tag = "5")]
     pub token: ::prost::alloc::string::String,
     #[prost(uint64, tag = "6")]
@@ -5756,12 +5821,14 @@ pub struct ListJobsRequest {
     pub queue: ::prost::alloc::string::String,
     #[prost(enumeration = "job::State", tag = "2")]
     pub state: i32,
+    /// Matches jobs of this client, given by name or by a number such as `#17`.
     #[prost(string, tag = "3")]
     pub client_id: ::prost::alloc::string::String,
     /// Matches jobs with exactly this name.
     #[prost(string, tag = "4")]
     pub name: ::prost::alloc::string::String,
-    /// As in `ListTasksRequest`.
+    /// Matches jobs that have all of these labels. Each is `key=value` for an exact match, or
+    /// `key=prefix*` for a prefix match.
     #[prost(string, repeated, tag = "5")]
     pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Matches the worker of the job's latest attempt.
@@ -5790,7 +5857,8 @@ pub struct ListJobsRequest {
     /// Matches jobs with this key. Uses an index.
     #[prost(string, tag = "14")]
     pub key: ::prost::alloc::string::String,
-    /// True matches only finished jobs, and false only unfinished ones. Ignored if `state` is set.
+    /// True matches only jobs that have succeeded, failed or been cancelled, and false only the
+    /// others. Ignored if `state` is set.
     #[prost(bool, optional, tag = "15")]
     pub finished: ::core::option::Option<bool>,
 }
@@ -5893,13 +5961,13 @@ pub struct PollQueuesRequest {
     /// 1 to 32 queue names, in order of preference. The queues need not exist yet.
     #[prost(string, repeated, tag = "1")]
     pub queues: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The worker need not be registered.
+    /// ID of the worker, which need not be registered.
     #[prost(string, tag = "2")]
     pub worker_id: ::prost::alloc::string::String,
-    /// Maximum number of jobs to claim. 0 means 1; the maximum is 256.
+    /// Maximum number of jobs to claim, up to 256. Default: 1.
     #[prost(uint32, tag = "3")]
     pub slots: u32,
-    /// How long to wait for the first job. At most 50,000.
+    /// How long to wait for the first job, up to 50 seconds. Default: 0.
     #[prost(uint64, tag = "4")]
     pub wait_ms: u64,
     /// The worker's currently free resources. If absent, its full registered capacity is assumed. Its
@@ -5917,7 +5985,8 @@ pub struct PollQueuesResponse {
     pub error_message: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
-    /// One per claimed job.
+    /// One per claimed job. Empty if no job arrived within `wait_ms`, or if the worker is draining or
+    /// marked dead.
     #[prost(message, repeated, tag = "3")]
     pub leases: ::prost::alloc::vec::Vec<Lease>,
     /// A draining or dead worker gets no jobs.
@@ -5928,14 +5997,14 @@ pub struct PollQueuesResponse {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Lease {
-    /// The job, including its `input` and the new attempt.
+    /// The job, including its input and the new attempt.
     #[prost(message, optional, tag = "1")]
     pub job: ::core::option::Option<Job>,
-    /// The lease token. Pass it in heartbeats, log appends and `FinishJobRequest`.
+    /// The lease token. Send it with every heartbeat, log append and final report.
     #[prost(string, tag = "2")]
     pub token: ::prost::alloc::string::String,
-    /// The lease is valid for at least this long. Measure it on the worker's clock from when the poll
-    /// was sent, not from when the response arrived.
+    /// The lease is valid for at least this many milliseconds. Measure them on the worker's clock from
+    /// when the poll was sent, not from when the response arrived.
     #[prost(uint64, tag = "3")]
     pub valid_for_ms: u64,
 }
@@ -5965,10 +6034,11 @@ pub struct HeartbeatJobResponse {
     pub error_message: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
-    /// As in `Lease`, measured from when this heartbeat was sent.
+    /// The lease is valid for at least this many milliseconds, measured from when the heartbeat was
+    /// sent.
     #[prost(uint64, tag = "3")]
     pub valid_for_ms: u64,
-    /// The expiry time of the lease, by the shard's clock.
+    /// The replicated expiry time of the lease, by the shard's clock.
     #[prost(uint64, tag = "4")]
     pub lease_until_ms: u64,
     /// The job was cancelled or has timed out, and the lease was not extended. Stop the job and report
@@ -5995,17 +6065,17 @@ pub struct FinishJobRequest {
     /// Error message. Only the first 2 KiB are stored.
     #[prost(string, tag = "6")]
     pub error: ::prost::alloc::string::String,
-    /// The end of the attempt's output. Only the last 4 KiB are stored.
+    /// The end of the attempt's output. The last 4 KiB are replicated with the result.
     #[prost(bytes = "bytes", tag = "7")]
     pub log_tail: ::prost::bytes::Bytes,
     /// With `FAIL`: fails the job without further attempts.
     #[prost(bool, tag = "8")]
     pub permanent: bool,
-    /// With `FAIL` or `RELEASE`: the delay before the next attempt. Overrides the retry policy's
+    /// Only with `FAIL` or `RELEASE`: the delay before the next attempt. Overrides the retry policy's
     /// backoff.
     #[prost(uint64, optional, tag = "9")]
     pub delay_ms: ::core::option::Option<u64>,
-    /// With `FAIL`: the stack trace. At most 8 KiB are stored.
+    /// Only with `FAIL`: the stack trace. At most 8 KiB are stored.
     #[prost(string, tag = "10")]
     pub stack: ::prost::alloc::string::String,
 }
@@ -6124,17 +6194,17 @@ pub struct AppendJobLogResponse {
 pub struct ReadJobLogRequest {
     #[prost(string, tag = "1")]
     pub job_id: ::prost::alloc::string::String,
-    /// See `JobAttempt.claim`. 0 selects the latest attempt.
+    /// The attempt's `claim`. Default: the latest attempt.
     #[prost(uint32, tag = "2")]
     pub claim: u32,
     /// Byte offset at which to start reading.
     #[prost(uint64, tag = "3")]
     pub offset: u64,
-    /// Maximum number of bytes to return. 0 means 256 KiB, which is also the maximum.
+    /// Maximum number of bytes to return. Default and upper limit: 256 KiB.
     #[prost(uint32, tag = "4")]
     pub limit_bytes: u32,
-    /// How long to wait if the attempt has not started or there is no data at `offset` yet. At most
-    /// 50,000.
+    /// How long to wait if the attempt has not started or there is no data at `offset` yet, up to 50
+    /// seconds. Default: 0.
     #[prost(uint64, tag = "5")]
     pub wait_ms: u64,
 }
@@ -6148,7 +6218,7 @@ pub struct ReadJobLogResponse {
     pub error_message: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
-    /// See `JobAttempt.claim`. 0 if the attempt has not started.
+    /// The attempt's `claim`. 0 if the attempt has not started.
     #[prost(uint32, tag = "3")]
     pub claim: u32,
     /// Byte offset of the first chunk. It is larger than the requested offset if the bytes in between
@@ -6172,14 +6242,15 @@ pub struct ReadJobLogResponse {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueueSettings {
-    /// Number of partitions, from 1 to 64. Default: 1. Cannot be changed after the queue is created.
+    /// Number of partitions, from 1 to 64. Default: 1, which keeps the jobs in strict order. Cannot be
+    /// changed after the queue is created.
     #[prost(uint32, optional, tag = "1")]
     pub partitions: ::core::option::Option<u32>,
     /// Number of priority levels, from 1 to 100. Default: 10.
     #[prost(uint32, optional, tag = "2")]
     pub priorities: ::core::option::Option<u32>,
-    /// Lease duration for jobs that do not set one. Default: 30,000. A change affects only jobs
-    /// submitted afterwards.
+    /// Lease duration for jobs that do not set one, from 100 ms to one day. Default: 30 seconds. A
+    /// change affects only jobs submitted afterwards.
     #[prost(uint64, optional, tag = "3")]
     pub lease_ms: ::core::option::Option<u64>,
     /// Retry policy for jobs that do not set one. Default: three attempts, with backoff starting at
@@ -6190,7 +6261,7 @@ pub struct QueueSettings {
     /// divided equally among the partitions. 0 means no limit.
     #[prost(uint32, optional, tag = "5")]
     pub rate_limit: ::core::option::Option<u32>,
-    /// The period for `rate_limit`. Default: 1,000.
+    /// The period for `rate_limit`. Default: one second.
     #[prost(uint64, optional, tag = "6")]
     pub rate_period_ms: ::core::option::Option<u64>,
     /// Maximum number of running jobs per concurrency key. 0, the default, means no limit.
@@ -6341,7 +6412,7 @@ pub struct PurgeQueueResponse {
     /// Number of jobs purged.
     #[prost(uint64, tag = "3")]
     pub purged: u64,
-    /// The request ran out of time. Repeat it to purge the remaining jobs.
+    /// The purge did not finish within a few seconds. Repeat the request to purge the remaining jobs.
     #[prost(bool, tag = "4")]
     pub more: bool,
 }
@@ -6384,7 +6455,7 @@ pub struct Worker {
     /// Time of the worker's last heartbeat.
     #[prost(uint64, tag = "7")]
     pub last_heartbeat_ms: u64,
-    /// Time of the worker's last poll, accurate to about ten seconds. 0 if it has never polled.
+    /// Time of the worker's last poll, accurate to about ten seconds. Unset if it has never polled.
     #[prost(uint64, tag = "8")]
     pub last_poll_ms: u64,
     /// The worker is draining and was asked to exit once it has drained.
@@ -6456,7 +6527,7 @@ pub struct WorkerProfile {
     /// The queues that the worker polls, at most 32. Informational only.
     #[prost(string, repeated, tag = "5")]
     pub queues: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Interval between worker heartbeats, from 100 ms to ten minutes. 0 means 10,000.
+    /// Interval between worker heartbeats, from 100 ms to ten minutes. Default: ten seconds.
     #[prost(uint64, tag = "6")]
     pub heartbeat_interval_ms: u64,
 }
@@ -6570,7 +6641,7 @@ pub struct ListWorkersResponse {
 pub struct Workflow {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Starts at 1.
+    /// Version number, starting at 1. 0 if the definition was only validated.
     #[prost(uint64, tag = "2")]
     pub version: u64,
     #[prost(uint64, tag = "3")]
@@ -6737,13 +6808,13 @@ pub struct CreateRunRequest {
     #[prost(string, tag = "3")]
     pub input: ::prost::alloc::string::String,
     /// Idempotency key, at most 256 bytes. The same key returns the same run of this workflow for as
-    /// long as that run is retained.
+    /// long as that run is retained. Over HTTP, the `Idempotency-Key` header is equivalent.
     #[prost(string, tag = "4")]
     pub idempotency_key: ::prost::alloc::string::String,
     /// W3C Trace Context `traceparent` of the span that starts the run. Optional.
     #[prost(string, tag = "90")]
     pub traceparent: ::prost::alloc::string::String,
-    /// Human-readable name of the run, which can be searched.
+    /// Name of the run, for display and filtering. It need not be unique.
     #[prost(string, tag = "5")]
     pub run_name: ::prost::alloc::string::String,
     /// Key-value pairs for filtering runs.
@@ -6759,9 +6830,10 @@ pub struct CreateRunRequest {
     /// Absolute due time.
     #[prost(uint64, tag = "8")]
     pub due_ms: u64,
-    /// The application's own name for the run, at most 256 bytes. At most one unfinished run of the
-    /// client and the workflow holds the key. If the run has a concurrency key, this key must equal
-    /// it, or start with it in braces: `{customer-5}order-17`.
+    /// The application's own name for the run, such as `order-17`, at most 256 bytes. At most one
+    /// unfinished run of the client and the workflow holds the key. If the run has a concurrency key,
+    /// this key must equal it, or start with it in braces: `{customer-5}order-17`. HTTP paths accept
+    /// `key:KEY` in place of an ID.
     #[prost(string, tag = "9")]
     pub key: ::prost::alloc::string::String,
     #[prost(enumeration = "OnConflict", tag = "10")]
@@ -6785,7 +6857,7 @@ pub struct CreateRunResponse {
     /// Nothing was stored, and `run_id` refers to the run with the idempotency key or the key.
     #[prost(bool, tag = "5")]
     pub duplicate: bool,
-    /// The run replaced an existing one with the same key.
+    /// The run replaced or follows an existing one with the same key.
     #[prost(bool, tag = "6")]
     pub replaced: bool,
     #[prost(uint64, tag = "7")]
@@ -6832,7 +6904,7 @@ pub mod publish_workflow_event_response {
     pub struct Started {
         #[prost(string, tag = "1")]
         pub workflow: ::prost::alloc::string::String,
-        /// Empty if the start was rejected, for example because the input is invalid for this workflow.
+        /// Unset if the start was rejected, for example because the input is invalid for this workflow.
         #[prost(string, tag = "2")]
         pub run_id: ::prost::alloc::string::String,
         /// The idempotency key was already used, and `run_id` refers to the existing run.
@@ -6858,7 +6930,7 @@ pub struct Run {
     /// Why the run failed or was cancelled. Already set while `finally` is running.
     #[prost(string, tag = "5")]
     pub reason: ::prost::alloc::string::String,
-    /// The client that started the run.
+    /// The client that started the run, and whose quota it uses.
     #[prost(string, tag = "6")]
     pub client_id: ::prost::alloc::string::String,
     #[prost(uint64, tag = "7")]
@@ -6867,10 +6939,10 @@ pub struct Run {
     pub started_ms: u64,
     #[prost(uint64, tag = "9")]
     pub ended_ms: u64,
-    /// The run's input as JSON. Empty in lists.
+    /// The run's input as JSON. Unset in lists.
     #[prost(string, tag = "10")]
     pub input: ::prost::alloc::string::String,
-    /// The run's output as JSON. Empty in lists.
+    /// The run's output as JSON. Unset in lists.
     #[prost(string, tag = "11")]
     pub output: ::prost::alloc::string::String,
     #[prost(string, tag = "12")]
@@ -6996,6 +7068,7 @@ pub struct StepCounts {
     /// Steps that are `PENDING` or `READY`.
     #[prost(uint32, tag = "1")]
     pub pending: u32,
+    /// Steps that are `RUNNING` or `WAITING`.
     #[prost(uint32, tag = "2")]
     pub running: u32,
     #[prost(uint32, tag = "3")]
@@ -7013,6 +7086,7 @@ pub struct StepCounts {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Step {
+    /// The step's ID. A child step's ID includes its index, such as `resize\[3\]`.
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
     /// As in `WorkflowNode`.
@@ -7038,8 +7112,8 @@ pub struct Step {
     /// The step's output as JSON. Set only if `with_outputs` was requested.
     #[prost(string, tag = "10")]
     pub output: ::prost::alloc::string::String,
-    /// The internal task that executes the step. Pass it as `ListJobsRequest.task_id` to list the
-    /// step's jobs.
+    /// The internal task that executes the step. To list the step's jobs, filter the jobs by this
+    /// task.
     #[prost(string, tag = "11")]
     pub task_id: ::prost::alloc::string::String,
     /// The job that the step submitted, if any.
@@ -7160,7 +7234,7 @@ pub struct GetRunResponse {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListRunsRequest {
-    /// Workflow name. Empty matches all workflows.
+    /// Matches runs of the workflow with this name.
     #[prost(string, tag = "1")]
     pub workflow: ::prost::alloc::string::String,
     #[prost(enumeration = "run::State", tag = "2")]
@@ -7177,16 +7251,19 @@ pub struct ListRunsRequest {
     /// Matches runs whose name starts with this text.
     #[prost(string, tag = "6")]
     pub name_prefix: ::prost::alloc::string::String,
-    /// As in `ListTasksRequest`.
+    /// Matches runs that have all of these labels. Each is `key=value` for an exact match, or
+    /// `key=prefix*` for a prefix match.
     #[prost(string, repeated, tag = "7")]
     pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Matches runs with this key.
     #[prost(string, tag = "8")]
     pub key: ::prost::alloc::string::String,
-    /// True matches only finished runs, and false only unfinished ones. Ignored if `state` is set.
+    /// True matches only runs that have succeeded, failed or been cancelled, and false only the
+    /// others. Ignored if `state` is set.
     #[prost(bool, optional, tag = "9")]
     pub finished: ::core::option::Option<bool>,
-    /// Empty matches all runs that the caller may see.
+    /// Matches runs of this client, given by name or by a number such as `#17`. Default: all runs that
+    /// the caller may see.
     #[prost(string, tag = "10")]
     pub client_id: ::prost::alloc::string::String,
     /// Matches only runs with an approval step that is waiting for a decision.
@@ -7283,7 +7360,7 @@ pub mod get_run_history_response {
     pub struct Entry {
         #[prost(uint64, tag = "1")]
         pub at_ms: u64,
-        /// The affected step. Empty if the entry is about the run itself.
+        /// The affected step. Unset if the entry is about the run itself.
         #[prost(string, tag = "2")]
         pub step: ::prost::alloc::string::String,
         /// The new state in lower case, or an action such as `resumed`, `retried` or `signalled`.
@@ -7304,7 +7381,7 @@ pub mod get_run_history_response {
 pub struct CancelRunRequest {
     #[prost(string, tag = "1")]
     pub run_id: ::prost::alloc::string::String,
-    /// Cancels only this step and its child steps. Empty cancels the whole run.
+    /// Cancels only this step and its child steps. Default: the whole run.
     #[prost(string, tag = "2")]
     pub step: ::prost::alloc::string::String,
     /// Human-readable reason, at most 1,024 bytes.
@@ -7460,7 +7537,7 @@ pub struct ApproveStepRequest {
     /// False rejects the approval, which fails the step.
     #[prost(bool, tag = "3")]
     pub approved: bool,
-    /// Human-readable comment, at most 1,024 bytes.
+    /// Comment that is stored with the decision, at most 1,024 bytes.
     #[prost(string, tag = "4")]
     pub comment: ::prost::alloc::string::String,
 }
@@ -7487,7 +7564,7 @@ pub struct CompleteStepRequest {
     /// JSON that becomes the step's output. Empty means `null`.
     #[prost(string, tag = "2")]
     pub output: ::prost::alloc::string::String,
-    /// If not empty, fails the step with this reason. At most 1,024 bytes.
+    /// If set, fails the step with this reason. At most 1,024 bytes.
     #[prost(string, tag = "3")]
     pub error: ::prost::alloc::string::String,
 }
@@ -7506,11 +7583,11 @@ pub struct CompleteStepResponse {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FeedSettings {
-    /// How long records are retained: 1 second to 365 days. 0 disables the feed.
+    /// How long records are retained: 1 second to 365 days. If unset, the feed is disabled.
     #[prost(uint64, tag = "1")]
     pub retention_ms: u64,
-    /// The size limit of the retained records, at least 65,536. Each shard gets an equal share. 0
-    /// means 4 GiB.
+    /// The size limit of the retained records, at least 65,536. Each shard gets an equal share.
+    /// Default: 4 GiB.
     #[prost(uint64, tag = "2")]
     pub max_bytes: u64,
 }
@@ -7519,10 +7596,10 @@ pub struct FeedSettings {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadHistoryFeedRequest {
-    /// The `cursor` of the previous response. Empty starts at the oldest retained record.
+    /// The `cursor` of the previous response. Default: start at the oldest retained record.
     #[prost(string, tag = "1")]
     pub cursor: ::prost::alloc::string::String,
-    /// Page size. 0 means 1,000, which is the maximum.
+    /// Page size. Default and upper limit: 1,000.
     #[prost(uint32, tag = "2")]
     pub limit: u32,
 }
@@ -7538,7 +7615,7 @@ pub struct ReadHistoryFeedResponse {
     pub records: ::prost::alloc::vec::Vec<FeedRecord>,
     #[prost(message, repeated, tag = "4")]
     pub gaps: ::prost::alloc::vec::Vec<FeedGap>,
-    /// Opaque, and never empty.
+    /// Send this with the next request. It is opaque, and never empty.
     #[prost(string, tag = "5")]
     pub cursor: ::prost::alloc::string::String,
     /// Whether the feed is recording.
@@ -7550,7 +7627,8 @@ pub struct ReadHistoryFeedResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
-/// Something that has finished. A field that does not apply to the `kind` is unset.
+/// A task, job, attempt or run that has finished, or a new dead letter. A field that does not apply
+/// to the `kind` is unset.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FeedRecord {
@@ -7559,6 +7637,8 @@ pub struct FeedRecord {
     pub id: ::prost::alloc::string::String,
     #[prost(enumeration = "feed_record::Kind", tag = "2")]
     pub kind: i32,
+    /// Only a task can be `SKIPPED` or `MERGED`, a job `PURGED`, and a job attempt `RELEASED`,
+    /// `EXPIRED` or `TIMED_OUT`.
     #[prost(enumeration = "feed_record::Outcome", tag = "3")]
     pub outcome: i32,
     #[prost(uint64, tag = "4")]
@@ -7568,7 +7648,7 @@ pub struct FeedRecord {
     pub created_ms: u64,
     #[prost(uint64, tag = "6")]
     pub due_ms: u64,
-    /// When the last attempt or the run started. 0 if it never did, or if that is unknown.
+    /// When the last attempt or the run started. Unset if it never did, or if that is unknown.
     #[prost(uint64, tag = "7")]
     pub started_ms: u64,
     #[prost(string, tag = "8")]
@@ -7582,12 +7662,14 @@ pub struct FeedRecord {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// The number of the attempt, or of the last attempt. For a run, 1 plus the number of its retries.
+    /// The number of the attempt, or of the last attempt; 0 if there was none. For a run, 1 plus the
+    /// number of its retries.
     #[prost(uint32, tag = "12")]
     pub attempt: u32,
     /// At most 512 bytes. URLs are cut to their scheme and host.
     #[prost(string, tag = "13")]
     pub error: ::prost::alloc::string::String,
+    /// The failure class of a task's attempt.
     #[prost(enumeration = "FailureClass", tag = "14")]
     pub error_class: i32,
     /// The status code, if an HTTP receiver responded with an error.
@@ -7832,7 +7914,8 @@ pub struct FeedShard {
     #[prost(uint64, tag = "4")]
     pub lag_ms: u64,
 }
-/// What a create request does if an unfinished item already has its key.
+/// What a create request does if an unfinished item already has its key. The default is to keep that
+/// item.
 #[allow(clippy::all)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -7919,6 +8002,132 @@ impl TaskState {
             "SUCCEEDED" => Some(Self::Succeeded),
             "FAILED" => Some(Self::Failed),
             "CANCELLED" => Some(Self::Cancelled),
+            _ => None,
+        }
+    }
+}
+/// Machine-readable alarm type. New values may be added.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum AlarmKind {
+    /// A shard has no leader.
+    NoLeader = 0,
+    /// Delivery is paused after a restore, or because the clock may be wrong.
+    Paused = 1,
+    /// So many replicas of a shard have lost their data that it cannot elect a leader.
+    QuorumLost = 2,
+    /// A node is not responding.
+    NodeDown = 3,
+    /// A node's disk is hung or its dispatcher is stuck.
+    NodeStalled = 4,
+    /// A node has found corrupt data on its disk and has not repaired it yet.
+    StoreCorrupt = 5,
+    /// A node is low on disk space and rejects new tasks.
+    DiskLow = 6,
+    /// A node rejects new tasks because its compactions cannot keep up.
+    CompactionBehind = 7,
+    /// A node's clock differs from the responding node's by 500 ms or more.
+    ClockSkew = 8,
+    /// A node cannot connect to some receivers, and calls them through another node.
+    Relaying = 9,
+    /// A shard has too few replicas, not counting stuck or lost ones.
+    UnderReplicated = 10,
+    /// The cluster has fewer nodes than `--replicas`, not counting drained ones.
+    TooFewNodes = 11,
+    /// The replicas of a shard have different data.
+    ReplicasDiverged = 12,
+    /// Replicas cannot be moved or replaced, for example because etcd is unreachable.
+    NoController = 13,
+    /// Tasks are more than a minute past their due time and have no attempt in flight.
+    Overdue = 14,
+    /// Dead letters are waiting to be replayed or purged.
+    DeadLetters = 15,
+    /// The scheduled backup has failed or is an hour overdue.
+    BackupFailing = 16,
+    /// At least 90% of a quota is in use.
+    Quota = 17,
+    /// Some shards did not respond, so other alarms may be missing from the list.
+    Incomplete = 18,
+}
+impl AlarmKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::NoLeader => "ALARM_KIND_NO_LEADER",
+            Self::Paused => "ALARM_KIND_PAUSED",
+            Self::QuorumLost => "ALARM_KIND_QUORUM_LOST",
+            Self::NodeDown => "ALARM_KIND_NODE_DOWN",
+            Self::NodeStalled => "ALARM_KIND_NODE_STALLED",
+            Self::StoreCorrupt => "ALARM_KIND_STORE_CORRUPT",
+            Self::DiskLow => "ALARM_KIND_DISK_LOW",
+            Self::CompactionBehind => "ALARM_KIND_COMPACTION_BEHIND",
+            Self::ClockSkew => "ALARM_KIND_CLOCK_SKEW",
+            Self::Relaying => "ALARM_KIND_RELAYING",
+            Self::UnderReplicated => "ALARM_KIND_UNDER_REPLICATED",
+            Self::TooFewNodes => "ALARM_KIND_TOO_FEW_NODES",
+            Self::ReplicasDiverged => "ALARM_KIND_REPLICAS_DIVERGED",
+            Self::NoController => "ALARM_KIND_NO_CONTROLLER",
+            Self::Overdue => "ALARM_KIND_OVERDUE",
+            Self::DeadLetters => "ALARM_KIND_DEAD_LETTERS",
+            Self::BackupFailing => "ALARM_KIND_BACKUP_FAILING",
+            Self::Quota => "ALARM_KIND_QUOTA",
+            Self::Incomplete => "ALARM_KIND_INCOMPLETE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ALARM_KIND_NO_LEADER" => Some(Self::NoLeader),
+            "ALARM_KIND_PAUSED" => Some(Self::Paused),
+            "ALARM_KIND_QUORUM_LOST" => Some(Self::QuorumLost),
+            "ALARM_KIND_NODE_DOWN" => Some(Self::NodeDown),
+            "ALARM_KIND_NODE_STALLED" => Some(Self::NodeStalled),
+            "ALARM_KIND_STORE_CORRUPT" => Some(Self::StoreCorrupt),
+            "ALARM_KIND_DISK_LOW" => Some(Self::DiskLow),
+            "ALARM_KIND_COMPACTION_BEHIND" => Some(Self::CompactionBehind),
+            "ALARM_KIND_CLOCK_SKEW" => Some(Self::ClockSkew),
+            "ALARM_KIND_RELAYING" => Some(Self::Relaying),
+            "ALARM_KIND_UNDER_REPLICATED" => Some(Self::UnderReplicated),
+            "ALARM_KIND_TOO_FEW_NODES" => Some(Self::TooFewNodes),
+            "ALARM_KIND_REPLICAS_DIVERGED" => Some(Self::ReplicasDiverged),
+            "ALARM_KIND_NO_CONTROLLER" => Some(Self::NoController),
+            "ALARM_KIND_OVERDUE" => Some(Self::Overdue),
+            "ALARM_KIND_DEAD_LETTERS" => Some(Self::DeadLetters),
+            "ALARM_KIND_BACKUP_FAILING" => Some(Self::BackupFailing),
+            "ALARM_KIND_QUOTA" => Some(Self::Quota),
+            "ALARM_KIND_INCOMPLETE" => Some(Self::Incomplete),
+            _ => None,
+        }
+    }
+}
+/// The urgency of an alarm. The most urgent value is the lowest.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum AlarmSeverity {
+    Critical = 0,
+    Warning = 1,
+}
+impl AlarmSeverity {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Critical => "ALARM_SEVERITY_CRITICAL",
+            Self::Warning => "ALARM_SEVERITY_WARNING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ALARM_SEVERITY_CRITICAL" => Some(Self::Critical),
+            "ALARM_SEVERITY_WARNING" => Some(Self::Warning),
             _ => None,
         }
     }

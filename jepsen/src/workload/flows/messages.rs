@@ -70,7 +70,7 @@ fn timetable(table: &TimetableSpec) -> proto::Timetable {
     };
     let mut timetable = proto::Timetable {
         zone: table.zone.clone(),
-        dst_gap: i32::from(if table.skips_gap { DstGap::GapSkip } else { DstGap::GapShift }),
+        dst_gap: i32::from(if table.skips_gap { DstGap::Skip } else { DstGap::Shift }),
         dst_overlap: i32::from(if table.repeats { DstOverlap::Both } else { DstOverlap::First }),
         spread_ms: table.spread_ms,
         start_ms: table.start_ms,

@@ -268,8 +268,9 @@ fn invalid_header() -> Problem {
 #[derive(Debug, Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct NamespaceParam {
-    /// Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-    /// be set with the `Boomerang-Namespace` header
+    /// Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+    /// otherwise the oldest namespace in which the client has a role. Can also be set with the
+    /// `Boomerang-Namespace` header
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     namespace: Option<String>,
 }
@@ -283,6 +284,16 @@ pub(crate) struct TraceParam {
     /// W3C Trace Context of the caller's span. The tasks, jobs or runs that the request creates
     /// belong to that trace. An invalid value is ignored
     traceparent: Option<String>,
+}
+
+/// The `Idempotency-Key` header.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "used only to generate the OpenAPI document")]
+pub(crate) struct IdempotencyParam {
+    /// Makes retries safe: requests with the same key return the result of the first one
+    #[param(rename = "Idempotency-Key")]
+    idempotency_key: Option<String>,
 }
 
 /// An authenticated HTTP client. Handlers call the service through it.

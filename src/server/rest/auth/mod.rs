@@ -1,32 +1,36 @@
-//! Authentication, sessions, clients and API keys.
+//! Authentication, sessions and roles.
 
 pub(crate) mod caller;
-pub(crate) mod clients;
 mod cookies;
-pub(crate) mod roles;
-pub(crate) mod session;
+mod session;
 
+use axum::response::Response;
+use boomerang_model::{Role, Roles};
+use boomerang_openapi::endpoint;
+use caller::HttpCaller;
+
+use super::json::ok;
 use super::{Endpoint, endpoints};
 
 pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
-    clients::clients,
-    clients::put_client,
-    clients::remove_client,
-    clients::keys,
-    clients::create_key,
-    clients::revoke_key,
-    clients::namespaces,
-    clients::put_namespace,
-    clients::audit,
-    roles::list
-];
-
-pub(super) const SESSION_ENDPOINTS: &[Endpoint] = endpoints![
-    session::login_methods,
-    session::show,
+    list_roles,
+    session::list_login_methods,
+    session::get_session,
     session::log_in,
     session::log_out,
-    session::refresh,
-    session::start_oidc_login,
+    session::refresh_session,
+    session::begin_oidc_login,
     session::finish_oidc_login
 ];
+
+/// List roles
+///
+/// Roles are built in, and any client may list them. Assign them to a client with `PUT
+/// /v1/clients/{name}`.
+#[endpoint(
+    get, path = "/v1/roles", tag = "access",
+    responses((status = 200, description = "The roles and their permissions", body = Roles))
+)]
+async fn list_roles(_caller: HttpCaller) -> Response {
+    ok(&Roles { roles: boomerang_core::Role::ALL.into_iter().map(Role::from).collect() })
+}

@@ -5,10 +5,11 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
 use boomerang_core::Permission;
-use boomerang_model::auth::{
-    LoginCredentials, LoginMethods, OidcCallbackQuery, OidcLoginQuery, Permissions, Session,
+use boomerang_model::{
+    Instant, LoginCredentials, LoginMethods, OidcCallbackQuery, OidcLoginQuery, Permissions,
+    Session,
 };
-use boomerang_model::times::Instant;
+use boomerang_openapi::endpoint;
 use boomerang_service::auth::sessions;
 use boomerang_service::login::logins::{Login, SignedCookie};
 use boomerang_service::login::oidc::{LoginFlow, Provider};
@@ -17,10 +18,10 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{AuthHandshake, LogOutRequest};
 use url::Url;
 
-use super::caller::{ConnectionInfo, HttpCaller, NamespaceParam};
+use super::caller::{ConnectionInfo, HttpCaller};
 use super::cookies::{CookieJar, check_same_origin};
 use crate::rest::Rest;
-use crate::rest::error::{ErrorResponses, Failure};
+use crate::rest::error::Failure;
 use crate::rest::json::{Json, Query, ok, read_body};
 
 /// Size limit for the body of a login request, which is unauthenticated.
@@ -30,11 +31,11 @@ const CREDENTIALS_BYTES_MAX: usize = 16 * 1024;
 const ROUTE_BYTES_MAX: usize = 1024;
 
 /// List login methods
-#[boomerang_openapi::endpoint(
-    get, path = "/v1/login", tag = "session", operation_id = "list_login_methods", security(()),
+#[endpoint(
+    get, path = "/v1/login", tag = "session", security(()),
     responses((status = 200, description = "The methods available in addition to passwords and API keys", body = LoginMethods))
 )]
-pub(crate) async fn login_methods(State(rest): State<Rest>) -> Response {
+pub(super) async fn list_login_methods(State(rest): State<Rest>) -> Response {
     ok(&LoginMethods { open: rest.service.login().is_open(), oidc: provider(&rest).is_ok() })
 }
 
@@ -72,11 +73,11 @@ fn session_response(
 }
 
 /// Get the caller's identity and permissions
-#[boomerang_openapi::endpoint(
-    get, path = "/v1/session", tag = "session", operation_id = "get_session", params(NamespaceParam),
-    responses((status = 200, description = "The caller's session, for any authentication method", body = Session), ErrorResponses)
+#[endpoint(
+    get, path = "/v1/session", tag = "session",
+    responses((status = 200, description = "The caller's session, for any authentication method", body = Session))
 )]
-pub(crate) async fn show(
+pub(super) async fn get_session(
     State(rest): State<Rest>,
     caller: HttpCaller,
 ) -> Result<Response, Failure> {
@@ -99,11 +100,11 @@ fn check_logins_enabled(rest: &Rest) -> Result<(), Problem> {
 /// Sets a cookie that replaces the `Authorization` header and is valid on every node. This request,
 /// and every state-changing request that uses the cookie, must have an `Origin` header that matches
 /// the node's own origin.
-#[boomerang_openapi::endpoint(
-    post, path = "/v1/session", tag = "session", operation_id = "log_in", security(()), request_body = LoginCredentials,
-    responses((status = 200, description = "The new session. The response sets the login cookie", body = Session), ErrorResponses)
+#[endpoint(
+    post, path = "/v1/session", tag = "session", security(()), request_body = LoginCredentials,
+    responses((status = 200, description = "The new session. The response sets the login cookie", body = Session))
 )]
-pub(crate) async fn log_in(
+pub(super) async fn log_in(
     State(rest): State<Rest>,
     Extension(connection): Extension<ConnectionInfo>,
     request: Request,
@@ -142,11 +143,11 @@ pub(crate) async fn log_in(
 ///
 /// Extends the login by `--session-timeout`, up to a total of 12 hours. No other request extends
 /// it, so background polling does not keep an idle user logged in.
-#[boomerang_openapi::endpoint(
-    post, path = "/v1/session/refresh", tag = "session", operation_id = "refresh_session", params(NamespaceParam),
-    responses((status = 200, description = "The session. If the request had a login cookie, the response sets a new one", body = Session), ErrorResponses)
+#[endpoint(
+    post, path = "/v1/session/refresh", tag = "session",
+    responses((status = 200, description = "The session. If the request had a login cookie, the response sets a new one", body = Session))
 )]
-pub(crate) async fn refresh(
+pub(super) async fn refresh_session(
     State(rest): State<Rest>,
     Extension(connection): Extension<ConnectionInfo>,
     caller: HttpCaller,
@@ -165,11 +166,11 @@ pub(crate) async fn refresh(
 ///
 /// Invalidates the login cookie and all copies of it. If the cluster cannot store the logout, the
 /// response is an error, but it still clears the cookie.
-#[boomerang_openapi::endpoint(
-    delete, path = "/v1/session", tag = "session", operation_id = "log_out", params(NamespaceParam),
-    responses((status = 204, description = "The login, if there was one, has ended"), ErrorResponses)
+#[endpoint(
+    delete, path = "/v1/session", tag = "session",
+    responses((status = 204, description = "The login, if there was one, has ended"))
 )]
-pub(crate) async fn log_out(
+pub(super) async fn log_out(
     State(rest): State<Rest>,
     Extension(connection): Extension<ConnectionInfo>,
     caller: HttpCaller,
@@ -196,11 +197,11 @@ fn redirect_with_error(panel: &Url, error: &str) -> Response {
 }
 
 /// Start an OpenID Connect login
-#[boomerang_openapi::endpoint(
-    get, path = "/v1/login/oidc", tag = "session", operation_id = "begin_oidc_login", security(()), params(OidcLoginQuery),
-    responses((status = 303, description = "Redirect to the identity provider, or to the panel with `login_error=provider`"), ErrorResponses)
+#[endpoint(
+    get, path = "/v1/login/oidc", tag = "session", security(()), params(OidcLoginQuery),
+    responses((status = 303, description = "Redirect to the identity provider, or to the panel with `login_error=provider`"))
 )]
-pub(crate) async fn start_oidc_login(
+pub(super) async fn begin_oidc_login(
     State(rest): State<Rest>,
     Extension(connection): Extension<ConnectionInfo>,
     Query(query): Query<OidcLoginQuery>,
@@ -223,11 +224,11 @@ pub(crate) async fn start_oidc_login(
 /// Finish an OpenID Connect login
 ///
 /// The identity provider redirects the browser to this endpoint.
-#[boomerang_openapi::endpoint(
-    get, path = "/v1/login/oidc/callback", tag = "session", operation_id = "finish_oidc_login", security(()), params(OidcCallbackQuery),
-    responses((status = 303, description = "Redirect to the panel, either with the login cookie or with `login_error` set to `expired`, `refused` or `provider`"), ErrorResponses)
+#[endpoint(
+    get, path = "/v1/login/oidc/callback", tag = "session", security(()), params(OidcCallbackQuery),
+    responses((status = 303, description = "Redirect to the panel, either with the login cookie or with `login_error` set to `expired`, `refused` or `provider`"))
 )]
-pub(crate) async fn finish_oidc_login(
+pub(super) async fn finish_oidc_login(
     State(rest): State<Rest>,
     Extension(connection): Extension<ConnectionInfo>,
     Query(query): Query<OidcCallbackQuery>,

@@ -1,32 +1,28 @@
-//! Job log endpoints: append, read a range, and follow as a stream.
+//! Job log endpoints: read a range, and follow as a stream.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::body::Body;
+use axum::http::HeaderMap;
 use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
-use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use boomerang_model::common::KEY_PREFIX;
+use boomerang_model::convert::job_reference;
 use boomerang_model::error::ProblemDetails;
-use boomerang_model::jobs::logs::{JobLog, LogAppend, LogRange};
-use boomerang_model::jobs::{JobPath, LeasePath, job_reference};
-use boomerang_model::json::text_or_base64;
+use boomerang_model::{JobLog, JobPath, JobQuery, KEY_PREFIX, LogRange};
+use boomerang_openapi::endpoint;
 use boomerang_service::problem::Problem;
-use boomerang_wire::proto;
-use boomerang_wire::proto::{
-    AppendJobLogRequest, GetJobRequest, ReadJobLogRequest, ReadJobLogResponse,
-};
+use boomerang_wire::proto::{GetJobRequest, ReadJobLogRequest, ReadJobLogResponse};
 use futures::stream;
 use futures::stream::{BoxStream, StreamExt};
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::rest::auth::caller::{HttpCaller, NamespaceParam};
-use crate::rest::error::{ErrorResponses, Failure};
+use crate::rest::auth::caller::HttpCaller;
+use crate::rest::error::Failure;
 use crate::rest::events::{EVENT_STREAM, LAST_EVENT_ID};
-use crate::rest::json::{Json, Path, Query, ok};
-use crate::rest::long_poll::{read_log, wait_ms};
+use crate::rest::json::{Path, QueryString, ok};
+use crate::rest::long_poll;
 use crate::rest::stream_limiter::StreamPermit;
 use crate::rest::tasks::header;
 
@@ -34,38 +30,6 @@ use crate::rest::tasks::header;
 const KEEPALIVE_INTERVAL_MS: u64 = 15_000;
 /// Delay after an empty read, so that a stream never busy-loops.
 const EMPTY_READ_DELAY: Duration = Duration::from_millis(100);
-
-/// Append to the log of a job's attempt
-///
-/// Requires a valid lease. Bytes that are already stored are skipped, so the request is safe to
-/// retry.
-#[boomerang_openapi::endpoint(
-    post, path = "/v1/jobs/{id}/logs", tag = "leases", operation_id = "append_job_log",
-    params(LeasePath, NamespaceParam), request_body = LogAppend,
-    responses((status = 204, description = "The data was stored"), ErrorResponses)
-)]
-pub(crate) async fn append(
-    caller: HttpCaller,
-    Path(job): Path<LeasePath>,
-    Json(body): Json<LogAppend>,
-) -> Result<StatusCode, Failure> {
-    let mut chunks = Vec::new();
-    for (position, chunk) in body.chunks.into_iter().enumerate() {
-        let data =
-            text_or_base64(&format!("chunks[{position}].text"), chunk.text, chunk.text_base64)?;
-        chunks.push(proto::LogChunk { data: data.unwrap_or_default(), stderr: chunk.stderr });
-    }
-    caller
-        .without_redirect()
-        .call(AppendJobLogRequest {
-            job_id: job.id,
-            token: body.token,
-            offset: body.offset,
-            chunks,
-        })
-        .await?;
-    Ok(StatusCode::NO_CONTENT)
-}
 
 /// Read the log of a job's attempt
 ///
@@ -75,30 +39,24 @@ pub(crate) async fn append(
 ///
 /// If the stream cannot continue, a `problem` event gives the reason. Resume on any node with
 /// `Last-Event-ID`.
-#[boomerang_openapi::endpoint(
-    get, path = "/v1/jobs/{id}/logs", tag = "jobs", operation_id = "read_job_log",
-    params(JobPath, LogRange, ("Last-Event-ID" = Option<String>, Header, description = "For streams: resume after the event with this ID")),
+#[endpoint(
+    get, path = "/v1/jobs/{id}/logs", tag = "jobs",
+    params(JobPath, JobQuery, LogRange, ("Last-Event-ID" = Option<String>, Header, description = "For streams: resume after the event with this ID")),
     responses(
         (status = 200, description = "A range of the log, or an event stream", content((JobLog = "application/json"), (String = "text/event-stream"))),
-        ErrorResponses,
     )
 )]
-pub(crate) async fn read(
+pub(super) async fn read_job_log(
     caller: HttpCaller,
     Path(job): Path<JobPath>,
     headers: HeaderMap,
-    Query(range): Query<LogRange>,
+    mut query: QueryString,
 ) -> Result<Response, Failure> {
     let caller = caller.without_redirect();
-    let mut request = ReadJobLogRequest {
-        job_id: job_reference(job.id, range.queue.as_deref())?,
-        claim: range.claim.unwrap_or(0),
-        offset: range.offset.unwrap_or(0),
-        limit_bytes: range.limit_bytes.unwrap_or(0),
-        wait_ms: wait_ms(range.wait)?,
-    };
+    let job_id = job_reference(job.id, query.take::<JobQuery>()?.queue)?;
+    let mut request = ReadJobLogRequest { job_id, ..query.parse::<LogRange>()?.into_message()? };
     if !header(&headers, ACCEPT.as_str())?.contains(EVENT_STREAM) {
-        return Ok(ok(&JobLog::from(read_log(&caller, request).await?)));
+        return Ok(ok(&JobLog::from(long_poll::call(&caller, request).await?)));
     }
     let last_event_id = header(&headers, LAST_EVENT_ID)?;
     if !last_event_id.is_empty() {

@@ -5,15 +5,17 @@
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
-use boomerang_model::tasks::policy::{Callback, RetryPolicy};
-use boomerang_model::tasks::{NewTask, TaskCreated};
+use boomerang_model::{Callback, NewTask, RetryPolicy, TaskCreated};
+use boomerang_openapi::endpoint;
 use serde::Deserialize;
 use serde::de::IntoDeserializer;
 use serde::de::value::Error;
 
 use super::{IDEMPOTENCY_KEY, create_from_message, header};
-use crate::rest::auth::caller::{HttpCaller, NAMESPACE, PUBLISH_PREFIX, TraceParam};
-use crate::rest::error::{ErrorResponses, Failure};
+use crate::rest::auth::caller::{
+    HttpCaller, IdempotencyParam, NAMESPACE, PUBLISH_PREFIX, TraceParam,
+};
+use crate::rest::error::Failure;
 use crate::rest::json::RawBody;
 
 /// All supported `Boomerang-*` headers. They are not forwarded to the receiver.
@@ -48,8 +50,8 @@ fn parse_header<T: for<'de> Deserialize<'de>>(
 ///
 /// The request body is delivered to the URL unchanged, with the same content type. The
 /// URL may be written literally or percent-encoded. The query string is part of the receiver's URL.
-#[boomerang_openapi::endpoint(
-    post, path = "/v1/publish/{receiver_url}", tag = "tasks", operation_id = "publish_task",
+#[endpoint(
+    post, path = "/v1/publish/{receiver_url}", tag = "tasks",
     params(
         ("receiver_url" = String, Path, description = "URL of the receiver", example = "http://127.0.0.1:9000/due"),
         ("Boomerang-Namespace" = Option<String>, Header, description = "Namespace to operate in. Defaults to the namespace in which the client has a role"),
@@ -61,8 +63,7 @@ fn parse_header<T: for<'de> Deserialize<'de>>(
         ("Boomerang-Name" = Option<String>, Header, description = "Name by which the task can be searched"),
         ("Boomerang-Key" = Option<String>, Header, description = "Your own name for the task. At most one unfinished task of the client has the key"),
         ("Boomerang-On-Conflict" = Option<String>, Header, description = "If an unfinished task has the key: `keep` (the default), `replace` or `reject`"),
-        ("Boomerang-Method" = Option<String>, Header, description = "HTTP method of the delivery. Default: `POST`"),
-        ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same task"),
+        ("Boomerang-Method" = Option<String>, Header, description = "HTTP method of the delivery. Default: `POST`"), IdempotencyParam,
         TraceParam,
     ),
     // Generated Java clients can send neither `*/*` nor a body without a schema.
@@ -70,10 +71,9 @@ fn parse_header<T: for<'de> Deserialize<'de>>(
     responses(
         (status = 201, description = "The task was stored", body = TaskCreated, headers(("Location" = String, description = "Path of the task"))),
         (status = 200, description = "A task with the same idempotency key or key was returned or replaced", body = TaskCreated),
-        ErrorResponses,
     )
 )]
-pub(crate) async fn publish(
+pub(super) async fn publish_task(
     caller: HttpCaller,
     uri: Uri,
     headers: HeaderMap,

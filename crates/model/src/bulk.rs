@@ -1,0 +1,58 @@
+//! Bulk changes to the tasks, jobs or runs that match a filter.
+
+use boomerang_core::Invalid;
+use boomerang_wire::proto::StartBulkChangeRequest;
+use boomerang_wire::proto::bulk_change::Action;
+use boomerang_wire::proto::start_bulk_change_request::Filter;
+use serde::Deserialize;
+
+use crate::json::object;
+use crate::{JobFilter, RunFilter, TaskFilter, ToSchema};
+
+/// Declares the request for one kind of item. `$items` is its variant of [`Filter`].
+macro_rules! bulk_request {
+    ($(#[$($doc:tt)*])* $name:ident, $filter:ident, $items:ident) => {
+        $(#[$($doc)*])*
+        #[derive(Debug, Default, Deserialize, ToSchema)]
+        #[serde(deny_unknown_fields)]
+        #[schema(example = json!({"filter": {"label": ["team=blue"]}, "dry_run": true}))]
+        pub struct $name {
+            #[serde(default, deserialize_with = "object")]
+            pub filter: $filter,
+            /// Allow an empty filter, which selects all items that the caller may change
+            #[serde(default)]
+            pub all: bool,
+            /// Count the matching items without changing them. The count is reported in `found`
+            #[serde(default)]
+            pub dry_run: bool,
+        }
+
+        impl $name {
+            pub fn into_message(self, action: Action) -> Result<StartBulkChangeRequest, Invalid> {
+                self.filter.check_not_empty().map_err(|error| error.within("filter"))?;
+                Ok(StartBulkChangeRequest {
+                    action: action.into(),
+                    filter: Some(Filter::$items(self.filter.into_message())),
+                    all: self.all,
+                    dry_run: self.dry_run,
+                    idempotency_key: String::new(),
+                })
+            }
+        }
+    };
+}
+
+bulk_request! {
+    /// Request to apply an action to all tasks that match a filter
+    TaskBulkRequest, TaskFilter, Tasks
+}
+
+bulk_request! {
+    /// Request to apply an action to all jobs that match a filter
+    JobBulkRequest, JobFilter, Jobs
+}
+
+bulk_request! {
+    /// Request to apply an action to all runs that match a filter
+    RunBulkRequest, RunFilter, Runs
+}

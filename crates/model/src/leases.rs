@@ -1,0 +1,118 @@
+//! The requests with which workers extend leases and report results.
+
+use boomerang_core::Invalid;
+use boomerang_wire::proto::finish_job_request::Outcome;
+use boomerang_wire::proto::{FinishJobRequest, HeartbeatJobRequest};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use crate::error::ProblemDetails;
+use crate::json::{object, optional_object, text_or_base64};
+use crate::{AttemptEnd, AttemptEnded, JobClaim, Lease, LeaseHeartbeat, ToSchema};
+
+/// Returns the bytes to store for a result or progress value. Such values have no content type, so
+/// a JSON string is stored with its quotes: `"7"` must not be read back as `7`.
+fn stored_bytes(
+    field: &str,
+    value: Option<Box<RawValue>>,
+    base64: Option<String>,
+) -> Result<Option<Bytes>, Invalid> {
+    text_or_base64(field, value.map(|value| value.get().to_owned()), base64)
+}
+
+impl LeaseHeartbeat {
+    pub fn into_message(mut self) -> Result<HeartbeatJobRequest, Invalid> {
+        let progress = stored_bytes("progress", self.progress.take(), self.progress_base64.take())?;
+        Ok(HeartbeatJobRequest { progress, ..self.copy_to_message() })
+    }
+}
+
+impl AttemptEnd {
+    pub fn into_message(
+        mut self,
+        job_id: String,
+        outcome: Outcome,
+    ) -> Result<FinishJobRequest, Invalid> {
+        if self.retryable.is_some() && outcome != Outcome::Fail {
+            return Err(Invalid::new("retryable: is allowed only when failing a job"));
+        }
+        if self.stack.is_some() && outcome != Outcome::Fail {
+            return Err(Invalid::new("stack: is allowed only when failing a job"));
+        }
+        if self.delay.is_some() && outcome == Outcome::Complete {
+            return Err(Invalid::new("delay: is not allowed when completing a job"));
+        }
+        let result = stored_bytes("result", self.result.take(), self.result_base64.take())?;
+        Ok(FinishJobRequest {
+            job_id,
+            outcome: outcome.into(),
+            result: result.unwrap_or_default(),
+            permanent: self.retryable == Some(false),
+            ..self.copy_to_message()
+        })
+    }
+}
+
+/// Final reports for several attempts, and optionally a claim for the next jobs
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({
+    "reports": [{"job_id": "01a1fcdf-d301-7000-838b-2ee828ed8c5d", "outcome": "complete", "report": {"token": "1.17"}}],
+    "claim": {"queues": ["mail"], "slots": 1},
+}))]
+pub struct WorkerReport {
+    #[schema(min_items = 1, max_items = 256)]
+    pub reports: Vec<JobReport>,
+    #[serde(default, deserialize_with = "optional_object")]
+    pub claim: Option<JobClaim>,
+}
+
+/// The final report for one job's attempt
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct JobReport {
+    pub job_id: String,
+    pub outcome: ReportOutcome,
+    #[serde(deserialize_with = "object")]
+    pub report: AttemptEnd,
+}
+
+/// Selects the job endpoint that the report is equivalent to
+#[derive(Debug, Clone, Copy, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ReportOutcome {
+    Complete,
+    Fail,
+    Release,
+}
+
+impl JobReport {
+    pub fn into_message(self) -> Result<FinishJobRequest, Invalid> {
+        let outcome = match self.outcome {
+            ReportOutcome::Complete => Outcome::Complete,
+            ReportOutcome::Fail => Outcome::Fail,
+            ReportOutcome::Release => Outcome::Release,
+        };
+        self.report.into_message(self.job_id, outcome)
+    }
+}
+
+/// The result of each report, and the claimed jobs
+#[derive(Debug, Serialize, ToSchema)]
+pub struct ReportResults {
+    /// In request order
+    pub results: Vec<ReportItem>,
+    /// Empty if there was no `claim`, if no job was available, or if the claim failed
+    pub leases: Vec<Lease>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(untagged)]
+pub enum ReportItem {
+    Ended(AttemptEnded),
+    #[schema(title = "RejectedItem")]
+    Rejected {
+        problem: Box<ProblemDetails>,
+    },
+}
