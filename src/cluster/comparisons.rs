@@ -14,7 +14,7 @@ use boomerang_base::clock::wall_ms;
 use boomerang_core::GroupId;
 use boomerang_core::locks::Mutex;
 use boomerang_raft::ReplicaId;
-use boomerang_raft::inspect::{DigestRange, RangeDigest};
+use boomerang_raft::digest::{DigestRange, RangeDigest};
 use boomerang_wire::peer::ShardComparison;
 
 use crate::error::RequestError;
@@ -129,7 +129,7 @@ pub(crate) fn is_due(comparison: &ShardComparison, age_max: Duration, now_ms: u6
 
 #[cfg(test)]
 mod tests {
-    use boomerang_raft::inspect::Digest;
+    use boomerang_raft::digest::Digest;
 
     use super::*;
 

@@ -17,10 +17,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use boomerang_raft::identity::ClusterId;
+use boomerang_schema::StoreError;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::lineage::ClusterIdRow;
-use boomerang_schema::{StoreError, codec};
 use boomerang_store::{LogWrite, Store};
 
 use crate::Cluster;
@@ -43,12 +43,11 @@ pub fn write_file(data_dir: &Path, id: ClusterId) -> Result<(), FileError> {
 }
 
 pub(crate) fn read_store(store: &Store) -> Result<Option<ClusterId>, StoreError> {
-    let row: Option<ClusterIdRow> = crate::lineage::read(store, &Key::log_cluster_id())?;
-    Ok(row.map(|row| ClusterId(row.id)))
+    Ok(store.read_log(&Key::log_cluster_id())?.map(|row| ClusterId(row.id)))
 }
 
 pub fn to_write(id: ClusterId) -> LogWrite {
-    LogWrite::Put(Key::log_cluster_id(), codec::encode(Format::OLDEST, &ClusterIdRow { id: id.0 }))
+    LogWrite::put(Key::log_cluster_id(), Format::OLDEST, &ClusterIdRow { id: id.0 })
 }
 
 /// Makes this node a member of the cluster with this ID, durably. Must precede its first replica.

@@ -26,7 +26,6 @@ use boomerang_core::locks::Mutex;
 use boomerang_raft::Groups;
 use boomerang_raft::gate::{RaftGate, trusts_old_state};
 use boomerang_raft::groups::GroupError;
-use boomerang_schema::codec::Stored;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::lineage::{LineageRow, MarksRow, StoreStart, WriteMark};
@@ -64,10 +63,6 @@ struct LineageState {
     has_unsaved_marks: bool,
 }
 
-pub(crate) fn read<T: Stored>(store: &Store, key: &Key) -> Result<Option<T>, StoreError> {
-    store.get_log(key)?.map(|bytes| codec::decode(&bytes)).transpose()
-}
-
 /// Appends a start to `row`, or begins a lineage with a new store ID.
 fn with_new_start(row: Option<LineageRow>, store: &Store) -> LineageRow {
     let mut random = random::new_rng();
@@ -83,7 +78,7 @@ fn with_new_start(row: Option<LineageRow>, store: &Store) -> LineageRow {
 }
 
 fn to_write(row: &LineageRow) -> LogWrite {
-    LogWrite::Put(Key::log_lineage(), codec::encode(Format::OLDEST, row))
+    LogWrite::put(Key::log_lineage(), Format::OLDEST, row)
 }
 
 /// Whether the store still has the first `writes` writes, as they were during start `start_id`.
@@ -98,12 +93,12 @@ impl Lineage {
     /// Reads the lineage and the marks. Must be called before the node writes to its log.
     pub(crate) fn load(writer: Writer) -> Result<Self, StoreError> {
         let store = writer.store();
-        let stored_row: Option<LineageRow> = read(store, &Key::log_lineage())?;
+        let stored_row = store.read_log(&Key::log_lineage())?;
         let is_new = stored_row.is_none();
         let state = LineageState {
             row: with_new_start(stored_row, store),
             is_stored: false,
-            marks: read::<MarksRow>(store, &Key::log_marks())?.unwrap_or_default(),
+            marks: store.read_log(&Key::log_marks())?.unwrap_or_default(),
             has_unsaved_marks: false,
         };
         let state = Mutex::new(state);
@@ -237,7 +232,8 @@ impl Lineage {
             codec::encode(Format::OLDEST, &state.marks)
         };
         let store = self.writer.store().clone();
-        let saved = blocking::spawn(move || store.put_log_uncounted(Key::log_marks(), value)).await;
+        let saved =
+            blocking::spawn(move || store.put_log_uncounted(Key::log_marks().into(), value)).await;
         // The blocking pool cancels its work when the runtime shuts down.
         saved.unwrap_or(Err(StoreError::Closed))
     }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use boomerang_base::clock::Clock;
 use boomerang_base::random;
 use boomerang_core::{GroupId, SHARDS_MAX};
-use boomerang_raft::inspect::{Digest, DigestRange, RangeDigest};
+use boomerang_raft::digest::{Digest, DigestRange, RangeDigest};
 use boomerang_raft::peer_messages::to_log_id;
 use boomerang_raft::{Group, PeerNetwork, ReplicaId};
 use boomerang_schema::codec;

@@ -62,8 +62,6 @@ struct RelayedDelivery {
 #[derive(Serialize, Deserialize)]
 struct RelayedOutcome(Outcome);
 
-codec::stored! { RelayedDelivery: "a relayed delivery", RelayedOutcome: "a relayed outcome" }
-
 fn to_request(format: Format, attempt: &Attempt, start_by_us: u64) -> RelayRequest {
     let Delivery {
         id,

@@ -19,7 +19,7 @@ use boomerang_base::blocking;
 use boomerang_base::clock::wall_ms;
 use boomerang_core::GroupId;
 use boomerang_dispatch::propose::{Proposal, Proposer};
-use boomerang_raft::inspect::{Digest, DigestRange, RangeDigest, digest_range};
+use boomerang_raft::digest::{Digest, DigestRange, RangeDigest, digest_range};
 use boomerang_raft::{Observer, ReplicaId};
 use boomerang_schema::rows::{Applied, ShardMetaRow};
 use boomerang_shard::{Effect, Request};

@@ -16,11 +16,9 @@ use std::time::Duration;
 use boomerang_base::blocking;
 use boomerang_core::{GroupId, InstantMs};
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::calendar::{CalendarKey, CalendarPrefix};
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::OwnedRow;
-use boomerang_schema::rows::schedules::{NextDue, ReviewRow, ZoneRow};
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::schedules::{NextDue, ReviewRow};
+use boomerang_schema::table;
 use boomerang_shard::{Plan, Reply, Request, Review};
 
 use crate::DispatchDeps;
@@ -61,10 +59,8 @@ fn next_step(group: GroupId, deps: &DispatchDeps) -> Result<Option<Review>, Stor
     if revision == 0 {
         return Ok(None);
     }
-    let stored: ReviewRow =
-        get_row(&deps.store, &Key::calendar(group, &CalendarKey::Review))?.unwrap_or_default();
-    let migration = get_row::<OwnedRow>(&deps.store, &Key::owned(group))?
-        .map_or(0, |owned| owned.last_migration);
+    let stored = Key::review(group).read(&deps.store)?.unwrap_or_default();
+    let migration = Key::owned(group).read(&deps.store)?.map_or(0, |owned| owned.last_migration);
     match next_review(stored, revision, migration) {
         Some(progress) if progress == stored => {
             blocking::in_place(|| review_page(group, deps, stored)).map(Some)
@@ -94,18 +90,15 @@ fn review_page(
     deps: &DispatchDeps,
     mut progress: ReviewRow,
 ) -> Result<Review, StoreError> {
-    let (first, until) = Key::calendar_range(group, CalendarPrefix::Users);
-    let from = progress
-        .last_checked
-        .map_or(first, |id| Key::calendar(group, &CalendarKey::User(id)).join(&[0]));
-    let rows = deps.store.scan_state(&from, &until, PAGE_TASKS)?;
+    let mut users = table::CalendarUser::range(group);
+    if let Some(id) = progress.last_checked {
+        users = users.start_after(Key::calendar_user(group, id));
+    }
+    let rows = users.scan(&deps.store, PAGE_TASKS)?;
     progress.is_done = rows.len() < PAGE_TASKS;
     let mut plans = Vec::new();
     let now_ms = deps.clock.now_ms();
-    for (key, _) in rows {
-        let Some((_, Parsed::Calendar(CalendarKey::User(id)))) = parse_state(&key) else {
-            return Err(StoreError::corrupt("the calendar usage index", "unexpected key"));
-        };
+    for (table::CalendarUser { id }, ()) in rows {
         progress.last_checked = Some(id);
         let plan_input = boomerang_shard::read_task(&deps.store, group, id)?
             .and_then(|(task, task_cursor)| PlanInput::from_task(&task, &task_cursor));
@@ -131,8 +124,7 @@ fn replan(
     let Some((compiled, revision)) = plan_input.compile(calendar) else { return Ok(None) };
     let mut has_zone_changed = false;
     for name in timetable.zones() {
-        let zone: Option<ZoneRow> = calendar.row(&CalendarKey::Zone(name.to_owned()))?;
-        has_zone_changed |= zone.map(|zone| zone.revision) > cursor.revision;
+        has_zone_changed |= calendar.zone_revision(name)? > cursor.revision;
     }
     // Search for a due time in the past only if zone data changed. After a date list changes, an
     // occurrence that was excluded at its due time stays excluded.

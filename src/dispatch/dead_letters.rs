@@ -12,7 +12,6 @@
 //! removal. Both logs also record the removals.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,9 +20,9 @@ use boomerang_base::clock::Clock;
 use boomerang_base::flags::{defaults, millis, range};
 use boomerang_core::{ClientNumber, DeadLetterId, GroupId, InstantMs, Owner};
 use boomerang_raft::Groups;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{AuditRow, DeadLetterRow, SlotsRow, UsageRow};
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::{AuditRow, DeadLetterRow, UsageRow};
+use boomerang_schema::table;
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::Request;
 use boomerang_store::Store;
@@ -187,7 +186,7 @@ impl DeadLetterExpiry {
     pub fn new(group: GroupId, deps: &DispatchDeps) -> Self {
         Self {
             group,
-            from: Key::dead_letter_range(group, 0).0,
+            from: table::DeadLetter::range(group).from,
             rescan_at: None,
             excess_from: BTreeMap::new(),
             expiry_starts_at: Instant::now() + EXPIRY_START_DELAY,
@@ -202,7 +201,7 @@ impl DeadLetterExpiry {
     /// Restarts the scan after slots migrate in, because their dead letters may be older than the
     /// scan position.
     pub fn restart_scan(&mut self) {
-        self.from = Key::dead_letter_range(self.group, 0).0;
+        self.from = table::DeadLetter::range(self.group).from;
     }
 
     /// Runs one round of warnings and removals. Returns whether more may need removal.
@@ -223,14 +222,10 @@ impl DeadLetterExpiry {
         };
         let now_ms = deps.clock.now_ms();
         let group = self.group;
-        let (_, until) = Key::dead_letter_range(self.group, InstantMs::MAX);
-        let oldest = blocking::in_place(|| deps.store.scan_state(&self.from, &until, 1))?;
-        let percent = match oldest.first().and_then(|(key, _)| parse_state(key)) {
-            Some((_, Parsed::DeadLetter(dead_letter))) => {
-                now_ms.saturating_sub(dead_letter.died_ms) * 100 / retention_ms.max(1)
-            }
-            _ => 0,
-        };
+        let range = table::DeadLetter::range(group).start_at(self.from.clone());
+        let oldest = blocking::in_place(|| range.first(&deps.store))?;
+        let age_ms = oldest.map_or(0, |(key, _)| now_ms.saturating_sub(key.id.died_ms));
+        let percent = age_ms * 100 / retention_ms.max(1);
         deps.leader_state.in_any_term(group, |led| led.usage.dead_letters_age = percent);
         if percent >= NEARLY_FULL_PERCENT
             && self.last_age_warning.is_none_or(|warned_at| warned_at.elapsed() >= REPORT_INTERVAL)
@@ -271,7 +266,7 @@ impl DeadLetterExpiry {
     }
 
     async fn remove_excess(&mut self, deps: &DispatchDeps) -> Result<bool, StoreError> {
-        let slots: Option<SlotsRow> = get_row(&deps.store, &Key::slots())?;
+        let slots = Key::slots().read(&deps.store)?;
         let shard = GroupId::shard(self.group);
         if slots.and_then(|row| row.migration).is_some_and(|migration| {
             shard == Some(migration.slot_move.from) || shard == Some(migration.slot_move.to)
@@ -392,31 +387,22 @@ fn find_old(
     from: &Key,
     before_ms: InstantMs,
 ) -> Result<Candidates, StoreError> {
-    let (_, until) = Key::dead_letter_range(group, before_ms);
     let mut found = Candidates::default();
     let mut rows = 0;
     let mut bytes = 0;
-    let mut error = None;
-    if *from >= until {
-        return Ok(found);
-    }
-    store.visit_state(from, &until, |(key, value)| {
-        let Some((_, Parsed::DeadLetter(dead_letter))) = parse_state(key) else {
-            error = Some(StoreError::corrupt("the dead letter range", "unexpected key"));
-            return ControlFlow::Break(());
-        };
-        match codec::decode::<DeadLetterRow>(value) {
-            Ok(row) if row.has_pending_copy() => found.has_skipped = true,
-            Ok(_) => found.dead_letters.push(dead_letter),
-            Err(corrupt) => error = Some(corrupt),
+    let range = table::DeadLetter::range(group).below(before_ms).start_at(from.clone());
+    range.visit_encoded(store, |key, value| {
+        match codec::decode::<DeadLetterRow>(value)?.has_pending_copy() {
+            true => found.has_skipped = true,
+            false => found.dead_letters.push(key.id),
         }
-        rows = rows + 1;
-        bytes = bytes + value.len();
-        found.next = Some(Key::dead_letter(group, dead_letter).join(&[0]));
+        rows += 1;
+        bytes += value.len();
+        found.next = Some(Key::dead_letter(group, key.id).join(&[0]));
         found.more = rows == REMOVE_BATCH_MAX || bytes >= READ_BYTES_MAX;
-        if found.more { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        Ok(!found.more)
     })?;
-    error.map_or(Ok(found), Err)
+    Ok(found)
 }
 
 #[derive(Debug, Default, PartialEq)]
@@ -436,20 +422,14 @@ fn find_excess(
     excess_from: &BTreeMap<Owner, Key>,
 ) -> Result<UsageScan, StoreError> {
     let mut scan = UsageScan::default();
-    let (mut from, until) = Key::usage_range(group);
-    loop {
-        let rows = store.scan_state(&from, &until, REMOVE_BATCH_MAX)?;
-        let Some((last, _)) = rows.last() else { return Ok(scan) };
-        from = Key::from_stored(last.clone()).join(&[0]);
-        for (key, value) in rows {
-            let Some((_, Parsed::Usage(owner))) = parse_state(&key) else {
-                return Err(StoreError::corrupt("the client usage range", "unexpected key"));
-            };
+    let mut range = table::Usage::range(group);
+    while !range.is_empty() {
+        for (table::Usage { owner }, usage) in range.scan(store, REMOVE_BATCH_MAX)? {
             // A namespace's row is only the sum of its clients' rows.
             if owner.is_whole_namespace() {
                 continue;
             }
-            let usage = codec::decode::<UsageRow>(&value)?.without_pending_copies();
+            let usage = usage.without_pending_copies();
             let percent = limits.usage_percent(&usage);
             scan.max_percent = scan.max_percent.max(percent);
             if percent >= NEARLY_FULL_PERCENT {
@@ -462,6 +442,7 @@ fn find_excess(
             }
         }
     }
+    Ok(scan)
 }
 
 /// The oldest dead letters that must be removed to bring a client within `limits`. `from` continues
@@ -474,20 +455,17 @@ fn oldest_excess(
     limits: ClientLimits,
     from: Option<&Key>,
 ) -> Result<Candidates, StoreError> {
-    let prefix = Key::client_dead_letter_prefix(group, owner);
-    let until = prefix.join(&[u8::MAX; 25]);
-    let entries = store.scan_state(from.unwrap_or(&prefix), &until, REMOVE_BATCH_MAX)?;
+    let range = table::ClientDeadLetter::range(group).owner(owner);
+    let entries =
+        range.start_at(from.cloned().unwrap_or_default()).scan(store, REMOVE_BATCH_MAX)?;
     let mut found = Candidates { more: entries.len() == REMOVE_BATCH_MAX, ..Candidates::default() };
-    for (key, _) in entries {
-        let Some((_, Parsed::ClientDeadLetter(_, dead_letter))) = parse_state(&key) else {
-            return Err(StoreError::corrupt("the per-client dead letter index", "unexpected key"));
-        };
+    for (table::ClientDeadLetter { id: dead_letter, .. }, ()) in entries {
         if limits.allows(&usage) {
             found.more = false;
             break;
         }
         // The dead letter may have been replayed or purged since the index was scanned.
-        let row: Option<DeadLetterRow> = get_row(store, &Key::dead_letter(group, dead_letter))?;
+        let row = Key::dead_letter(group, dead_letter).read(store)?;
         match row {
             Some(row) if row.has_pending_copy() => found.has_skipped = true,
             Some(row) => {
@@ -540,8 +518,8 @@ mod tests {
             ended_task: None,
         };
         let writes = [
-            (Key::dead_letter(group, id), Write::Put(codec::encode(Format::NEWEST, &row))),
-            (Key::client_dead_letter(group, owner, id), Write::Put(Vec::new())),
+            Key::dead_letter(group, id).put(Format::NEWEST, &row),
+            (Key::client_dead_letter(group, owner, id).into(), Write::Put(Vec::new())),
         ];
         store.write_state(writes).unwrap();
     }
@@ -555,7 +533,7 @@ mod tests {
             put_dead_letter(&store, died_ms, 0, CopyState::InProgress(dead_letter(died_ms).task));
         }
         put_dead_letter(&store, last, 0, CopyState::Delivered);
-        let start = Key::dead_letter_range(group, 0).0;
+        let start = table::DeadLetter::range(group).from;
         let limits = ClientLimits { dead_letters: 0, bytes: 0 };
         for is_by_age in [true, false] {
             let find = |from: Option<&Key>| match is_by_age {
@@ -595,7 +573,9 @@ mod tests {
         let owner_of = |client| Owner { client: ClientNumber(client), ..Owner::default() };
         for (client, dead_letters) in [(1, 3), (2, 4), (3, 6)] {
             let row = codec::encode(Format::NEWEST, &usage_row(dead_letters, 0));
-            store.write_state([(Key::usage(group, owner_of(client)), Write::Put(row))]).unwrap();
+            store
+                .write_state([(Key::usage(group, owner_of(client)).into(), Write::Put(row))])
+                .unwrap();
         }
         let scan = find_excess(group, &store, limits, &BTreeMap::new()).unwrap();
         assert_eq!(
@@ -616,7 +596,7 @@ mod tests {
         let group = GroupId(1);
         let put = |died_ms, bytes| put_dead_letter(&store, died_ms, bytes, CopyState::None);
         (5..9).for_each(|died_ms| put(died_ms, 10));
-        let first = Key::dead_letter_range(group, 0).0;
+        let first = table::DeadLetter::range(group).from;
         let find_from = |from: &Key, before_ms| {
             let found = find_old(group, &store, from, before_ms).unwrap();
             (found.dead_letters, found.more)

@@ -334,7 +334,7 @@ async fn park(group: GroupId, namespace: NamespaceId, request: Park, deps: Arc<D
     // A request that was retried is also stale if its first try has parked the task.
     let destination = DestinationId { namespace, name: request.destination };
     let key = Key::parked(group, &destination, due_ms, id);
-    deps.leader_state.gates().add_backlog(&destination, group, term, key, 1);
+    deps.leader_state.gates().add_backlog(&destination, group, term, key.into(), 1);
     if reply == Reply::Stale
         && let Err(error) = deps.leader_state.abort_parking(group, term, id, version)
     {

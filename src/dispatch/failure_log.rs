@@ -10,9 +10,8 @@ use boomerang_base::metrics::Metrics;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{Failure, GroupId, Headers, NamespaceId, NamespaceName, Tags};
 use boomerang_raft::Observer;
-use boomerang_schema::codec;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::rows::{NamespaceRow, ShardMetaRow};
+use boomerang_schema::rows::ShardMetaRow;
+use boomerang_schema::table;
 use boomerang_shard::workflows::RunUpdate;
 use boomerang_shard::{DeadLetterInfo, Effect, Incident};
 use boomerang_store::Store;
@@ -128,14 +127,7 @@ impl NamespaceNames {
     }
 
     fn read(&self, id: NamespaceId) -> Option<String> {
-        let (from, until) = Key::namespace_range();
-        let rows = self.store.scan_state(&from, &until, NAMESPACES_MAX).ok()?;
-        let (key, _) = rows.iter().find(|(_, value)| {
-            codec::decode::<NamespaceRow>(value).is_ok_and(|row| row.id == id)
-        })?;
-        match parse_state(key)? {
-            (_, Parsed::Namespace(name)) => Some(name),
-            _ => None,
-        }
+        let rows = table::Namespace::range().scan(&self.store, NAMESPACES_MAX).ok()?;
+        rows.into_iter().find(|(_, row)| row.id == id).map(|(key, _)| key.name.to_string())
     }
 }

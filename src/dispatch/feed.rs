@@ -7,12 +7,10 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_core::GroupId;
-use boomerang_schema::keys::feed::FeedKey;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::ShardMetaRow;
-use boomerang_schema::rows::feed::{FeedRow, FeedSettingsRow};
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::feed::FeedSettingsRow;
+use boomerang_schema::table;
 use boomerang_shard::Request;
 use boomerang_shard::feed::{FeedRequest, FeedRows, find_trim};
 use futures::future::join_all;
@@ -34,7 +32,7 @@ pub(crate) async fn run(
         return std::future::pending().await;
     }
     loop {
-        let Some(settings) = get_row(&deps.store, &Key::feed_settings(GroupId::SYSTEM))? else {
+        let Some(settings) = Key::feed_settings(GroupId::SYSTEM).read(&deps.store)? else {
             tokio::time::sleep(IDLE_POLL_INTERVAL).await;
             continue;
         };
@@ -60,25 +58,19 @@ fn find_requests(
 ) -> Result<Vec<FeedRequest>, StoreError> {
     let store = &deps.store;
     let mut requests = Vec::new();
-    let copy: FeedSettingsRow = get_row(store, &Key::feed_settings(group))?.unwrap_or_default();
+    let copy = Key::feed_settings(group).read(store)?.unwrap_or_default();
     if settings.version > copy.version {
         requests.push(FeedRequest::Configure(settings));
     }
-    let meta: ShardMetaRow = get_row(store, &Key::shard_meta(group))?.unwrap_or_default();
+    let meta = Key::shard_meta(group).read(store)?.unwrap_or_default();
     // Nothing expires while the operator inspects a restored cluster.
     let now_ms = if meta.is_paused() { 0 } else { deps.clock.now_ms() };
     let owned = deps.proposer.slots().owned(group)?;
-    let scan = |from: &Key, until: &Key, limit: usize| store.scan_state(from, until, limit);
-    let (from, until) = Key::feed_range(group);
-    for (key, value) in store.scan_state(&from, &until, usize::MAX)? {
-        let Some((_, Parsed::Feed(FeedKey::Feed(namespace)))) = parse_state(&key) else {
-            return Err(StoreError::corrupt("a history feed", "unexpected key type"));
-        };
-        let feed: FeedRow = codec::decode(&value)?;
+    for (table::Feed { namespace }, feed) in table::Feed::range(group).all_rows(store)? {
         if feed.rollback_ms != meta.rollback_ms {
             requests.push(FeedRequest::MarkRollback(namespace));
         }
-        let rows = FeedRows { group, namespace, rows: store, scan: &scan };
+        let rows = FeedRows { group, namespace, rows: store };
         let bytes_max = shard_share(feed.limits.bytes_max, &owned);
         requests.extend(find_trim(&rows, &feed, bytes_max, now_ms)?.map(FeedRequest::Trim));
     }

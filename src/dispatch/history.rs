@@ -3,14 +3,14 @@
 //! log. Expiry of history by age is routine and is not reported.
 
 use std::collections::HashMap;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use boomerang_base::blocking;
 use boomerang_core::{GroupId, InstantMs, Owner};
-use boomerang_schema::keys::{Key, Parsed, history_hour, parse_state};
-use boomerang_schema::rows::HistoryUseRow;
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::keys::history_hour;
+
+use boomerang_schema::StoreError;
+use boomerang_schema::table;
 use boomerang_store::Store;
 
 use crate::DispatchDeps;
@@ -93,35 +93,19 @@ fn hourly_usage(
     now_ms: InstantMs,
     limit: u64,
 ) -> Result<Vec<(Owner, u64, u64)>, StoreError> {
-    let (from, until) = Key::history_use_hour_range(group, now_ms);
-    let mut usage = Ok(Vec::new());
-    store.visit_state(&from, &until, |(key, value)| {
-        let row = match parse_state(key) {
-            Some((_, Parsed::HistoryUse(owner))) => {
-                codec::decode::<HistoryUseRow>(value).map(|row| (owner, row.ended))
-            }
-            _ => Err(StoreError::corrupt("the history usage range", "unexpected key")),
-        };
-        match (row, &mut usage) {
-            (Ok((owner, ended)), Ok(usage)) => {
-                usage.push((owner, ended, ended.saturating_mul(100) / limit.max(1)))
-            }
-            (Err(error), _) => {
-                usage = Err(error);
-                return ControlFlow::Break(());
-            }
-            (Ok(_), Err(_)) => {}
-        }
-        ControlFlow::Continue(())
-    })?;
-    usage
+    let rows = table::HistoryUse::range(group).hour(now_ms).all_rows(store)?.into_iter();
+    let percent = |ended: u64| ended.saturating_mul(100) / limit.max(1);
+    Ok(rows.map(|(key, row)| (key.owner, row.ended, percent(row.ended))).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use boomerang_core::ClientNumber;
+    use boomerang_schema::codec;
     use boomerang_schema::format::Format;
+    use boomerang_schema::keys::Key;
     use boomerang_schema::overlay::Write;
+    use boomerang_schema::rows::HistoryUseRow;
     use boomerang_store::memory::MemoryDisk;
 
     use super::*;
@@ -137,7 +121,7 @@ mod tests {
             let row = codec::encode(Format::NEWEST, &HistoryUseRow { ended });
             store
                 .write_state([(
-                    Key::history_use(group, hour * HOUR + 7, owner_of(client)),
+                    Key::history_use(group, hour * HOUR + 7, owner_of(client)).into(),
                     Write::Put(row),
                 )])
                 .unwrap();

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use boomerang_core::{DestinationName, DestinationUser, Failure, FailureClass, Policy};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::destinations::DestinationRow;
 use boomerang_store::Store;
 
@@ -32,9 +31,9 @@ impl Resolver {
         let destination = match self.0.get(&key).cloned() {
             Some(destination) => destination,
             None => {
-                let row: Option<DestinationRow> = get_row(store, &key)?;
+                let row = key.read(store)?;
                 let found = row.map(|row| Arc::new(NamedDestination { name: name.clone(), row }));
-                self.0.insert(key, found.clone());
+                self.0.insert(key.into(), found.clone());
                 found
             }
         };

@@ -6,16 +6,14 @@
 //! removed.
 
 use std::convert::Infallible;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_core::{GroupId, IdempotencyHash, InstantMs};
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{DueIndexRow, SenderRow, ShardMetaRow};
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::{Key, history_hour};
+use boomerang_schema::table;
 use boomerang_shard::{DueIndexProbe, Prune, Request};
 use boomerang_store::Store;
 
@@ -46,7 +44,7 @@ pub(crate) async fn run(
     group: GroupId,
     deps: &Arc<DispatchDeps>,
 ) -> Result<Infallible, StoreError> {
-    let mut from = Key::idempotency_expiry_range(group, 0).0;
+    let mut from = Key::first();
     let mut dead_letters = DeadLetterExpiry::new(group, deps);
     let mut runs_from = None;
     let mut history_monitor = HistoryLimitMonitor::new(group);
@@ -62,7 +60,7 @@ pub(crate) async fn run(
         if !Arc::ptr_eq(&owned, &now_owned) {
             // Rows of slots that migrated to this shard may sort before the scan position, so
             // restart the scans.
-            from = Key::idempotency_expiry_range(group, 0).0;
+            from = Key::first();
             dead_letters.restart_scan();
             owned = now_owned;
         }
@@ -112,20 +110,10 @@ pub(crate) fn probe_index_start(
     // scanning. A task scheduled after the scan may precede the row that the scan found. The state
     // machine tracks such tasks only since the last applied probe, so it ignores this result if the
     // number has changed.
-    let meta: ShardMetaRow = get_row(store, &Key::shard_meta(group))?.unwrap_or_default();
-    let from = Key::due_index_from(group, meta.due_index_start.due_ms);
-    let first = store.scan_state(&from, &Key::due_index_end(group), 1)?.pop();
-    let first_ms = match first.as_ref().map(|(key, _)| parse_state(key)) {
-        None => InstantMs::MAX,
-        Some(Some((_, Parsed::DueIndex(due_ms, _)))) => due_ms,
-        Some(other) => {
-            return Err(StoreError::corrupt(
-                "the due-time index",
-                format!("unexpected key {other:?}"),
-            ));
-        }
-    };
+    let meta = Key::shard_meta(group).read(store)?.unwrap_or_default();
     let start = meta.due_index_start;
+    let first = table::DueIndex::range(group).at_least(start.due_ms).first(store)?;
+    let first_ms = first.map_or(InstantMs::MAX, |(key, _)| key.due_ms);
     let unparked_ms = match meta.parked {
         0 => first_ms,
         _ => first_unparked_ms(group, store, start.unparked_ms.max(first_ms))?,
@@ -145,19 +133,12 @@ fn first_unparked_ms(
     store: &Store,
     from_ms: InstantMs,
 ) -> Result<InstantMs, StoreError> {
-    let from = Key::due_index_from(group, from_ms);
-    let until = Key::due_index_end(group);
     let mut found_ms = InstantMs::MAX;
-    store.visit_state(&from, &until, |(key, value)| {
-        if codec::decode::<DueIndexRow>(value).is_ok_and(|row| row.is_parked) {
-            return ControlFlow::Continue(());
+    table::DueIndex::range(group).at_least(from_ms).visit(store, |key, row| {
+        if !row.is_parked {
+            found_ms = key.due_ms;
         }
-        // The window loader reports a corrupt row.
-        found_ms = match parse_state(key) {
-            Some((_, Parsed::DueIndex(due_ms, _))) => due_ms,
-            _ => from_ms,
-        };
-        ControlFlow::Break(())
+        row.is_parked
     })?;
     Ok(found_ms)
 }
@@ -170,41 +151,26 @@ fn find_expired(
     from: &mut Key,
 ) -> Result<Option<Prune>, StoreError> {
     let now_ms = deps.clock.now_ms();
-    let (_, until) = Key::idempotency_expiry_range(group, now_ms);
-    let mut idempotency = Vec::new();
-    let rows = if *from < until {
-        deps.store.scan_state(from, &until, INDEX_ROWS_MAX)?
-    } else {
-        Vec::new()
-    };
+    let expired = table::IdempotencyExpiry::range(group).below(now_ms.saturating_add(1));
+    let rows = expired.start_at(from.clone()).scan(&deps.store, INDEX_ROWS_MAX)?;
     if let Some((key, _)) = rows.first() {
         // Start the next scan at the first row found, in case the removal of these rows fails.
-        *from = Key::from_stored(key.clone());
+        *from = Key::idempotency_expiry(group, key.expires_ms, key.hash).into();
     }
+    let mut idempotency = Vec::new();
     let mut key_count = 0;
-    for (key, value) in rows {
+    for (key, hashes) in rows {
         if key_count > KEYS_MAX {
             break;
         }
-        match parse_state(&key) {
-            Some((_, Parsed::IdempotencyExpiry(expires_ms, first))) => {
-                key_count += codec::decode::<Vec<IdempotencyHash>>(&value)?.len();
-                idempotency.push((expires_ms, first));
-            }
-            other => {
-                return Err(StoreError::corrupt(
-                    "the deduplication expiry index",
-                    format!("unexpected key {other:?}"),
-                ));
-            }
-        }
+        key_count += hashes.len();
+        idempotency.push((key.expires_ms, key.hash));
     }
     // If history is disabled, `history_ms` is 0, so any remaining history is removed immediately.
     let history_before = now_ms.saturating_sub(deps.leader_state.settings().history_ms);
-    let (from, until) = Key::history_range(group, history_before);
-    let has_old_history = from < until && !deps.store.scan_state(&from, &until, 1)?.is_empty();
-    let (from, until) = Key::finished_task_key_range(group, history_before);
-    let has_old_history = has_old_history || !deps.store.scan_state(&from, &until, 1)?.is_empty();
+    let hour_ms = history_hour(history_before);
+    let has_old_history = table::History::range(group).below(hour_ms).first(&deps.store)?.is_some()
+        || table::FinishedTaskKey::range(group).below(hour_ms).first(&deps.store)?.is_some();
     let history_before = if has_old_history { history_before } else { 0 };
     let senders = find_senders(group, deps, now_ms.saturating_sub(SENDER_RETENTION_MS))?;
     let has_expired_data = has_old_history || !idempotency.is_empty() || !senders.is_empty();
@@ -218,28 +184,12 @@ fn find_senders(
     deps: &DispatchDeps,
     before_ms: u64,
 ) -> Result<Vec<(IdempotencyHash, u64)>, StoreError> {
-    let (mut from, until) = Key::sender_range(group);
     let mut senders = Vec::new();
-    loop {
-        let rows = deps.store.scan_state(&from, &until, INDEX_ROWS_MAX)?;
-        for (key, value) in &rows {
-            let row: SenderRow = codec::decode(value)?;
-            match parse_state(key) {
-                Some((_, Parsed::Sender(_))) if row.seen_ms >= before_ms => {}
-                Some((_, Parsed::Sender(sender))) => senders.push((sender, row.seen_ms)),
-                other => {
-                    return Err(StoreError::corrupt(
-                        "the sender range",
-                        format!("unexpected key {other:?}"),
-                    ));
-                }
-            }
+    table::Sender::range(group).visit(&deps.store, |key, row| {
+        if row.seen_ms < before_ms {
+            senders.push((key.hash, row.seen_ms));
         }
-        match rows.last() {
-            Some((last, _)) if rows.len() == INDEX_ROWS_MAX && senders.len() < INDEX_ROWS_MAX => {
-                from = Key::from_stored(last.clone()).join(&[0]);
-            }
-            _ => return Ok(senders),
-        }
-    }
+        senders.len() < INDEX_ROWS_MAX
+    })?;
+    Ok(senders)
 }

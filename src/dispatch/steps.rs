@@ -37,12 +37,9 @@ use boomerang_core::{
 };
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
-use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::workflows::{StepTask, WorkflowTaskKind};
-use boomerang_schema::rows::{
-    ClientRow, CursorRow, Parking, Payload, PolicyRow, TaskKind, TaskRow,
-};
+use boomerang_schema::rows::{CursorRow, Parking, Payload, TaskKind, TaskRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{CatchUp, Park, Plan, Request, Settle};
 use boomerang_store::Store;
@@ -878,10 +875,11 @@ fn read(
 ) -> Result<Vec<Option<Box<ReadyTask>>>, StoreError> {
     let uncached_ids =
         due.iter().zip(&cached).filter(|(_, row)| row.is_none()).map(|((_, id), _)| *id);
-    let tasks = uncached_ids.clone().map(|id| Key::task(group, id));
+    let tasks = uncached_ids.clone().map(|id| Key::task(group, id).into());
     // Read task rows and cursors atomically. A task cancelled between two reads would appear
     // without its cursor, as if at its first occurrence.
-    let keys: Vec<Key> = tasks.chain(uncached_ids.map(|id| Key::cursor(group, id))).collect();
+    let keys: Vec<Key> =
+        tasks.chain(uncached_ids.map(|id| Key::cursor(group, id).into())).collect();
     let mut tasks = if keys.is_empty() { Vec::new() } else { store.get_state_many(&keys)? };
     let cursors = tasks.split_off(keys.len() / 2);
     let mut stored_rows = tasks.into_iter().zip(cursors);
@@ -937,7 +935,7 @@ fn with_client_callback(
     task: &TaskRow,
     policy: Arc<Policy>,
 ) -> Result<Arc<Policy>, StoreError> {
-    let client: Option<ClientRow> = get_row(store, &Key::client(task.client.as_str()))?;
+    let client = Key::client(task.client.as_str()).read(store)?;
     let client_policy =
         client.filter(|client| client.number == task.owner.client).and_then(|client| client.policy);
     Ok(client_policy.map_or(policy.clone(), |client_policy| {
@@ -961,8 +959,7 @@ impl PolicyCache {
         if let Some(policy) = self.0.get(&id) {
             return Ok(Some(policy.clone()));
         }
-        let Some(bytes) = store.get_state(&Key::policy(group, id))? else { return Ok(None) };
-        let row: PolicyRow = codec::decode(&bytes)?;
+        let Some(row) = Key::policy(group, id).read(store)? else { return Ok(None) };
         if self.0.len() >= POLICIES_MAX {
             self.0.clear();
         }
@@ -974,6 +971,7 @@ impl PolicyCache {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_schema::rows::PolicyRow;
     use std::time::Duration;
 
     use boomerang_base::clock::ManualClock;
@@ -1036,12 +1034,7 @@ mod tests {
                 tasks: 1,
                 policy: Policy { callback, retry: Retry::default(), dead_letter: None },
             };
-            store
-                .write_state([(
-                    Key::policy(GROUP, POLICY),
-                    Write::Put(codec::encode(Format::NEWEST, &policy)),
-                )])
-                .unwrap();
+            store.write_state([Key::policy(GROUP, POLICY).put(Format::NEWEST, &policy)]).unwrap();
             let (receiver, _) = leader_state.become_leader(GROUP, TERM).unwrap();
             leader_state
                 .in_term(GROUP, TERM, |led| Some(led.timers.extend_window((InstantMs::MAX, None))))
@@ -1083,9 +1076,7 @@ mod tests {
                 headers: None,
                 schedule: None,
             };
-            let rows = ids
-                .iter()
-                .map(|id| (Key::task(GROUP, *id), Write::Put(codec::encode(Format::NEWEST, &row))));
+            let rows = ids.iter().map(|id| Key::task(GROUP, *id).put(Format::NEWEST, &row));
             self.store.write_state(rows).unwrap();
             let meta = ShardMetaRow { watermark_ms: InstantMs::MAX, ..ShardMetaRow::default() };
             let scheduled: Vec<Effect> = ids
@@ -1154,7 +1145,7 @@ mod tests {
                 codec::encode(Format::NEWEST, &CursorRow { due_ms: NOW_MS + 1_000, ..cursor });
             fixture
                 .store
-                .write_state([(Key::cursor(GROUP, waiting_id), Write::Put(later))])
+                .write_state([(Key::cursor(GROUP, waiting_id).into(), Write::Put(later))])
                 .unwrap();
             if was_held {
                 fixture.leader_state.hold(GROUP, TERM, waiting_id);

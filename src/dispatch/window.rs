@@ -15,7 +15,6 @@
 //! scan, or through both, with the same result.
 
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,10 +23,9 @@ use boomerang_base::events::{EventTarget, EventType};
 use boomerang_core::{GroupId, InstantMs};
 use boomerang_faults::Fault;
 use boomerang_raft::Group;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{DueIndexRow, ShardMetaRow};
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::table;
 use boomerang_store::Store;
 use openraft::rt::WatchReceiver as _;
 use openraft::{ReadPolicy, ServerState};
@@ -253,45 +251,30 @@ impl WindowLoader {
         let loaded =
             leader_state.in_term(group, term, |led| Some(led.timers.extend_window(until)))?;
         let from = match loaded {
-            (due_ms, None) => Key::due_index_from(group, due_ms),
-            (due_ms, Some(id)) => Key::due_index(group, due_ms, id),
+            (due_ms, None) => table::DueIndex::range(group).at_least(due_ms).from,
+            (due_ms, Some(id)) => Key::due_index(group, due_ms, id).into(),
         };
         Some(Self { group, term, from, until, rows_max })
     }
 
     /// Reads the next chunk from the current state. Skips parked tasks.
     pub fn read(&self, store: &Store) -> Result<Vec<(InstantMs, Timer)>, StoreError> {
-        let until = Key::due_index_from(self.group, self.until.0);
         // Skip the tombstones before the recorded start of the index. A task may still be scheduled
         // for a time before that start. If it is due within the window, `apply` inserts it into the
         // wheel, so this scan need not find it.
-        let meta: Option<ShardMetaRow> = get_row(store, &Key::shard_meta(self.group))?;
-        let index_start =
-            Key::due_index_from(self.group, meta.unwrap_or_default().due_index_start.unparked_ms);
-        let from = index_start.max(self.from.clone());
-        if from >= until {
-            return Ok(Vec::new());
-        }
-        let timer = |key: &[u8], value: &[u8]| match parse_state(key) {
-            Some((_, Parsed::DueIndex(due_ms, id))) => {
-                let row: DueIndexRow = codec::decode(value)?;
-                let timer = Timer::in_subqueue(id, row.client, row.subqueue);
-                Ok((!row.is_parked).then_some((due_ms, timer)))
-            }
-            other => {
-                Err(StoreError::corrupt("the due-time index", format!("unexpected key {other:?}")))
-            }
-        };
+        let meta = Key::shard_meta(self.group).read(store)?;
+        let range = table::DueIndex::range(self.group)
+            .at_least(meta.unwrap_or_default().due_index_start.unparked_ms)
+            .below(self.until.0)
+            .start_at(self.from.clone());
         let mut timers = Vec::new();
-        let mut result = Ok(());
-        store.visit_state(&from, &until, |(key, value)| {
-            result = timer(key, value).map(|found| timers.extend(found));
-            match result.is_ok() && timers.len() < self.rows_max {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
+        range.visit(store, |key, row| {
+            if !row.is_parked {
+                timers.push((key.due_ms, Timer::in_subqueue(key.id, row.client, row.subqueue)));
             }
+            timers.len() < self.rows_max
         })?;
-        result.map(|()| timers)
+        Ok(timers)
     }
 
     pub fn load(&mut self, leader_state: &LeaderState, rows: &[(InstantMs, Timer)]) -> LoadStatus {
@@ -303,7 +286,7 @@ impl WindowLoader {
             (Some(true), Some((due_ms, timer))) => {
                 // The next chunk starts at this chunk's last row. If that row's timer has fired in
                 // the meantime, it is queued twice but dispatched once.
-                self.from = Key::due_index(self.group, *due_ms, timer.id);
+                self.from = Key::due_index(self.group, *due_ms, timer.id).into();
                 LoadStatus::More
             }
             (Some(false), _) => LoadStatus::Full,

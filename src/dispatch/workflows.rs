@@ -8,9 +8,9 @@ use boomerang_base::metrics::Metrics;
 use boomerang_core::{GroupId, InstantMs, Tags};
 use boomerang_raft::Observer;
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::workflows::RunPrefix;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::ShardMetaRow;
+use boomerang_schema::table;
 use boomerang_shard::workflows::{RunRequest, RunUpdate};
 use boomerang_shard::{Effect, Request};
 use boomerang_workflow::StepState;
@@ -93,21 +93,15 @@ pub(crate) async fn prune_expired(
     deps: &DispatchDeps,
     from: &mut Option<Key>,
 ) -> Result<bool, StoreError> {
-    let (first, _) = Key::run_range(group, RunPrefix::Expiries);
-    let until = first.join(&deps.clock.now_ms().to_be_bytes());
-    let start = from.take().filter(|from| *from < until).unwrap_or(first);
-    let rows = blocking::in_place(|| deps.store.scan_state(&start, &until, PRUNE_BATCH_MAX))?;
-    *from = rows.first().map(|(key, _)| Key::from_stored(key.clone()));
-    let mut proposals = Vec::new();
-    for (key, _) in &rows {
-        if let Some((_, Parsed::Run(key))) = parse_state(key)
-            && let Some(id) = key.run()
-        {
-            proposals.push(deps.proposer.submit_and_wait(
-                group,
-                Proposal::Plain(Request::Run(Box::new(RunRequest::Prune(id)))),
-            ));
-        }
+    let mut range = table::RunExpiry::range(group).below(deps.clock.now_ms());
+    if let Some(from) = from.take().filter(|from| *from < range.until) {
+        range.from = from;
     }
+    let rows = blocking::in_place(|| range.scan(&deps.store, PRUNE_BATCH_MAX))?;
+    *from = rows.first().map(|(key, ())| Key::run_expiry(group, key.at_ms, key.id).into());
+    let proposals = rows.iter().map(|(key, ())| {
+        let request = Request::Run(Box::new(RunRequest::Prune(key.id)));
+        deps.proposer.submit_and_wait(group, Proposal::Plain(request))
+    });
     Ok(join_all(proposals).await.iter().any(Result::is_ok))
 }

@@ -15,7 +15,7 @@ use boomerang_base::flags::{InvalidFlag, invalid_flag};
 use boomerang_base::threads::lower_priority;
 use boomerang_cli::HelpFiles;
 use boomerang_log::{LogFormat, Logger, exit_with_usage};
-use boomerang_raft::inspect::{InspectOptions, inspect};
+
 use boomerang_server::rest::panel::flags::EmbeddedFiles;
 use boomerang_store::data_dir::Identity;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -26,6 +26,8 @@ use tracing_subscriber::EnvFilter;
 
 use crate::config_check::{self, ConfigCommand};
 use crate::doctor::{self, DoctorOptions};
+
+use crate::inspect::{InspectOptions, inspect};
 use crate::log_writer::LogWriter;
 use crate::lost_quorum::{self, RecoverOptions};
 use crate::repair::{Repair, restart_process};
@@ -118,8 +120,8 @@ Summarize the directory:
   boomerang inspect /var/lib/boomerang
 Show the log, members, vote, rows and digest of one shard:
   boomerang inspect /var/lib/boomerang --shard 3
-Show the rows and log entries of one task:
-  boomerang inspect /var/lib/boomerang --task 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+Show the rows of one task:
+  boomerang inspect /var/lib/boomerang --rows | grep 01a1fcdf-d301-7000-838b-2ee828ed8c5d
 List the unreadable rows of a shard:
   boomerang inspect /var/lib/boomerang --rows --shard 3 | grep ' ? '
 Print the digests, to compare with another node:

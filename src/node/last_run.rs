@@ -18,8 +18,7 @@ use boomerang_core::time_format::format_instant;
 use boomerang_raft::Groups;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::ShardMetaRow;
+
 use boomerang_store::Store;
 use serde::{Deserialize, Serialize};
 
@@ -107,7 +106,7 @@ pub(crate) fn check_clock_against_store(
 fn latest_write_ms(store: &Store, groups: &Groups) -> Result<InstantMs, StoreError> {
     let mut latest_ms = 0;
     for group in groups.all() {
-        let meta: Option<ShardMetaRow> = get_row(store, &Key::shard_meta(group.id))?;
+        let meta = Key::shard_meta(group.id).read(store)?;
         latest_ms = latest_ms.max(meta.map_or(0, |meta| meta.now_ms));
     }
     Ok(latest_ms)

@@ -268,7 +268,10 @@ mod tests {
             .0;
         for index in 0..ROWS {
             store
-                .write_log(vec![LogWrite::Put(Key::log_entry(GroupId(1), index), vec![7; 100])])
+                .write_log(vec![LogWrite::Put(
+                    Key::log_entry(GroupId(1), index).into(),
+                    vec![7; 100],
+                )])
                 .unwrap();
         }
         store.sync_log().unwrap();
@@ -299,7 +302,7 @@ mod tests {
             assert!(opened.damaged && rows(&opened.store) == 0, "the store should be reset");
             opened
                 .store
-                .write_log(vec![LogWrite::Put(Key::log_entry(GroupId(1), 0), vec![1])])
+                .write_log(vec![LogWrite::Put(Key::log_entry(GroupId(1), 0).into(), vec![1])])
                 .unwrap();
             opened.store.sync_log().unwrap();
             drop(opened);

@@ -14,11 +14,9 @@ use boomerang_core::time_format::{format_duration, format_instant};
 use boomerang_core::{ClientId, InstantMs};
 use boomerang_raft::identity::ClusterId;
 use boomerang_raft::restore::adopt_groups;
-use boomerang_schema::codec;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::{self, get_row};
-use boomerang_schema::rows::{AccessMetaRow, AuditRow, ClientRow};
+use boomerang_schema::rows::{AccessMetaRow, AuditRow, ClientRow, Redacted};
 use boomerang_service::audit::node_entry;
 use boomerang_service::auth::authenticator::{PASSWORD_BYTES_MAX, random_bytes};
 use boomerang_service::auth::hash_password;
@@ -154,12 +152,12 @@ fn set_admin_password(
 ) -> Result<(), CommandError> {
     let Some(password) = password else { return Ok(()) };
     let key = Key::client(ClientId::ADMIN);
-    let Some(admin) = get_row::<ClientRow>(store, &key)? else {
+    let Some(admin) = key.read(store)? else {
         let reason = "the backup has no 'admin' client; use 'boomerang serve --admin-password'";
         return Err(invalid_flag("--new-admin-password", reason).into());
     };
-    let admin = ClientRow { password_hash: hash_password(password), ..admin };
-    store.write_state([(key, overlay::Write::Put(codec::encode(format, &admin)))])?;
+    let admin = ClientRow { password_hash: Redacted(hash_password(password)), ..admin };
+    store.write_state([key.put(format, &admin)])?;
     Ok(())
 }
 
@@ -174,13 +172,13 @@ fn add_audit_entry(
     let note = format!("a backup taken at {taken}{password}");
     let at_ms = wall_ms();
     let entry = AuditRow { at_ms, ..node_entry("cluster.restore", backup.url(), note) };
-    let meta: AccessMetaRow = get_row(store, &Key::access_meta())?.unwrap_or_default();
+    let meta = Key::access_meta().read(store)?.unwrap_or_default();
     // Entry numbers start at 1.
     let number = meta.audit_next.max(1);
     let meta = AccessMetaRow { audit_next: number.saturating_add(1), ..meta };
     store.write_state([
-        (Key::audit(number), overlay::Write::Put(codec::encode(format, &entry))),
-        (Key::access_meta(), overlay::Write::Put(codec::encode(format, &meta))),
+        Key::audit(number).put(format, &entry),
+        Key::access_meta().put(format, &meta),
     ])?;
     Ok(())
 }
@@ -195,10 +193,10 @@ fn adopt(
     let now_ms = wall_ms();
     let shards = manifest.initial_shards;
     let cookie_secret = random_bytes(CLUSTER_SECRET_BYTES);
-    let read_row = |key: &Key| store.get_state(key);
+
     store.write_log(vec![identity::to_write(cluster_id)])?;
     adopt_groups(store, node_id, shards, |group| {
-        boomerang_shard::restored_rows(group, shards, now_ms, &cookie_secret, &read_row)
+        boomerang_shard::restored_rows(group, shards, now_ms, &cookie_secret, store)
     })?;
     Ok(())
 }

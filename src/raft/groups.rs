@@ -33,9 +33,10 @@ use boomerang_core::{GroupId, SHARDS_MAX};
 use boomerang_faults::Fault;
 use openraft::alias::WatchReceiverOf;
 
-use boomerang_schema::keys::{Key, parse_log};
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Write;
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::table::LogKey;
 use boomerang_store::formats::Formats;
 use boomerang_store::reclaim::Reclaimer;
 use boomerang_store::writer::Writer;
@@ -524,8 +525,8 @@ fn stored_groups(store: &Store) -> Result<Vec<GroupId>, StoreError> {
     let until = Key::log_end(GroupId(SHARDS_MAX));
     let mut groups = Vec::new();
     while let Some((key, _)) = store.scan_log(&from, &until, 1)?.pop() {
-        let (group, _) =
-            parse_log(&key).ok_or_else(|| StoreError::corrupt("the log", "unrecognized key"))?;
+        let (group, _) = LogKey::parse(&key)
+            .ok_or_else(|| StoreError::corrupt("the log", "unrecognized key"))?;
         groups.push(group);
         from = Key::log_vote(GroupId(group.0 + 1));
     }
@@ -626,8 +627,7 @@ impl Groups {
             if deps.store.get_log(&Key::log_retired(id))?.is_some() {
                 erase(&deps.store, id).await?;
             }
-            if let Some(bytes) = deps.store.get_log(&Key::log_replica(id))? {
-                let replica: ReplicaId = codec::decode(&bytes)?;
+            if let Some(replica) = deps.store.read_log(&Key::log_replica(id))? {
                 if deps.store.get_log(&Key::log_lost(id))?.is_some() {
                     lost.insert(id, read_lost(&deps.writer, id, replica).await?);
                 } else {
@@ -691,8 +691,7 @@ impl Groups {
         // Erase anything left by an incomplete removal of an earlier replica. Otherwise the new
         // replica would inherit the earlier replica's vote.
         let store = &self.inner.deps.store;
-        let row = store.get_log(&Key::log_replica(id))?;
-        let stored_replica = row.map(|bytes| codec::decode::<ReplicaId>(&bytes)).transpose()?;
+        let stored_replica = store.read_log(&Key::log_replica(id))?;
         if store.get_log(&Key::log_retired(id))?.is_some()
             || stored_replica.is_some_and(|stored| stored != replica)
         {
@@ -720,7 +719,7 @@ impl Groups {
         let store = &self.inner.deps.store;
         // Write the removal marker first. If the node crashes before the data is erased, the next
         // start finds the marker and completes the removal.
-        let marker = LogWrite::Put(Key::log_retired(id), Vec::new());
+        let marker = LogWrite::Put(Key::log_retired(id).into(), Vec::new());
         self.write_log(id, vec![marker], "remove its replica").await?;
         if !Fault::LeakReplicaData.is_on() {
             erase(store, id).await?;
@@ -749,7 +748,7 @@ impl Groups {
         let mut groups = self.all();
         groups.retain(|group| only.is_none_or(|ids| ids.contains(&group.id)));
         for group in &groups {
-            writes.push(LogWrite::Put(Key::log_lost(group.id), Vec::new()));
+            writes.push(LogWrite::Put(Key::log_lost(group.id).into(), Vec::new()));
         }
         self.write_log(GroupId::SYSTEM, writes, "mark this node's replicas as lost").await?;
         for group in groups {
@@ -983,7 +982,7 @@ impl Groups {
     /// Persists the replica ID. This must happen before the replica can vote.
     async fn write_replica(&self, id: GroupId, replica: ReplicaId) -> Result<(), GroupError> {
         let format = self.inner.deps.store.formats().write_format();
-        let row = LogWrite::Put(Key::log_replica(id), codec::encode(format, &replica));
+        let row = LogWrite::put(Key::log_replica(id), format, &replica);
         self.write_log(id, vec![row], "store its replica id").await
     }
 

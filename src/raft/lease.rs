@@ -46,9 +46,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_core::locks::{Mutex, MutexGuard};
+use boomerang_schema::StoreError;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
-use boomerang_schema::{StoreError, codec};
 use boomerang_store::{LogWrite, Store};
 use tokio::time::Instant;
 
@@ -57,17 +57,14 @@ use crate::{FailoverTimeout, LEASE_MIN};
 
 /// The longest lease that an earlier run of this node may have granted.
 pub fn stored_lease(store: &Store) -> Result<Duration, StoreError> {
-    match store.get_log(&Key::log_lease())? {
-        Some(bytes) => Ok(Duration::from_millis(codec::decode::<u64>(&bytes)?)),
-        None => Ok(LEASE_MIN),
-    }
+    Ok(store.read_log(&Key::log_lease())?.map_or(LEASE_MIN, Duration::from_millis))
 }
 
 /// Sets the [`stored_lease`]. It must be raised before a longer lease is granted, and may be
 /// lowered once the longer grants have expired.
 pub fn stored_lease_write(failover: FailoverTimeout) -> LogWrite {
     let lease_ms = u64::from(failover.lease_ms());
-    LogWrite::Put(Key::log_lease(), codec::encode(Format::OLDEST, &lease_ms))
+    LogWrite::put(Key::log_lease(), Format::OLDEST, &lease_ms)
 }
 
 /// One replica's lease grant to its leader. Clones share the same state.

@@ -3,8 +3,8 @@
 //! A log entry holds an encoded [`boomerang_shard::Batch`], which [`state_machine`] passes to
 //! [`boomerang_shard::apply`]. Higher layers propose to a [`Group`] and learn of applied entries
 //! through an [`Observer`]. One [`ticker`] drives the heartbeats and elections of all groups, and
-//! [`lease`] bounds how long a leader may act without hearing from a quorum. [`inspect`] decodes a
-//! replica's log and state.
+//! [`lease`] bounds how long a leader may act without hearing from a quorum. A [`digest`] shows
+//! whether two replicas are identical.
 //!
 //! The Raft log is also the write-ahead log of the state, which requires these invariants:
 //!
@@ -21,6 +21,7 @@
 //!   [`Groups::mark_lost`]). Only an operator can reuse its data, under a new ID ([`recover`]).
 
 pub mod dial;
+pub mod digest;
 mod disk_space;
 mod failover;
 pub mod flags;
@@ -28,7 +29,7 @@ pub mod gate;
 pub mod groups;
 mod heartbeats;
 pub mod identity;
-pub mod inspect;
+
 mod leadership_gate;
 mod leadership_log;
 mod lease;

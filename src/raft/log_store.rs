@@ -19,9 +19,9 @@ use std::time::Duration;
 
 use boomerang_core::locks::{Mutex, MutexGuard};
 use boomerang_core::{GroupId, InstantMs};
-use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::Applied;
+use boomerang_schema::rows::raft::VoteRow;
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::Batch;
 use boomerang_store::writer::Writer;
@@ -37,8 +37,7 @@ use tokio::time::Instant;
 use crate::lease::LeaseGrant;
 use crate::log_retention::LogSegments;
 use crate::types::{
-    Command, LogEntry, LogId, TypeConfig, Vote, VoteRow, decode_entry, encode_entry, log_id,
-    term_of,
+    Command, LogEntry, LogId, TypeConfig, Vote, decode_entry, encode_entry, log_id, term_of, vote,
 };
 
 /// Cache size per group. Enough for the entries being replicated, and small relative to other
@@ -178,9 +177,8 @@ impl LogStore {
 
     /// Returns this replica's lease grant, initialized with the term of its stored vote.
     pub fn grant(&self) -> Result<LeaseGrant, StoreError> {
-        let vote: Option<VoteRow> = self.read(&Key::log_vote(self.group))?;
-        if let Some(vote) = vote {
-            self.grant.record_vote_term(Vote::from(vote).leader_id.term);
+        if let Some(vote) = self.store.read_log(&Key::log_vote(self.group))? {
+            self.grant.record_vote_term(vote.term);
         }
         Ok(self.grant.clone())
     }
@@ -251,7 +249,7 @@ impl LogStore {
         let until_key = if until == u64::MAX {
             Key::log_end(self.group)
         } else {
-            Key::log_entry(self.group, until)
+            Key::log_entry(self.group, until).into()
         };
         let rows =
             self.store.scan_log(&Key::log_entry(self.group, from), &until_key, CHUNK_ENTRIES)?;
@@ -340,15 +338,11 @@ impl LogStore {
         }
     }
 
-    fn read<T: Stored>(&self, key: &Key) -> Result<Option<T>, StoreError> {
-        self.store.get_log(key)?.map(|bytes| codec::decode(&bytes)).transpose()
-    }
-
     pub fn last_purged(&self) -> Result<Option<LogId>, StoreError> {
         if let Some(purged) = self.cache().purged {
             return Ok(Some(purged));
         }
-        let row: Option<Applied> = self.read(&Key::log_purged(self.group))?;
+        let row = self.store.read_log(&Key::log_purged(self.group))?;
         Ok(row.map(|row| log_id(row.term, row.index)))
     }
 
@@ -365,8 +359,7 @@ impl LogStore {
         if durable.is_some_and(|durable| durable.index >= index) {
             return Ok(());
         }
-        let bytes = self.store.get_state(&Key::applied(self.group))?;
-        let applied: Option<Applied> = bytes.map(|bytes| codec::decode(&bytes)).transpose()?;
+        let applied = Key::applied(self.group).read(&self.store)?;
         if applied.is_some_and(|applied| applied.index >= index) {
             self.store.flush_state(true)?;
         }
@@ -455,8 +448,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        let row: Option<VoteRow> = self.read(&Key::log_vote(self.group))?;
-        Ok(row.map(Vote::from))
+        let row = self.store.read_log(&Key::log_vote(self.group))?;
+        Ok(row.map(|row| vote(row.term, row.voted_for, row.committed)))
     }
 }
 
@@ -488,8 +481,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         // Must come first: from here on, no lease may be granted to the leader of an earlier term.
         self.grant.record_vote_term(vote.leader_id.term);
-        let value = codec::encode(self.store.formats().write_format(), &VoteRow::from(vote));
-        let row = LogWrite::Put(Key::log_vote(self.group), value);
+        let leader = vote.leader_id;
+        let row =
+            VoteRow { term: leader.term, voted_for: leader.voted_for, committed: vote.committed };
+        let row =
+            LogWrite::put(Key::log_vote(self.group), self.store.formats().write_format(), &row);
         self.writer.write_log(vec![row]).await.map_err(io::Error::other)
     }
 
@@ -507,7 +503,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let rows = entries.iter().map(|entry| {
             let row = encode_entry(entry);
             bytes += row.len() as u64;
-            LogWrite::Put(Key::log_entry(self.group, entry.index()), row)
+            LogWrite::Put(Key::log_entry(self.group, entry.index()).into(), row)
         });
         let rows = rows.collect();
         let last = {
@@ -533,8 +529,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let from = last_log_id.map_or(0, |id| id.index + 1);
-        let range =
-            LogWrite::DeleteRange(Key::log_entry(self.group, from), Key::log_end(self.group));
+        let range = LogWrite::DeleteRange(
+            Key::log_entry(self.group, from).into(),
+            Key::log_end(self.group),
+        );
         self.writer.write_log(vec![range]).await.map_err(io::Error::other)?;
         // Clear the cache only after the deletion is written, because by then the callbacks of all
         // earlier appends have run. Otherwise a late callback for a truncated entry could wrongly
@@ -559,11 +557,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         );
         let first = previous.map_or(0, |previous| previous.index + 1);
         let range = LogWrite::DeleteRange(
-            Key::log_entry(self.group, first),
-            Key::log_entry(self.group, purged.index + 1),
+            Key::log_entry(self.group, first).into(),
+            Key::log_entry(self.group, purged.index + 1).into(),
         );
         // Written in one batch with the deletion, so the two are atomic.
-        let marker = LogWrite::Put(Key::log_purged(self.group), marker);
+        let marker = LogWrite::Put(Key::log_purged(self.group).into(), marker);
         // Not awaited, because that would block openraft's appends. If a crash loses the write, the
         // purge is repeated. If the write fails, the next append fails too.
         self.writer.append(vec![marker, range], |_| {});

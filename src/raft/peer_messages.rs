@@ -17,8 +17,8 @@ use openraft::raft::{
 use crate::log_store::REPLICATED_BYTES_MAX;
 use crate::types;
 use crate::types::{
-    LogEntry, LogId, Membership, MembershipRow, ReplicaId, SnapshotMeta, StoredMembership,
-    TypeConfig, Vote, decode_entry, encode_entry, log_id, term_of,
+    LogEntry, LogId, Membership, ReplicaId, SnapshotMeta, StoredMembership, TypeConfig, Vote,
+    decode_entry, encode_entry, log_id, term_of,
 };
 
 /// Maximum size of a message from a peer. It is far above [`REPLICATED_BYTES_MAX`] because an
@@ -221,7 +221,7 @@ pub fn to_snapshot_header(
         to: Some(to),
         vote: Some(to_vote(vote)),
         last_log_id: meta.last_log_id.as_ref().map(to_log_id),
-        membership: codec::encode(Format::OLDEST, &MembershipRow::from(membership)).into(),
+        membership: codec::encode(Format::OLDEST, &types::to_membership_row(membership)).into(),
         membership_log_id: meta.last_membership.log_id().as_ref().map(to_log_id),
     }
 }
@@ -237,10 +237,9 @@ pub fn from_snapshot_header(
             format!("{last_log_id} has a later term than vote {vote}"),
         ));
     }
-    let row: MembershipRow = codec::decode(&header.membership)
+    let membership = codec::decode(&header.membership)
+        .and_then(types::from_membership_row)
         .map_err(|error| Malformed::new("membership", error.to_string()))?;
-    let membership =
-        row.into_membership().map_err(|error| Malformed::new("membership", error.to_string()))?;
     let membership_log_id = header.membership_log_id.map(from_log_id);
     if membership_log_id.is_some_and(|id| id > last_log_id) {
         return Err(Malformed::new("membership_log_id", "is later than last_log_id"));

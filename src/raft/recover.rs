@@ -10,10 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use boomerang_core::{GroupId, InstantMs};
+use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::{Overlay, get_row};
-use boomerang_schema::rows::{Applied, OwnedRow, ShardMetaRow, SlotsRow};
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::overlay::Overlay;
+use boomerang_schema::rows::raft::VoteRow;
+use boomerang_schema::rows::{Applied, OwnedRow, SlotsRow};
 use boomerang_shard::{Batch, MigrationStep, Request};
 use boomerang_store::{LogWrite, Store};
 use openraft::entry::{Entry, EntryPayload};
@@ -22,8 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::groups::Groups;
 use crate::state_machine::decode_membership;
 use crate::types::{
-    Command, LogEntry, Member, Membership, ReplicaId, Vote, VoteRow, decode_entry, encode_entry,
-    log_id, term_of, vote,
+    Command, LogEntry, Member, Membership, ReplicaId, decode_entry, encode_entry, log_id, term_of,
 };
 
 const ENTRIES_PER_READ: usize = 64;
@@ -95,7 +95,7 @@ fn survey_replica(
         Some(bytes) => decode_membership(&bytes)?.membership().clone(),
         None => Membership::default(),
     };
-    let mut meta: ShardMetaRow = get_row(store, &Key::shard_meta(id))?.unwrap_or_default();
+    let mut meta = Key::shard_meta(id).read(store)?.unwrap_or_default();
     // These changes are never stored.
     let mut rows = Overlay::new(store);
     let is_leader = group.as_ref().is_some_and(|group| group.leads(Duration::ZERO).is_some());
@@ -157,7 +157,7 @@ fn ownership_change(mut request: Request) -> Option<Request> {
 }
 
 fn applied(store: &Store, id: GroupId) -> Result<Option<LogPosition>, StoreError> {
-    let row: Option<Applied> = get_row(store, &Key::applied(id))?;
+    let row = Key::applied(id).read(store)?;
     Ok(row.map(|row| (row.term, row.index)))
 }
 
@@ -173,9 +173,7 @@ pub(crate) fn last_log(store: &Store, id: GroupId) -> Result<Option<LogPosition>
 }
 
 fn voted_term(store: &Store, id: GroupId) -> Result<u64, StoreError> {
-    let bytes = store.get_log(&Key::log_vote(id))?;
-    let row: Option<VoteRow> = bytes.map(|bytes| codec::decode(&bytes)).transpose()?;
-    Ok(row.map_or(0, |row| Vote::from(row).leader_id.term))
+    Ok(store.read_log(&Key::log_vote(id))?.map_or(0, |vote| vote.term))
 }
 
 /// The log writes that revive a replica, which must be stopped. They must be stored atomically.
@@ -189,7 +187,7 @@ pub(crate) fn revival_writes(
     let format = store.formats().write_format();
     let put_entry = |term: u64, index: u64, payload| {
         let entry: LogEntry = Entry { log_id: log_id(term, index), payload };
-        LogWrite::Put(Key::log_entry(id, index), encode_entry(&entry))
+        LogWrite::Put(Key::log_entry(id, index).into(), encode_entry(&entry))
     };
     let (last_term, last_index) = last_log.unwrap_or((0, 0));
     let mut writes = Vec::new();
@@ -199,8 +197,8 @@ pub(crate) fn revival_writes(
         // The replica may have stopped between installing a snapshot and purging its log. The new
         // entries must not follow a gap.
         let purged = Applied { term: last_term, index: last_index };
-        writes.push(LogWrite::DeleteRange(Key::log_entry(id, 0), Key::log_end(id)));
-        writes.push(LogWrite::Put(Key::log_purged(id), codec::encode(format, &purged)));
+        writes.push(LogWrite::DeleteRange(Key::log_entry(id, 0).into(), Key::log_end(id)));
+        writes.push(LogWrite::put(Key::log_purged(id), format, &purged));
     }
     let term = term_above.max(last_term).max(voted_term(store, id)?) + 1;
     let members = BTreeMap::from([(replica, Member { node_id })]);
@@ -208,13 +206,13 @@ pub(crate) fn revival_writes(
         .expect("the only voter is a member");
     let batch = Batch { format, now_ms, requests, ..Batch::default() };
     // The vote is not committed, so the replica starts by winning the next term.
-    let vote_row = VoteRow::from(&vote(term, replica, false));
+    let vote_row = VoteRow { term, voted_for: replica, committed: false };
     writes.extend([
         put_entry(term, last_index + 1, EntryPayload::Membership(membership)),
         put_entry(term, last_index + 2, EntryPayload::Normal(Command(batch.encode(0)))),
-        LogWrite::Put(Key::log_vote(id), codec::encode(format, &vote_row)),
-        LogWrite::Put(Key::log_replica(id), codec::encode(format, &replica)),
-        LogWrite::DeleteRange(Key::log_lost(id), Key::log_lost(id).join(&[0])),
+        LogWrite::put(Key::log_vote(id), format, &vote_row),
+        LogWrite::put(Key::log_replica(id), format, &replica),
+        LogWrite::DeleteRange(Key::log_lost(id).into(), Key::log_lost(id).join(&[0])),
     ]);
     Ok(writes)
 }

@@ -7,16 +7,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use boomerang_core::{GroupId, SHARDS_MAX};
+use boomerang_schema::StoreError;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::{Write, get_row};
-use boomerang_schema::rows::{Applied, SlotsRow};
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::overlay::Write;
+use boomerang_schema::rows::Applied;
+use boomerang_schema::rows::raft::VoteRow;
 use boomerang_store::{LogWrite, Store};
 
 use crate::groups::FIRST_REPLICA;
-use crate::state_machine::{encode_membership, from_row};
-use crate::types::{Member, Membership, VoteRow, vote};
+use crate::state_machine::{from_row, put_membership};
+use crate::types::{Member, Membership};
 
 /// The last applied entry given to a shard that had just been added and had applied nothing yet.
 const FIRST_APPLIED: Applied = Applied { term: 1, index: 1 };
@@ -27,9 +28,9 @@ pub fn adopt_groups(
     store: &Store,
     node_id: u64,
     initial_shards: u16,
-    rewrite: impl Fn(GroupId) -> Result<Vec<(Key, Vec<u8>)>, StoreError>,
+    rewrite: impl Fn(GroupId) -> Result<Vec<(Key, Write)>, StoreError>,
 ) -> Result<(), StoreError> {
-    let slots: Option<SlotsRow> = get_row(store, &Key::slots())?;
+    let slots = Key::slots().read(store)?;
     let shards = slots.as_ref().map_or(initial_shards, |slots| slots.shards);
     if !(initial_shards..=SHARDS_MAX).contains(&shards) {
         return Err(StoreError::corrupt("the backup", "its shard count is out of range"));
@@ -40,7 +41,7 @@ pub fn adopt_groups(
     // Every release that can read the rest of the state can read this format.
     let format = Format::OLDEST;
     for group in (0..=shards).map(GroupId) {
-        let applied = match get_row::<Applied>(store, &Key::applied(group))? {
+        let applied = match Key::applied(group).read(store)? {
             Some(applied) => applied,
             None if group.0 > initial_shards && !owners.contains(&group) => FIRST_APPLIED,
             None => {
@@ -50,19 +51,18 @@ pub fn adopt_groups(
         let members = BTreeMap::from([(replica, Member { node_id })]);
         let membership = Membership::new(vec![BTreeSet::from([replica])], members)
             .expect("the only voter is a member");
-        let membership = encode_membership(format, from_row(applied), &membership);
+
         store.write_state([
-            (Key::applied(group), Write::Put(codec::encode(format, &applied))),
-            (Key::membership(group), Write::Put(membership)),
+            Key::applied(group).put(format, &applied),
+            put_membership(group, format, from_row(applied), &membership),
         ])?;
-        let rows = rewrite(group)?;
-        store.write_state(rows.into_iter().map(|(key, value)| (key, Write::Put(value))))?;
+        store.write_state(rewrite(group)?)?;
         // The vote is not committed, so the replica starts by winning the next term.
-        let vote_row = VoteRow::from(&vote(applied.term, replica, false));
+        let vote_row = VoteRow { term: applied.term, voted_for: replica, committed: false };
         store.write_log(vec![
-            LogWrite::Put(Key::log_replica(group), codec::encode(format, &replica)),
-            LogWrite::Put(Key::log_vote(group), codec::encode(format, &vote_row)),
-            LogWrite::Put(Key::log_purged(group), codec::encode(format, &applied)),
+            LogWrite::put(Key::log_replica(group), format, &replica),
+            LogWrite::put(Key::log_vote(group), format, &vote_row),
+            LogWrite::put(Key::log_purged(group), format, &applied),
         ])?;
     }
     store.sync_log()?;

@@ -16,10 +16,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use boomerang_core::GroupId;
 use boomerang_faults::Fault;
-use boomerang_schema::codec::stored;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::{Overlay, Write, get_row};
+use boomerang_schema::overlay::{Overlay, Write};
+use boomerang_schema::rows::raft::AppliedMembershipRow;
 use boomerang_schema::rows::{Applied, ShardMetaRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{Batch, Effect};
@@ -32,13 +32,12 @@ use openraft::entry::EntryPayload;
 use openraft::storage::{
     ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot,
 };
-use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::log_store::LogStore;
 use crate::types::{
-    LogId, Membership, MembershipRow, Replies, SnapshotMeta, StoredMembership, TypeConfig, log_id,
-    term_of,
+    LogId, Membership, Replies, SnapshotMeta, StoredMembership, TypeConfig, from_membership_row,
+    log_id, term_of, to_membership_row,
 };
 
 /// When many entries are applied at once, their changes are written each time this many requests
@@ -121,15 +120,6 @@ pub struct StateMachine {
     pub gaps_allowed: bool,
 }
 
-/// The stored form of a shard's last applied membership.
-#[derive(Serialize, Deserialize)]
-struct AppliedMembershipRow {
-    log_id: Option<Applied>,
-    membership: MembershipRow,
-}
-
-stored! { AppliedMembershipRow: "a membership" }
-
 pub(crate) fn to_row(id: LogId) -> Applied {
     Applied { term: term_of(&id), index: id.index }
 }
@@ -138,16 +128,21 @@ pub(crate) fn from_row(row: Applied) -> LogId {
     log_id(row.term, row.index)
 }
 
-/// Encodes the row stored under [`Key::membership`].
-pub(crate) fn encode_membership(format: Format, log_id: LogId, membership: &Membership) -> Vec<u8> {
-    let row = AppliedMembershipRow { log_id: Some(to_row(log_id)), membership: membership.into() };
-    codec::encode(format, &row)
+pub(crate) fn put_membership(
+    group: GroupId,
+    format: Format,
+    log_id: LogId,
+    membership: &Membership,
+) -> (Key, Write) {
+    let membership = to_membership_row(membership);
+    let row = AppliedMembershipRow { log_id: Some(to_row(log_id)), membership };
+    Key::membership(group).put(format, &row)
 }
 
 /// Decodes the row stored under [`Key::membership`].
 pub fn decode_membership(bytes: &[u8]) -> Result<StoredMembership, StoreError> {
     let row: AppliedMembershipRow = codec::decode(bytes)?;
-    Ok(StoredMembership::new(row.log_id.map(from_row), row.membership.into_membership()?))
+    Ok(StoredMembership::new(row.log_id.map(from_row), from_membership_row(row.membership)?))
 }
 
 impl StateMachine {
@@ -195,18 +190,18 @@ impl StateMachine {
 
     /// Loads the last applied log ID, the membership and the shard metadata from the store.
     fn load(&mut self) -> Result<(), StoreError> {
-        let applied: Option<Applied> = get_row(&self.store, &Key::applied(self.group))?;
+        let applied = Key::applied(self.group).read(&self.store)?;
         self.applied = applied.map(from_row);
         self.membership = match self.store.get_state(&Key::membership(self.group))? {
             Some(bytes) => decode_membership(&bytes)?,
             None => StoredMembership::default(),
         };
-        self.meta = get_row(&self.store, &Key::shard_meta(self.group))?.unwrap_or_default();
+        self.meta = Key::shard_meta(self.group).read(&self.store)?.unwrap_or_default();
         Ok(())
     }
 
     async fn snapshot(&self) -> Result<Option<ShardSnapshot>, StoreError> {
-        let head = vec![Key::applied(self.group), Key::membership(self.group)];
+        let head = vec![Key::applied(self.group).into(), Key::membership(self.group).into()];
         let export = export(self.store.clone(), self.group, head).await?;
         // Take the log ID and membership from the export, not from `self`, so that they match the
         // exported rows even if more entries are applied in the meantime.
@@ -317,13 +312,10 @@ impl StateMachine {
         let format = self.meta.format;
         self.store.adopt_format(format)?;
         let mut writes = pending.rows.into_writes();
-        let mut put = |key, value| writes.insert(key, Write::Put(value));
-        if let Some(applied) = applied {
-            put(Key::applied(self.group), codec::encode(format, &to_row(applied)));
-        }
-        put(Key::shard_meta(self.group), codec::encode(format, &self.meta));
+        writes.extend(applied.map(|id| Key::applied(self.group).put(format, &to_row(id))));
+        writes.extend([Key::shard_meta(self.group).put(format, &self.meta)]);
         if let Some((log_id, membership, format)) = pending.membership {
-            put(Key::membership(self.group), encode_membership(format, log_id, &membership));
+            writes.extend([put_membership(self.group, format, log_id, &membership)]);
             self.membership = StoredMembership::new(Some(log_id), membership);
         }
         self.writer.write_state(writes).await.map_err(io::Error::other)?;

@@ -29,6 +29,8 @@
 //! - A leader on the old release ignores unknown protobuf fields. If ignoring a new request field
 //!   would be harmful, reject the request before routing it to the leader.
 
+use std::any::type_name;
+
 use bincode::enc::write::SizeWriter;
 use boomerang_core::since::in_format;
 use serde::Serialize;
@@ -40,27 +42,14 @@ use crate::format::Format;
 /// Bytes preallocated for a value of unknown size.
 pub(crate) const DEFAULT_CAPACITY: usize = 64;
 
-/// A top-level value that is stored, replicated or sent to another node.
-pub trait Stored: Serialize + DeserializeOwned {
-    /// Describes the value in error messages.
-    const NAME: &'static str;
-}
+/// A value that can be stored, replicated or sent to another node.
+pub trait Stored: Serialize + DeserializeOwned {}
 
-/// Implements [`Stored`] for each type, with its name for error messages.
-#[macro_export]
-macro_rules! stored {
-    ($($type:ty: $name:literal),+ $(,)?) => {
-        $(impl $crate::codec::Stored for $type {
-            const NAME: &'static str = $name;
-        })+
-    };
-}
-pub use stored;
+impl<T: Serialize + DeserializeOwned> Stored for T {}
 
-stored! { boomerang_core::SlotSet: "a slot set" }
-
-impl<T: Stored> Stored for Option<T> {
-    const NAME: &'static str = T::NAME;
+/// The name of the type, or of the innermost type of an `Option` or `Vec`, for error messages.
+fn name<T>() -> &'static str {
+    type_name::<T>().trim_end_matches('>').rsplit("::").next().unwrap_or_default()
 }
 
 fn config() -> impl bincode::config::Config {
@@ -112,7 +101,7 @@ pub fn encode_sized<T: Stored>(format: Format, value: &T, bytes: usize) -> Vec<u
 }
 
 pub fn decode<T: Stored>(bytes: &[u8]) -> Result<T, StoreError> {
-    let corrupt = |reason: String| StoreError::corrupt(T::NAME, reason);
+    let corrupt = |reason: String| StoreError::corrupt(name::<T>(), reason);
     let (format, fields) =
         bytes.split_first().ok_or_else(|| corrupt("the value is empty".to_owned()))?;
     let format = Format(*format);
@@ -134,10 +123,10 @@ pub fn assert_fields_are<T: Stored>(value: &T, fields: &str) {
     for format in (Format::OLDEST.0..=Format::NEWEST.0).map(Format) {
         let bytes = encode(format, value);
         let found = data_encoding::HEXLOWER.encode(&bytes[1..]);
-        assert_eq!(found, fields, "the encoding of {} changed in format {}", T::NAME, format.0);
+        assert_eq!(found, fields, "the encoding of {} changed in format {}", name::<T>(), format.0);
         let decoded =
             decode::<T>(&bytes).unwrap_or_else(|error| panic!("format {}: {error}", format.0));
-        assert_eq!(encode(format, &decoded), bytes, "{} should round-trip", T::NAME);
+        assert_eq!(encode(format, &decoded), bytes, "{} should round-trip", name::<T>());
     }
 }
 
@@ -201,7 +190,7 @@ mod tests {
         assert_eq!(decode::<Applied>(&bytes).unwrap(), row);
         for cut in 0..bytes.len() {
             let error = decode::<Applied>(&bytes[..cut]).unwrap_err();
-            assert!(error.to_string().starts_with("last applied is corrupt"), "{error}");
+            assert!(error.to_string().starts_with("Applied is corrupt"), "{error}");
         }
         let mut with_trailing_byte = bytes.clone();
         with_trailing_byte.push(0);

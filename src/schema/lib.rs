@@ -7,5 +7,6 @@ pub mod keys;
 pub mod overlay;
 pub mod rows;
 pub mod sealing;
+pub mod table;
 
 pub use error::StoreError;

@@ -8,14 +8,15 @@
 //! between two flushes never reaches the disk. This is only correct if the key is never written
 //! twice without a delete in between, which the overlay asserts.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
 use crate::codec;
-use crate::codec::Stored;
 use crate::error::StoreError;
 use crate::format::Format;
-use crate::keys::Key;
+use crate::keys::{Key, KeyRange, RowKey};
+use crate::table::{Flags, StateRow};
 
 /// Read access to stored rows.
 pub trait Rows: Send + Sync {
@@ -26,11 +27,6 @@ pub trait Rows: Send + Sync {
     fn get_many(&self, keys: &[Key]) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
         keys.iter().map(|key| self.get(key)).collect()
     }
-}
-
-/// Reads one typed value.
-pub fn get_row<T: Stored>(rows: &dyn Rows, key: &Key) -> Result<Option<T>, StoreError> {
-    rows.get(key)?.map(|bytes| codec::decode(&bytes)).transpose()
 }
 
 /// A change to one row or to a range of rows. The `Once` variants are for write-once rows; see the
@@ -114,70 +110,50 @@ impl<'a> Overlay<'a> {
         Ok(())
     }
 
-    pub fn get<T: Stored>(&self, key: &Key) -> Result<Option<T>, StoreError> {
-        match self.writes.get(key) {
-            Some(Write::Put(bytes) | Write::PutOnce(bytes) | Write::ReplaceOnce(bytes)) => {
-                codec::decode(bytes).map(Some)
-            }
-            Some(Write::Delete | Write::DeleteOnce) => Ok(None),
-            _ if self.is_in_deleted_range(key) => Ok(None),
-            // A `DeleteRange` entry only marks the start of a range.
-            Some(Write::DeleteRange(_)) | None => match self.prefetched.get(key) {
-                Some(value) => value.as_ref().map(|bytes| codec::decode(bytes)).transpose(),
-                None => get_row(self.base, key),
-            },
-        }
+    pub fn get<K: StateRow>(&self, key: &RowKey<K>) -> Result<Option<K::Value>, StoreError> {
+        self.get_encoded(key)?.map(|bytes| codec::decode(&bytes)).transpose()
     }
 
-    fn is_in_deleted_range(&self, key: &Key) -> bool {
-        self.deleted_ranges.iter().any(|(from, until)| from <= key && key < until)
+    /// Reads a row that another row references. A missing row is reported as corruption.
+    pub fn require<K: StateRow>(&self, key: &RowKey<K>) -> Result<K::Value, StoreError> {
+        self.get(key)?.ok_or_else(|| missing(K::NAME, key))
     }
 
     pub fn contains(&self, key: &Key) -> Result<bool, StoreError> {
+        Ok(self.get_encoded(key)?.is_some())
+    }
+
+    pub fn get_encoded(&self, key: &Key) -> Result<Option<Cow<'_, [u8]>>, StoreError> {
         Ok(match self.writes.get(key) {
-            Some(Write::Put(_) | Write::PutOnce(_) | Write::ReplaceOnce(_)) => true,
-            Some(Write::Delete | Write::DeleteOnce) => false,
-            _ if self.is_in_deleted_range(key) => false,
+            Some(Write::Put(bytes) | Write::PutOnce(bytes) | Write::ReplaceOnce(bytes)) => {
+                Some(Cow::Borrowed(bytes))
+            }
+            Some(Write::Delete | Write::DeleteOnce) => None,
+            _ if self.deleted_ranges.iter().any(|(from, until)| from <= key && key < until) => None,
+            // A `DeleteRange` entry only marks the start of a range.
             Some(Write::DeleteRange(_)) | None => match self.prefetched.get(key) {
-                Some(value) => value.is_some(),
-                None => self.base.get(key)?.is_some(),
+                Some(value) => value.as_deref().map(Cow::Borrowed),
+                None => self.base.get(key)?.map(Cow::Owned),
             },
         })
     }
 
-    /// Inserts an already encoded value, keeping its format. Set `once` for rows that are normally
-    /// written with [`Overlay::put_once`]. The key must not exist.
-    pub fn put_encoded(&mut self, key: Key, value: Vec<u8>, once: bool) {
-        let is_replaced = matches!(self.writes.get(&key), Some(Write::DeleteOnce));
-        let write = match once {
-            true if is_replaced => Write::ReplaceOnce(value),
-            true => Write::PutOnce(value),
-            false => Write::Put(value),
-        };
-        self.writes.insert(key, write);
-    }
-
-    pub fn put<T: Stored>(&mut self, key: Key, value: &T) {
+    /// The key of a write-once row must not exist.
+    pub fn put<K: StateRow>(&mut self, key: RowKey<K>, value: &K::Value) {
         self.put_sized(key, value, codec::DEFAULT_CAPACITY);
     }
 
     /// Like [`Overlay::put`]. `bytes` is the approximate encoded size.
-    pub fn put_sized<T: Stored>(&mut self, key: Key, value: &T, bytes: usize) {
-        let value = codec::encode_sized(self.format, value, bytes);
-        let previous = self.writes.insert(key, Write::Put(value));
-        debug_assert!(
-            !matches!(
-                previous,
-                Some(Write::PutOnce(_) | Write::ReplaceOnce(_) | Write::DeleteOnce)
-            ),
-            "put on a write-once key"
-        );
+    pub fn put_sized<K: StateRow>(&mut self, key: RowKey<K>, value: &K::Value, bytes: usize) {
+        self.put_encoded(key.0, codec::encode_sized(self.format, value, bytes), K::FLAGS);
     }
 
-    /// Inserts a write-once row. The key must not exist. `bytes` is the approximate encoded size,
-    /// used to preallocate the buffer.
-    pub fn put_once<T: Stored>(&mut self, key: Key, value: &T, bytes: usize) {
-        let value = codec::encode_sized(self.format, value, bytes);
+    /// Like [`Overlay::put`] for an already encoded value, which keeps its format.
+    pub fn put_encoded(&mut self, key: Key, value: Vec<u8>, flags: Flags) {
+        if !flags.is_written_once() {
+            self.writes.insert(key, Write::Put(value));
+            return;
+        }
         match self.writes.entry(key) {
             Entry::Vacant(entry) => {
                 entry.insert(Write::PutOnce(value));
@@ -192,11 +168,16 @@ impl<'a> Overlay<'a> {
         }
     }
 
-    pub fn delete(&mut self, key: Key) {
-        self.writes.insert(key, Write::Delete);
+    /// A write-once row must exist.
+    pub fn delete<K: StateRow>(&mut self, key: RowKey<K>) {
+        self.delete_encoded(key.0, K::FLAGS);
     }
 
-    pub fn delete_once(&mut self, key: Key) {
+    pub fn delete_encoded(&mut self, key: Key, flags: Flags) {
+        if !flags.is_written_once() {
+            self.writes.insert(key, Write::Delete);
+            return;
+        }
         match self.writes.entry(key) {
             Entry::Vacant(entry) => {
                 entry.insert(Write::DeleteOnce);
@@ -214,11 +195,10 @@ impl<'a> Overlay<'a> {
         }
     }
 
-    /// Deletes the rows in `from..until`. Use it only for rows written with [`Overlay::put`], not
-    /// for write-once rows. Those need puts and deletes to alternate strictly. A range deletion
-    /// cannot guarantee that, because Raft log replay combines many batches into one write without
-    /// preserving their order.
-    pub fn delete_range(&mut self, from: Key, until: Key) {
+    /// Do not use this for write-once rows, which need puts and deletes to alternate strictly. A
+    /// range deletion cannot guarantee that, because Raft log replay combines many batches into one
+    /// write without preserving their order.
+    pub fn delete_range<K: StateRow>(&mut self, KeyRange { from, until, .. }: KeyRange<K>) {
         let previous_end = match self.writes.remove(&from) {
             Some(Write::DeleteRange(previous_end)) => previous_end,
             _ => from.clone(),
@@ -233,6 +213,11 @@ impl<'a> Overlay<'a> {
     }
 }
 
+fn missing(kind: &'static str, key: &Key) -> StoreError {
+    let key = data_encoding::HEXLOWER.encode(key.as_ref());
+    StoreError::corrupt(kind, format!("another row refers to the key {key}, but it is missing"))
+}
+
 /// An in-memory implementation of [`Rows`] for tests.
 #[cfg(any(test, feature = "test-util"))]
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -242,6 +227,30 @@ pub struct MemoryRows(pub std::collections::BTreeMap<Key, Vec<u8>>);
 impl Rows for MemoryRows {
     fn get(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
         Ok(self.0.get(key).cloned())
+    }
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl crate::keys::ScanRows for MemoryRows {
+    fn visit(
+        &self,
+        from: &Key,
+        until: &Key,
+        visitor: crate::keys::RowVisitor<'_>,
+    ) -> Result<(), StoreError> {
+        let mut rows = self.0.range(from..until);
+        let _ = rows.try_for_each(|(key, value)| visitor((key.as_ref(), value)));
+        Ok(())
+    }
+
+    fn last_rows(
+        &self,
+        from: &Key,
+        until: &Key,
+        limit: usize,
+    ) -> Result<Vec<(Vec<u8>, Vec<u8>)>, StoreError> {
+        let rows = self.0.range(from..until).rev().take(limit);
+        Ok(rows.map(|(key, value)| (key.0.clone(), value.clone())).collect())
     }
 }
 
@@ -283,23 +292,31 @@ impl MemoryRows {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_core::{GroupId, Slot, TaskId};
+    use boomerang_core::{GroupId, NamespaceId, Slot};
 
     use super::*;
+    use crate::table::ClosedVersion;
+
+    fn key(number: u16) -> RowKey<ClosedVersion> {
+        Key::closed_version(GroupId(1), NamespaceId(0), Slot(number))
+    }
+
+    /// Rows whose values are their numbers.
+    fn stored(numbers: std::ops::Range<u16>) -> MemoryRows {
+        MemoryRows(numbers.map(|n| (key(n).into(), codec::encode(Format::NEWEST, &n))).collect())
+    }
 
     #[test]
     fn put_after_range_delete_survives() {
-        let key = |n| Key::cursor(GroupId(1), TaskId::new(0, Slot(0), n));
-        let mut base =
-            MemoryRows((1..4).map(|n| (key(n), codec::encode(Format::NEWEST, &n))).collect());
+        let mut base = stored(1..4);
         let mut rows = Overlay::new(&base);
-        rows.delete_range(key(0), key(3));
+        rows.delete_range(ClosedVersion::range(GroupId(1)).end_before(key(3)));
         assert_eq!([1, 2, 3].map(|n| rows.contains(&key(n)).unwrap()), [false, false, true]);
         rows.put(key(2), &20u64);
-        assert_eq!([1, 2, 3].map(|n| rows.get::<u64>(&key(n)).unwrap()), [None, Some(20), Some(3)]);
+        assert_eq!([1, 2, 3].map(|n| rows.get(&key(n)).unwrap()), [None, Some(20), Some(3)]);
         let writes = rows.into_writes();
         base.store(writes);
-        assert_eq!(base.0.keys().cloned().collect::<Vec<_>>(), [key(2), key(3)]);
+        assert_eq!(base.0.keys().cloned().collect::<Vec<_>>(), [key(2).0, key(3).0]);
     }
 
     #[test]
@@ -313,18 +330,11 @@ mod tests {
 
     #[test]
     fn writes_override_prefetched_values() {
-        let key = |n| Key::cursor(GroupId(1), TaskId::new(0, Slot(0), n));
-        let base = MemoryRows(
-            [
-                (key(1), codec::encode(Format::NEWEST, &1u64)),
-                (key(2), codec::encode(Format::NEWEST, &2u64)),
-            ]
-            .into(),
-        );
+        let base = stored(1..3);
         let mut rows = Overlay::new(&base);
         rows.put(key(1), &10u64);
-        rows.prefetch(vec![key(1), key(2), key(3)]).unwrap();
-        let get = |rows: &Overlay<'_>, n| rows.get::<u64>(&key(n)).unwrap();
+        rows.prefetch((1..4).map(|n| key(n).into()).collect()).unwrap();
+        let get = |rows: &Overlay<'_>, n| rows.get(&key(n)).unwrap();
         assert_eq!([1, 2, 3].map(|n| get(&rows, n)), [Some(10), Some(2), None]);
         rows.delete(key(2));
         rows.put(key(3), &30u64);

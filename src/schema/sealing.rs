@@ -22,6 +22,8 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundK
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::rows::Redacted;
+
 const KEY_BYTES: usize = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -57,7 +59,7 @@ impl fmt::Display for KeyFingerprint {
 pub struct WrappedKey {
     /// The operator key that decrypts it.
     pub wrapped_by: KeyFingerprint,
-    sealed: Vec<u8>,
+    sealed: Redacted<Vec<u8>>,
 }
 
 #[derive(Clone)]
@@ -148,7 +150,7 @@ impl Keyring {
             .find(|key| key.fingerprint() == wrapped.wrapped_by)
             .ok_or(SealingError::Missing(wrapped.wrapped_by))?;
         let key = operator_key
-            .open(&wrapped.sealed)
+            .open(&wrapped.sealed.0)
             .and_then(|bytes| bytes.try_into().ok())
             .ok_or(SealingError::Corrupt)?;
         *self.cluster_key.write() = Some(Key(key));
@@ -177,7 +179,10 @@ impl Keyring {
             }
             None => random(),
         };
-        Ok(Some(WrappedKey { wrapped_by: newest.fingerprint(), sealed: newest.seal(&key) }))
+        Ok(Some(WrappedKey {
+            wrapped_by: newest.fingerprint(),
+            sealed: Redacted(newest.seal(&key)),
+        }))
     }
 
     /// Encrypts the callback's secrets, header values and broker credentials for storage, unless

@@ -19,16 +19,11 @@ use boomerang_core::{
     GroupId, InstantMs, JobState, NamespaceId, Partition, QueueName, Resources, TaskId,
 };
 use boomerang_dispatch::limits::{DestinationLimits, read_destination};
-use boomerang_schema::keys::calendar::CalendarKey;
-use boomerang_schema::keys::jobs::{JobKey, JobPrefix};
+use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
-use boomerang_schema::keys::workflows::RunRowKind;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::jobs::{JobRow, LaneRow, PartitionRow, WorkerRow};
-use boomerang_schema::rows::schedules::ReviewRow;
-use boomerang_schema::rows::workflows::RunRow;
-use boomerang_schema::rows::{Applied, BulkRow, Parking, ShardMetaRow};
+use boomerang_schema::rows::jobs::JobRow;
+use boomerang_schema::rows::{BulkRow, Parking};
+use boomerang_schema::table;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::worker::State as WorkerState;
 use tokio::time::{Instant, sleep};
@@ -36,7 +31,6 @@ use tokio::time::{Instant, sleep};
 use crate::Service;
 use crate::bulk::{self, runner};
 use crate::grants::GrantService;
-use crate::jobs::state::{read, scan};
 use crate::jobs::{millis, millis_rounded_up, queues, workers};
 use crate::node::Node;
 use crate::node::virtual_time::VirtualTime;
@@ -190,7 +184,7 @@ impl Survey<'_> {
     fn version(&self) -> Result<u64, Problem> {
         let mut version = self.virtual_time.arrivals();
         for group in self.node.router.shards_with_slots().into_iter().chain([GroupId::SYSTEM]) {
-            let applied: Option<Applied> = get_row(&self.node.store, &Key::applied(group))?;
+            let applied = Key::applied(group).read(&self.node.store)?;
             version += applied.map_or(0, |applied| applied.index);
         }
         Ok(version)
@@ -231,16 +225,12 @@ impl Survey<'_> {
     /// runs.
     fn check_tasks(&mut self, group: GroupId) -> Result<(), Problem> {
         let node = self.node;
-        let meta: Option<ShardMetaRow> = get_row(&node.store, &Key::shard_meta(group))?;
-        let mut from = Key::due_index_from(group, meta.unwrap_or_default().due_index_start.due_ms);
-        let until = Key::due_index_end(group);
+        let meta = Key::shard_meta(group).read(&node.store)?;
+        let start_ms = meta.unwrap_or_default().due_index_start.due_ms;
+        let mut range = table::DueIndex::range(group).at_least(start_ms);
         let mut destinations = BTreeSet::new();
-        while self.waiting_for.is_none() {
-            let rows = node.store.scan_state(&from, &until, PAGE_ROWS)?;
-            let Some((last, _)) = rows.last() else { break };
-            from = Key::from_stored(last.clone()).join(&[0]);
-            for (key, _) in &rows {
-                let Some((_, Parsed::DueIndex(due_ms, id))) = parse_state(key) else { continue };
+        while self.waiting_for.is_none() && !range.is_empty() {
+            for (table::DueIndex { due_ms, id }, _) in range.scan(&node.store, PAGE_ROWS)? {
                 if due_ms > self.now_ms + 1 {
                     self.next_ms = self.next_ms.min(due_ms);
                     return Ok(());
@@ -271,10 +261,10 @@ impl Survey<'_> {
         let Some(id) = self.virtual_time.target_of(task) else { return Ok(false) };
         let store = &self.node.store;
         let group = self.node.slots().group_of(id.slot());
-        if let Some(job) = read::<JobRow>(store, group, &JobKey::Job(id))? {
+        if let Some(job) = Key::job(group, id).read(store)? {
             return Ok(!job.state.has_ended());
         }
-        let run: Option<RunRow> = get_row(store, &Key::run_row(group, RunRowKind::Run, id, 0))?;
+        let run = Key::run(group, id).read(store)?;
         Ok(run.is_some_and(|run| run.progress.ended_ms == 0))
     }
 
@@ -306,8 +296,7 @@ impl Survey<'_> {
     /// leader has reviewed them.
     fn check_calendar(&mut self, group: GroupId) -> Result<(), Problem> {
         let revision = self.node.proposer.calendar().version()?.revision;
-        let review: Option<ReviewRow> =
-            get_row(&self.node.store, &Key::calendar(group, &CalendarKey::Review))?;
+        let review = Key::review(group).read(&self.node.store)?;
         let is_reviewed = review.is_some_and(|row| row.revision >= revision && row.is_done);
         if revision > 0 && !is_reviewed {
             self.wait_for(|| "schedules to adopt a changed date list or time zone".to_owned());
@@ -316,9 +305,8 @@ impl Survey<'_> {
     }
 
     fn check_jobs(&mut self, group: GroupId) -> Result<(), Problem> {
-        let range = Key::job_range(group, JobPrefix::Partitions(None));
-        for (key, row) in scan::<PartitionRow>(&self.node.store, &range, usize::MAX)? {
-            let JobKey::Partition(partition) = key else { continue };
+        let partitions = table::QueuePartition::range(group).all_rows(&self.node.store)?;
+        for (table::QueuePartition { partition }, row) in partitions {
             if row.counts[JobState::Running as usize] > 0 {
                 self.check_running_jobs(group, partition, &row.queue)?;
             } else if row.lanes > 0 {
@@ -336,10 +324,10 @@ impl Survey<'_> {
         queue: &QueueName,
     ) -> Result<(), Problem> {
         let node = self.node;
-        let range = Key::job_range(group, JobPrefix::ByState(partition, JobState::Running));
-        for (key, ()) in scan::<()>(&node.store, &range, PAGE_ROWS)? {
-            let Some(id) = key.job() else { continue };
-            let job: Option<JobRow> = read(&node.store, group, &JobKey::Job(id))?;
+        let mut range =
+            table::JobByState::range(group).partition(partition).state(JobState::Running);
+        for (table::JobByState { id, .. }, ()) in range.scan(&node.store, PAGE_ROWS)? {
+            let job = Key::job(group, id).read(&node.store)?;
             let Some(attempt) = job.as_ref().and_then(JobRow::running) else { continue };
             self.virtual_time.record_running(partition.namespace, &attempt.worker);
             self.wait_for(|| {
@@ -363,15 +351,13 @@ impl Survey<'_> {
         }
         let offers = self.worker_offers(partition.namespace, queue)?;
         let not_before_ms = self.virtual_time.rate_limited_until(partition);
-        let lanes = Key::job_range(group, JobPrefix::Lanes(partition));
-        for (key, lane) in scan::<LaneRow>(&node.store, &lanes, usize::MAX)? {
-            let JobKey::Lane(_, hash) = key else { continue };
+        for (key, lane) in table::Lane::range(group).partition(partition).all_rows(&node.store)? {
             if !offers.iter().any(|offer| lane.resources.fit_into(offer)) {
                 continue;
             }
-            let waiting = Key::job_range(group, JobPrefix::Waiting(partition, hash));
-            if let Some((JobKey::Waiting(.., first), _)) =
-                scan::<u64>(&node.store, &waiting, 1)?.pop()
+            let waiting = table::WaitingJob::range(group).partition(partition).lane(key.lane);
+            if let Some((table::WaitingJob { position: first, .. }, _)) =
+                waiting.first(&node.store)?
             {
                 self.add_due(first.due_ms.max(not_before_ms), || {
                     format!("a worker of queue '{queue}' to claim job {}", first.id)
@@ -396,8 +382,7 @@ impl Survey<'_> {
                 offers.extend(worker.map(|worker| worker.profile.capacity));
             }
         }
-        let range = Key::job_range(GroupId::SYSTEM, JobPrefix::Workers(Some(namespace)));
-        for (_, worker) in scan::<WorkerRow>(store, &range, usize::MAX)? {
+        for (_, worker) in table::Worker::range().namespace(namespace).all_rows(store)? {
             if workers::state(Some(&worker)) == WorkerState::Active
                 && worker.profile.queues.contains(queue)
             {

@@ -19,10 +19,10 @@ use boomerang_base::flags::{millis, range};
 use boomerang_core::locks::Mutex;
 use boomerang_core::{ClientId, ClientNumber, GroupId, InstantMs};
 use boomerang_dispatch::propose::{Proposal, ProposeError};
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{AccessMetaRow, AuditRow};
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::AuditRow;
+use boomerang_schema::table;
 use boomerang_shard::{AuditBatch, Request};
 use boomerang_store::Store;
 
@@ -259,7 +259,7 @@ fn find_prunable(
     limits: AuditLimits,
     now_ms: InstantMs,
 ) -> Result<AuditBatch, StoreError> {
-    let meta: AccessMetaRow = get_row(store, &Key::access_meta())?.unwrap_or_default();
+    let meta = Key::access_meta().read(store)?.unwrap_or_default();
     let cutoff_ms = now_ms.saturating_sub(limits.retention_ms);
     let mut prunable = AuditBatch::default();
     for (number, row) in read_entries(store, meta.audit_from, meta.audit_next)? {
@@ -287,17 +287,8 @@ fn find_prunable(
 
 /// Reads up to `SCAN_ROWS_MAX` entries with numbers in `from..until`.
 fn read_entries(store: &Store, from: u64, until: u64) -> Result<Vec<(u64, AuditRow)>, StoreError> {
-    let from = Key::audit(from);
-    let until = Key::audit(until);
-    let rows =
-        if from < until { store.scan_state(&from, &until, SCAN_ROWS_MAX)? } else { Vec::new() };
-    let entry = |(key, value): (Vec<u8>, Vec<u8>)| {
-        let Some((_, Parsed::Audit(number))) = parse_state(&key) else {
-            return Err(StoreError::corrupt("the audit log", "unexpected key in its range"));
-        };
-        Ok((number, codec::decode(&value)?))
-    };
-    rows.into_iter().map(entry).collect()
+    let rows = table::Audit::range().at_least(from).below(until).scan(store, SCAN_ROWS_MAX)?;
+    Ok(rows.into_iter().map(|(key, row)| (key.number, row)).collect())
 }
 
 #[cfg(test)]

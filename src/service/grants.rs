@@ -17,7 +17,6 @@ use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
-use boomerang_schema::overlay::get_row;
 use boomerang_shard::{ParkingRequest, Request};
 use boomerang_wire::peer;
 use boomerang_wire::routing::Access;
@@ -169,7 +168,7 @@ impl GrantService {
         let row = read_destination(store, destination)?;
         let limits = row.as_ref().map(DestinationLimits::of).unwrap_or_default();
         let granted_ms: Option<InstantMs> =
-            if is_slow(limits) { get_row(store, &Key::rate_grant(destination))? } else { None };
+            if is_slow(limits) { Key::rate_grant(destination).read(store)? } else { None };
         let last_grant_age =
             granted_ms.map(|at_ms| Duration::from_millis(clock.now_ms().saturating_sub(at_ms)));
         Ok(Claim { destination: destination.clone(), demand, limits, last_grant_age })

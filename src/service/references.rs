@@ -13,8 +13,6 @@ use boomerang_core::{
 };
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::workflows::RunKey;
-use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::destinations::DestinationRow;
 use boomerang_shard::Change;
 use boomerang_wire::convert::merge_policy;
@@ -39,11 +37,11 @@ pub(crate) fn read_destination(
     namespace: NamespaceId,
     name: &DestinationName,
 ) -> Result<Option<DestinationRow>, StoreError> {
-    get_row(&node.store, &Key::destination(namespace, name))
+    Key::destination(namespace, name).read(&node.store)
 }
 
 fn workflow_exists(node: &Node, namespace: NamespaceId, name: &str) -> Result<bool, Problem> {
-    let key = Key::run(GroupId::SYSTEM, &RunKey::Workflow(namespace, name.parse()?));
+    let key = Key::workflow(namespace, &name.parse()?);
     Ok(node.store.get_state(&key)?.is_some())
 }
 

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use boomerang_core::{GroupId, Slot, SlotSet, TaskId};
 use boomerang_dispatch::propose::slots::SlotOwners;
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::Key;
+use boomerang_schema::keys::{Key, KeyRange, ScanRows, prefix_end};
 use boomerang_store::Store;
 use boomerang_store::engine::PinnedRows;
 use data_encoding::HEXLOWER;
@@ -52,6 +52,11 @@ pub(crate) struct ShardRange {
 }
 
 impl ShardRange {
+    /// All rows of `range`, which must not have been given bounds.
+    pub fn all<K>(group: GroupId, range: KeyRange<K>) -> Self {
+        Self { group, prefix: range.from, from: IndexPosition::new(), until: None }
+    }
+
     /// The first key after the range.
     pub fn end(&self) -> Key {
         match &self.until {
@@ -179,7 +184,7 @@ impl<'a> Scan<'a> {
                     .is_none_or(|owned| slot_at(position).is_none_or(|slot| owned.contains(slot)))
             };
             if self.is_backwards {
-                let found = self.store.scan_state_back(&from, until, rows)?;
+                let found = self.store.last_rows(&from, until, rows)?;
                 *next = (found.len() == rows).then_some(from);
                 for (key, value) in found {
                     if is_owned(&key[prefix_bytes..]) {
@@ -339,18 +344,6 @@ fn key_after(key: &[u8]) -> Key {
     Key::from_stored([key, &[0]].concat())
 }
 
-/// The exclusive upper bound of all keys that start with `prefix`, or `None` if there is none.
-pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let mut bytes = prefix.to_vec();
-    while let Some(last) = bytes.pop() {
-        if last < u8::MAX {
-            bytes.push(last + 1);
-            return Some(bytes);
-        }
-    }
-    None
-}
-
 /// Encodes a page token: a character that identifies the index, then the last position scanned.
 pub(crate) fn encode_page_token(index: char, position: &[u8]) -> String {
     format!("{index}{}", HEXLOWER.encode(position))
@@ -382,6 +375,7 @@ fn position_after(index: char, token: &str) -> Option<IndexPosition> {
 #[cfg(test)]
 mod tests {
     use boomerang_schema::overlay::Write;
+    use boomerang_schema::table;
     use boomerang_store::memory::MemoryDisk;
     use boomerang_testkit::seed;
     use rand::RngExt;
@@ -478,7 +472,7 @@ mod tests {
         let store = MemoryDisk::default().open();
         // More ranges than can keep an iterator open.
         let groups: Vec<GroupId> = (1..=70).map(GroupId).collect();
-        let prefix = |group: GroupId| Key::due_index_prefix(group);
+        let prefix = |group: GroupId| table::DueIndex::range(group).from;
         let position =
             |n: u64, group: GroupId| [n.to_be_bytes(), u64::from(group.0).to_be_bytes()].concat();
         for group in &groups {
@@ -515,13 +509,5 @@ mod tests {
                 .flat_map(|n| groups.iter().map(move |group| (*group, position(n, *group))));
             assert_eq!(found, all.collect::<Vec<_>>(), "with values: {with_values}");
         }
-    }
-
-    #[test]
-    fn prefix_end_is_the_exclusive_upper_bound() {
-        assert_eq!(prefix_end(b"ab").unwrap(), b"ac");
-        assert_eq!(prefix_end(&[1, 255, 255]).unwrap(), [2]);
-        assert_eq!(prefix_end(&[255]), None);
-        assert_eq!(prefix_end(&[]), None);
     }
 }

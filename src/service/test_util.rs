@@ -29,10 +29,11 @@ use boomerang_raft::dial::{Dial, PeerConnection};
 use boomerang_raft::groups::ReplicaInit;
 use boomerang_raft::log_retention::LogRetention;
 use boomerang_raft::{Groups, Observer, PeerNetwork};
-use boomerang_schema::keys::{Key, parse_state};
+use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Write;
 use boomerang_schema::rows::{AuditRow, ShardMetaRow};
 use boomerang_schema::sealing::Keyring;
+use boomerang_schema::table::StateKey;
 use boomerang_shard::Effect;
 use boomerang_store::Store;
 use boomerang_store::formats::Formats;
@@ -417,17 +418,15 @@ impl TestNode {
         for group in (0..=SHARDS).map(GroupId) {
             let (from, until) = Key::group_range(group);
             for (key, value) in self.node.store.scan_state(&from, &until, usize::MAX).unwrap() {
-                let is_once = parse_state(&key).unwrap().1.is_written_once();
+                let is_once = StateKey::flags(&key).is_written_once();
                 let write = if is_once { Write::PutOnce(value) } else { Write::Put(value) };
                 let key = Key::from_stored(key);
-                if key != Key::applied(group) && key != Key::membership(group) {
+                if key != *Key::applied(group) && key != *Key::membership(group) {
                     store.write_state([(key, write)]).unwrap();
                 }
             }
-            let rows = boomerang_shard::restored_rows(group, SHARDS, now_ms, &[9; 32], &|key| {
-                store.get_state(key)
-            });
-            let writes = rows.unwrap().into_iter().map(|(key, value)| (key, Write::Put(value)));
+            let rows = boomerang_shard::restored_rows(group, SHARDS, now_ms, &[9; 32], &store);
+            let writes = rows.unwrap();
             store.write_state(writes).unwrap();
         }
         drop(self);

@@ -5,7 +5,7 @@
 use boomerang_core::{InstantMs, Owner};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::{BulkChange, BulkProgress, BulkRow, BulkState};
+use boomerang_schema::rows::{BulkChange, BulkProgress, BulkState};
 
 use crate::{BulkStep, Reply, Shard};
 
@@ -20,7 +20,7 @@ impl Shard<'_, '_> {
         number: u64,
         step: BulkStep,
     ) -> Result<Reply, StoreError> {
-        let mut row: BulkRow = self.rows.get(&Key::bulk(owner))?.unwrap_or_default();
+        let mut row = self.rows.get(&Key::bulk(owner))?.unwrap_or_default();
         let reply = apply_step(&mut row.0, number, step, self.meta.now_ms);
         match row.0.is_empty() {
             true => self.rows.delete(Key::bulk(owner)),

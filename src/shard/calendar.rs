@@ -8,8 +8,7 @@
 
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::calendar::CalendarKey;
-use boomerang_schema::rows::schedules::{CalendarRow, ZoneRow};
+use boomerang_schema::rows::schedules::ZoneRow;
 
 use crate::plan::{CalendarChange, Review};
 use crate::recur::NextOccurrence;
@@ -17,9 +16,7 @@ use crate::{Reply, Shard};
 
 impl Shard<'_, '_> {
     pub(crate) fn change_calendar(&mut self, change: CalendarChange) -> Result<Reply, StoreError> {
-        let group = self.group;
-        let key = |key| Key::calendar(group, &key);
-        let mut row: CalendarRow = self.rows.get(&key(CalendarKey::Version))?.unwrap_or_default();
+        let mut row = self.rows.get(&Key::calendar())?.unwrap_or_default();
         row.revision += 1;
         let revision = row.revision;
         match change {
@@ -28,24 +25,24 @@ impl Shard<'_, '_> {
             }
             CalendarChange::PutZones { version, zones, .. } => {
                 for (name, tzif) in zones {
-                    self.rows.put(key(CalendarKey::Zone(name)), &ZoneRow { tzif, revision });
+                    self.rows.put(Key::zone(&name), &ZoneRow { tzif, revision });
                 }
                 row.zones_revision = revision;
                 row.zones_version = version;
                 row.zones_updated_ms = self.meta.now_ms;
             }
             CalendarChange::PutDates(namespace, name, dates) => {
-                self.rows.put(key(CalendarKey::Dates(namespace, name)), &dates)
+                self.rows.put(Key::dates(namespace, &name), &dates)
             }
             CalendarChange::RemoveDates(namespace, name) => {
-                let list = key(CalendarKey::Dates(namespace, name));
+                let list = Key::dates(namespace, &name);
                 if !self.rows.contains(&list)? {
                     return Ok(Reply::NotFound);
                 }
                 self.rows.delete(list);
             }
         }
-        self.rows.put(key(CalendarKey::Version), &row);
+        self.rows.put(Key::calendar(), &row);
         Ok(Reply::Done)
     }
 
@@ -77,7 +74,7 @@ impl Shard<'_, '_> {
             self.continue_at(id, &task, &cursor, next, cursor.is_paused())?;
         }
         if reply == Reply::Done {
-            self.rows.put(Key::calendar(self.group, &CalendarKey::Review), &progress);
+            self.rows.put(Key::review(self.group), &progress);
         }
         Ok(reply)
     }

@@ -4,12 +4,11 @@
 use boomerang_core::{
     ClientId, ClientNumber, Grants, GroupId, InstantMs, NamespaceId, NamespaceName,
 };
-use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::logouts::LogoutsRow;
 use boomerang_schema::rows::{
-    AccessMetaRow, ApiKeyRow, AuditRow, ClientRow, NamespaceRow, QuotaRow,
+    AccessMetaRow, ApiKeyRow, AuditRow, ClientRow, NamespaceRow, QuotaRow, Redacted,
 };
+use boomerang_schema::{StoreError, table};
 
 use crate::command::{AdminAction, Administer, AuditBatch, PutApiKey, PutClient};
 use crate::{Effect, Reply, Shard};
@@ -53,7 +52,7 @@ impl Shard<'_, '_> {
                 Reply::Done
             }
             AdminAction::PutRetryDefaults(name, retry) => {
-                let existing: Option<NamespaceRow> = self.rows.get(&Key::namespace(&name))?;
+                let existing = self.rows.get(&Key::namespace(&name))?;
                 let Some(row) = existing else { return Ok(Reply::NotFound) };
                 self.rows.put(Key::namespace(&name), &NamespaceRow { retry, ..row });
                 Reply::Done
@@ -116,7 +115,7 @@ impl Shard<'_, '_> {
             return Ok(Reply::OutOfScope);
         }
         if let Some(secret) = bootstrap_secret {
-            meta.secret = secret;
+            meta.secret = Redacted(secret);
         }
         let (number, since_ms, api_keys) = match existing {
             Some(row) if !row.api_keys.is_empty() && leaves_namespace(&row.grants, &grants) => {
@@ -134,6 +133,7 @@ impl Shard<'_, '_> {
                 (meta.last_client, self.meta.now_ms, Vec::new())
             }
         };
+        let password_hash = Redacted(password_hash);
         let row = ClientRow { number, password_hash, grants, policy, limits, since_ms, api_keys };
         self.rows.put(Key::client(client.as_str()), &row);
         self.effects.push(Effect::ClientChanged { client });
@@ -157,8 +157,7 @@ impl Shard<'_, '_> {
             self.rows.delete(Key::api_key(key_id));
         }
         self.rows.delete(Key::client(client.as_str()));
-        let (from, until) = Key::client_quota_range(number);
-        self.rows.delete_range(from, until);
+        self.rows.delete_range(table::Quota::range().with::<ClientNumber>(number));
         self.effects.push(Effect::QuotasChanged);
         self.effects.push(Effect::ClientChanged { client: client.clone() });
         Ok(Reply::Done)
@@ -227,7 +226,7 @@ impl Shard<'_, '_> {
         note: String,
         meta: &mut AccessMetaRow,
     ) -> Result<Reply, StoreError> {
-        let existing: Option<NamespaceRow> = self.rows.get(&Key::namespace(name))?;
+        let existing = self.rows.get(&Key::namespace(name))?;
         let row = match existing {
             Some(row) => NamespaceRow { note, ..row },
             None => {
@@ -249,7 +248,7 @@ impl Shard<'_, '_> {
         started_ms: InstantMs,
         id: u64,
     ) -> Result<Reply, StoreError> {
-        let mut row: LogoutsRow = self.rows.get(&Key::logouts(client))?.unwrap_or_default();
+        let mut row = self.rows.get(&Key::logouts(client))?.unwrap_or_default();
         row.add(started_ms, id);
         self.rows.put(Key::logouts(client), &row);
         Ok(Reply::Done)
@@ -290,7 +289,7 @@ impl Shard<'_, '_> {
         let until =
             prune_before.min(meta.audit_next).min(meta.audit_from.saturating_add(PRUNE_BATCH_MAX));
         for number in (meta.audit_from..until).chain(prune_rejected) {
-            let existing: Option<AuditRow> = self.rows.get(&Key::audit(number))?;
+            let existing = self.rows.get(&Key::audit(number))?;
             if let Some(row) = existing {
                 meta.rejected_logins -= u64::from(row.is_rejected_login());
                 self.rows.delete(Key::audit(number));

@@ -7,12 +7,12 @@ use boomerang_core::{
     IdempotencyHash, InstantMs, Invalid, NamespaceId, NamespaceName, Outcome, Owner, Policy, Quota,
     Recurrence, Retry, Roles, Tags, TaskId,
 };
-use boomerang_schema::codec::stored;
 use boomerang_schema::format::{Format, TestField};
 use boomerang_schema::rows::feed::FeedLimits;
 use boomerang_schema::rows::restore::Resume;
 use boomerang_schema::rows::{
-    ApiKeyRow, Applied, AuditRow, BulkProgress, BulkSpec, NamespaceRetry, RequestHash, Schedule,
+    ApiKeyRow, Applied, AuditRow, BulkProgress, BulkSpec, NamespaceRetry, Redacted, RequestHash,
+    Schedule,
 };
 use boomerang_schema::sealing::{KeyFingerprint, WrappedKey};
 use boomerang_schema::{StoreError, codec};
@@ -60,14 +60,6 @@ impl Batch {
     pub fn decode(bytes: &[u8]) -> Result<Self, StoreError> {
         Ok(Self { format: Format::of(bytes).unwrap_or_default(), ..codec::decode(bytes)? })
     }
-}
-
-stored! {
-    Batch: "a log entry",
-    Migration: "a slot migration step",
-    MigrationWatermarks: "the watermarks of a shard",
-    AuditBatch: "an audit batch",
-    Settle: "an attempt outcome",
 }
 
 /// One command in a [`Batch`]. Applying it produces one [`Reply`].
@@ -514,7 +506,14 @@ pub struct PutApiKey {
 impl PutApiKey {
     pub(crate) fn into_row(self, since_ms: InstantMs) -> ApiKeyRow {
         let Self { key_id: _, client, label, secret_hash, expires_ms, replaces: _ } = self;
-        ApiKeyRow { client, label, secret_hash, since_ms, expires_ms, used_ms: 0 }
+        ApiKeyRow {
+            client,
+            label,
+            secret_hash: Redacted(secret_hash),
+            since_ms,
+            expires_ms,
+            used_ms: 0,
+        }
     }
 }
 

@@ -176,8 +176,7 @@ impl Shard<'_, '_> {
         &self,
         idempotency: Idempotency,
     ) -> Result<Option<IdempotencyRow>, StoreError> {
-        let row: Option<IdempotencyRow> =
-            self.rows.get(&Key::idempotency(self.group, idempotency.hash))?;
+        let row = self.rows.get(&Key::idempotency(self.group, idempotency.hash))?;
         // An expired key counts as free even if its row has not been pruned yet. If the key is
         // reused, the expiry index still lists it under its old expiry time too, which `prune`
         // allows for.

@@ -17,8 +17,7 @@ impl Shard<'_, '_> {
         let Replay { dead_letter_id, access_scope, child_task, payload: new_payload, is_retry } =
             replay;
         let original_id = dead_letter_id.task;
-        let row: Option<DeadLetterRow> =
-            self.rows.get(&Key::dead_letter(self.group, dead_letter_id))?;
+        let row = self.rows.get(&Key::dead_letter(self.group, dead_letter_id))?;
         let Some(row) = row.filter(|row| access_scope.contains(row.owner)) else {
             return Ok(Reply::NotFound);
         };
@@ -68,8 +67,7 @@ impl Shard<'_, '_> {
 
     pub(crate) fn purge(&mut self, purge: Purge) -> Result<Reply, StoreError> {
         let Purge { dead_letter_id, access_scope } = purge;
-        let row: Option<DeadLetterRow> =
-            self.rows.get(&Key::dead_letter(self.group, dead_letter_id))?;
+        let row = self.rows.get(&Key::dead_letter(self.group, dead_letter_id))?;
         let Some(row) = row.filter(|row| access_scope.contains(row.owner)) else {
             return Ok(Reply::NotFound);
         };
@@ -89,8 +87,7 @@ impl Shard<'_, '_> {
             if !self.owns_slot_of(dead_letter_id.task) {
                 continue;
             }
-            let row: Option<DeadLetterRow> =
-                self.rows.get(&Key::dead_letter(self.group, dead_letter_id))?;
+            let row = self.rows.get(&Key::dead_letter(self.group, dead_letter_id))?;
             if let Some(row) = row
                 && (!row.has_pending_copy() || Fault::ExpirePendingCopy.is_on())
             {

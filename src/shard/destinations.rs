@@ -28,7 +28,7 @@ impl Shard<'_, '_> {
     ) -> Result<Reply, StoreError> {
         let DestinationChange { namespace, name, old, new } = change;
         let key = Key::destination(namespace, &name);
-        let stored: Option<DestinationRow> = self.rows.get(&key)?;
+        let stored = self.rows.get(&key)?;
         if stored != old {
             return Ok(Reply::Stale);
         }

@@ -7,13 +7,13 @@
 //! history entries.
 
 use boomerang_core::{Failure, GroupId, InstantMs, Owner, Tags, TaskId};
-use boomerang_schema::StoreError;
-use boomerang_schema::keys::{HistoryId, HistoryTag, Key};
+use boomerang_schema::keys::{HistoryId, HistoryTag, Key, RowKey};
 use boomerang_schema::rows::schedules::{Reason, TimetableHistory};
 use boomerang_schema::rows::{
     CursorRow, END_OF_TASK, FinishedTask, HISTORY_ENTRY_BYTES, HistoryRow, HistoryUseRow,
     OccurrenceEnd, TaskKeyRow, TaskRow,
 };
+use boomerang_schema::{StoreError, table};
 
 use crate::{DeadLetterInfo, Effect, Incident, Shard, SkippedRange, delivered_as, delivered_due};
 
@@ -49,9 +49,10 @@ fn attempted(
 }
 
 /// The keys of a row's index entries.
-fn index_keys(group: GroupId, id: HistoryId, row: &HistoryRow) -> Vec<Key> {
+fn index_keys(group: GroupId, id: HistoryId, row: &HistoryRow) -> Vec<RowKey<table::HistoryByTag>> {
     let Some(task) = &row.finished else { return Vec::new() };
-    let key = |tag: HistoryTag<'_>| Key::history_by_tag(group, row.owner.namespace, tag, id);
+    let key =
+        |tag: HistoryTag<'_>| Key::history_by_tag(group, id.ended_ms, row.owner.namespace, tag, id);
     let mut keys = Vec::new();
     if row.ended == OccurrenceEnd::Dead {
         keys.push(key(HistoryTag::Failed));
@@ -137,8 +138,8 @@ impl Shard<'_, '_> {
                 row.finished = None;
             }
         }
-        let key = Key::history(self.group, owner.namespace, id);
-        if let Some(row) = self.rows.get::<HistoryRow>(&key)? {
+        let key = Key::history(self.group, id.ended_ms, owner.namespace, id);
+        if let Some(row) = self.rows.get(&key)? {
             self.rows.put(key, &HistoryRow { finished: None, ..row });
         }
         Ok(())
@@ -214,7 +215,7 @@ impl Shard<'_, '_> {
                 let index_entries = index_keys.len() + usize::from(task_key.is_some());
                 ended = ended.saturating_add(entries(&row, index_entries));
                 if ended <= self.history_per_client_max {
-                    self.rows.put(Key::history(self.group, owner.namespace, id), &row);
+                    self.rows.put(Key::history(self.group, id.ended_ms, owner.namespace, id), &row);
                     for index_key in index_keys {
                         self.rows.put(index_key, &());
                     }

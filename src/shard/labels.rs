@@ -7,15 +7,15 @@
 use std::collections::BTreeMap;
 
 use boomerang_core::{GroupId, InstantMs, Owner, Tags, TaskId};
-use boomerang_schema::StoreError;
-use boomerang_schema::keys::{Key, TagKind};
+use boomerang_schema::keys::{Key, RowKey, TagKind};
 use boomerang_schema::rows::{CursorRow, DueIndexRow, LabelUseRow, TaskRow};
+use boomerang_schema::{StoreError, table};
 
 use crate::{DUE_INDEX_ROW_BYTES, Shard};
 
 /// The counts that a batch adds to and subtracts from each label's counter row, by row key. Written
 /// once, at the end of the batch.
-pub(crate) type LabelChanges = BTreeMap<Key, (LabelUseRow, LabelUseRow)>;
+pub(crate) type LabelChanges = BTreeMap<RowKey<table::LabelUse>, (LabelUseRow, LabelUseRow)>;
 
 /// The tags to index. Internal tasks are not indexed.
 fn tags(task: &TaskRow) -> Option<&Tags> {
@@ -29,7 +29,11 @@ fn labels(task: &TaskRow) -> Vec<String> {
 }
 
 /// A task's row keys in the indexes of task names, schedule names and task keys.
-pub(crate) fn tag_keys(group: GroupId, id: TaskId, task: &TaskRow) -> impl Iterator<Item = Key> {
+pub(crate) fn tag_keys(
+    group: GroupId,
+    id: TaskId,
+    task: &TaskRow,
+) -> impl Iterator<Item = RowKey<table::ByTag>> {
     let name = |kind| {
         tags(task).and_then(Tags::name).map(|name| Key::by_tag(group, task.owner, kind, name, id))
     };
@@ -50,14 +54,14 @@ impl Shard<'_, '_> {
     ) {
         for label in labels(task) {
             let key = Key::by_label(self.group, task.owner, &label, due_ms, id);
-            self.rows.put_once(key, row, DUE_INDEX_ROW_BYTES);
+            self.rows.put_sized(key, row, DUE_INDEX_ROW_BYTES);
             self.count_label(task.owner, &label, due_ms, row.attempt, 1);
         }
     }
 
     pub(crate) fn unschedule_labels(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) {
         for label in labels(task) {
-            self.rows.delete_once(Key::by_label(self.group, task.owner, &label, cursor.due_ms, id));
+            self.rows.delete(Key::by_label(self.group, task.owner, &label, cursor.due_ms, id));
             self.count_label(task.owner, &label, cursor.due_ms, cursor.attempt, -1);
         }
     }
@@ -82,9 +86,9 @@ impl Shard<'_, '_> {
         // Skip counters whose additions and subtractions cancel out. This is common: advancing a
         // recurring task subtracts it from its labels' counters and then adds it again.
         changes.retain(|_, (added, removed)| added != removed);
-        self.rows.prefetch(changes.keys().cloned().collect())?;
+        self.rows.prefetch(changes.keys().map(|key| Key::clone(key)).collect())?;
         for (key, (added, removed)) in changes {
-            let before: Option<LabelUseRow> = self.rows.get(&key)?;
+            let before = self.rows.get(&key)?;
             let after = before
                 .unwrap_or_default()
                 .plus(added)

@@ -325,16 +325,12 @@ impl Shard<'_, '_> {
         for request in requests {
             match request {
                 Request::Settle(Settle { id, .. }) | Request::SettleOverdue(id) => {
-                    keys.extend([Key::task(self.group, *id), Key::cursor(self.group, *id)]);
+                    keys.extend(task_row_keys(self.group, *id));
                 }
-                Request::Parking(request) => keys.extend(
-                    request
-                        .tasks()
-                        .iter()
-                        .flat_map(|id| [Key::task(self.group, *id), Key::cursor(self.group, *id)]),
-                ),
+                Request::Parking(request) => keys
+                    .extend(request.tasks().iter().flat_map(|id| task_row_keys(self.group, *id))),
                 Request::Create(Create { idempotency: Some(idempotency), .. }) => {
-                    keys.push(Key::idempotency(self.group, idempotency.hash))
+                    keys.push(Key::idempotency(self.group, idempotency.hash).into())
                 }
                 Request::Job(request) => self.prefetch_jobs(request, &mut keys),
                 // Consecutive create requests often have the same sender. Fetch its row only once.
@@ -343,7 +339,7 @@ impl Shard<'_, '_> {
                 }) if last_sender.replace(*sender) != Some(*sender)
                     && !self.senders.contains_key(sender) =>
                 {
-                    keys.push(Key::sender(self.group, *sender));
+                    keys.push(Key::sender(self.group, *sender).into());
                 }
                 _ => {}
             }
@@ -481,9 +477,9 @@ impl Shard<'_, '_> {
             + task.client.as_str().len()
             + task.tags.as_ref().map_or(0, Tags::bytes)
             + task.headers.as_ref().map_or(0, |headers| headers.bytes());
-        self.rows.put_once(Key::task(self.group, id), task, bytes);
+        self.rows.put_sized(Key::task(self.group, id), task, bytes);
         for key in labels::tag_keys(self.group, id, task) {
-            self.rows.put_once(key, &(), 1);
+            self.rows.put(key, &());
         }
         self.schedule(id, task, cursor);
         self.use_payload(&task.payload, 1);
@@ -499,9 +495,9 @@ impl Shard<'_, '_> {
     ) -> Result<(), StoreError> {
         self.unschedule(id, task, cursor);
         for key in labels::tag_keys(self.group, id, task) {
-            self.rows.delete_once(key);
+            self.rows.delete(key);
         }
-        self.rows.delete_once(Key::task(self.group, id));
+        self.rows.delete(Key::task(self.group, id));
         self.use_payload(&task.payload, -1);
         self.count_task(task, -1)
     }
@@ -554,14 +550,14 @@ impl Shard<'_, '_> {
         };
         self.index_parked(id, task, cursor);
         self.meta.due_index_start.schedule(cursor.due_ms);
-        self.rows.put_once(
+        self.rows.put_sized(
             Key::due_index(self.group, cursor.due_ms, id),
             &row,
             DUE_INDEX_ROW_BYTES,
         );
         if task.kind.is_indexed_by_client() {
             let client_key = Key::by_client(self.group, task.owner, cursor.due_ms, id);
-            self.rows.put_once(client_key, &row, DUE_INDEX_ROW_BYTES);
+            self.rows.put_sized(client_key, &row, DUE_INDEX_ROW_BYTES);
         }
         self.schedule_labels(id, task, cursor.due_ms, &row);
         if *cursor != first_cursor(task) {
@@ -572,9 +568,9 @@ impl Shard<'_, '_> {
     /// Deletes the cursor and index entries. `task` must be the same row that was passed to
     /// [`Self::schedule`].
     fn unschedule(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) {
-        self.rows.delete_once(Key::due_index(self.group, cursor.due_ms, id));
+        self.rows.delete(Key::due_index(self.group, cursor.due_ms, id));
         if task.kind.is_indexed_by_client() {
-            self.rows.delete_once(Key::by_client(self.group, task.owner, cursor.due_ms, id));
+            self.rows.delete(Key::by_client(self.group, task.owner, cursor.due_ms, id));
         }
         self.unschedule_labels(id, task, cursor);
         self.unindex_parked(id, task, cursor);
@@ -621,7 +617,7 @@ impl Shard<'_, '_> {
 
     /// Returns a policy that a task refers to. It may be new in this batch and not stored yet.
     fn policy(&self, id: PolicyId) -> Result<Policy, StoreError> {
-        let stored: Option<PolicyRow> = self.rows.get(&Key::policy(self.group, id))?;
+        let stored = self.rows.get(&Key::policy(self.group, id))?;
         let pending = || {
             self.policies
                 .iter()
@@ -635,12 +631,13 @@ impl Shard<'_, '_> {
     fn store_policy_changes(&mut self) -> Result<(), StoreError> {
         let changes = std::mem::take(&mut self.policy_changes);
         if changes.len() > 1 {
-            self.rows.prefetch(changes.keys().map(|id| Key::policy(self.group, *id)).collect())?;
+            self.rows
+                .prefetch(changes.keys().map(|id| Key::policy(self.group, *id).into()).collect())?;
         }
         let mut pending = BTreeMap::from_iter(std::mem::take(&mut self.policies));
         for (id, change) in changes {
             let key = Key::policy(self.group, id);
-            let existing: Option<PolicyRow> = self.rows.get(&key)?;
+            let existing = self.rows.get(&key)?;
             let before = existing.as_ref().map_or(0, |row| row.tasks);
             let tasks = before
                 .checked_add_signed(change)
@@ -757,6 +754,11 @@ pub fn timing_of<'a>(task: &TaskRow, cursor: &'a CursorRow) -> Option<&'a Timeta
     task.timetable().and(cursor.timing.as_deref())
 }
 
+/// The keys of a task's row and of its cursor.
+fn task_row_keys(group: GroupId, id: TaskId) -> [Key; 2] {
+    [Key::task(group, id).into(), Key::cursor(group, id).into()]
+}
+
 /// Reads a task and its cursor from outside the state machine.
 pub fn read_task(
     rows: &dyn Rows,
@@ -765,8 +767,7 @@ pub fn read_task(
 ) -> Result<Option<(TaskRow, CursorRow)>, StoreError> {
     // Read both rows at once. Otherwise the task could be removed in between, and the missing
     // cursor row would be mistaken for the initial cursor.
-    let [Some(task), cursor] = &rows.get_many(&[Key::task(group, id), Key::cursor(group, id)])?[..]
-    else {
+    let [Some(task), cursor] = &rows.get_many(&task_row_keys(group, id))?[..] else {
         return Ok(None);
     };
     let task = codec::decode(task)?;

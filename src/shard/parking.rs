@@ -8,10 +8,10 @@
 //! Rows changed: cursor, due-time index, parked task index, rate grant.
 
 use boomerang_core::{DestinationName, GroupId, InstantMs, TaskId};
-use boomerang_schema::StoreError;
-use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
+use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::{CursorRow, NEVER, Parking, TaskRow};
+use boomerang_schema::{StoreError, table};
 use serde::{Deserialize, Serialize};
 
 use crate::{Effect, Reply, Shard, withheld_by};
@@ -57,7 +57,12 @@ pub struct Park {
     pub term: u64,
 }
 
-fn parked_key(group: GroupId, id: TaskId, task: &TaskRow, cursor: &CursorRow) -> Option<Key> {
+fn parked_key(
+    group: GroupId,
+    id: TaskId,
+    task: &TaskRow,
+    cursor: &CursorRow,
+) -> Option<RowKey<table::Parked>> {
     let Parking::Parked(name) = &cursor.parking else { return None };
     let destination = DestinationId { namespace: task.owner.namespace, name: name.clone() };
     Some(Key::parked(group, &destination, cursor.due_ms, id))
@@ -120,7 +125,7 @@ impl Shard<'_, '_> {
     /// Adds the task to its destination's index if it is parked.
     pub(crate) fn index_parked(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) {
         if let Some(key) = parked_key(self.group, id, task, cursor) {
-            self.rows.put_once(key, &(), 1);
+            self.rows.put(key, &());
             self.meta.parked += 1;
         }
     }
@@ -128,7 +133,7 @@ impl Shard<'_, '_> {
     /// Reverses [`Self::index_parked`].
     pub(crate) fn unindex_parked(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) {
         if let Some(key) = parked_key(self.group, id, task, cursor) {
-            self.rows.delete_once(key);
+            self.rows.delete(key);
             self.meta.parked -= 1;
         }
     }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use boomerang_core::{GroupId, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::{Rows, get_row};
+use boomerang_schema::overlay::Rows;
 use boomerang_schema::rows::{Payload, PayloadId, PayloadRow, PayloadUsesRow};
 use bytes::Bytes;
 
@@ -69,9 +69,9 @@ impl Shard<'_, '_> {
             match payload {
                 Some(payload) => {
                     let bytes = payload.len() + ROW_BYTES;
-                    self.rows.put_once(key, &PayloadRow(payload), bytes);
+                    self.rows.put_sized(key, &PayloadRow(payload), bytes);
                 }
-                None if after == 0 => self.rows.delete_once(key),
+                None if after == 0 => self.rows.delete(key),
                 None => {}
             }
             // Most payloads have one reference, so a count of 1 is not stored: a missing count row
@@ -105,7 +105,7 @@ pub fn with_payload<R>(
             }
             Payload::Separate { id, .. } => *id,
         };
-        if let Some(PayloadRow(bytes)) = get_row(rows, &Key::payload(group, id))? {
+        if let Some(PayloadRow(bytes)) = Key::payload(group, id).read(rows)? {
             return Ok(Some((row, bytes)));
         }
         let Some(current) = reload()? else { return Ok(None) };
@@ -141,7 +141,7 @@ mod tests {
         };
         let Payload::Separate { id, .. } = separate(2) else { unreachable!() };
         let row = codec::encode(Format::NEWEST, &PayloadRow(Bytes::from_static(b"ab")));
-        let rows = MemoryRows([(Key::payload(group, id), row)].into());
+        let rows = MemoryRows([(Key::payload(group, id).into(), row)].into());
         let read = |current: Option<Payload>| {
             let reloads = Cell::new(0);
             let reload = || {

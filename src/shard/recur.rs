@@ -333,7 +333,7 @@ impl Shard<'_, '_> {
 
     /// The IDs of a task's current child tasks.
     pub(crate) fn child_tasks(&self, id: TaskId) -> Result<Vec<TaskId>, StoreError> {
-        let row: Option<ChildTasksRow> = self.rows.get(&Key::child_tasks(self.group, id))?;
+        let row = self.rows.get(&Key::child_tasks(self.group, id))?;
         Ok(row.unwrap_or_default().0)
     }
 

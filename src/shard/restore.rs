@@ -26,13 +26,13 @@
 
 use boomerang_core::{Callback, Failure, FailureClass, GroupId, InstantMs, TaskId};
 use boomerang_faults::Fault;
-use boomerang_schema::codec::Stored;
+use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::{Rows, Write};
 use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
 use boomerang_schema::rows::{
-    AccessMetaRow, CursorRow, OccurrenceEnd, OwnedRow, ShardMetaRow, TaskRow,
+    AccessMetaRow, CursorRow, OccurrenceEnd, OwnedRow, Redacted, ShardMetaRow, TaskRow,
 };
-use boomerang_schema::{StoreError, codec};
 
 use crate::{RaiseFence, Reply, Shard, delivered_as, delivered_due, owned_slots};
 
@@ -46,23 +46,22 @@ const FENCE_STEP_WITHOUT_CLOCK: u64 = 100_000_000;
 /// A data shard gets higher fencing tokens than the old cluster can have issued by `now_ms`, and
 /// its delivery is paused. In the system shard, `cookie_secret` replaces the secret that signs
 /// browser logins, because the client numbers assigned after the backup will be assigned again.
-#[allow(clippy::type_complexity, reason = "an alias would hide that `rows` is a plain lookup")]
 pub fn restored_rows(
     group: GroupId,
     initial_shards: u16,
     now_ms: InstantMs,
     cookie_secret: &[u8],
-    rows: &dyn Fn(&Key) -> Result<Option<Vec<u8>>, StoreError>,
-) -> Result<Vec<(Key, Vec<u8>)>, StoreError> {
-    let mut meta: ShardMetaRow = decode(rows(&Key::shard_meta(group))?)?.unwrap_or_default();
+    rows: &dyn Rows,
+) -> Result<Vec<(Key, Write)>, StoreError> {
+    let mut meta = Key::shard_meta(group).read(rows)?.unwrap_or_default();
     if group == GroupId::SYSTEM {
-        let access: Option<AccessMetaRow> = decode(rows(&Key::access_meta())?)?;
+        let access = Key::access_meta().read(rows)?;
         // A cluster without a secret has signed nothing, and creates one with its first client.
-        let Some(access) = access.filter(|access| !access.secret.is_empty()) else {
+        let Some(access) = access.filter(|access| !access.secret.0.is_empty()) else {
             return Ok(Vec::new());
         };
-        let access = AccessMetaRow { secret: cookie_secret.to_vec(), ..access };
-        return Ok(vec![(Key::access_meta(), codec::encode(meta.format, &access))]);
+        let access = AccessMetaRow { secret: Redacted(cookie_secret.to_vec()), ..access };
+        return Ok(vec![Key::access_meta().put(meta.format, &access)]);
     }
     let backup_watermark_ms = meta.own_watermark_ms();
     // The backup may be dated later than `now_ms`, because either clock is wrong.
@@ -71,19 +70,15 @@ pub fn restored_rows(
     meta.restore = (!Fault::SkipRestorePause.is_on()).then_some(restore);
     // New task IDs take their timestamp from the shard's time, even if a node's clock is behind.
     meta.now_ms = restored_ms;
-    let mut owned = owned_slots(decode(rows(&Key::owned(group))?)?, group, initial_shards);
+    let mut owned = owned_slots(Key::owned(group).read(rows)?, group, initial_shards);
     if now_ms <= owned.fence_base {
         owned.fence_base += FENCE_STEP_WITHOUT_CLOCK;
     }
     fence_off(&mut meta, &mut owned, now_ms);
     Ok(vec![
-        (Key::shard_meta(group), codec::encode(meta.format, &meta)),
-        (Key::owned(group), codec::encode(meta.format, &owned)),
+        Key::shard_meta(group).put(meta.format, &meta),
+        Key::owned(group).put(meta.format, &owned),
     ])
-}
-
-fn decode<T: Stored>(value: Option<Vec<u8>>) -> Result<Option<T>, StoreError> {
-    value.map(|bytes| codec::decode(&bytes)).transpose()
 }
 
 /// Accounts for any token issued, and any task dispatched, up to `now_ms` by a leader whose log

@@ -18,7 +18,7 @@ use boomerang_core::{IdempotencyHash, InstantMs, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::{CreatedTask, SenderRow};
+use boomerang_schema::rows::CreatedTask;
 
 use crate::{Reply, SenderSequence, Shard};
 
@@ -96,7 +96,7 @@ impl Shard<'_, '_> {
         seen_ms: InstantMs,
     ) -> Result<(), StoreError> {
         let key = Key::sender(self.group, sender);
-        let row: Option<SenderRow> = self.rows.get(&key)?;
+        let row = self.rows.get(&key)?;
         // Also check `senders`, because activity earlier in this batch has not been written to the
         // row yet.
         if row.is_some_and(|row| row.seen_ms == seen_ms) && !self.senders.contains_key(&sender) {

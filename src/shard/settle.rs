@@ -176,11 +176,7 @@ impl Shard<'_, '_> {
         // The increment doubles to keep the search short, because thousands of replayed dead
         // letters of one task can fail together.
         let mut step = 1;
-        while self
-            .rows
-            .get::<DeadLetterRow>(&Key::dead_letter(self.group, dead_letter_id))?
-            .is_some()
-        {
+        while self.rows.get(&Key::dead_letter(self.group, dead_letter_id))?.is_some() {
             dead_letter_id.died_ms += step;
             step *= 2;
         }
@@ -241,7 +237,7 @@ impl Shard<'_, '_> {
     /// Records on the dead letter whether its copy was delivered.
     fn set_copy_state(&mut self, copy: &CopyOf, state: CopyState) -> Result<(), StoreError> {
         let key = Key::dead_letter(self.group, copy.dead_letter_id);
-        if let Some(row) = self.rows.get::<DeadLetterRow>(&key)? {
+        if let Some(row) = self.rows.get(&key)? {
             self.count_dead_letter(&row, -1)?;
             let row = DeadLetterRow { copy: state, ..row };
             self.count_dead_letter(&row, 1)?;

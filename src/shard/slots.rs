@@ -25,13 +25,12 @@ use std::sync::Arc;
 
 use boomerang_core::{GroupId, IdempotencyHash, InstantMs, Policy, Slot, SlotMove, SlotSet, Slots};
 use boomerang_faults::Fault;
-use boomerang_schema::keys::jobs::JobKey;
-use boomerang_schema::keys::workflows::{RunKey, RunRowKind};
-use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::feed::FeedSettingsRow;
 use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::workflows::RunRow;
 use boomerang_schema::rows::{DueIndexRow, IdempotencyRow, MigrationRow, OwnedRow, SlotsRow};
+use boomerang_schema::table::StateKey;
 use boomerang_schema::{StoreError, codec};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -264,9 +263,9 @@ impl Shard<'_, '_> {
         self.owned = Some(owned);
     }
 
-    fn parse_migrated_key(&self, key: &[u8]) -> Result<(Key, Parsed), StoreError> {
+    fn parse_migrated_key(&self, key: &[u8]) -> Result<(Key, StateKey), StoreError> {
         let key = Key::from_stored([&self.group.0.to_be_bytes(), key].concat());
-        let parsed = parse_state(key.as_ref())
+        let parsed = StateKey::parse(key.as_ref())
             .map(|(_, parsed)| parsed)
             .filter(|parsed| parsed.slot().is_some());
         let not_in_slot =
@@ -287,15 +286,16 @@ impl Shard<'_, '_> {
                 continue;
             }
             match &parsed {
-                Parsed::DueIndex(due_ms, _) => self.meta.due_index_start.schedule(*due_ms),
-                Parsed::Idempotency(hash) => {
+                StateKey::DueIndex(key) => self.meta.due_index_start.schedule(key.due_ms),
+                StateKey::Idempotency(key) => {
                     let idempotency: IdempotencyRow = codec::decode(&value)?;
-                    expiries.entry(idempotency.expires_ms).or_default().push(*hash);
+                    expiries.entry(idempotency.expires_ms).or_default().push(key.hash);
                 }
                 _ => {}
             }
-            self.rows.put_encoded(key.clone(), value.into(), parsed.is_written_once());
-            self.count_migrated_row(&key, &parsed, 1)?;
+            self.count_migrated_row(&parsed, &value, 1)?;
+            let flags = StateKey::flags(key.as_ref());
+            self.rows.put_encoded(key, value.into(), flags);
         }
         for (expires_ms, mut hashes) in expiries {
             let key = Key::idempotency_expiry(self.group, expires_ms, hashes[0]);
@@ -303,7 +303,7 @@ impl Shard<'_, '_> {
             // that it lists. The row may already exist if that key's slot left this shard and is
             // now coming back, because `Clear` does not delete these rows. Keep the other keys that
             // the row lists, so that they are still pruned when they expire.
-            let existing: Option<Vec<IdempotencyHash>> = self.rows.get(&key)?;
+            let existing = self.rows.get(&key)?;
             hashes.extend(existing.unwrap_or_default().into_iter().skip(1));
             self.rows.put(key, &hashes);
         }
@@ -315,54 +315,48 @@ impl Shard<'_, '_> {
             keys.iter().map(|key| self.parse_migrated_key(key)).collect::<Result<Vec<_>, _>>()?;
         self.rows.prefetch(keys.iter().map(|(key, _)| key.clone()).collect())?;
         for (key, parsed) in keys {
-            if parsed.slot().is_none_or(|slot| owned.contains(slot)) || !self.rows.contains(&key)? {
+            if parsed.slot().is_none_or(|slot| owned.contains(slot)) {
                 continue;
             }
-            self.count_migrated_row(&key, &parsed, -1)?;
-            if parsed.is_written_once() {
-                self.rows.delete_once(key);
-            } else {
-                self.rows.delete(key);
-            }
+            let Some(value) = self.rows.get_encoded(&key)?.map(Vec::from) else { continue };
+            self.count_migrated_row(&parsed, &value, -1)?;
+            let flags = StateKey::flags(key.as_ref());
+            self.rows.delete_encoded(key, flags);
         }
         Ok(())
     }
 
-    /// Adds a stored row to the counters that include it (`change` is 1) or subtracts it (-1).
+    /// Adds a row to the counters that include it (`change` is 1) or subtracts it (-1).
     fn count_migrated_row(
         &mut self,
-        key: &Key,
-        parsed: &Parsed,
+        key: &StateKey,
+        value: &[u8],
         change: i64,
     ) -> Result<(), StoreError> {
-        match parsed {
-            Parsed::Task(_) => self.count_task(&self.migrated_row(key)?, change)?,
-            Parsed::DeadLetter(_) => self.count_dead_letter(&self.migrated_row(key)?, change)?,
-            Parsed::Job(JobKey::Job(_)) => self.count_job(&self.migrated_row(key)?, change)?,
-            Parsed::Run(RunKey::Row(RunRowKind::Run, ..)) => {
-                let RunRow { spec, progress } = self.migrated_row(key)?;
+        match key {
+            StateKey::Task(_) => self.count_task(&codec::decode(value)?, change)?,
+            StateKey::DeadLetter(_) => self.count_dead_letter(&codec::decode(value)?, change)?,
+            StateKey::Job(_) => self.count_job(&codec::decode(value)?, change)?,
+            StateKey::Run(_) => {
+                let RunRow { spec, progress } = codec::decode(value)?;
                 self.add_task_usage(spec.owner, 0, change * progress.stored_bytes.cast_signed())?;
                 if progress.phase.is_live() {
                     self.meta.active_runs = self.meta.active_runs.saturating_add_signed(change);
                 }
             }
-            Parsed::Parked(..) => usage::add(&mut self.meta.parked, change),
-            Parsed::ByLabel(owner, label, due_ms, _) => {
-                let row: DueIndexRow = self.migrated_row(key)?;
-                self.count_label(*owner, label, *due_ms, row.attempt, change);
+            StateKey::Parked(_) => usage::add(&mut self.meta.parked, change),
+            StateKey::ByLabel(key) => {
+                let row: DueIndexRow = codec::decode(value)?;
+                self.count_label(key.owner, &key.label, key.due_ms, row.attempt, change);
             }
             _ => {}
         }
         Ok(())
     }
 
-    fn migrated_row<T: codec::Stored>(&self, key: &Key) -> Result<T, StoreError> {
-        Ok(self.rows.get(key)?.expect("the row exists"))
-    }
-
     fn slot_map(&self, initial_shards: u16) -> Result<SlotsRow, StoreError> {
         assert_eq!(self.group, GroupId::SYSTEM, "only the system shard stores the slot map");
-        let stored: Option<SlotsRow> = self.rows.get(&Key::slots())?;
+        let stored = self.rows.get(&Key::slots())?;
         Ok(stored
             .unwrap_or_else(|| SlotsRow::initial(&Slots::even(initial_shards), initial_shards)))
     }

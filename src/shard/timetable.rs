@@ -12,9 +12,8 @@ use boomerang_core::TaskId;
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::calendar::CalendarKey;
 use boomerang_schema::rows::TaskRow;
-use boomerang_schema::rows::schedules::{NextDue, ReviewRow, StoredTimetable, TimetableCursor};
+use boomerang_schema::rows::schedules::{NextDue, StoredTimetable, TimetableCursor};
 
 use crate::recur::NextOccurrence;
 use crate::{Plan, Shard};
@@ -38,8 +37,7 @@ impl Shard<'_, '_> {
     /// plans against a later one (a calendar review).
     pub(crate) fn is_outdated(&self, revision: Option<u64>) -> Result<bool, StoreError> {
         let Some(revision) = revision else { return Ok(false) };
-        let review: Option<ReviewRow> =
-            self.rows.get(&Key::calendar(self.group, &CalendarKey::Review))?;
+        let review = self.rows.get(&Key::review(self.group))?;
         Ok(review.is_some_and(|review| revision < review.revision))
     }
 
@@ -70,7 +68,7 @@ impl Shard<'_, '_> {
         timing: &mut TimetableCursor,
     ) -> Result<(), StoreError> {
         if timetable.uses_calendar() {
-            self.rows.put(Key::calendar(self.group, &CalendarKey::User(id)), &());
+            self.rows.put(Key::calendar_user(self.group, id), &());
         }
         if self.is_outdated(timing.revision)? {
             timing.next = NextDue::After(timing.done_ms);
@@ -80,7 +78,7 @@ impl Shard<'_, '_> {
 
     pub(crate) fn remove_calendar_user(&mut self, id: TaskId, task: &TaskRow) {
         if task.timetable().is_some_and(StoredTimetable::uses_calendar) {
-            self.rows.delete(Key::calendar(self.group, &CalendarKey::User(id)));
+            self.rows.delete(Key::calendar_user(self.group, id));
         }
     }
 }

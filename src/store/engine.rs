@@ -5,16 +5,18 @@
 //! last applied index, is left to [`Store`](crate::Store).
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use boomerang_core::GroupId;
-use boomerang_schema::StoreError;
-use boomerang_schema::keys::Key;
+use boomerang_schema::format::Format;
+pub use boomerang_schema::keys::{BorrowedRow, RowVisitor};
+use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::overlay::Write;
+use boomerang_schema::table::LogRow;
+use boomerang_schema::{StoreError, codec};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
@@ -32,6 +34,10 @@ pub enum LogWrite {
 }
 
 impl LogWrite {
+    pub fn put<K: LogRow>(key: RowKey<K>, format: Format, value: &K::Value) -> Self {
+        Self::Put(key.into(), codec::encode(format, value))
+    }
+
     pub(crate) fn value_bytes(&self) -> usize {
         match self {
             Self::Put(_, value) => value.len(),
@@ -207,12 +213,6 @@ pub trait Engine: Send + Sync {
     #[cfg(any(test, feature = "test-util"))]
     fn compact_state(&self) {}
 }
-
-/// A key and value that are valid until the next read.
-pub type BorrowedRow<'a> = (&'a [u8], &'a [u8]);
-
-/// Called for each row of a scan. Returns `Break` to stop.
-pub type RowVisitor<'a> = &'a mut dyn FnMut(BorrowedRow<'_>) -> ControlFlow<()>;
 
 /// A forward-only iterator over rows in key order.
 pub trait PinnedRows {

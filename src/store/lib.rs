@@ -51,13 +51,14 @@ use boomerang_core::GroupId;
 use boomerang_faults::Fault;
 #[cfg(test)]
 use boomerang_rocksdb_build as _;
-use boomerang_schema::StoreError;
 use boomerang_schema::format::Format;
-use boomerang_schema::keys::Key;
+use boomerang_schema::keys::{Key, RowKey, RowVisitor, ScanRows};
 use boomerang_schema::overlay::{Rows, Write};
 use boomerang_schema::rows::Applied;
+use boomerang_schema::table::LogRow;
+use boomerang_schema::{StoreError, codec};
 use corruption::LatentCorruption;
-use engine::{BorrowedRow, ColumnFamily, Engine, PinnedRows};
+use engine::{ColumnFamily, Engine, PinnedRows};
 pub use engine::{LogWrite, Row};
 pub use flags::StoreLimits;
 use formats::Formats;
@@ -179,31 +180,10 @@ impl Store {
         self.scan(ColumnFamily::State, from, until, limit)
     }
 
-    /// Calls `visitor` for each row in `from..until`, in key order, until it returns `Break`. Use
-    /// this to avoid copying large rows. The visitor must not call the store.
-    pub fn visit_state(
-        &self,
-        from: &Key,
-        until: &Key,
-        mut visitor: impl FnMut(BorrowedRow<'_>) -> ControlFlow<()>,
-    ) -> Result<(), StoreError> {
-        self.engine.scan(ColumnFamily::State, from, until, &mut visitor)
-    }
-
-    /// Returns up to `limit` rows in `from..until`, in descending key order.
-    pub fn scan_state_back(
-        &self,
-        from: &Key,
-        until: &Key,
-        limit: usize,
-    ) -> Result<Vec<Row>, StoreError> {
-        self.engine.scan_back(ColumnFamily::State, from, until, limit)
-    }
-
     /// The last applied entry of `group` in the state that would survive a power loss now.
     pub fn durable_applied(&self, group: GroupId) -> Result<Option<Applied>, StoreError> {
         let value = self.engine.get_durable_state(&Key::applied(group))?;
-        value.map(|bytes| boomerang_schema::codec::decode(&bytes)).transpose()
+        value.map(|bytes| codec::decode(&bytes)).transpose()
     }
 
     /// Makes everything applied so far durable. Waits for the flush only if `wait` is set.
@@ -232,6 +212,10 @@ impl Store {
         self.engine.sync_log()?;
         sync_marker.record(written);
         Ok(())
+    }
+
+    pub fn read_log<K: LogRow>(&self, key: &RowKey<K>) -> Result<Option<K::Value>, StoreError> {
+        self.get_log(key)?.map(|bytes| codec::decode(&bytes)).transpose()
     }
 
     pub fn get_log(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
@@ -329,5 +313,15 @@ impl Rows for Store {
 
     fn get_many(&self, keys: &[Key]) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
         self.get_state_many(keys)
+    }
+}
+
+impl ScanRows for Store {
+    fn visit(&self, from: &Key, until: &Key, visitor: RowVisitor<'_>) -> Result<(), StoreError> {
+        self.engine.scan(ColumnFamily::State, from, until, visitor)
+    }
+
+    fn last_rows(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<Row>, StoreError> {
+        self.engine.scan_back(ColumnFamily::State, from, until, limit)
     }
 }

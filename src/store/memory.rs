@@ -431,9 +431,8 @@ fn row((key, value): (&Vec<u8>, &Bytes)) -> Row {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_schema::codec;
+
     use boomerang_schema::format::Format;
-    use boomerang_schema::overlay::get_row;
     use boomerang_schema::rows::Applied;
 
     use super::*;
@@ -441,7 +440,7 @@ mod tests {
     const GROUP: GroupId = GroupId(1);
 
     fn put(index: u64) -> LogWrite {
-        LogWrite::Put(Key::log_entry(GROUP, index), vec![1])
+        LogWrite::Put(Key::log_entry(GROUP, index).into(), vec![1])
     }
 
     fn entries(store: &Store) -> usize {
@@ -449,14 +448,11 @@ mod tests {
     }
 
     fn applied_index(store: &Store) -> Option<u64> {
-        get_row(store, &Key::applied(GROUP)).unwrap().map(|applied: Applied| applied.index)
+        Key::applied(GROUP).read(store).unwrap().map(|applied: Applied| applied.index)
     }
 
     fn applied(index: u64) -> [(Key, Write); 1] {
-        [(
-            Key::applied(GROUP),
-            Write::Put(codec::encode(Format::NEWEST, &Applied { term: 1, index })),
-        )]
+        [Key::applied(GROUP).put(Format::NEWEST, &Applied { term: 1, index })]
     }
 
     #[test]
@@ -500,7 +496,7 @@ mod tests {
     #[should_panic(expected = "already exists")]
     fn writing_write_once_row_twice_panics() {
         let store = MemoryDisk::default().open();
-        store.write_state([(Key::applied(GROUP), Write::PutOnce(vec![]))]).unwrap();
-        store.write_state([(Key::applied(GROUP), Write::PutOnce(vec![]))]).unwrap();
+        store.write_state([(Key::applied(GROUP).into(), Write::PutOnce(vec![]))]).unwrap();
+        store.write_state([(Key::applied(GROUP).into(), Write::PutOnce(vec![]))]).unwrap();
     }
 }

@@ -128,7 +128,7 @@ mod tests {
 
     fn tag(client: u64, kind: TagKind) -> Key {
         let owner = Owner { client: ClientNumber(client), namespace: NAMESPACE };
-        Key::by_tag(GROUP, owner, kind, "\u{e9}", TaskId::from_stored([7; 16]))
+        Key::by_tag(GROUP, owner, kind, "\u{e9}", TaskId::from_stored([7; 16])).into()
     }
 
     fn clients(store: &Store, kind: TagKind) -> Option<Vec<u64>> {

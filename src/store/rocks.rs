@@ -13,9 +13,10 @@ use boomerang_base::files::if_found;
 use boomerang_base::threads;
 use boomerang_core::GroupId;
 use boomerang_core::locks::Mutex;
+use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Write;
-use boomerang_schema::{StoreError, keys};
+use boomerang_schema::table::{self, StateKey};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use rocksdb::{
@@ -288,7 +289,10 @@ impl RocksEngine {
         };
         // `get_durable_state` relies on `ReadTier::Persisted` to skip the memtables. RocksDB does
         // that only after a write without WAL has completed since startup, so make one now.
-        engine.write_state(&mut std::iter::once((Key::node_opened(), Write::Put(Vec::new()))))?;
+        engine.write_state(&mut std::iter::once((
+            Key::node_opened().into(),
+            Write::Put(Vec::new()),
+        )))?;
         Ok(engine)
     }
 
@@ -1022,9 +1026,9 @@ fn state_options(cache: &Cache, limits: StoreLimits) -> Options {
     table.set_whole_key_filtering(false);
     let mut options = family_options(&table, limits);
     options.set_prefix_extractor(SliceTransform::create(
-        keys::PREFIX_EXTRACTOR_NAME,
+        table::PREFIX_EXTRACTOR_NAME,
         |key| key,
-        Some(keys::is_point_lookup),
+        Some(|key| StateKey::flags(key).is_point_lookup()),
     ));
     options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
     // Use universal compaction. New rows are spread over the key ranges of all groups, so leveled
@@ -1442,7 +1446,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
         // The task keys are scanned, and the last key uses a point lookup.
-        let keys: Vec<Key> = (0..100).map(key).chain([Key::applied(GroupId(1))]).collect();
+        let keys: Vec<Key> = (0..100).map(key).chain([Key::applied(GroupId(1)).into()]).collect();
         let write_all = |round: u32| {
             let value = || Write::Put(round.to_be_bytes().to_vec());
             engine.write_state(&mut keys.iter().map(|key| (key.clone(), value()))).unwrap();

@@ -14,6 +14,7 @@ use boomerang_core::locks::Mutex;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Write;
+use boomerang_schema::table::StateKey;
 
 /// The cache is cleared when it exceeds this size. It needs a bound because clients can look up any
 /// number of names, and missing rows are cached too.
@@ -58,7 +59,7 @@ impl RowCache {
         key: &Key,
         read: impl FnOnce() -> Result<Option<Vec<u8>>, StoreError>,
     ) -> Result<Option<Vec<u8>>, StoreError> {
-        if !key.is_rarely_written() {
+        if !StateKey::flags(key.as_ref()).is_cached() {
             return read();
         }
         let writes_completed = {
@@ -90,7 +91,7 @@ impl WriteGuard<'_> {
     pub fn invalidate(&mut self, key: &Key, write: &Write) {
         if matches!(write, Write::DeleteRange(_)) {
             self.invalidate_all();
-        } else if key.is_rarely_written() {
+        } else if StateKey::flags(key.as_ref()).is_cached() {
             self.evict(|state| drop(state.rows.remove(key)));
         }
     }
@@ -120,7 +121,6 @@ impl Drop for WriteGuard<'_> {
 #[cfg(test)]
 mod tests {
     use boomerang_core::{GroupId, NamespaceId};
-    use boomerang_schema::keys::jobs::JobKey;
 
     use super::*;
     use crate::export::Staging;
@@ -129,7 +129,7 @@ mod tests {
     const GROUP: GroupId = GroupId(1);
 
     fn key(number: u32) -> Key {
-        Key::job(GROUP, &JobKey::NamespaceCounters(NamespaceId(number)))
+        Key::namespace_counters(NamespaceId(number)).into()
     }
 
     /// Reads through the cache from an engine that contains `stored`.

@@ -20,9 +20,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use boomerang_core::locks::Mutex;
 use boomerang_faults::Fault;
+use boomerang_schema::StoreError;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
-use boomerang_schema::{StoreError, codec};
 
 use crate::Store;
 use crate::engine::LogWrite;
@@ -48,7 +48,7 @@ impl SyncMarker {
     ) -> Result<(), StoreError> {
         let mut started = self.started.lock();
         *started += 1;
-        write(LogWrite::Put(Key::log_writes(), codec::encode(Format::OLDEST, &*started)))?;
+        write(LogWrite::put(Key::log_writes(), Format::OLDEST, &*started))?;
         self.written.store(*started, Ordering::Release);
         Ok(())
     }
@@ -97,8 +97,7 @@ impl Store {
     }
 
     fn counting_writes(self, file: Option<File>) -> Result<Self, StoreError> {
-        let recovered = self.get_log(&Key::log_writes())?;
-        let recovered: u64 = recovered.map(|bytes| codec::decode(&bytes)).transpose()?.unwrap_or(0);
+        let recovered = self.read_log(&Key::log_writes())?.unwrap_or(0);
         let marker = SyncMarker {
             file,
             started: Mutex::new(recovered),
@@ -139,7 +138,10 @@ mod tests {
         assert_eq!(missing, 0);
         for index in 0..103 {
             store
-                .write_log(vec![LogWrite::Put(Key::log_entry(GroupId(1), index), vec![7; 100])])
+                .write_log(vec![LogWrite::Put(
+                    Key::log_entry(GroupId(1), index).into(),
+                    vec![7; 100],
+                )])
                 .unwrap();
             if index < 100 {
                 store.sync_log().unwrap();
@@ -196,7 +198,7 @@ mod tests {
         let disk = crate::memory::MemoryDisk::default();
         let store = disk.open().with_write_counter().unwrap();
         store.write_log(vec![]).unwrap();
-        store.put_log_uncounted(Key::log_marks(), vec![1]).unwrap();
+        store.put_log_uncounted(Key::log_marks().into(), vec![1]).unwrap();
         store.sync_log().unwrap();
         store.write_log(vec![]).unwrap();
         assert_eq!(store.synced_writes(), 1);

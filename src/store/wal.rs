@@ -190,7 +190,9 @@ mod tests {
         for index in 0..ROWS {
             // Some values span several blocks.
             let value = vec![index as u8; if index % 50 == 7 { 70_000 } else { 100 }];
-            store.write_log(vec![LogWrite::Put(Key::log_entry(GROUP, index), value)]).unwrap();
+            store
+                .write_log(vec![LogWrite::Put(Key::log_entry(GROUP, index).into(), value)])
+                .unwrap();
         }
         let mut wal = None;
         for entry in std::fs::read_dir(temp.path()).unwrap() {
@@ -211,7 +213,7 @@ mod tests {
         for (index, (key, _)) in (0..).zip(&rows) {
             assert_eq!(
                 *key,
-                Key::log_entry(GROUP, index).into_bytes(),
+                Key::from(Key::log_entry(GROUP, index)).into_bytes(),
                 "recovered rows must be a prefix"
             );
         }

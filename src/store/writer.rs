@@ -439,7 +439,7 @@ mod tests {
     const GROUP: GroupId = GroupId(1);
 
     fn put(n: u64) -> Vec<LogWrite> {
-        vec![LogWrite::Put(Key::log_entry(GROUP, n), n.to_be_bytes().to_vec())]
+        vec![LogWrite::Put(Key::log_entry(GROUP, n).into(), n.to_be_bytes().to_vec())]
     }
 
     fn row(n: u8) -> Writes {
@@ -553,7 +553,7 @@ mod tests {
                     for n in 1..=300_u64 {
                         let bytes = if n % 3 == 0 { SMALL_BYTES + 1 } else { 10 };
                         let change = LogWrite::Put(
-                            Key::log_entry(GroupId(group), 1),
+                            Key::log_entry(GroupId(group), 1).into(),
                             [&n.to_be_bytes()[..], &vec![0; bytes]].concat(),
                         );
                         let done = done.clone();

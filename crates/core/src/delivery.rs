@@ -132,12 +132,18 @@ pub struct Failure {
 
 /// The response to a failed HTTP attempt. The body may hold the receiver's private data, so it is
 /// kept out of [`Failure::text`], which appears in logs and events.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailedResponse {
     /// The HTTP status code.
     pub status: u16,
     /// The start of the body, at most [`FailedResponse::BODY_BYTES_MAX`] bytes.
     pub body: String,
+}
+
+impl fmt::Debug for FailedResponse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "status {} with {} bytes", self.status, self.body.len())
+    }
 }
 
 impl FailedResponse {

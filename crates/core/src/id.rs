@@ -175,8 +175,14 @@ impl fmt::Display for DeadLetterId {
 
 /// The hash under which an idempotency key is stored and routed. It includes the owner, so keys of
 /// different owners do not collide.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct IdempotencyHash(pub [u8; 16]);
+
+impl fmt::Debug for IdempotencyHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", u128::from_be_bytes(self.0))
+    }
+}
 
 impl IdempotencyHash {
     const KEY_BYTES_MAX: usize = 256;

@@ -708,8 +708,14 @@ impl Policy {
 }
 
 /// The hash of a policy's content. The last two bytes are the [`PolicyId::subqueue`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PolicyId(pub [u8; 16]);
+
+impl fmt::Debug for PolicyId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", u128::from_be_bytes(self.0))
+    }
+}
 
 impl PolicyId {
     /// Separates a client's due tasks by destination, so that one destination's backlog does not

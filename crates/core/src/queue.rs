@@ -36,9 +36,6 @@ pub struct Partition {
 }
 
 impl Partition {
-    /// Encoded length in bytes.
-    pub const LEN: usize = 18;
-
     /// Returns partition `number` of a queue, starting at 0.
     pub fn new(namespace: NamespaceId, queue: &QueueName, number: u8) -> Self {
         let digest = Sha256::new()
@@ -50,22 +47,6 @@ impl Partition {
         let first_slot = u16::from_be_bytes([digest[12], digest[13]]) % SLOTS;
         let slot = Slot((first_slot + u16::from(number.reverse_bits()) * (SLOTS / 256)) % SLOTS);
         Self { namespace, queue: digest[..12].try_into().expect("twelve bytes"), slot }
-    }
-
-    /// Encodes the partition for a row key, so that keys sort by namespace, then by queue.
-    pub fn to_bytes(self) -> [u8; Self::LEN] {
-        let mut bytes = [0; Self::LEN];
-        bytes[..4].copy_from_slice(&self.namespace.0.to_be_bytes());
-        bytes[4..16].copy_from_slice(&self.queue);
-        bytes[16..].copy_from_slice(&self.slot.0.to_be_bytes());
-        bytes
-    }
-
-    /// The inverse of [`Partition::to_bytes`].
-    pub fn from_bytes(bytes: [u8; Self::LEN]) -> Self {
-        let [a, b, c, d, queue @ .., high, low] = bytes;
-        let slot = Slot(u16::from_be_bytes([high, low]) % SLOTS);
-        Self { namespace: NamespaceId(u32::from_be_bytes([a, b, c, d])), queue, slot }
     }
 }
 
@@ -202,11 +183,8 @@ mod tests {
         let partitions =
             (0..16).map(|number| Partition::new(NamespaceId(3), &"mail".parse().unwrap(), number));
         let groups: BTreeSet<_> =
-            partitions.clone().map(|partition| Slots::even(16).group_of(partition.slot)).collect();
+            partitions.map(|partition| Slots::even(16).group_of(partition.slot)).collect();
         assert_eq!(groups.len(), 16);
-        partitions.for_each(|partition| {
-            assert_eq!(Partition::from_bytes(partition.to_bytes()), partition)
-        });
     }
 
     #[test]

@@ -20,7 +20,9 @@ pub struct ShardId(pub u16);
 
 /// A Raft group number. Group 0 is the system shard, and each other group replicates one data
 /// shard.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct GroupId(pub u16);
 
 impl GroupId {

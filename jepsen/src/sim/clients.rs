@@ -14,9 +14,9 @@ use boomerang_core::{
     NamespaceId, Owner, Policy, Protocol, Recurrence, Retry, Slot, SlotSet, TaskId,
 };
 use boomerang_dispatch::propose::{Proposal, ProposeError};
-use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::StoreError;
 use boomerang_schema::rows::{RequestHash, TaskKind, TaskRow};
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::table;
 use boomerang_shard::{Change, Reply};
 use boomerang_wire::routing::Access;
 use rand::RngExt;
@@ -624,14 +624,8 @@ pub fn tasks_in(
     incarnation: &Incarnation,
     group: GroupId,
 ) -> Result<Vec<(TaskId, TaskRow)>, StoreError> {
-    let (start, end) = Key::group_range(group);
-    let mut tasks = Vec::new();
-    for (key, value) in incarnation.store.scan_state(&start, &end, usize::MAX)? {
-        if let Some((_, Parsed::Task(id))) = parse_state(&key) {
-            tasks.push((id, codec::decode(&value)?));
-        }
-    }
-    Ok(tasks)
+    let tasks = table::Task::range(group).all_rows(&incarnation.store)?;
+    Ok(tasks.into_iter().map(|(key, task)| (key.id, task)).collect())
 }
 
 /// Returns the client's tasks in `group`, and the slots that the group owns.

@@ -63,12 +63,12 @@ use std::time::Duration;
 pub use batch::{BatchSettings, FailedRun, Summary, run_batch};
 use boomerang_core::GroupId;
 use boomerang_faults::Fault;
-use boomerang_raft::inspect::{Digest, digest};
+use boomerang_raft::digest::{Digest, digest};
 use boomerang_raft::{LEASE_MIN, ReplicaId};
 use boomerang_schema::codec;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::get_row;
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::DeadLetterRow;
+use boomerang_schema::table::{self, StateKey};
 use bytes::Bytes;
 use clients::Client;
 use data_encoding::HEXLOWER;
@@ -415,8 +415,8 @@ fn final_task(
     value: &[u8],
 ) -> Option<FinalTask> {
     let token = |payload: Bytes| Payload::parse(&payload).map(|payload| payload.token);
-    match parse_state(key)?.1 {
-        Parsed::Task(id) => {
+    match StateKey::parse(key)?.1 {
+        StateKey::Task(table::Task { id }) => {
             let found = boomerang_shard::read_task(&incarnation.store, group, id)
                 .expect("in-memory store cannot fail")?;
             let loaded = boomerang_shard::read_payload(&incarnation.store, group, id, found)
@@ -426,9 +426,9 @@ fn final_task(
                 FinalState::Pending { due_ms: cursor.due_ms, occurrence: cursor.occurrence };
             Some(FinalTask { token: token(payload), task: id.to_string(), state })
         }
-        Parsed::DeadLetter(dead_letter_id) => {
+        StateKey::DeadLetter(table::DeadLetter { id: dead_letter_id }) => {
             let row: DeadLetterRow = codec::decode(value).expect("stored row is valid");
-            let reload = || get_row(&incarnation.store, &Key::dead_letter(group, dead_letter_id));
+            let reload = || Key::dead_letter(group, dead_letter_id).read(&incarnation.store);
             let loaded = boomerang_shard::with_payload(
                 &incarnation.store,
                 group,

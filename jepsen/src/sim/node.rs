@@ -24,7 +24,6 @@ use boomerang_dispatch::propose::{DiskState, Proposer};
 use boomerang_dispatch::{Dispatch, DispatchSettings, LeaderState};
 use boomerang_raft::log_retention::LogRetention;
 use boomerang_raft::{FailoverTimeout, Groups, Observer, PeerNetwork, PeerService, peer_service};
-use boomerang_schema::codec;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::ShardMetaRow;
@@ -207,7 +206,7 @@ impl Machine {
     /// Gives the empty disk the store ID that the initial placement table names.
     pub fn format_disk(&self) {
         let row = LineageRow { store_id: self.node, starts: Vec::new() };
-        let write = LogWrite::Put(Key::log_lineage(), codec::encode(Format::OLDEST, &row));
+        let write = LogWrite::put(Key::log_lineage(), Format::OLDEST, &row);
         self.disk.open().write_log(vec![write]).expect("in-memory store cannot fail");
         // Unlike a sync, this cannot be disabled by an injected fault.
         self.disk.crash(usize::MAX);

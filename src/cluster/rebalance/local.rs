@@ -8,16 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
-use boomerang_core::{GroupId, PolicyId, SLOTS, Slot, SlotSet};
+use boomerang_core::{GroupId, PolicyId, Slot, SlotSet};
 use boomerang_dispatch::LeaderState;
 use boomerang_dispatch::leader_transfer::with_slots_on_hold;
 use boomerang_dispatch::propose::{Proposal, ProposeError, Proposer};
-use boomerang_raft::inspect::rows::decode_state;
 use boomerang_raft::{Group, Groups};
 use boomerang_schema::format::Format;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{PolicyRow, SlotsRow, TaskRow};
+use boomerang_schema::keys::{Key, KeyRange, ScanRows};
+use boomerang_schema::rows::TaskRow;
+use boomerang_schema::table::{self, StateKey};
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{Migration, MigrationStep, Reply, Request};
 use boomerang_store::Store;
@@ -58,7 +57,7 @@ impl LocalMigrator {
     /// migration recorded in the system shard. Its rows must also decode, because an entry that
     /// cannot be applied must never reach the Raft log.
     pub fn validate_step(&self, group: GroupId, migration: &Migration) -> Result<(), RequestError> {
-        let stored: Option<SlotsRow> = get_row(&self.store, &Key::slots())?;
+        let stored = Key::slots().read(&self.store)?;
         let slot_move = stored
             .as_ref()
             .and_then(|row| row.migration.as_ref())
@@ -79,9 +78,9 @@ impl LocalMigrator {
         let MigrationStep::Import { rows, .. } = &migration.step else { return Ok(()) };
         for (key, value) in rows {
             let key = [&group.0.to_be_bytes(), &key[..]].concat();
-            let (_, parsed) = parse_state(&key)
+            let (_, parsed) = StateKey::parse(&key)
                 .ok_or_else(|| RequestError::failed("a migrated row has an invalid key"))?;
-            decode_state(&parsed, value)?;
+            parsed.decode(value)?;
         }
         Ok(())
     }
@@ -165,10 +164,11 @@ impl LocalMigrator {
 /// `slots`. Those payloads may be most of the group's data.
 fn scan_ranges(group: GroupId, slots: &SlotSet) -> Vec<(Key, Key)> {
     let (first, end) = Key::group_range(group);
-    let (payloads, payloads_end) = Key::payload_range(group, Slot(0), Slot(SLOTS));
+    let KeyRange { from: payloads, until: payloads_end, .. } = table::Payload::range(group);
+    let slot_start = |slot| table::Payload::range(group).with::<Slot>(Slot(slot)).from;
     let slot_payloads = Vec::from(slots.clone()).into_iter();
-    let slot_payloads = slot_payloads
-        .map(|(first, count)| Key::payload_range(group, Slot(first), Slot(first + count)));
+    let slot_payloads =
+        slot_payloads.map(|(first, count)| (slot_start(first), slot_start(first + count)));
     iter::once((first, payloads)).chain(slot_payloads).chain([(payloads_end, end)]).collect()
 }
 
@@ -192,11 +192,11 @@ fn read_page(
         scanned_rows += 1;
         scanned_bytes += key.len() + value.len();
         let (_, unprefixed_key) = key.split_at(size_of::<u16>());
-        let parsed = parse_state(key).map(|(_, parsed)| parsed);
+        let parsed = StateKey::parse(key).map(|(_, parsed)| parsed);
         if let Some(parsed) =
             parsed.filter(|parsed| parsed.slot().is_some_and(|slot| slots.contains(slot)))
         {
-            if let Parsed::Task(_) = parsed
+            if let StateKey::Task(_) = parsed
                 && !keys_only
             {
                 match codec::decode::<TaskRow>(value) {
@@ -226,14 +226,14 @@ fn read_page(
     for (first, until) in scan_ranges(group, slots) {
         let from = from.clone().max(first);
         if from < until && !is_full.get() {
-            store.visit_state(&from, &until, &mut visit)?;
+            store.visit(&from, &until, &mut visit)?;
         }
     }
     if let Some(error) = decode_error {
         return Err(error);
     }
     for id in policies {
-        let row: Option<PolicyRow> = get_row(store, &Key::policy(group, id))?;
+        let row = Key::policy(group, id).read(store)?;
         page.policies.extend(row.map(|row| row.policy));
     }
     Ok(page)
@@ -259,9 +259,11 @@ mod tests {
                 let task = TaskId::new(n, slot, n);
                 let payload = Key::payload(group, PayloadId { task, version: 1 });
                 let uses = Key::payload_uses(group, PayloadId { task, version: 1 });
-                for (key, bytes) in
-                    [(Key::cursor(group, task), 10), (payload, PAGE_BYTES_MAX / 3), (uses, 1)]
-                {
+                for (key, bytes) in [
+                    (Key::from(Key::cursor(group, task)), 10),
+                    (payload.into(), PAGE_BYTES_MAX / 3),
+                    (uses.into(), 1),
+                ] {
                     store.write_state([(key.clone(), Write::Put(vec![0; bytes]))]).unwrap();
                     if requested_slots.contains(slot) {
                         expected_keys.push(key.as_ref()[2..].to_vec());

@@ -22,8 +22,6 @@ use std::time::Duration;
 use boomerang_core::{GroupId, SlotMove, SlotSet};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::SlotsRow;
 use boomerang_shard::{MapStep, MigrationStep, Reply, Request, SlotMapUpdate};
 use leaders::ClusterMigrator;
 use steps::StepSender;
@@ -86,7 +84,7 @@ async fn advance(migrator: &ClusterMigrator) -> Result<bool, RequestError> {
     }
     // This read may be stale, if a previous leader's entries are not applied yet. That is safe,
     // because the system shard rejects an update derived from a stale read.
-    let stored: Option<SlotsRow> = get_row(&local.store, &Key::slots())?;
+    let stored = Key::slots().read(&local.store)?;
     let Some(row) = stored else { return Ok(false) };
     let initial_shards = local.proposer.slots().initial_shards();
     let record = async |step| {
@@ -105,7 +103,7 @@ async fn advance(migrator: &ClusterMigrator) -> Result<bool, RequestError> {
                 // The target shard must have the history feed settings before it owns slots. This
                 // read includes every change before the migration began. A later change is sent to
                 // the target shard directly.
-                let feeds = get_row(&local.store, &Key::feed_settings(GroupId::SYSTEM));
+                let feeds = Key::feed_settings(GroupId::SYSTEM).read(&local.store);
                 if let Some(feeds) = feeds? {
                     sender.send(to, MigrationStep::ConfigureFeeds(feeds)).await?;
                 }

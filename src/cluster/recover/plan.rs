@@ -734,7 +734,7 @@ mod tests {
         let mut rows = Overlay::new(&store);
         let batch = Batch { requests: repair.requests(2), ..Batch::default() };
         boomerang_shard::apply(FIRST, &mut rows, &mut ShardMetaRow::default(), batch).unwrap();
-        let owned: OwnedRow = rows.get(&Key::owned(FIRST)).unwrap().unwrap();
+        let owned = rows.get(&Key::owned(FIRST)).unwrap().unwrap();
         assert_eq!((owned.slots, owned.last_migration), (slots.owned_by(ShardId(0)), 2));
     }
 }

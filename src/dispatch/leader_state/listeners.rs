@@ -7,7 +7,6 @@ use boomerang_core::{Failure, GroupId, TaskId};
 use boomerang_faults::Fault;
 use boomerang_raft::Observer;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::ShardMetaRow;
 use boomerang_shard::{DispatchStatus, Effect, InFlightAttempt};
 
@@ -28,7 +27,7 @@ impl Observer for LeaderState {
 
     fn replaced(&self, group: GroupId) {
         // A storage error can be ignored here, because `apply` hits it too and stops the node.
-        let meta = get_row(&self.store, &Key::shard_meta(group)).ok().flatten();
+        let meta = Key::shard_meta(group).read(&self.store).ok().flatten();
         let mut shard = self.shard(group);
         shard.meta = meta;
         shard.owned = None;

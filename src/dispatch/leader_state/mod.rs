@@ -50,7 +50,6 @@ use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::ShardMetaRow;
 use boomerang_shard::{InFlightAttempt, InFlightAttempts};
 use boomerang_store::Store;
@@ -205,8 +204,8 @@ impl LeaderState {
         term: u64,
     ) -> Result<(mpsc::UnboundedReceiver<DispatchMessage>, Arc<WindowSignals>), StoreError> {
         // Read from the store, because `meta` is unset if nothing was applied since startup.
-        let stored: Option<ShardMetaRow> = get_row(&self.store, &Key::shard_meta(group))?;
-        let owned = get_row(&self.store, &Key::owned(group))?;
+        let stored = Key::shard_meta(group).read(&self.store)?;
+        let owned = Key::owned(group).read(&self.store)?;
         let owned = boomerang_shard::owned_slots(owned, group, self.initial_shards);
         let owned = OwnedSlots { slots: Arc::new(owned.slots), fence_base: owned.fence_base };
         let now_ms = self.clock.now_ms();

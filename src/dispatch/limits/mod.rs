@@ -32,7 +32,6 @@ use std::time::Duration;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
-use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::destinations::DestinationRow;
 use boomerang_store::Store;
 
@@ -72,7 +71,7 @@ pub fn read_destination(
     store: &Store,
     id: &DestinationId,
 ) -> Result<Option<DestinationRow>, StoreError> {
-    get_row(store, &Key::destination(id.namespace, &id.name))
+    Key::destination(id.namespace, &id.name).read(store)
 }
 
 /// What one node needs and holds of one destination's limits.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use boomerang_core::{GroupId, NamespaceId, Slot, TaskId};
 use boomerang_faults::Fault;
+use boomerang_schema::keys::Key;
 use tokio::time::Instant;
 
 use super::coordinator::{Claim, Coordinator, is_slow};

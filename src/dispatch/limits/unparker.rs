@@ -8,10 +8,9 @@ use std::time::Duration;
 use boomerang_base::blocking;
 use boomerang_core::{GroupId, TaskId};
 use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::ShardMetaRow;
+use boomerang_schema::table;
 use boomerang_shard::{ParkingRequest, Request};
 use boomerang_store::Store;
 use futures::StreamExt;
@@ -29,13 +28,6 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a leader checks whether slots have migrated.
 const SLOTS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-fn parse_parked(key: &[u8]) -> Result<(DestinationId, TaskId), StoreError> {
-    match parse_state(key) {
-        Some((_, Parsed::Parked(destination, _, id))) => Ok((destination, id)),
-        other => Err(StoreError::corrupt("a parked task", format!("unexpected key {other:?}"))),
-    }
-}
-
 /// Tells the gates which destinations have parked tasks in the shard, at the start of the term and
 /// whenever the shard's slots change. Returns only on a storage error.
 pub(crate) async fn find_backlogs(
@@ -45,7 +37,7 @@ pub(crate) async fn find_backlogs(
 ) -> Result<Infallible, StoreError> {
     loop {
         let owned = deps.proposer.slots().owned(group)?;
-        let meta: Option<ShardMetaRow> = get_row(&deps.store, &Key::shard_meta(group))?;
+        let meta = Key::shard_meta(group).read(&deps.store)?;
         let parked = u32::try_from(meta.unwrap_or_default().parked).unwrap_or(u32::MAX);
         if parked > 0 {
             let store = deps.store.clone();
@@ -65,12 +57,12 @@ fn first_parked_keys(
     store: &Store,
     group: GroupId,
 ) -> Result<Vec<(DestinationId, Key)>, StoreError> {
-    let (mut from, until) = Key::parked_range(group);
+    let mut range = table::Parked::range(group);
     let mut found = Vec::new();
-    while let Some((key, _)) = store.scan_state(&from, &until, 1)?.pop() {
-        let (destination, _) = parse_parked(&key)?;
-        from = Key::parked_end(group, &destination);
-        found.push((destination, Key::from_stored(key)));
+    while let Some((table::Parked { destination, due_ms, id }, ())) = range.scan(store, 1)?.pop() {
+        let first = Key::parked(group, &destination, due_ms, id).into();
+        range.from = table::Parked::range(group).destination(&destination).until;
+        found.push((destination, first));
     }
     Ok(found)
 }
@@ -131,21 +123,17 @@ async fn read_page(
         return Ok(None);
     };
     let store = deps.store.clone();
-    let from = page.from.clone();
     let count = page.count;
-    let until = Key::parked_end(page.group, destination);
-    let rows = blocking::spawn(move || store.scan_state(&from, &until, count + 1)).await;
+    let mut range =
+        table::Parked::range(page.group).destination(destination).start_at(page.from.clone());
+    let rows = blocking::spawn(move || range.scan(&store, count + 1)).await;
     let mut rows = rows.expect("parked task scan panicked")?;
     let next = if rows.len() > count { rows.pop() } else { None };
     let owned = deps.proposer.slots().owned(page.group)?;
-    let mut tasks = Vec::with_capacity(rows.len());
-    for (key, _) in rows {
-        let (_, id) = parse_parked(&key)?;
-        if owned.contains(id.slot()) {
-            tasks.push(id);
-        }
-    }
-    let next = next.map(|(key, _)| Key::from_stored(key));
+    let tasks: Vec<_> =
+        rows.iter().map(|(key, ())| key.id).filter(|id| owned.contains(id.slot())).collect();
+    let next =
+        next.map(|(key, ())| Key::parked(page.group, destination, key.due_ms, key.id).into());
     gates.finish_page(destination, &page, &tasks, next);
     Ok((!tasks.is_empty()).then_some((page, tasks)))
 }

@@ -11,8 +11,6 @@ use boomerang_core::{
 use boomerang_schema::codec::can_encode;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{ShardMetaRow, TaskKeyRow};
 use boomerang_shard::{
     Backfill, Batch, CHILD_TASKS_MAX, Cancel, Change, Create, Detach, Edit, Idempotency,
     MigrationStep, OnKeyConflict, Pause, Replay, Reply, Request, RewindClock, ShardClock, Trigger,
@@ -192,7 +190,7 @@ impl BatchBuilder {
         }
         self.known_format = store.formats().supported();
         // A storage error can be ignored here: `apply` also hits it and stops the node.
-        let meta = get_row::<ShardMetaRow>(store, &Key::shard_meta(self.group)).ok().flatten();
+        let meta = Key::shard_meta(self.group).read(store).ok().flatten();
         self.last_timestamp_ms = meta.map_or(0, |meta| meta.now_ms);
     }
 
@@ -205,7 +203,7 @@ impl BatchBuilder {
     /// The task that holds a key according to the applied entries. A storage error can be ignored
     /// here, because `apply` also hits it.
     fn key_holder(&self, key: IdempotencyHash) -> Option<TaskId> {
-        let row = get_row::<TaskKeyRow>(self.slots.store(), &Key::task_key(self.group, key));
+        let row = Key::task_key(self.group, key).read(self.slots.store());
         row.ok().flatten().map(|row| row.holder)
     }
 

@@ -13,15 +13,10 @@ use std::sync::Arc;
 use boomerang_base::blocking;
 use boomerang_core::locks::Mutex;
 use boomerang_core::timetable::{CompiledTimetable, Context, Dates, UTC, Zone};
-use boomerang_core::{GroupId, Invalid, NamespaceId};
+use boomerang_core::{Invalid, NamespaceId};
 use boomerang_schema::StoreError;
-use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::calendar::CalendarKey;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::schedules::{
-    AnchoredTimetable, CalendarRow, DatesRow, StoredTimetable, ZoneRow,
-};
+use boomerang_schema::rows::schedules::{AnchoredTimetable, CalendarRow, StoredTimetable};
 use boomerang_store::Store;
 
 /// Maximum number of entries in the time zone cache, and also in the date list cache.
@@ -121,12 +116,12 @@ impl Calendar {
             .is_some_and(|lock| Arc::strong_count(lock) > BACKLOG_MAX)
     }
 
-    pub fn row<T: Stored>(&self, key: &CalendarKey) -> Result<Option<T>, StoreError> {
-        get_row(&self.store, &Key::calendar(GroupId::SYSTEM, key))
+    pub fn zone_revision(&self, name: &str) -> Result<Option<u64>, StoreError> {
+        Ok(Key::zone(name).read(&self.store)?.map(|zone| zone.revision))
     }
 
     pub fn version(&self) -> Result<CalendarRow, StoreError> {
-        Ok(self.row(&CalendarKey::Version)?.unwrap_or_default())
+        Ok(Key::calendar().read(&self.store)?.unwrap_or_default())
     }
 
     /// Looks up a time zone. Until the cluster has zone data, falls back to the data bundled with
@@ -145,8 +140,7 @@ impl Calendar {
                     "zone: '{name:.64}' not found; use an IANA name such as Europe/Berlin"
                 ))
             };
-            let row: ZoneRow =
-                self.row(&CalendarKey::Zone(name.to_owned()))?.ok_or_else(unknown)?;
+            let row = Key::zone(name).read(&self.store)?.ok_or_else(unknown)?;
             Ok(Zone::from_tzif(name, &row.tzif)?)
         })
     }
@@ -173,8 +167,7 @@ impl Calendar {
         }
         for name in &stored.own.timetable.except_dates {
             let dates = self.dates.get((namespace, name.clone()), version.revision, || {
-                let row: Option<DatesRow> =
-                    self.row(&CalendarKey::Dates(namespace, name.clone()))?;
+                let row = Key::dates(namespace, name).read(&self.store)?;
                 Ok(row.map(|row| row.dates).unwrap_or_default())
             })?;
             context.dates.push((name.clone(), dates));

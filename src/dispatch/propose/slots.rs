@@ -13,8 +13,7 @@ use boomerang_core::{GroupId, ShardId, SlotSet, Slots};
 use boomerang_raft::Observer;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{ShardMetaRow, SlotsRow};
+use boomerang_schema::rows::ShardMetaRow;
 use boomerang_shard::Effect;
 use boomerang_store::Store;
 use tokio::sync::watch;
@@ -92,7 +91,7 @@ impl SlotOwners {
         if let Some(owned) = cached.get(&group) {
             return Ok(owned.clone());
         }
-        let stored = get_row(&self.store, &Key::owned(group))?;
+        let stored = Key::owned(group).read(&self.store)?;
         let owned =
             Arc::new(boomerang_shard::owned_slots(stored, group, self.initial_shards).slots);
         cached.insert(group, owned.clone());
@@ -100,7 +99,7 @@ impl SlotOwners {
     }
 
     fn load_slot_map(&self) -> Result<(), StoreError> {
-        let stored: Option<SlotsRow> = get_row(&self.store, &Key::slots())?;
+        let stored = Key::slots().read(&self.store)?;
         let slot_map = match stored {
             Some(row) => {
                 let is_migrating =

@@ -13,8 +13,6 @@ use boomerang_raft::log_retention::LogRetention;
 use boomerang_raft::test_util::{GROUP, SingleReplica, TEST_TIMEOUT};
 use boomerang_raft::{Groups, Observer, PeerNetwork};
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::ShardMetaRow;
 use boomerang_shard::{
     DispatchStatus, Migration, MigrationStep, MigrationWatermarks, Reply, Request,
 };
@@ -116,8 +114,7 @@ async fn shutdown_commits_queued_proposals_and_rejects_new_ones() {
             .now_or_never();
     }
     node.proposer.shutdown(TEST_TIMEOUT).await;
-    let meta: ShardMetaRow =
-        get_row(&node.replica.store(), &Key::shard_meta(GROUP)).unwrap().unwrap();
+    let meta = Key::shard_meta(GROUP).read(&node.replica.store()).unwrap().unwrap();
     assert_eq!(meta.watermark_ms, FAR_FUTURE_MS + 20);
     let late_reply =
         node.proposer.submit_and_wait(GROUP, Proposal::RaiseWatermark(FAR_FUTURE_MS + 30)).await;
@@ -371,7 +368,7 @@ async fn leader_with_slow_clock_continues_from_logged_time() {
     disk.crash(0);
 
     let second = Incarnation::start(&disk, 8 * DAY_MS).await;
-    let meta: Option<ShardMetaRow> = get_row(&second.store, &Key::shard_meta(GROUP)).unwrap();
+    let meta = Key::shard_meta(GROUP).read(&second.store).unwrap();
     assert_eq!(
         meta.map_or(0, |meta| meta.now_ms),
         0,

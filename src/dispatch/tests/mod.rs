@@ -48,9 +48,7 @@ fn id(n: u64) -> TaskId {
 /// Makes every group own slot 0, because these tests use the same task IDs in each shard.
 fn assign_slot_zero(store: &Store, groups: impl IntoIterator<Item = GroupId>) {
     let row = OwnedRow { slots: [Slot(0)].into_iter().collect(), ..OwnedRow::default() };
-    let rows = groups
-        .into_iter()
-        .map(|group| (Key::owned(group), Write::Put(codec::encode(Format::NEWEST, &row))));
+    let rows = groups.into_iter().map(|group| Key::owned(group).put(Format::NEWEST, &row));
     store.write_state(rows).unwrap();
 }
 
@@ -87,12 +85,7 @@ impl Fixture {
         assign_slot_zero(&store, [1, 2].map(GroupId));
         let leader_state = LeaderState::new(store.clone(), clock.clone(), settings, 2);
         let meta = ShardMetaRow { watermark_ms: previous_watermark_ms, ..ShardMetaRow::default() };
-        store
-            .write_state([(
-                Key::shard_meta(GROUP),
-                Write::Put(codec::encode(Format::NEWEST, &meta)),
-            )])
-            .unwrap();
+        store.write_state([Key::shard_meta(GROUP).put(Format::NEWEST, &meta)]).unwrap();
         let (dispatch_rx, signals) = leader_state.become_leader(GROUP, TERM).unwrap();
         let until = (1_000_000, None);
         assert_eq!(
@@ -148,7 +141,7 @@ impl Fixture {
         };
         self.store
             .write_state([(
-                Key::task(GROUP, id(n)),
+                Key::task(GROUP, id(n)).into(),
                 Write::PutOnce(codec::encode(Format::NEWEST, &row)),
             )])
             .unwrap();
@@ -860,7 +853,7 @@ fn parked_task_under_previous_watermark_is_not_dispatched() {
     let (_, cursor) = boomerang_shard::read_task(&fixture.store, GROUP, id(1)).unwrap().unwrap();
     let parked = CursorRow { parking: Parking::Parked("crm".parse().unwrap()), ..cursor };
     let row = Write::Put(codec::encode(Format::NEWEST, &parked));
-    fixture.store.write_state([(Key::cursor(GROUP, id(1)), row)]).unwrap();
+    fixture.store.write_state([(Key::cursor(GROUP, id(1)).into(), row)]).unwrap();
     assert_eq!(fixture.leader_state.hold(GROUP, TERM, id(1)), DispatchStatus::NotDispatched);
     fixture.leader_state.release(GROUP, TERM, id(1));
     assert_eq!(fixture.leader_state.counts().timers, 0, "a parked task should get no timer");
@@ -884,10 +877,7 @@ fn paused_task_under_previous_watermark_may_be_in_flight() {
         };
         fixture
             .store
-            .write_state([(
-                Key::cursor(GROUP, id(n)),
-                Write::Put(codec::encode(Format::NEWEST, &paused)),
-            )])
+            .write_state([Key::cursor(GROUP, id(n)).put(Format::NEWEST, &paused)])
             .unwrap();
     }
     let in_flight = DispatchStatus::MaybeInFlight { occurrence: 0, attempt: 1 };

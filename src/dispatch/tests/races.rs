@@ -677,7 +677,7 @@ impl<'r> Simulation<'r> {
         }
         let mut writes = overlay.into_writes();
         writes.insert(
-            Key::shard_meta(self.group),
+            Key::shard_meta(self.group).into(),
             Write::Put(codec::encode(self.meta.format, &self.meta)),
         );
         self.store.write_state(writes).unwrap();
@@ -1517,7 +1517,7 @@ fn large_payload(byte: u8) -> bytes::Bytes {
 }
 
 fn task_and_cursor(rows: &Overlay<'_>, group: GroupId, id: TaskId) -> Option<(TaskRow, CursorRow)> {
-    let task: TaskRow = rows.get(&Key::task(group, id)).unwrap()?;
+    let task = rows.get(&Key::task(group, id)).unwrap()?;
     let cursor = rows.get(&Key::cursor(group, id)).unwrap();
     let cursor = cursor.unwrap_or_else(|| boomerang_shard::first_cursor(&task));
     Some((task, cursor))

@@ -19,8 +19,8 @@ use openraft::storage::RaftLogStorage;
 use super::crash::{Child, report};
 use super::fixture::{NoopObserver, StoreFixture, append};
 use super::model::{GroupModel, TERM};
+use crate::digest::{Digest, digest};
 use crate::groups::{Group, GroupError, Groups, GroupsDeps};
-use crate::inspect::{Digest, digest, dump};
 use crate::lease::stored_lease;
 use crate::log_retention::LogRetention;
 use crate::log_store::LogStore;
@@ -85,9 +85,7 @@ impl TestNode {
     }
 
     fn dump(&self) -> String {
-        let mut out = Vec::new();
-        dump(&self.store, &mut out).unwrap();
-        String::from_utf8(out).unwrap()
+        super::dump(&self.store)
     }
 }
 
@@ -196,7 +194,7 @@ async fn restart_elects_quickly_in_higher_term_with_same_state() {
         write(&node, &mut models, 30).await;
         before = Some((terms, node.digests()));
         let text = node.dump();
-        assert!(!text.contains(" ? ") && text.contains("shard=0 membership "), "{text}");
+        assert!(text.contains("shard=0 membership "), "{text}");
         node.stop().await;
     }
 }
@@ -475,7 +473,10 @@ async fn lost_replica_keeps_its_data_but_never_runs_again() {
     let temp = tempfile::tempdir().unwrap();
     let node = TestNode::start(temp.path(), 1).await;
     wait_for_leader(&node.groups.get(GROUP).unwrap()).await;
-    node.groups.mark_lost(None, vec![LogWrite::Put(Key::log_marks(), Vec::new())]).await.unwrap();
+    node.groups
+        .mark_lost(None, vec![LogWrite::Put(Key::log_marks().into(), Vec::new())])
+        .await
+        .unwrap();
     assert!(node.groups.all().is_empty());
     let lost = node.groups.lost_replica(GROUP).unwrap();
     assert!(lost.replica == 1 && lost.last_log_id.is_some(), "{lost:?}");

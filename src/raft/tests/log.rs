@@ -311,7 +311,7 @@ async fn log_gap_is_reported_as_corruption() {
         append(&mut fixture.log(GROUP), &entries).await;
         let key = Key::log_entry(GROUP, missing);
         let until = Key::log_entry(GROUP, missing + 1);
-        fixture.store.write_log(vec![LogWrite::DeleteRange(key, until)]).unwrap();
+        fixture.store.write_log(vec![LogWrite::DeleteRange(key.into(), until.into())]).unwrap();
         // A new log store starts with an empty cache.
         let mut log = fixture.log(GROUP);
         let expected = format!("entry {missing} is missing");

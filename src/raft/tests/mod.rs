@@ -23,3 +23,19 @@ mod log;
 mod model;
 mod snapshot;
 mod suite;
+
+use boomerang_schema::keys::Key;
+use boomerang_schema::table::StateKey;
+use boomerang_store::Store;
+
+/// Panics if the state row is corrupt.
+fn describe(key: &[u8], value: &[u8]) -> String {
+    let (group, key) = StateKey::parse(key).unwrap();
+    format!("shard={group} {key} {:?}", key.decode(value).unwrap())
+}
+
+/// Describes the state of all groups.
+fn dump(store: &Store) -> String {
+    let rows = store.scan_state(&Key::first(), &Key::node_opened(), usize::MAX).unwrap();
+    rows.iter().map(|(key, value)| describe(key, value) + "\n").collect()
+}

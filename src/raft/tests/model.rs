@@ -15,13 +15,11 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::{MemoryRows, Overlay};
 use boomerang_schema::rows::{Applied, ShardMetaRow};
 use boomerang_shard::{Batch, Cancel, Create, DispatchStatus, Request, Settle};
-use boomerang_store::engine::ColumnFamily;
 use boomerang_store::{Row, Store};
 use openraft::entry::{Entry, EntryPayload};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::inspect::rows::Line;
 use crate::types::{Command, LogEntry, Member, Membership, log_id};
 
 pub const TERM: u64 = 1;
@@ -171,9 +169,9 @@ impl GroupModel {
             self.rows.0.iter().map(|(key, value)| (key.as_ref().to_vec(), value.clone())).collect();
         if let Some(index) = self.next_index.checked_sub(1) {
             let applied = codec::encode(self.meta.format, &Applied { term: TERM, index });
-            rows.insert(Key::applied(self.group).into_bytes(), applied);
+            rows.insert(Key::from(Key::applied(self.group)).into_bytes(), applied);
             rows.insert(
-                Key::shard_meta(self.group).into_bytes(),
+                Key::from(Key::shard_meta(self.group)).into_bytes(),
                 codec::encode(self.meta.format, &self.meta),
             );
         }
@@ -183,20 +181,20 @@ impl GroupModel {
     /// Panics unless `found` contains exactly the expected rows.
     pub fn assert_rows(&self, found: impl IntoIterator<Item = Row>) {
         let mut expected = self.expected();
-        let membership = Key::membership(self.group).into_bytes();
+        let membership = Key::from(Key::membership(self.group)).into_bytes();
         let mut has_membership = false;
         for (key, value) in found {
             if key == membership {
                 has_membership = true;
                 continue;
             }
-            let line = Line::new(ColumnFamily::State, &key, &value);
+            let line = super::describe(&key, &value);
             match expected.remove(&key) {
                 Some(expected_value) if expected_value == value => {}
                 Some(expected_value) => panic!(
                     "after {} entries: found {line}, expected {}",
                     self.next_index,
-                    Line::new(ColumnFamily::State, &key, &expected_value)
+                    super::describe(&key, &expected_value)
                 ),
                 None => panic!("after {} entries: unexpected row {line}", self.next_index),
             }
@@ -208,7 +206,7 @@ impl GroupModel {
         );
         if let Some((key, value)) = expected.first_key_value() {
             let more_missing = expected.len() - 1;
-            let missing = Line::new(ColumnFamily::State, key.as_ref(), value);
+            let missing = super::describe(key.as_ref(), value);
             panic!(
                 "after {} entries: missing {missing} and {more_missing} more rows",
                 self.next_index
@@ -219,14 +217,14 @@ impl GroupModel {
     /// Whether the store matches the model. Ignores the last-applied and membership rows, because
     /// openraft adds log entries of its own.
     pub fn matches_store(&self, store: &Store) -> bool {
-        let bookkeeping =
-            [Key::applied(self.group), Key::membership(self.group)].map(Key::into_bytes);
+        let bookkeeping = [Key::applied(self.group).into(), Key::membership(self.group).into()]
+            .map(Key::into_bytes);
         let found =
             group_rows(store, self.group).into_iter().filter(|(key, _)| !bookkeeping.contains(key));
         let mut expected: BTreeMap<_, _> =
             self.rows.0.iter().map(|(key, value)| (key.as_ref().to_vec(), value.clone())).collect();
         expected.insert(
-            Key::shard_meta(self.group).into_bytes(),
+            Key::from(Key::shard_meta(self.group)).into_bytes(),
             codec::encode(self.meta.format, &self.meta),
         );
         found.eq(expected)

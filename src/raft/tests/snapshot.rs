@@ -18,7 +18,7 @@ use rand::RngExt;
 
 use super::fixture::{StoreFixture, apply};
 use super::model::{GroupModel, TERM, group_rows, membership};
-use crate::inspect::{digest, dump};
+use crate::digest::digest;
 use crate::state_machine::{SnapshotData, decode_membership};
 use crate::types::{SnapshotMeta, StoredMembership, log_id};
 
@@ -50,12 +50,6 @@ fn stage_rows(store: &Store, dir: &Path, rows: &[Row]) -> Staged {
     staging.finish().unwrap()
 }
 
-fn dump_text(store: &Store) -> String {
-    let mut out = Vec::new();
-    dump(store, &mut out).unwrap();
-    String::from_utf8(out).unwrap()
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn export_is_consistent_during_concurrent_applies() {
     let temp = tempfile::tempdir().unwrap();
@@ -80,9 +74,9 @@ async fn export_is_consistent_during_concurrent_applies() {
     let mut exported_indexes = Vec::new();
     while exported_indexes.last().is_none_or(|last| last + 1 < TOTAL_ENTRIES) {
         let head = vec![
-            Key::applied(GROUP),
-            Key::membership(GROUP),
-            Key::task(GROUP, TaskId::from_stored([0; 16])),
+            Key::applied(GROUP).into(),
+            Key::membership(GROUP).into(),
+            Key::task(GROUP, TaskId::from_stored([0; 16])).into(),
         ];
         let export = export(fixture.store.clone(), GROUP, head).await.unwrap();
         let [Some(applied), Some(member), None] = &export.head[..] else {
@@ -162,7 +156,7 @@ async fn snapshot_install_replaces_only_its_group() {
         digest(&to.store, GROUP).unwrap(),
         digest(&from.store, GROUP).unwrap(),
         "{}",
-        dump_text(&to.store)
+        super::dump(&to.store)
     );
     model.assert_stored(&to.store);
     neighbour.assert_stored(&to.store);

@@ -3,8 +3,6 @@
 use boomerang_core::{Callback, ClientId, InstantMs};
 use serde::{Deserialize, Serialize};
 
-use crate::codec::stored;
-
 /// A named endpoint of a namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DestinationRow {
@@ -29,5 +27,3 @@ impl DestinationRow {
         self.allowed_clients.iter().any(|name| name == "*" || name == client.as_str())
     }
 }
-
-stored! { DestinationRow: "a destination" }

@@ -1,5 +1,5 @@
-//! The rows of the history feed. Their keys are in [`crate::keys::feed`]. Enum variants are stored
-//! by position, so add new ones only at the end.
+//! The rows of the history feed. Enum variants are stored by position, so add new ones only at the
+//! end.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,6 @@ use boomerang_core::{
     ClientId, FailureClass, InstantMs, NamespaceId, QueueName, Tags, TaskId, WorkerId, WorkflowName,
 };
 use serde::{Deserialize, Serialize};
-
-use crate::codec::stored;
 
 /// Approximate size of an entry and its key, excluding its strings.
 const ENTRY_BYTES: usize = 100;
@@ -185,10 +183,4 @@ impl FeedEntryRow {
         let strings = record.client.as_str().len() + record.tags.bytes() + record.error.len();
         (ENTRY_BYTES + names + strings) as u64
     }
-}
-
-stored! {
-    FeedSettingsRow: "the history feed settings",
-    FeedRow: "a history feed",
-    FeedEntryRow: "a history feed entry",
 }

@@ -1,5 +1,5 @@
-//! The rows of queues, jobs and workers. Their keys are in [`crate::keys::jobs`]. Enum variants are
-//! stored by position, so add new ones only at the end.
+//! The rows of queues, jobs and workers. Enum variants are stored by position, so add new ones only
+//! at the end.
 
 use boomerang_core::{
     ClientId, ClientNumber, Fence, Headers, InstantMs, JobState, Owner, Partition, QueueName,
@@ -9,7 +9,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::codec::stored;
 use crate::keys::jobs::Hash;
 
 /// A job's settings, fixed once the job has started. `idempotency_key`, `key` and `concurrency_key`
@@ -359,19 +358,4 @@ pub struct WorkerLoad {
 pub enum Drain {
     Stay,
     Exit,
-}
-
-stored! {
-    JobRow: "a job",
-    JobInputRow: "a job's input",
-    JobAttemptRow: "a job's attempt",
-    OutputRow: "an attempt's output",
-    PartitionRow: "a partition",
-    LaneRow: "a lane",
-    EndedRow: "an ended job",
-    KeyHolderRow: "a key holder",
-    ApplicationKeyRow: "a job's key",
-    QueueRow: "a queue",
-    NamespaceCountersRow: "a namespace counter row",
-    WorkerRow: "a worker",
 }

@@ -5,8 +5,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec::stored;
-
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LineageRow {
     /// Random and never 0. It changes whenever the node loses state.
@@ -43,10 +41,4 @@ pub struct WriteMark {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterIdRow {
     pub id: u64,
-}
-
-stored! {
-    ClusterIdRow: "the cluster ID",
-    LineageRow: "the store's lineage",
-    MarksRow: "the write marks of other nodes",
 }

@@ -6,8 +6,6 @@ use std::collections::BTreeSet;
 use boomerang_core::InstantMs;
 use serde::{Deserialize, Serialize};
 
-use crate::codec::stored;
-
 /// Maximum number of logouts tracked individually per client.
 const REVOKED_MAX: usize = 256;
 
@@ -23,8 +21,6 @@ pub struct LogoutsRow {
     /// Start time and ID of each individually revoked login.
     revoked: BTreeSet<(InstantMs, u64)>,
 }
-
-stored! { LogoutsRow: "a client's logout list" }
 
 impl LogoutsRow {
     pub fn add(&mut self, started_ms: InstantMs, id: u64) {

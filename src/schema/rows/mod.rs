@@ -7,10 +7,12 @@ pub mod feed;
 pub mod jobs;
 pub mod lineage;
 pub mod logouts;
+pub mod raft;
 pub mod restore;
 pub mod schedules;
 pub mod workflows;
 
+use std::fmt;
 use std::net::IpAddr;
 
 use boomerang_core::timetable::Overlap;
@@ -26,13 +28,25 @@ use schedules::{StoredTimetable, TimetableCursor, TimetableHistory};
 use serde::{Deserialize, Serialize};
 use workflows::WorkflowTaskKind;
 
-use crate::codec::stored;
 use crate::error::StoreError;
 use crate::format::{Format, TestField};
 use crate::sealing::WrappedKey;
 
+/// Length of the start of a payload that `Debug` prints.
+const PAYLOAD_PREVIEW_BYTES: usize = 32;
+
+/// A field that `Debug`, and therefore `boomerang inspect`, never prints.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Redacted<T>(pub T);
+
+impl<T> fmt::Debug for Redacted<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("***")
+    }
+}
+
 /// The client-supplied data that a task delivers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Payload {
     Inline(Bytes),
     /// Stored in a separate row, which several rows can reference.
@@ -40,6 +54,19 @@ pub enum Payload {
         id: PayloadId,
         bytes: u64,
     },
+}
+
+impl fmt::Debug for Payload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} bytes ", self.size())?;
+        match self {
+            Self::Inline(bytes) if bytes.len() > PAYLOAD_PREVIEW_BYTES => {
+                write!(f, "{:?}...", bytes.slice(..PAYLOAD_PREVIEW_BYTES))
+            }
+            Self::Inline(bytes) => bytes.fmt(f),
+            Self::Separate { id, .. } => write!(f, "in {id:?}"),
+        }
+    }
 }
 
 impl Payload {
@@ -815,7 +842,7 @@ pub struct Applied {
 pub struct ClientRow {
     pub number: ClientNumber,
     /// An argon2 hash in PHC form; the password itself is never stored.
-    pub password_hash: String,
+    pub password_hash: Redacted<String>,
     pub grants: Grants,
     pub policy: Option<Policy>,
     pub limits: ClientLimits,
@@ -830,7 +857,7 @@ pub struct ApiKeyRow {
     pub client: ClientId,
     pub label: String,
     /// SHA-256 of the secret. A fast hash is enough, because the secret is 256 random bits.
-    pub secret_hash: [u8; 32],
+    pub secret_hash: Redacted<[u8; 32]>,
     pub since_ms: InstantMs,
     /// When the key expires. `None` means never.
     pub expires_ms: Option<InstantMs>,
@@ -872,7 +899,7 @@ pub struct AccessMetaRow {
     pub rejected_from: u64,
     /// The key that signs login cookies. It has 32 random bytes, and is set once an administrator
     /// exists.
-    pub secret: Vec<u8>,
+    pub secret: Redacted<Vec<u8>>,
     /// The key that encrypts webhook secrets. Set once all nodes have an operator key (see
     /// [`crate::sealing`]).
     pub sealing: Option<WrappedKey>,
@@ -909,38 +936,4 @@ impl AuditRow {
     pub fn is_rejected_login(&self) -> bool {
         self.action == Self::LOGIN_REJECTED
     }
-}
-
-stored! {
-    TaskRow: "a task",
-    DueIndexRow: "a due-time index entry",
-    CursorRow: "a cursor",
-    DeadLetterRow: "a dead letter",
-    UsageRow: "a usage counter",
-    IdempotencyRow: "an idempotency key",
-    HistoryRow: "history",
-    ShardMetaRow: "shard meta",
-    NamespaceRow: "a namespace",
-    PayloadRow: "a payload",
-    PayloadUsesRow: "a payload reference count",
-    QuotaRow: "a quota",
-    BulkRow: "a client's bulk change list",
-    LabelUseRow: "a label counter",
-    HistoryUseRow: "a history counter",
-    PolicyRow: "a policy",
-    ScheduleRow: "a schedule name",
-    TaskKeyRow: "a task key",
-    Vec<IdempotencyHash>: "an idempotency expiry entry",
-    SenderRow: "a sender",
-    ChildTasksRow: "a child task list",
-    OwnedRow: "a shard's slot set",
-    SlotsRow: "the slot map",
-    Applied: "last applied",
-    ClientRow: "a client",
-    ApiKeyRow: "an API key",
-    AccessMetaRow: "access meta",
-    AuditRow: "an audit log entry",
-    // Index entries hold all their information in the key.
-    (): "an index entry",
-    u64: "a replica ID",
 }

@@ -6,8 +6,6 @@ use boomerang_core::{InstantMs, TaskId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::codec::stored;
-
 /// How far a cursor must be ahead of the clock before [`TimetableCursor::is_ahead`] is true. This
 /// is more than normal clock skew, and more than the dispatch watermark's lead over the clock.
 pub const AHEAD_MS_MIN: u64 = 10_000;
@@ -261,11 +259,4 @@ pub struct ReviewRow {
     /// The last task that was checked.
     pub last_checked: Option<TaskId>,
     pub is_done: bool,
-}
-
-stored! {
-    CalendarRow: "the calendar version",
-    ZoneRow: "a zone",
-    DatesRow: "a date list",
-    ReviewRow: "the calendar review",
 }

@@ -16,28 +16,11 @@ use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
-use crate::codec::stored;
+use super::Redacted;
 use crate::keys::workflows::{StepRef, hash_fields};
 
 /// Number of child steps per [`ItemsRow`].
 pub const ITEMS_PER_PAGE: u32 = 128;
-
-stored! {
-    CatalogRow: "the workflow catalog",
-    WorkflowRow: "a workflow",
-    VersionRow: "a workflow version",
-    RunRow: "a workflow run",
-    HeadRow: "a run's definition head",
-    StepDefinitionRow: "a step definition",
-    StepRow: "a step",
-    ValueRow: "an input or output",
-    ItemsRow: "a step's item list",
-    WorklistRow: "a run's worklist",
-    RunHistoryRow: "a run's history",
-    RunKeyHolderRow: "a run's idempotency key",
-    ConcurrencyLimitRow: "a concurrency key",
-    AppKeyRow: "a run's key",
-}
 
 /// Totals for a namespace's workflows.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -138,7 +121,7 @@ pub struct RunSpec {
     pub idempotency: Option<IdempotencyHash>,
     pub concurrency_limit: Option<ConcurrencyLimit>,
     /// The secret from which step tokens are derived. Empty if the run uses no step tokens.
-    pub secret: Vec<u8>,
+    pub secret: Redacted<Vec<u8>>,
     /// This field and the next three are copied from the [`Head`], which can be large.
     pub step_count: u32,
     pub compensations: Range<StepNumber>,
@@ -157,7 +140,7 @@ impl RunSpec {
     pub fn token(&self, run: TaskId, step: StepNumber) -> String {
         format!(
             "{run}.{step}.{}",
-            HEXLOWER.encode(&hash_fields(&[&self.secret, &step.to_be_bytes()]).0)
+            HEXLOWER.encode(&hash_fields(&[&self.secret.0, &step.to_be_bytes()]).0)
         )
     }
 }

@@ -19,7 +19,7 @@ use boomerang_cluster::status::supported_format;
 use boomerang_cluster::verify::verify;
 use boomerang_cluster::{ControlError, PlacementControl, PlacementRow, RequestError};
 use boomerang_core::{GroupId, Invalid, SHARDS_MAX, ShardId};
-use boomerang_raft::inspect::{Digest, RangeDigest};
+use boomerang_raft::digest::{Digest, RangeDigest};
 use boomerang_shard::AdminAction;
 use boomerang_wire::peer::{GroupStatus, NodeStatus};
 use boomerang_wire::problems::Code;

@@ -1,9 +1,8 @@
 //! Lists the audit log, newest first. The log records administrative changes and rejected logins.
 
 use boomerang_base::blocking;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::AuditRow;
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::table;
 use boomerang_wire::proto::{AuditEntry, ListAuditRequest, ListAuditResponse};
 
 use crate::auth::sessions::Session;
@@ -42,11 +41,9 @@ fn read_page(
     };
     let mut entries = Vec::new();
     let mut scanned = 0;
+    let mut range = table::Audit::range().below(before);
     while scanned < SCANNED_ROWS_MAX {
-        let rows =
-            node.store.scan_state_back(&Key::audit(0), &Key::audit(before), ROWS_PER_READ)?;
-        let is_last = rows.len() < ROWS_PER_READ;
-        for (key, value) in rows {
+        for (table::Audit { number }, row) in range.scan_back(&node.store, ROWS_PER_READ)? {
             if entries.len() == limit {
                 return Ok(ListAuditResponse {
                     entries,
@@ -54,17 +51,14 @@ fn read_page(
                     ..Default::default()
                 });
             }
-            let Some((_, Parsed::Audit(number))) = parse_state(&key) else {
-                return Err(StoreError::corrupt("the audit log", "unexpected key type").into());
-            };
-            let row: AuditRow = codec::decode(&value)?;
+
             if admin_namespace.is_none() || row.namespace == admin_namespace {
                 entries.push(to_proto(number, row));
             }
             before = number;
             scanned += 1;
         }
-        if is_last {
+        if range.is_empty() {
             return Ok(ListAuditResponse { entries, ..Default::default() });
         }
     }

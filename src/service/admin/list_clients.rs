@@ -1,9 +1,9 @@
 //! Lists clients by name. A namespace administrator sees only clients with a role in that
 //! namespace.
 
-use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::ClientRow;
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::table;
 use boomerang_wire::convert::{optional_retry_to, redacted_callback, redacted_dead_letter};
 use boomerang_wire::proto::{ClientAccount, ClientLimits, ListClientsRequest, ListClientsResponse};
 
@@ -22,37 +22,16 @@ pub(crate) fn list(
     let node = &service.node;
     let names = namespace_names(node)?;
     let admin_namespace = session.caller.admin_namespace();
-    let (first, until) = Key::client_range();
-    let from = if request.next_token.is_empty() {
-        first
-    } else {
-        Key::client(&request.next_token).join(&[0])
-    };
-    let (clients, last_key) =
-        scan_page(node, (from, until), page_limit(request.limit), |key, value| {
-            let row: ClientRow = codec::decode(value)?;
-            let is_visible =
-                admin_namespace.is_none_or(|namespace| !row.grants.roles_in(namespace).is_empty());
-            is_visible
-                .then(|| {
-                    Ok(to_proto(
-                        node,
-                        client_name(key)?,
-                        &row,
-                        format_grants(&row.grants, &names, admin_namespace),
-                    ))
-                })
-                .transpose()
-        })?;
-    let next_token = last_key.map(|key| client_name(&key)).transpose()?.unwrap_or_default();
+    let range = table::Client::range().start_after(Key::client(&request.next_token));
+    let (clients, last_key) = scan_page(node, range, page_limit(request.limit), |key, row| {
+        let is_visible =
+            admin_namespace.is_none_or(|namespace| !row.grants.roles_in(namespace).is_empty());
+        Ok(is_visible.then(|| {
+            to_proto(node, key.name, &row, format_grants(&row.grants, &names, admin_namespace))
+        }))
+    })?;
+    let next_token = last_key.map(|key| key.name).unwrap_or_default();
     Ok(ListClientsResponse { clients, next_token, ..Default::default() })
-}
-
-fn client_name(key: &[u8]) -> Result<String, StoreError> {
-    match parse_state(key) {
-        Some((_, Parsed::Client(name))) => Ok(name),
-        _ => Err(StoreError::corrupt("a client", "unexpected key type")),
-    }
 }
 
 fn to_proto(node: &Node, client_id: String, row: &ClientRow, roles: Vec<String>) -> ClientAccount {

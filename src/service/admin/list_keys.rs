@@ -2,9 +2,10 @@
 //! their hashes are stored.
 
 use boomerang_core::ClientId;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::ApiKeyRow;
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::table;
 use boomerang_wire::proto::{ApiKey, ListApiKeysRequest, ListApiKeysResponse};
 
 use super::{client_in_scope, scan_page};
@@ -34,34 +35,20 @@ pub(crate) fn list(
             ..Default::default()
         });
     }
-    let (first, until) = Key::api_key_range();
-    let from = if request.next_token.is_empty() {
-        first
-    } else {
-        Key::api_key(&request.next_token).join(&[0])
-    };
+    let range = table::ApiKey::range().start_after(Key::api_key(&request.next_token));
     let admin_namespace = session.caller.admin_namespace();
-    let (keys, last_key) =
-        scan_page(node, (from, until), page_limit(request.limit), |key, value| {
-            let row: ApiKeyRow = codec::decode(value)?;
-            let is_visible = match admin_namespace {
-                Some(namespace) => {
-                    let client = node.directory.client(&row.client)?;
-                    client.is_some_and(|client| client.grants.is_limited_to(namespace))
-                }
-                None => true,
-            };
-            is_visible.then(|| Ok(to_proto(key_id(key)?, row))).transpose()
-        })?;
-    let next_token = last_key.map(|key| key_id(&key)).transpose()?.unwrap_or_default();
+    let (keys, last_key) = scan_page(node, range, page_limit(request.limit), |key, row| {
+        let is_visible = match admin_namespace {
+            Some(namespace) => {
+                let client = node.directory.client(&row.client)?;
+                client.is_some_and(|client| client.grants.is_limited_to(namespace))
+            }
+            None => true,
+        };
+        Ok(is_visible.then(|| to_proto(key.id, row)))
+    })?;
+    let next_token = last_key.map(|key| key.id).unwrap_or_default();
     Ok(ListApiKeysResponse { keys, next_token, ..Default::default() })
-}
-
-fn key_id(key: &[u8]) -> Result<String, StoreError> {
-    match parse_state(key) {
-        Some((_, Parsed::ApiKey(key_id))) => Ok(key_id),
-        _ => Err(StoreError::corrupt("an API key", "unexpected key type")),
-    }
 }
 
 fn to_proto(key_id: String, row: ApiKeyRow) -> ApiKey {

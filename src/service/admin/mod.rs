@@ -30,8 +30,9 @@ use boomerang_core::{
 };
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::Key;
+use boomerang_schema::keys::KeyRange;
 use boomerang_schema::rows::ClientRow;
+use boomerang_schema::table::StateRow;
 use boomerang_shard::{
     AdminAction, Administer, CalendarChange, PutApiKey, PutClient, Reply, Request,
 };
@@ -171,38 +172,27 @@ pub(crate) fn namespace_names(
     Ok(node.directory.namespaces()?.into_iter().map(|(name, row)| (row.id, name)).collect())
 }
 
-/// Scans the rows in `from..until` and collects up to `limit` items. `filter_map` returns `None` to
-/// skip a row.
+/// Scans `range` and collects up to `limit` items. `filter_map` returns `None` to skip a row.
 ///
 /// Also returns the last key scanned, if more rows may follow it.
-pub(crate) fn scan_page<T>(
+pub(crate) fn scan_page<K: StateRow + Clone, T>(
     node: &Node,
-    (mut from, until): (Key, Key),
+    mut range: KeyRange<K>,
     limit: usize,
-    mut filter_map: impl FnMut(&[u8], &[u8]) -> Result<Option<T>, StoreError>,
-) -> Result<(Vec<T>, Option<Vec<u8>>), StoreError> {
+    mut filter_map: impl FnMut(K, K::Value) -> Result<Option<T>, StoreError>,
+) -> Result<(Vec<T>, Option<K>), StoreError> {
     let mut items = Vec::new();
     let mut scanned = 0;
-    loop {
-        // After the last key, `from` can exceed `until`, which is not a valid range.
-        let rows = if from < until {
-            node.store.scan_state(&from, &until, ROWS_PER_READ)?
-        } else {
-            Vec::new()
-        };
-        let is_last = rows.len() < ROWS_PER_READ;
-        let count = rows.len();
-        for (n, (key, value)) in rows.into_iter().enumerate() {
-            items.extend(filter_map(&key, &value)?);
+    while !range.is_empty() {
+        let mut rows = range.scan(&node.store, ROWS_PER_READ)?.into_iter();
+        while let Some((key, value)) = rows.next() {
+            items.extend(filter_map(key.clone(), value)?);
             scanned += 1;
             if items.len() == limit || scanned == SCANNED_ROWS_MAX {
-                let is_end = is_last && n + 1 == count;
+                let is_end = range.is_empty() && rows.len() == 0;
                 return Ok((items, (!is_end).then_some(key)));
             }
-            from = Key::from_stored(key).join(&[0]);
-        }
-        if is_last {
-            return Ok((items, None));
         }
     }
+    Ok((items, None))
 }

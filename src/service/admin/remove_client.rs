@@ -14,9 +14,8 @@ use std::sync::Arc;
 use boomerang_core::{
     ClientId, ClientLimits, ClientNumber, GroupId, NamespaceId, Owner, Roles, TaskId,
 };
-use boomerang_schema::StoreError;
-use boomerang_schema::keys::Key;
-use boomerang_schema::rows::ClientRow;
+use boomerang_schema::rows::{ClientRow, Redacted};
+use boomerang_schema::{StoreError, table};
 use boomerang_shard::{AdminAction, PutClient};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::client_deregistration_request::Tasks;
@@ -52,7 +51,7 @@ pub(crate) fn read_part(
         None => (IndexPosition::new(), None),
     };
     let ranges = groups.iter().map(|&group| {
-        let prefix = Key::by_client_all_namespaces_prefix(group, client);
+        let prefix = table::ByClient::range(group).with::<ClientNumber>(client).from;
         ShardRange { group, prefix, from: from.clone(), until: until.clone() }
     });
     let ranges = ranges.collect();
@@ -145,7 +144,7 @@ async fn revoke_roles(
     client: ClientId,
     row: ClientRow,
 ) -> Result<(), Problem> {
-    let ClientRow { password_hash, grants, policy, limits, .. } = row;
+    let ClientRow { password_hash: Redacted(password_hash), grants, policy, limits, .. } = row;
     let put = PutClient {
         client: client.clone(),
         password_hash,

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::held_clock::HELD_CLOCK_ADVICE;
-use boomerang_core::{GroupId, InstantMs, TaskId};
+use boomerang_core::{GroupId, TaskId};
 use boomerang_dispatch::propose::{Proposal, WATERMARK_AHEAD_MS};
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{DueIndexRow, NEVER, ShardMetaRow, SlotsRow};
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::keys::{Key, KeyRange};
+use boomerang_schema::rows::{DueIndexRow, NEVER};
+use boomerang_schema::{StoreError, table};
 use boomerang_shard::{Request, RewindClock, ShardClock, is_ahead, read_task};
 use boomerang_store::Store;
 use boomerang_wire::problems::Code;
@@ -40,8 +39,7 @@ pub(crate) async fn repair(
         let text = format!("the node does not trust the system clock. {HELD_CLOCK_ADVICE}");
         return Err(Problem::new(Code::Conflict, text));
     }
-    let meta: ShardMetaRow =
-        get_row(&service.node.store, &Key::shard_meta(group))?.unwrap_or_default();
+    let meta = Key::shard_meta(group).read(&service.node.store)?.unwrap_or_default();
     let now_ms = service.node.clock.now_ms();
     let ahead_ms = meta.now_ms.saturating_sub(now_ms);
     let mut report = ClockRepair { group: group.0.into(), ahead_ms, ..Default::default() };
@@ -62,22 +60,19 @@ pub(crate) async fn repair(
     // node's clock.
     for _ in 0..2 {
         let new_watermark_ms = service.node.clock.now_ms() + WATERMARK_AHEAD_MS;
-        let between_watermarks = (
-            Key::due_index_from(group, new_watermark_ms),
-            Key::due_index_from(group, meta.watermark_ms.saturating_add(1)),
-        );
-        let paused_range = (Key::due_index_from(group, NEVER), Key::due_index_end(group));
-        for (from, until) in [between_watermarks, paused_range] {
-            let mut until = Some(until);
-            while let Some(batch_end) = until.take() {
-                let store = service.node.store.clone();
-                let from = from.clone();
-                let read = blocking::spawn(move || {
-                    scan_maybe_in_flight(&store, group, meta.watermark_ms, &from, &batch_end)
+        let between_watermarks = table::DueIndex::range(group)
+            .at_least(new_watermark_ms)
+            .below(meta.watermark_ms.saturating_add(1));
+        let paused = table::DueIndex::range(group).at_least(NEVER);
+        for mut range in [between_watermarks, paused] {
+            while !range.is_empty() {
+                let tasks = scan_batch(&service.node, &mut range, move |store, id, _| {
+                    // A watermark due time of 0 means that the task is already marked.
+                    let covered = 1..=meta.watermark_ms;
+                    let task = read_task(store, group, id)?;
+                    Ok(task.is_some_and(|(_, cursor)| covered.contains(&cursor.watermark_due_ms())))
                 })
-                .await;
-                let TaskBatch { tasks, last } = read.expect("the index scan does not panic")?;
-                until = last.map(|(due_ms, id)| Key::due_index(group, due_ms, id));
+                .await?;
                 report.possibly_in_flight += tasks.len() as u64;
                 if !tasks.is_empty() {
                     propose_rewind(
@@ -120,18 +115,14 @@ pub(crate) async fn repair(
 /// Recomputes the next due time of each recurring task that the skewed clock advanced, starting
 /// from the current time.
 async fn replan(node: &Node, group: GroupId) -> Result<(), Problem> {
-    let mut next = Some(Key::due_index_end(group));
     let now_ms = node.clock.now_ms();
-    while let Some(until) = next {
-        let store = node.store.clone();
-        let read = blocking::spawn(move || {
-            scan_batch(&store, &Key::due_index_from(group, now_ms), &until, |id, row| {
-                let found = if row.recurring { read_task(&store, group, id)? } else { None };
-                Ok(found.is_some_and(|(task, cursor)| is_ahead(id, &task, &cursor, now_ms)))
-            })
-        });
-        let TaskBatch { tasks, last } = read.await.expect("the index scan does not panic")?;
-        next = last.map(|(due_ms, id)| Key::due_index(group, due_ms, id));
+    let mut range = table::DueIndex::range(group).at_least(now_ms);
+    while !range.is_empty() {
+        let tasks = scan_batch(node, &mut range, move |store, id, row| {
+            let found = if row.recurring { read_task(store, group, id)? } else { None };
+            Ok(found.is_some_and(|(task, cursor)| is_ahead(id, &task, &cursor, now_ms)))
+        })
+        .await?;
         try_join_all(
             tasks.into_iter().map(|id| {
                 node.proposer.submit_and_wait(group, Proposal::Plain(Request::Replan(id)))
@@ -145,7 +136,7 @@ async fn replan(node: &Node, group: GroupId) -> Result<(), Problem> {
 /// Returns the term in which this node leads the shard, and the number of the last slot migration.
 /// Fails during a migration.
 fn term_and_migration(node: &Node, group: GroupId) -> Result<(Option<u64>, u64), Problem> {
-    let slots: Option<SlotsRow> = get_row(&node.store, &Key::slots())?;
+    let slots = Key::slots().read(&node.store)?;
     if slots.as_ref().is_some_and(|row| row.migration.is_some()) {
         let text = "slots are migrating between shards and carry their shard's time with them; \
                     retry after the migration";
@@ -160,49 +151,27 @@ async fn propose_rewind(node: &Node, group: GroupId, rewind: RewindClock) -> Res
     Ok(())
 }
 
-struct TaskBatch {
-    tasks: Vec<TaskId>,
-    /// Where the backward scan stopped, if earlier rows may remain.
-    last: Option<(InstantMs, TaskId)>,
-}
-
-/// Scans one batch backward from `until` to `from`. Returns the tasks that `watermark_ms` covers
-/// and that are not yet marked as possibly in flight.
-fn scan_maybe_in_flight(
-    store: &Store,
-    group: GroupId,
-    watermark_ms: InstantMs,
-    from: &Key,
-    until: &Key,
-) -> Result<TaskBatch, StoreError> {
-    scan_batch(store, from, until, |id, _| {
-        Ok(read_task(store, group, id)?
-            .is_some_and(|(_, cursor)| (1..=watermark_ms).contains(&cursor.watermark_due_ms())))
-    })
-}
-
-/// Scans the last [`BATCH_TASKS_MAX`] due-time index rows in `from..until`, and returns the tasks
-/// that satisfy `predicate`.
-fn scan_batch(
-    store: &Store,
-    from: &Key,
-    until: &Key,
-    predicate: impl Fn(TaskId, DueIndexRow) -> Result<bool, StoreError>,
-) -> Result<TaskBatch, StoreError> {
-    let rows = store.scan_state_back(from, until, BATCH_TASKS_MAX)?;
-    let is_full = rows.len() == BATCH_TASKS_MAX;
-    let mut tasks = Vec::new();
-    let mut last = None;
-    for (key, value) in rows {
-        let Some((_, Parsed::DueIndex(due_ms, id))) = parse_state(&key) else {
-            return Err(StoreError::corrupt("the due-time index", "unexpected key type"));
-        };
-        last = Some((due_ms, id));
-        if predicate(id, codec::decode(&value)?)? {
-            tasks.push(id);
+/// Removes the last [`BATCH_TASKS_MAX`] rows from `range`, and returns those of their tasks that
+/// satisfy `predicate`.
+async fn scan_batch(
+    node: &Node,
+    range: &mut KeyRange<table::DueIndex>,
+    predicate: impl Fn(&Store, TaskId, DueIndexRow) -> Result<bool, StoreError> + Send + 'static,
+) -> Result<Vec<TaskId>, StoreError> {
+    let store = node.store.clone();
+    let mut rest = range.clone();
+    let read = blocking::spawn(move || {
+        let mut tasks = Vec::new();
+        for (key, row) in rest.scan_back(&store, BATCH_TASKS_MAX)? {
+            if predicate(&store, key.id, row)? {
+                tasks.push(key.id);
+            }
         }
-    }
-    Ok(TaskBatch { tasks, last: last.filter(|_| is_full) })
+        Ok::<_, StoreError>((tasks, rest))
+    });
+    let (tasks, rest) = read.await.expect("the index scan does not panic")?;
+    *range = rest;
+    Ok(tasks)
 }
 
 #[cfg(test)]

@@ -7,12 +7,10 @@ use std::collections::btree_map::Entry;
 use boomerang_core::{GroupId, InstantMs, JobState, SlotSet, TaskId};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::jobs::{JobKey, JobPrefix};
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::jobs::PartitionRow;
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
-use boomerang_schema::rows::{PolicyRow, ShardMetaRow, SlotsRow, TaskRow, UsageRow};
+use boomerang_schema::rows::{ShardMetaRow, TaskRow};
+use boomerang_schema::table;
 use boomerang_shard::{Reply, Request, is_restored_task, may_have_restored_job, read_task};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::resume_delivery::Overdue;
@@ -20,7 +18,6 @@ use boomerang_wire::proto::{DeliveryResumed, OverdueCounts, OverdueOwner, Overdu
 
 use crate::audit::{AuditService, caller_entry, record};
 use crate::auth::sessions::Session;
-use crate::jobs::state::scan;
 use crate::node::Node;
 use crate::problem::Problem;
 
@@ -29,7 +26,7 @@ use crate::problem::Problem;
 const PAGE_TASKS_MAX: usize = 1_000;
 
 fn read_meta(node: &Node, group: GroupId) -> Result<ShardMetaRow, StoreError> {
-    Ok(get_row(&node.store, &Key::shard_meta(group))?.unwrap_or_default())
+    Ok(Key::shard_meta(group).read(&node.store)?.unwrap_or_default())
 }
 
 /// Releases the node's clock if it is held. The hold pauses all shards but each is resumed
@@ -74,7 +71,7 @@ pub(super) async fn resume(
     }
     // A shard that was added after the restore becomes paused when its first slots arrive. Read the
     // metadata last, in case they arrive between the reads.
-    let slots: Option<SlotsRow> = get_row(&node.store, &Key::slots())?;
+    let slots = Key::slots().read(&node.store)?;
     let is_target = slots
         .and_then(|row| row.migration)
         .is_some_and(|migration| group.shard() == Some(migration.slot_move.to));
@@ -110,32 +107,26 @@ pub(super) fn count_overdue(
     };
     let owned = node.proposer.slots().owned(group)?;
     let mut counts = OverdueCounts { paused: true, ..Default::default() };
-    let from = match after {
+    let due = table::DueIndex::range(group).below(now_ms);
+    let mut range = match after {
         Some(OverduePosition { due_ms, id_high, id_low }) => {
             let id = (u128::from(id_high) << 64) | u128::from(id_low);
-            Key::due_index(group, due_ms, TaskId::from_stored(id.to_be_bytes())).join(&[0])
+            due.start_after(Key::due_index(group, due_ms, TaskId::from_stored(id.to_be_bytes())))
         }
         None => {
             counts.jobs = count_jobs(node, group, &owned)?;
-            Key::due_index_from(group, meta.due_index_start.due_ms)
+            due.at_least(meta.due_index_start.due_ms)
         }
     };
-    let until = Key::due_index_from(group, now_ms);
-    if from >= until {
-        return Ok(counts);
-    }
-    let rows = node.store.scan_state(&from, &until, PAGE_TASKS_MAX)?;
+    let rows = range.scan(&node.store, PAGE_TASKS_MAX)?;
     let mut owners = BTreeMap::new();
-    for (key, _) in &rows {
-        let Some((_, Parsed::DueIndex(due_ms, id))) = parse_state(key) else {
-            return Err(StoreError::corrupt("the due-time index", "unexpected key type").into());
-        };
+    for &(table::DueIndex { due_ms, id }, _) in &rows {
         counts.next = (rows.len() == PAGE_TASKS_MAX).then(|| position(due_ms, id));
         if !owned.contains(id.slot()) {
             continue;
         }
         let Some((task, cursor)) = read_task(&node.store, group, id)? else { continue };
-        let policy: Option<PolicyRow> = get_row(&node.store, &Key::policy(group, task.policy))?;
+        let policy = Key::policy(group, task.policy).read(&node.store)?;
         let may_have_job = policy.is_some_and(|row| {
             may_have_restored_job(restore, &task, &cursor, &row.policy.callback)
         });
@@ -176,7 +167,7 @@ fn position(due_ms: InstantMs, id: TaskId) -> OverduePosition {
 fn owner_of(node: &Node, group: GroupId, task: &TaskRow) -> Result<OverdueOwner, StoreError> {
     let retention = node.cluster.leader_state().settings().dead_letters;
     let limits = retention.limits_of(group, node.cluster.groups(), node.proposer.slots())?;
-    let usage: UsageRow = get_row(&node.store, &Key::usage(group, task.owner))?.unwrap_or_default();
+    let usage = Key::usage(group, task.owner).read(&node.store)?.unwrap_or_default();
     Ok(OverdueOwner {
         client_id: task.client.to_string(),
         client_number: task.owner.client.0,
@@ -189,10 +180,9 @@ fn owner_of(node: &Node, group: GroupId, task: &TaskRow) -> Result<OverdueOwner,
 
 /// Counts the shard's waiting and running jobs.
 fn count_jobs(node: &Node, group: GroupId, owned: &SlotSet) -> Result<u64, StoreError> {
-    let range = Key::job_range(group, JobPrefix::Partitions(None));
     let mut jobs = 0;
-    for (key, row) in scan::<PartitionRow>(&node.store, &range, usize::MAX)? {
-        if matches!(key, JobKey::Partition(partition) if owned.contains(partition.slot)) {
+    for (key, row) in table::QueuePartition::range(group).all_rows(&node.store)? {
+        if owned.contains(key.partition.slot) {
             jobs += row.counts[JobState::Waiting as usize] + row.counts[JobState::Running as usize];
         }
     }

@@ -12,7 +12,6 @@ use boomerang_core::GroupId;
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::AccessMetaRow;
 use boomerang_schema::sealing::{KeyFingerprint, SealingError};
 use boomerang_shard::{AdminAction, Administer, Request};
@@ -54,7 +53,7 @@ pub(crate) async fn run(node: Arc<Node>) {
 }
 
 fn read_access_meta(node: &Node) -> Result<AccessMetaRow, StoreError> {
-    Ok(get_row(&node.store, &Key::access_meta())?.unwrap_or_default())
+    Ok(Key::access_meta().read(&node.store)?.unwrap_or_default())
 }
 
 async fn renew(node: &Node) -> Result<(), SealingKeyError> {

@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use boomerang_core::{AccessScope, ClientId, NamespaceId, Owner, Permission};
-use boomerang_schema::codec;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::rows::ClientRow;
+use boomerang_schema::table;
 use boomerang_wire::proto::{GetStatsRequest, GetStatsResponse, Usage};
 
 use super::put_quota::quota_to_proto;
@@ -83,16 +81,10 @@ fn clients_in(
 ) -> Result<BTreeMap<String, Owner>, Problem> {
     let mut clients = BTreeMap::new();
     let mut names = BTreeMap::new();
-    scan_page(&service.node, Key::client_range(), CLIENTS_MAX, |key, value| {
-        let row: ClientRow = codec::decode(value)?;
-        if let Some((_, Parsed::Client(name))) = parse_state(key) {
-            names.insert(row.number, name.clone());
-            if !row.grants.roles_in(namespace).is_empty() {
-                clients.insert(name, Owner { client: row.number, namespace });
-                return Ok(Some(()));
-            }
-        }
-        Ok(None)
+    scan_page(&service.node, table::Client::range(), CLIENTS_MAX, |key, row| {
+        names.insert(row.number, key.name.clone());
+        let has_role = !row.grants.roles_in(namespace).is_empty();
+        Ok(has_role.then(|| clients.insert(key.name, Owner { client: row.number, namespace })))
     })?;
     for owner in
         service.quotas.owners_in(namespace).into_iter().filter(|owner| !owner.is_whole_namespace())

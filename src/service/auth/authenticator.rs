@@ -21,10 +21,8 @@ use boomerang_core::{
     ClientId, ClientLimits, ClientNumber, Grants, InstantMs, Invalid, NamespaceName, Policy,
 };
 use boomerang_schema::StoreError;
-use boomerang_schema::codec::stored;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{AccessMetaRow, ApiKeyRow, ClientRow};
+use boomerang_schema::rows::{ApiKeyRow, ClientRow};
 use boomerang_shard::api_key_expiry;
 use boomerang_store::Store;
 use boomerang_wire::problems::Code;
@@ -170,8 +168,6 @@ pub struct StoredCredentials {
     row: ClientRow,
     key: Option<ApiKeyRow>,
 }
-
-stored! { StoredCredentials: "a credentials record" }
 
 /// The credentials stored on the system shard's leader, and its applied index at the time of the
 /// lookup.
@@ -633,15 +629,15 @@ impl Authenticator {
         };
         let row = record?.row;
         let is_cached =
-            digest.is_some_and(|digest| self.password_cache.matches(&digest, &row.password_hash));
+            digest.is_some_and(|digest| self.password_cache.matches(&digest, &row.password_hash.0));
         let is_valid = is_cached && !self.failures.lock().is_blocked(from, client, now_ms);
         is_valid.then(|| Identity::registered(client.clone(), row))
     }
 
     /// The cluster secret that signs cookies. Empty until the first administrator is created.
     pub(crate) fn secret(&self) -> Result<Vec<u8>, StoreError> {
-        let meta: Option<AccessMetaRow> = get_row(&self.store, &Key::access_meta())?;
-        Ok(meta.unwrap_or_default().secret)
+        let meta = Key::access_meta().read(&self.store)?;
+        Ok(meta.unwrap_or_default().secret.0)
     }
 
     /// Verifies the handshake's password or API key against the stored credentials.
@@ -656,13 +652,13 @@ impl Authenticator {
         }
         // Hash the password even for an unknown client, so that timing does not reveal which
         // clients exist.
-        let hash = stored.as_ref().map(|stored| stored.row.password_hash.clone());
+        let hash = stored.as_ref().map(|stored| stored.row.password_hash.0.clone());
         let is_valid = self.passwords.verify(handshake.password.clone(), hash).await?;
         match stored {
             Some(StoredCredentials { client, row, .. }) if is_valid => {
                 self.password_cache.add(
                     self.password_cache.digest(&client, &handshake.password),
-                    row.password_hash.clone(),
+                    row.password_hash.0.clone(),
                 );
                 Ok(Identity::registered(client, row))
             }
@@ -711,7 +707,7 @@ fn check_key(
     let (key_id, secret) = parse_key(key).ok_or(AuthError::WrongKey)?;
     let StoredCredentials { client, row, key } = stored.ok_or(AuthError::WrongKey)?;
     let is_valid = |key: &ApiKeyRow| {
-        constant_time_eq(&key.secret_hash, &hash_secret(secret)) && api_key_expiry(key) > now_ms
+        constant_time_eq(&key.secret_hash.0, &hash_secret(secret)) && api_key_expiry(key) > now_ms
     };
     let valid_until_ms =
         key.filter(is_valid).as_ref().map(api_key_expiry).ok_or(AuthError::WrongKey)?;
@@ -790,6 +786,7 @@ mod tests {
     use std::future::ready;
 
     use boomerang_schema::codec::assert_fields_are;
+    use boomerang_schema::rows::Redacted;
     use boomerang_store::memory::MemoryDisk;
     use futures::FutureExt;
 
@@ -803,7 +800,7 @@ mod tests {
     fn stored_credentials_encoding_is_stable() {
         let row = ClientRow {
             number: ClientNumber(7),
-            password_hash: "hash".into(),
+            password_hash: Redacted("hash".into()),
             grants: Grants::administrator(),
             policy: None,
             limits: ClientLimits { payload_bytes_max: Some(4_096), ..ClientLimits::default() },
@@ -813,7 +810,7 @@ mod tests {
         let key = ApiKeyRow {
             client: "shop".parse().unwrap(),
             label: "till".into(),
-            secret_hash: [3; 32],
+            secret_hash: Redacted([3; 32]),
             since_ms: 6,
             expires_ms: None,
             used_ms: 7,
@@ -831,7 +828,7 @@ mod tests {
         let stored = async |password: &str| {
             let row = ClientRow {
                 number: ClientNumber(7),
-                password_hash: auth.hash(password.into()).await.unwrap(),
+                password_hash: Redacted(auth.hash(password.into()).await.unwrap()),
                 grants: Grants::administrator(),
                 policy: None,
                 limits: ClientLimits::default(),

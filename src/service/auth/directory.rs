@@ -8,18 +8,16 @@ use boomerang_core::{
     AccessScope, ClientId, ClientNumber, ClientRef, NamespaceId, NamespaceName, Owner, Permission,
 };
 use boomerang_dispatch::failure_log::NamespaceNames;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::get_row;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{ApiKeyRow, ClientRow, NamespaceRetry, NamespaceRow};
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::table;
 use boomerang_store::Store;
 use tokio::time::Instant;
 
 use super::authenticator::OPEN_MODE_ISSUER;
 use super::sessions::Session;
 use crate::problem::Problem;
-
-const NAMESPACES_PER_READ: usize = 256;
 
 /// How long a node may use a namespace's old retry defaults after another node has changed them.
 const RETRY_CACHE_LIFETIME: Duration = Duration::from_secs(1);
@@ -64,11 +62,11 @@ impl Directory {
     }
 
     pub fn client(&self, client: &ClientId) -> Result<Option<ClientRow>, StoreError> {
-        get_row(&self.store, &Key::client(client.as_str()))
+        Key::client(client.as_str()).read(&self.store)
     }
 
     pub fn key(&self, key_id: &str) -> Result<Option<ApiKeyRow>, StoreError> {
-        get_row(&self.store, &Key::api_key(key_id))
+        Key::api_key(key_id).read(&self.store)
     }
 
     /// Resolves a client name to its number. An unregistered name gets a derived number, because
@@ -86,7 +84,7 @@ impl Directory {
         if name.as_str() == NamespaceName::DEFAULT {
             return Ok(Some(NamespaceId::DEFAULT));
         }
-        let row: Option<NamespaceRow> = get_row(&self.store, &Key::namespace(name))?;
+        let row = Key::namespace(name).read(&self.store)?;
         Ok(row.map(|row| row.id))
     }
 
@@ -99,24 +97,9 @@ impl Directory {
             retry: NamespaceRetry::default(),
         };
         let mut namespaces = BTreeMap::from([(NamespaceName::default(), default)]);
-        let (mut from, until) = Key::namespace_range();
-        loop {
-            let rows = self.store.scan_state(&from, &until, NAMESPACES_PER_READ)?;
-            for (key, value) in &rows {
-                let Some((_, Parsed::Namespace(name))) = parse_state(key) else {
-                    return Err(StoreError::corrupt("a namespace", "invalid row key"));
-                };
-                let name =
-                    name.parse().map_err(|_| StoreError::corrupt("a namespace", "invalid name"))?;
-                namespaces.insert(name, codec::decode(value)?);
-            }
-            match rows.last() {
-                Some((last, _)) if rows.len() == NAMESPACES_PER_READ => {
-                    from = Key::from_stored(last.clone()).join(&[0])
-                }
-                _ => return Ok(namespaces),
-            }
-        }
+        let stored = table::Namespace::range().all_rows(&self.store)?;
+        namespaces.extend(stored.into_iter().map(|(key, row)| (key.name, row)));
+        Ok(namespaces)
     }
 
     /// Resolves a request's client filter to the objects that the request covers. `client` is a

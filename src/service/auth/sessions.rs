@@ -19,8 +19,7 @@ use boomerang_core::{
 };
 use boomerang_raft::Observer;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{AccessMetaRow, ApiKeyRow, ClientRow, ShardMetaRow};
+use boomerang_schema::rows::ShardMetaRow;
 use boomerang_schema::sealing::Keyring;
 use boomerang_shard::{Effect, api_key_expiry};
 use boomerang_store::Store;
@@ -385,7 +384,7 @@ pub struct SessionRevoker {
 impl SessionRevoker {
     /// Loads the cluster's current key for encrypting and decrypting webhook secrets.
     fn load_sealing_key(&self) {
-        let meta = get_row::<AccessMetaRow>(&self.store, &Key::access_meta()).ok().flatten();
+        let meta = Key::access_meta().read(&self.store).ok().flatten();
         if let Some(key) = meta.and_then(|meta| meta.sealing)
             && let Err(error) = self.keyring.load_cluster_key(&key)
         {
@@ -404,12 +403,12 @@ impl Observer for SessionRevoker {
                 Effect::ClientChanged { client } => {
                     // Other code stops the node after a read error. Until then, fail closed by
                     // revoking the client's sessions.
-                    let row = get_row::<ClientRow>(&self.store, &Key::client(client.as_str()));
+                    let row = Key::client(client.as_str()).read(&self.store);
                     self.sessions
                         .revoke_stale(client, row.ok().flatten().as_ref().map(Fingerprint::of));
                 }
                 Effect::KeyChanged { key_id } => {
-                    let row = get_row::<ApiKeyRow>(&self.store, &Key::api_key(key_id));
+                    let row = Key::api_key(key_id).read(&self.store);
                     self.sessions.expire_key_sessions(
                         key_id,
                         row.ok().flatten().as_ref().map_or(0, api_key_expiry),
@@ -457,6 +456,7 @@ impl From<SessionError> for Problem {
 #[cfg(test)]
 mod tests {
     use boomerang_core::{NamespaceId, Role};
+    use boomerang_schema::rows::{ClientRow, Redacted};
 
     use super::*;
 
@@ -583,7 +583,7 @@ mod tests {
     fn client_change_revokes_its_sessions() {
         let row = ClientRow {
             number: ClientNumber(1),
-            password_hash: "hash".into(),
+            password_hash: Redacted("hash".into()),
             grants: Grants::one(Role::Producer, NamespaceId::DEFAULT),
             policy: None,
             limits: ClientLimits::default(),

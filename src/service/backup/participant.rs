@@ -10,8 +10,6 @@ use boomerang_faults::Fault;
 use boomerang_raft::Group;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{AccessMetaRow, ShardMetaRow, SlotsRow};
 use boomerang_store::snapshot::Snapshot;
 use boomerang_wire::peer::backup_step_request::Step;
 use boomerang_wire::peer::{BackupStepRequest, BackupStepResponse, DrainGroups};
@@ -241,7 +239,7 @@ fn describe(node: &Node, pinned: &PinnedGroups) -> Result<BackupStepResponse, St
     let rows = &pinned.snapshot;
     let mut response = BackupStepResponse::default();
     for &LogPosition { group, .. } in &pinned.positions {
-        let meta: ShardMetaRow = get_row(rows, &Key::shard_meta(group))?.unwrap_or_default();
+        let meta = Key::shard_meta(group).read(rows)?.unwrap_or_default();
         response.format = response.format.max(u32::from(meta.format.0));
         response.shards.push(BackupShard {
             group: group.0.into(),
@@ -249,9 +247,9 @@ fn describe(node: &Node, pinned: &PinnedGroups) -> Result<BackupStepResponse, St
             dead_letters: meta.dead_letters,
         });
         if group == GroupId::SYSTEM {
-            let slots: Option<SlotsRow> = get_row(rows, &Key::slots())?;
+            let slots = Key::slots().read(rows)?;
             response.shard_count = u32::from(slots.map_or(initial_shards, |slots| slots.shards));
-            let access: AccessMetaRow = get_row(rows, &Key::access_meta())?.unwrap_or_default();
+            let access = Key::access_meta().read(rows)?.unwrap_or_default();
             response.secrets_key =
                 access.sealing.map(|key| key.wrapped_by.to_string()).unwrap_or_default();
         }

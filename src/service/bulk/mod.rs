@@ -10,12 +10,12 @@ pub(crate) mod stop;
 use boomerang_base::blocking;
 use boomerang_core::{ClientNumber, GroupId, Owner, Permission};
 use boomerang_dispatch::propose::Proposal;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::get_row;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{
     BulkAction, BulkChange, BulkProgress, BulkResource, BulkRow, BulkState,
 };
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::table;
 use boomerang_shard::{BulkStep, Reply, Request};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
@@ -44,18 +44,14 @@ pub(crate) fn owners_page(
     after_key: Option<Vec<u8>>,
     include_owner: impl Fn(Owner) -> bool,
 ) -> Result<OwnersPage, StoreError> {
-    let (first, until) = Key::bulk_range();
-    let from = after_key
-        .map(|key| Key::from_stored(key).join(&[0]))
-        .filter(|from| *from > first)
-        .unwrap_or(first);
-    let decode_row = |key: &[u8], value: &[u8]| match parse_state(key) {
-        Some((_, Parsed::Bulk(owner))) if include_owner(owner) => {
-            Ok(Some((owner, codec::decode(value)?)))
-        }
-        _ => Ok(None),
-    };
-    blocking::in_place(|| scan_page(node, (from, until), OWNERS_PER_PAGE, decode_row))
+    let after_key = Key::from_stored(after_key.unwrap_or_default());
+    let range = table::Bulk::range().start_at(after_key.join(&[0]));
+    let (rows, last) = blocking::in_place(|| {
+        scan_page(node, range, OWNERS_PER_PAGE, |key, row| {
+            Ok(include_owner(key.owner).then_some((key.owner, row)))
+        })
+    })?;
+    Ok((rows, last.map(|key| Key::from(Key::bulk(key.owner)).into_bytes())))
 }
 
 pub(crate) async fn store(
@@ -77,7 +73,7 @@ pub(crate) async fn store(
 }
 
 pub(crate) fn read_owner_changes(node: &Node, owner: Owner) -> Result<BulkRow, StoreError> {
-    Ok(blocking::in_place(|| get_row(&node.store, &Key::bulk(owner)))?.unwrap_or_default())
+    Ok(blocking::in_place(|| Key::bulk(owner).read(&node.store))?.unwrap_or_default())
 }
 
 pub(crate) fn read(node: &Node, owner: Owner, number: u64) -> Result<BulkChange, Problem> {

@@ -2,8 +2,6 @@
 
 use boomerang_core::Permission;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::DeadLetterRow;
 use boomerang_wire::proto::{GetDeadLetterRequest, GetDeadLetterResponse};
 
 use super::{group_of, not_found, to_proto};
@@ -18,7 +16,7 @@ pub(crate) fn get(
 ) -> Result<GetDeadLetterResponse, Problem> {
     let node = &service.node;
     let (id, group) = group_of(node, &request.dead_letter_id)?;
-    let row: Option<DeadLetterRow> = get_row(&node.store, &Key::dead_letter(group, id))?;
+    let row = Key::dead_letter(group, id).read(&node.store)?;
     // Report another client's dead letter as not found, so that its existence is not revealed.
     let row = row.filter(|row| session.caller.access_scope(Permission::Read).contains(row.owner));
     let dead_letter = row.map(|row| to_proto(node, group, id, row)).transpose();

@@ -15,10 +15,10 @@ use boomerang_core::{
     AccessScope, BrokerUrl, DeadLetterId, FailureClass, GroupId, InstantMs, Permission, TaskId,
 };
 use boomerang_dispatch::propose::Proposal;
-use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
+use boomerang_schema::keys::fields::Field;
 use boomerang_schema::rows::{CopyState, CursorRow, DeadLetterRow};
+use boomerang_schema::{StoreError, table};
 use boomerang_shard::{Reply, with_payload};
 use boomerang_wire::convert::{
     content_to, failure_class_from, failure_to, optional_retry_to, redacted_callback,
@@ -192,8 +192,8 @@ pub(crate) fn scan(
     let until = (filter.until_ms < InstantMs::MAX).then(|| filter.until_ms.to_be_bytes().to_vec());
     let ranges = groups.iter().map(|&group| {
         let prefix = match filter.access_scope {
-            AccessScope::Own(owner) => Key::client_dead_letter_prefix(group, owner),
-            AccessScope::Namespace(_) => Key::dead_letter_prefix(group),
+            AccessScope::Own(owner) => table::ClientDeadLetter::range(group).owner(owner).from,
+            AccessScope::Namespace(_) => table::DeadLetter::range(group).from,
         };
         ShardRange { group, prefix, from: IndexPosition::new(), until: until.clone() }
     });
@@ -210,7 +210,7 @@ pub(crate) fn scan(
         let Some((group, position, _)) = scan.next()? else { return Ok(None) };
         let id = decode_position(&position)?;
         // The dead letter may have been replayed since its index entry was read.
-        let row: Option<DeadLetterRow> = get_row(&node.store, &Key::dead_letter(group, id))?;
+        let row = Key::dead_letter(group, id).read(&node.store)?;
         if let Some(row) = row.filter(|row| filter.matches(id, row)) {
             if !visit(group, &position, id, row)? {
                 break;
@@ -222,13 +222,9 @@ pub(crate) fn scan(
     Ok(last_position)
 }
 
-fn decode_position(position: &[u8]) -> Result<DeadLetterId, StoreError> {
-    let parts = position
-        .split_first_chunk::<8>()
-        .and_then(|(died_ms, task)| Some((*died_ms, task.try_into().ok()?)));
-    let (died_ms, task) =
-        parts.ok_or_else(|| StoreError::corrupt("a dead letter", "its key is too short"))?;
-    Ok(DeadLetterId { died_ms: InstantMs::from_be_bytes(died_ms), task: TaskId::from_stored(task) })
+fn decode_position(mut position: &[u8]) -> Result<DeadLetterId, StoreError> {
+    DeadLetterId::read(&mut position)
+        .ok_or_else(|| StoreError::corrupt("a dead letter", "its key is too short"))
 }
 
 pub(crate) struct Filter {
@@ -295,7 +291,7 @@ pub(crate) fn to_proto(
     id: DeadLetterId,
     row: DeadLetterRow,
 ) -> Result<Option<DeadLetter>, StoreError> {
-    let reread = || get_row(&node.store, &Key::dead_letter(group, id));
+    let reread = || Key::dead_letter(group, id).read(&node.store);
     let loaded = with_payload(&node.store, group, row, |row| &row.payload, reread)?;
     let Some((row, payload)) = loaded else { return Ok(None) };
     let DeadLetterRow {
@@ -338,7 +334,7 @@ pub(crate) fn to_proto(
                 None => String::new(),
             },
             CopyState::InProgress(task) => {
-                let cursor: Option<CursorRow> = get_row(&node.store, &Key::cursor(group, task))?;
+                let cursor = Key::cursor(group, task).read(&node.store)?;
                 match cursor.as_ref().and_then(CursorRow::last_failure) {
                     Some(failure) => format!("in progress: {failure}"),
                     None => "in progress".into(),

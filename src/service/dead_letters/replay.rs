@@ -10,7 +10,6 @@ use boomerang_base::blocking;
 use boomerang_core::{AccessScope, DeadLetterId};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::DeadLetterRow;
 use boomerang_shard::Reply;
 use boomerang_wire::convert::has_job_payload;
@@ -125,7 +124,7 @@ fn read_in_scope(
     id: DeadLetterId,
 ) -> Result<Option<DeadLetterRow>, Problem> {
     let key = Key::dead_letter(node.slots().group_of(id.task.slot()), id);
-    let row: Option<DeadLetterRow> = blocking::in_place(|| get_row(&node.store, &key))?;
+    let row: Option<DeadLetterRow> = blocking::in_place(|| key.read(&node.store))?;
     Ok(row.filter(|row| access_scope.contains(row.owner)))
 }
 

@@ -16,7 +16,6 @@ use boomerang_core::{
 };
 use boomerang_schema::codec;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::feed::{FeedLimits, FeedSettingsRow};
 use boomerang_shard::feed::Cursor;
 use boomerang_wire::peer::ShardFeedRequest;
@@ -72,7 +71,7 @@ pub(crate) fn limits_from(settings: FeedSettings) -> Result<Option<FeedLimits>, 
 
 /// The settings in this node's replica of the system shard.
 pub(crate) fn settings(node: &Node) -> Result<FeedSettingsRow, Problem> {
-    Ok(get_row(&node.store, &Key::feed_settings(GroupId::SYSTEM))?.unwrap_or_default())
+    Ok(Key::feed_settings(GroupId::SYSTEM).read(&node.store)?.unwrap_or_default())
 }
 
 /// Sends the settings to every shard, and waits until all have stored them.

@@ -7,8 +7,6 @@ use boomerang_core::{DeadLetterId, GroupId, InstantMs, SHARDS_MAX};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::codec;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::ShardMetaRow;
 use boomerang_schema::rows::feed::{
     FeedJob, FeedOutcome, FeedPosition, FeedRecord, FeedSubject, GapReason,
 };
@@ -62,7 +60,7 @@ fn read(
 ) -> Result<ShardFeedResponse, Problem> {
     let store = &node.store;
     let namespace = session.caller.owner.namespace;
-    let meta: ShardMetaRow = get_row(store, &Key::shard_meta(group))?.unwrap_or_default();
+    let meta = Key::shard_meta(group).read(store)?.unwrap_or_default();
     let query = Query {
         cursor: cursor_from(request.cursor.unwrap_or_default()),
         limit: request.limit as usize,
@@ -70,8 +68,8 @@ fn read(
         now_ms: node.clock.now_ms(),
         rollback_ms: meta.rollback_ms,
     };
-    let scan = |from: &Key, until: &Key, limit: usize| store.scan_state(from, until, limit);
-    let page = feed::read(&FeedRows { group, namespace, rows: store, scan: &scan }, query)?;
+
+    let page = feed::read(&FeedRows { group, namespace, rows: store }, query)?;
     let shard = group.shard().map_or(0, |shard| u32::from(shard.0));
     let records = page
         .records

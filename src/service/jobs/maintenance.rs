@@ -12,15 +12,14 @@ use boomerang_base::blocking;
 use boomerang_base::events::{EventTarget, EventType};
 use boomerang_core::{GroupId, InstantMs, Owner, Partition, WorkerId};
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::jobs::{JobKey, JobPrefix};
-use boomerang_schema::rows::jobs::{JobRow, PartitionRow, WorkerRow};
+use boomerang_schema::table;
 use boomerang_shard::jobs::{JobReply, JobRequest, Retention, WorkerAction};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::state::{is_shard_paused, key_after, propose_and_wait, read, scan};
+use super::state::{is_shard_paused, propose_and_wait};
 use super::{millis, queues, read, spans};
 use crate::Service;
 use crate::node::Node;
@@ -102,22 +101,21 @@ async fn expire_leases_in_range(
     time_range: std::ops::Range<InstantMs>,
     now_ms: InstantMs,
 ) -> Result<InstantMs, Problem> {
-    let key_at = |at_ms| Key::job_range(group, JobPrefix::Deadlines(at_ms)).0;
-    let mut range = (key_at(time_range.start), key_at(time_range.end));
+    let mut range =
+        table::JobDeadline::range(group).at_least(time_range.start).below(time_range.end);
     let mut next_ms = time_range.end;
     loop {
-        let rows = blocking::in_place(|| scan::<()>(&node.store, &range, SCAN_BATCH_ROWS))?;
+        let rows = blocking::in_place(|| range.scan(&node.store, SCAN_BATCH_ROWS))?;
         let owned_slots = node.proposer.slots().owned(group)?;
         let mut expirations = Vec::new();
-        let mut is_complete = rows.len() < SCAN_BATCH_ROWS;
-        for (key, ()) in rows {
-            let JobKey::Deadline(at_ms, id) = key else { continue };
+        let mut is_complete = range.is_empty();
+        for (table::JobDeadline { at_ms, id }, ()) in rows {
             if at_ms > now_ms {
                 next_ms = next_ms.min(at_ms);
                 is_complete = true;
                 break;
             }
-            range.0 = key_after(group, &key);
+
             if owned_slots.contains(id.slot()) {
                 expirations.push(async move {
                     (at_ms, id, propose_and_wait(node, group, JobRequest::Deadline(id)).await)
@@ -145,26 +143,21 @@ async fn expire_leases_in_range(
 /// Rewinds the lease deadlines and retry times of a shard's jobs, after a clock repair has rewound
 /// the shard's time. Otherwise those times would lie far in the future.
 pub(crate) async fn rewind_jobs(node: &Node, group: GroupId) -> Result<(), Problem> {
-    let mut range = Key::job_range(group, JobPrefix::Jobs);
-    loop {
-        let rows = blocking::in_place(|| scan::<JobRow>(&node.store, &range, SCAN_BATCH_ROWS))?;
-        let Some((last, _)) = rows.last() else { return Ok(()) };
-        range.0 = key_after(group, last);
+    let mut range = table::Job::range(group);
+    while !range.is_empty() {
+        let rows = blocking::in_place(|| range.scan(&node.store, SCAN_BATCH_ROWS))?;
         let now_ms = node.clock.now_ms();
-        let unfinished_jobs = rows.iter().filter(|(_, job)| !job.state.has_ended());
-        let ids: Vec<_> = unfinished_jobs
-            .filter_map(|(key, job)| {
-                key.job().filter(|id| job.last_attempt.is_some() || id.created_at() > now_ms)
-            })
-            .collect();
-        for reply in join_all(
-            ids.into_iter().map(|id| propose_and_wait(node, group, JobRequest::RewindClock(id))),
-        )
-        .await
-        {
+        let mut rewinds = Vec::new();
+        for (table::Job { id }, job) in rows {
+            if !job.state.has_ended() && (job.has_started() || id.created_at() > now_ms) {
+                rewinds.push(propose_and_wait(node, group, JobRequest::RewindClock(id)));
+            }
+        }
+        for reply in join_all(rewinds).await {
             reply?;
         }
     }
+    Ok(())
 }
 
 /// Removes the finished jobs that exceed their queue's retention time or size limit.
@@ -197,13 +190,10 @@ fn partitions_to_trim(
 ) -> Result<HashMap<Partition, Retention>, Problem> {
     let mut found = HashMap::new();
     let owned_slots = node.proposer.slots().owned(group)?;
-    for (key, row) in scan::<PartitionRow>(
-        &node.store,
-        &Key::job_range(group, JobPrefix::Partitions(None)),
-        usize::MAX,
-    )? {
-        if let JobKey::Partition(partition) = key
-            && !row.ended.is_empty()
+    for (table::QueuePartition { partition }, row) in
+        table::QueuePartition::range(group).all_rows(&node.store)?
+    {
+        if !row.ended.is_empty()
             && owned_slots.contains(partition.slot)
             && let Some(settings) = queues::settings(node, partition.namespace, &row.queue)?
         {
@@ -211,7 +201,7 @@ fn partitions_to_trim(
                 keep_ms: settings.keep_ms,
                 keep_bytes: settings.share(settings.keep_bytes),
             };
-            let oldest = read(&node.store, group, &JobKey::Ended(partition, row.ended.start))?;
+            let oldest = Key::ended_job(group, partition, row.ended.start).read(&node.store)?;
             if oldest.is_none_or(|oldest| {
                 retention.should_remove(&oldest, row.ended_bytes, node.clock.now_ms())
             }) {
@@ -250,15 +240,11 @@ async fn watch_workers(service: &Service) {
 /// Missed heartbeats count only from `leader_since_ms`, the time at which this node became the
 /// system shard's leader. Before then, there may have been no leader to receive them.
 async fn expire_workers(node: &Node, leader_since_ms: InstantMs) -> Result<(), Problem> {
-    let mut range = Key::job_range(GroupId::SYSTEM, JobPrefix::Workers(None));
+    let mut range = table::Worker::range();
     let now_ms = node.clock.now_ms();
-    loop {
-        let rows = scan::<WorkerRow>(&node.store, &range, SCAN_BATCH_ROWS)?;
-        let Some((last, _)) = rows.last() else { return Ok(()) };
-        range.0 = key_after(GroupId::SYSTEM, last);
+    while !range.is_empty() {
         let mut expirations = Vec::new();
-        for (key, worker) in rows {
-            let JobKey::Worker(namespace, id) = key else { continue };
+        for (table::Worker { namespace, id }, worker) in range.scan(&node.store, SCAN_BATCH_ROWS)? {
             let (action, at_ms) = match worker.is_dead {
                 true => (WorkerAction::Prune, worker.heartbeat_ms + DEAD_WORKER_RETENTION_MS),
                 false => (
@@ -287,6 +273,7 @@ async fn expire_workers(node: &Node, leader_since_ms: InstantMs) -> Result<(), P
         join_all(expirations).await.into_iter().collect::<Result<(), _>>()?;
         tokio::task::yield_now().await;
     }
+    Ok(())
 }
 
 async fn expire_worker(

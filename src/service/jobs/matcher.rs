@@ -24,10 +24,10 @@ use std::time::Duration;
 use boomerang_base::blocking;
 use boomerang_base::rate_limit::{Rate, TokenBucket};
 use boomerang_core::{GroupId, Owner, Partition, Resources};
-use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::jobs::{Hash, JobKey, JobPrefix, LanePosition};
+use boomerang_schema::keys::jobs::{Hash, LanePosition};
 use boomerang_schema::rows::jobs::{LaneRow, OutputRow, Report};
+use boomerang_schema::{StoreError, table};
 use boomerang_shard::jobs::{ClaimJobs, Finish, JobReply, JobRequest, Lease, PartitionUpdate};
 use boomerang_wire::peer::{PartitionResponse, partition_request};
 use boomerang_wire::proto;
@@ -39,7 +39,7 @@ use tokio::time::Instant;
 
 use super::queues::Queue;
 use super::ready::{PartitionStore, ReadyJobs, WorkerOffer};
-use super::state::{is_shard_paused, propose_and_wait, read, scan};
+use super::state::{is_shard_paused, propose_and_wait};
 use super::workers::resources_from_proto;
 use super::{WAIT_SLICE, millis, millis_rounded_up, read, spans, workers};
 use crate::Service;
@@ -514,15 +514,9 @@ type UnmatchedOffers = HashSet<(Resources, Resources)>;
 
 impl PartitionContext {
     fn load(&self) -> Result<ReadyJobs, StoreError> {
-        let lanes = scan(
-            &self.node.store,
-            &Key::job_range(self.group, JobPrefix::Lanes(self.partition)),
-            usize::MAX,
-        )?;
-        let lanes = lanes.into_iter().filter_map(|(key, row)| {
-            if let JobKey::Lane(_, id) = key { Some((id, row)) } else { None }
-        });
-        ReadyJobs::load(lanes.collect(), self)
+        let lanes =
+            table::Lane::range(self.group).partition(self.partition).all_rows(&self.node.store)?;
+        ReadyJobs::load(lanes.into_iter().map(|(key, row)| (key.lane, row)).collect(), self)
     }
 
     /// Claims jobs and responds to the poll. After an error, the matcher must exit, because it no
@@ -615,7 +609,7 @@ impl PartitionContext {
 
 impl PartitionStore for PartitionContext {
     fn lane(&self, lane: Hash) -> Result<Option<LaneRow>, StoreError> {
-        read(&self.node.store, self.group, &JobKey::Lane(self.partition, lane))
+        Key::lane(self.group, self.partition, lane).read(&self.node.store)
     }
 
     fn waiting(
@@ -624,21 +618,13 @@ impl PartitionStore for PartitionContext {
         from: LanePosition,
         limit: usize,
     ) -> Result<Vec<(LanePosition, u64)>, StoreError> {
-        let (_, range_end) = Key::job_range(self.group, JobPrefix::Waiting(self.partition, lane));
-        let rows = scan(
-            &self.node.store,
-            &(Key::job(self.group, &JobKey::Waiting(self.partition, lane, from)), range_end),
-            limit,
-        )?;
-        Ok(rows
-            .into_iter()
-            .filter_map(|(key, bytes)| {
-                if let JobKey::Waiting(.., position) = key { Some((position, bytes)) } else { None }
-            })
-            .collect())
+        let range = table::WaitingJob::range(self.group).partition(self.partition).lane(lane);
+        let from = Key::waiting_job(self.group, self.partition, lane, from);
+        let rows = range.start_at(from).scan(&self.node.store, limit)?;
+        Ok(rows.into_iter().map(|(key, bytes)| (key.position, bytes)).collect())
     }
 
     fn running(&self, key: Hash) -> Result<u64, StoreError> {
-        Ok(read(&self.node.store, self.group, &JobKey::Count(self.partition, key))?.unwrap_or(0))
+        Ok(Key::job_count(self.group, self.partition, key).read(&self.node.store)?.unwrap_or(0))
     }
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use boomerang_base::blocking;
 use boomerang_core::{GroupId, JobState, Partition};
 use boomerang_dispatch::propose::limiter::WorkKind;
-use boomerang_schema::keys::jobs::{JobKey, JobPrefix};
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::rows::jobs::{ApplicationKeyRow, KeyKind, PartitionRow};
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::jobs::KeyKind;
+use boomerang_schema::table;
 use boomerang_shard::jobs::{JobReply, JobRequest};
 use boomerang_wire::peer::partition_request::Action;
 use boomerang_wire::peer::{PartitionRequest, PartitionResponse};
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::queues::Queue;
-use crate::jobs::state::{key_after, propose_and_wait, read, scan};
+use crate::jobs::state::propose_and_wait;
 use crate::jobs::{matcher, queues, submit};
 use crate::node::Node;
 use crate::problem::Problem;
@@ -60,8 +60,8 @@ async fn find_open(
     request: &PartitionRequest,
 ) -> Result<(Queue, GroupId, u8), Problem> {
     let (mut queue, mut group, number) = find(service, session, request).await?;
-    let key = JobKey::ClosedVersion(queue.namespace, queue.partition(number).slot);
-    let closed_version: Option<u64> = read(&service.node.store, group, &key)?;
+    let key = Key::closed_version(group, queue.namespace, queue.partition(number).slot);
+    let closed_version = key.read(&service.node.store)?;
     if let Some(closed_version) =
         closed_version.filter(|closed_version| queue.version <= *closed_version)
     {
@@ -114,8 +114,7 @@ pub(crate) async fn handle(
             let partition = queue.partition(number);
             let client = session.caller.owner.client;
             let hash = KeyKind::Application.hash_key(&key).unwrap_or_default();
-            let row: Option<ApplicationKeyRow> =
-                read(&service.node.store, group, &JobKey::ApplicationKey(partition, hash, client))?;
+            let row = Key::job_key(group, partition, hash, client).read(&service.node.store)?;
             service.node.check_still_owned(group, partition.slot)?;
             response.job_id =
                 row.and_then(|row| row.latest()).map(|id| id.to_string()).unwrap_or_default();
@@ -126,25 +125,17 @@ pub(crate) async fn handle(
         }
         Action::Count(_) => {
             let (queue, group, number) = find(service, session, &request).await?;
-            let row: Option<PartitionRow> =
-                read(&service.node.store, group, &JobKey::Partition(queue.partition(number)))?;
+            let row = Key::partition(group, queue.partition(number)).read(&service.node.store)?;
             let [pending, running, succeeded, failed, cancelled] =
                 row.map_or([0; 5], |row| row.counts);
             response.counts = Some(QueueCounts { pending, running, succeeded, failed, cancelled });
             if pending > 0 {
-                let (from, until) = Key::job_range(
-                    group,
-                    JobPrefix::ByState(queue.partition(number), JobState::Waiting),
-                );
+                let mut waiting = table::JobByState::range(group)
+                    .partition(queue.partition(number))
+                    .state(JobState::Waiting);
                 // The index is sorted newest first, so the last row is the oldest job.
-                let last =
-                    blocking::in_place(|| service.node.store.scan_state_back(&from, &until, 1))?
-                        .pop();
-                if let Some((_, Parsed::Job(JobKey::ByState(.., id)))) =
-                    last.and_then(|(key, _)| parse_state(&key))
-                {
-                    response.oldest_ms = Some(id.created_at());
-                }
+                let last = blocking::in_place(|| waiting.scan_back(&service.node.store, 1))?;
+                response.oldest_ms = last.first().map(|(key, ())| key.id.created_at());
             }
         }
         Action::Purge(purge_request) => {
@@ -177,20 +168,19 @@ async fn purge(
     let started = Instant::now();
     let mut purged = 0;
     for &state in if everything { &JobState::ALL[..] } else { &[JobState::Waiting] } {
-        let mut range = Key::job_range(group, JobPrefix::ByState(partition, state));
+        let mut range = table::JobByState::range(group).partition(partition).state(state);
         loop {
-            let rows = blocking::in_place(|| scan::<()>(&node.store, &range, PURGE_BATCH_SIZE))?;
-            let Some((last, ())) = rows.last() else { break };
+            let rows = blocking::in_place(|| range.scan(&node.store, PURGE_BATCH_SIZE))?;
+            if rows.is_empty() {
+                break;
+            }
             // Purge at least one job before giving up, so that retries always make progress.
             if purged > 0 && started.elapsed() > PURGE_TIME_LIMIT {
                 return Ok((purged, true));
             }
-            range.0 = key_after(group, last);
-            let request = JobRequest::Purge(
-                partition,
-                state,
-                rows.iter().filter_map(|(key, ())| key.job()).collect(),
-            );
+
+            let request =
+                JobRequest::Purge(partition, state, rows.iter().map(|(key, ())| key.id).collect());
             let page = Box::pin(propose_and_wait(node, group, request));
             if let JobReply::Changed(count) =
                 node.proposer.limiter().run(partition.namespace, WorkKind::Purge, page).await?

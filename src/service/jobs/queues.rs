@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_core::{GroupId, NamespaceId, Partition, QueueName, QueueSettings, RetryDefaults};
-use boomerang_schema::keys::jobs::JobKey;
-use boomerang_schema::rows::jobs::{NamespaceCountersRow, QueueRow};
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::jobs::QueueRow;
 use boomerang_shard::jobs::{JobReply, JobRequest};
 use boomerang_wire::convert::{retry_from, retry_to};
 use boomerang_wire::peer::partition_request::Action;
@@ -18,7 +18,7 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use futures::future::try_join_all;
 
-use super::state::{call_leader, call_leader_with, propose_and_wait, read};
+use super::state::{call_leader, call_leader_with, propose_and_wait};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
@@ -46,8 +46,7 @@ pub(crate) fn settings(
 
 /// Version of the latest change to the namespace's queues that this node has applied.
 pub(crate) fn version(node: &Node, namespace: NamespaceId) -> Result<u64, Problem> {
-    let counters: Option<NamespaceCountersRow> =
-        read(&node.store, GroupId::SYSTEM, &JobKey::NamespaceCounters(namespace))?;
+    let counters = Key::namespace_counters(namespace).read(&node.store)?;
     Ok(counters.map_or(0, |counters| counters.version))
 }
 
@@ -55,8 +54,7 @@ pub(crate) fn version(node: &Node, namespace: NamespaceId) -> Result<u64, Proble
 /// namespace is close to its queue limit, so that operators can still create queues explicitly.
 pub(super) fn check_auto_create_limit(node: &Node, namespace: NamespaceId) -> Result<(), Problem> {
     const AUTO_CREATE_QUEUES_MAX: u32 = 800;
-    let counters: Option<NamespaceCountersRow> =
-        read(&node.store, GroupId::SYSTEM, &JobKey::NamespaceCounters(namespace))?;
+    let counters = Key::namespace_counters(namespace).read(&node.store)?;
     if counters.is_some_and(|counters| counters.queues >= AUTO_CREATE_QUEUES_MAX) {
         let text = format!(
             "the namespace has {AUTO_CREATE_QUEUES_MAX} or more queues; an operator must create \
@@ -290,7 +288,7 @@ impl Queue {
         namespace: NamespaceId,
         name: &QueueName,
     ) -> Result<Option<Self>, Problem> {
-        let row = read(&node.store, GroupId::SYSTEM, &JobKey::Queue(namespace, name.clone()))?;
+        let row = Key::queue(namespace, name).read(&node.store)?;
         Ok(row.map(|QueueRow { settings, version }| Self {
             namespace,
             name: name.clone(),

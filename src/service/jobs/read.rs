@@ -7,12 +7,9 @@ use boomerang_base::events::{Audience, Details, EventType, Subject};
 use boomerang_core::{
     GroupId, Headers, InstantMs, Invalid, JobState, Permission, QueueName, TaskId,
 };
-use boomerang_schema::keys::Key;
-use boomerang_schema::keys::jobs::JobKey;
-use boomerang_schema::rows::jobs::{
-    JobAttemptRow, JobAttemptState, JobInputRow, JobRow, OutputRow, PartitionRow,
-};
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::{Key, RowKey};
+use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobInputRow, JobRow};
 use boomerang_shard::jobs::{JobRejection, JobReply, JobRequest, Lease};
 use boomerang_wire::convert::headers_to;
 use boomerang_wire::proto;
@@ -20,7 +17,7 @@ use boomerang_wire::proto::{GetJobRequest, GetJobResponse, job, job_attempt};
 use prost::Message;
 use tokio::time::Instant;
 
-use super::state::{propose, read, read_from_leader, rejection_to_problem};
+use super::state::{propose, read_from_leader, rejection_to_problem};
 use super::workers::resources_to_proto;
 use super::{WAIT_SLICE, keys, millis, spans, wait_duration};
 use crate::Service;
@@ -157,13 +154,15 @@ pub(crate) fn read_inputs(
     group: GroupId,
     ids: impl IntoIterator<Item = TaskId>,
 ) -> Result<Vec<Option<proto::JobInput>>, StoreError> {
-    let decode = |row: Vec<u8>| {
-        let JobInputRow(input) = codec::decode(&row)?;
+    let decode = |JobInputRow(input)| {
         proto::JobInput::decode(input)
             .map_err(|error| StoreError::corrupt("job work", error.to_string()))
     };
-    let keys: Vec<_> = ids.into_iter().map(|id| Key::job(group, &JobKey::Input(id))).collect();
-    node.store.get_state_many(&keys)?.into_iter().map(|row| row.map(decode).transpose()).collect()
+    let keys = ids.into_iter().map(|id| Key::job_input(group, id));
+    RowKey::read_many(keys, &node.store)?
+        .into_iter()
+        .map(|row| row.map(decode).transpose())
+        .collect()
 }
 
 fn read_job_details(
@@ -174,12 +173,10 @@ fn read_job_details(
     all_attempts: bool,
 ) -> Result<Option<proto::Job>, Problem> {
     let store = &node.store;
-    let Some(job) = read(store, group, &JobKey::Job(id))?.filter(|job| is_visible(session, job))
-    else {
+    let Some(job) = Key::job(group, id).read(store)?.filter(|job| is_visible(session, job)) else {
         return Ok(None);
     };
-    let Some(partition) = read::<PartitionRow>(store, group, &JobKey::Partition(job.partition))?
-    else {
+    let Some(partition) = Key::partition(group, job.partition).read(store)? else {
         return Ok(None);
     };
     let earlier_claims = job.claims().skip(1).filter(|_| all_attempts);
@@ -188,13 +185,12 @@ fn read_job_details(
         ..job_to_proto(id, job, &partition.queue, partition.number, node.clock.now_ms())
     };
     for claim in earlier_claims {
-        job.attempts.extend(read(store, group, &JobKey::Attempt(id, claim))?.map(attempt_to_proto));
+        job.attempts.extend(Key::job_attempt(group, id, claim).read(store)?.map(attempt_to_proto));
     }
     job.input = read_inputs(node, group, [id])?.remove(0);
     let mut bytes_left = page_bytes(node).saturating_sub(job.encoded_len());
     for attempt in job.attempts.iter_mut().filter(|attempt| attempt.ended_ms > 0) {
-        let output: OutputRow =
-            read(store, group, &JobKey::Output(id, attempt.claim))?.unwrap_or_default();
+        let output = Key::job_output(group, id, attempt.claim).read(store)?.unwrap_or_default();
         // The extra 16 bytes cover the protobuf tags and lengths of the three fields.
         let Some(remaining) = bytes_left.checked_sub(output.bytes() + 16) else { break };
         bytes_left = remaining;
@@ -203,7 +199,7 @@ fn read_job_details(
         attempt.stack = output.stack;
     }
     // If the job was removed during these reads, the result is incomplete, so discard it.
-    Ok(read::<JobRow>(store, group, &JobKey::Job(id))?.map(|_| job))
+    Ok(Key::job(group, id).read(store)?.map(|_| job))
 }
 
 /// Reads a job on its shard's leader, after waiting up to [`WAIT_SLICE`] for it to finish.
@@ -218,7 +214,7 @@ pub(crate) async fn get_local(
         // Subscribe before reading, or the job could finish in between without waking this request.
         // If the job never finishes, `maintenance` removes the unused subscription.
         let mut end_signal = service.tracker.await_end(id);
-        let job: Option<JobRow> = read(&service.node.store, group, &JobKey::Job(id))?;
+        let job = Key::job(group, id).read(&service.node.store)?;
         if job.is_some_and(|job| is_visible(session, &job) && !job.state.has_ended()) {
             let _ = tokio::time::timeout(
                 wait_duration(request.wait_ms)?.min(WAIT_SLICE),
@@ -309,7 +305,7 @@ fn log_failure(node: &Node, id: TaskId, job: &JobRow) {
     let Some(attempt) = &job.last_attempt else { return };
     let group = node.slots().group_of(id.slot());
     let queue = || {
-        let partition = read::<PartitionRow>(&node.store, group, &JobKey::Partition(job.partition));
+        let partition = Key::partition(group, job.partition).read(&node.store);
         Some(partition.ok()??.queue.to_string())
     };
     let cause = match attempt.state {

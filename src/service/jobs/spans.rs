@@ -3,10 +3,9 @@
 
 use boomerang_base::trace::{Position, Sampler, Span, SpanKey, SpanKind, TraceContext};
 use boomerang_core::{Headers, QueueName, TaskId};
-use boomerang_schema::keys::jobs::JobKey;
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobRow, PartitionRow};
 
-use super::state::read;
 use crate::node::Node;
 
 /// Where the spans of a job's last attempt belong.
@@ -55,8 +54,7 @@ pub(super) fn start_attempt(node: &Node, id: TaskId, job: &mut JobRow, queue: &Q
         // A job whose lease expired keeps its due time, so the wait starts after the previous
         // attempt.
         let group = node.slots().group_of(id.slot());
-        let previous =
-            read::<JobAttemptRow>(&node.store, group, &JobKey::Attempt(id, attempt.claim - 1));
+        let previous = Key::job_attempt(group, id, attempt.claim - 1).read(&node.store);
         let since_ms = previous.ok().flatten().map_or(id.created_at(), |attempt| attempt.ended_ms);
         let start_us = job.due_ms.max(since_ms).min(attempt.started_ms) * 1000;
         let name = format!("wait {queue}");
@@ -87,7 +85,7 @@ pub(super) fn end_attempt(node: &Node, id: TaskId, job: &JobRow) {
         JobAttemptState::TimedOut => ("timed_out", true),
     };
     let group = node.slots().group_of(id.slot());
-    let partition = read::<PartitionRow>(&node.store, group, &JobKey::Partition(job.partition));
+    let partition = Key::partition(group, job.partition).read(&node.store);
     let Ok(Some(PartitionRow { queue, .. })) = partition else {
         tracer.dropped.inc();
         return;

@@ -6,15 +6,10 @@ use std::time::Duration;
 
 use boomerang_core::{GroupId, JobState};
 use boomerang_dispatch::propose::{Proposal, ProposeError};
-use boomerang_schema::codec::Stored;
-use boomerang_schema::keys::jobs::JobKey;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::ShardMetaRow;
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
 use boomerang_shard::Reply;
 use boomerang_shard::jobs::{JobRejection, JobReply, JobRequest};
-use boomerang_store::Store;
 use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use boomerang_wire::routing::Access;
@@ -31,40 +26,14 @@ use crate::routing::leader::route_to_leader;
 
 const BUSY_RETRY_AFTER: Duration = Duration::from_millis(250);
 
-pub(crate) fn read<T: Stored>(
-    store: &Store,
-    group: GroupId,
-    key: &JobKey,
-) -> Result<Option<T>, StoreError> {
-    get_row(store, &Key::job(group, key))
-}
-
 /// Whether the shard's delivery is paused.
 pub(super) fn is_shard_paused(node: &Node, group: GroupId) -> Result<bool, StoreError> {
     // Check the clock first, because a resume stores the pause before it releases the clock.
     if node.clock.as_held().is_some() {
         return Ok(true);
     }
-    let meta: Option<ShardMetaRow> = get_row(&node.store, &Key::shard_meta(group))?;
+    let meta = Key::shard_meta(group).read(&node.store)?;
     Ok(meta.is_some_and(|meta| meta.is_paused()))
-}
-
-/// Reads up to `limit` rows in a key range. All of them must have type `T`.
-pub(crate) fn scan<T: Stored>(
-    store: &Store,
-    (from, until): &(Key, Key),
-    limit: usize,
-) -> Result<Vec<(JobKey, T)>, StoreError> {
-    let decode = |(key, value): &(Vec<u8>, Vec<u8>)| match parse_state(key) {
-        Some((_, Parsed::Job(key))) => Ok((key, codec::decode(value)?)),
-        _ => Err(StoreError::corrupt(T::NAME, "invalid row key")),
-    };
-    store.scan_state(from, until, limit)?.iter().map(decode).collect()
-}
-
-/// The smallest key after `key`, for resuming a scan.
-pub(crate) fn key_after(group: GroupId, key: &JobKey) -> Key {
-    Key::job(group, key).join(&[0])
 }
 
 /// Converts a state machine rejection to an API error.

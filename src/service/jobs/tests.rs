@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use boomerang_core::{GroupId, NamespaceId, Role};
 use boomerang_dispatch::propose::limiter::WorkKind;
-use boomerang_schema::keys::jobs::JobKey;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::keys::Key;
+use boomerang_schema::table::StateKey;
 use boomerang_testkit::seed::rounds;
 use boomerang_wire::peer::partition_request;
 use boomerang_wire::problems::Code;
@@ -363,17 +363,13 @@ fn keyed_job(key: usize, concurrency: usize) -> NewJob {
     NewJob { idempotency_key: key.to_string(), concurrency_key, ..named("") }
 }
 
-fn stored_job_keys(fixture: &Fixture) -> Vec<JobKey> {
+fn stored_job_keys(fixture: &Fixture) -> Vec<StateKey> {
     let from = Key::first();
     let until = Key::group_range(GroupId(9)).1;
     let rows = fixture.test_node.node.store.scan_state(&from, &until, usize::MAX).unwrap();
-    rows.iter()
-        .filter_map(
-            |(key, _)| {
-                if let (_, Parsed::Job(key)) = parse_state(key)? { Some(key) } else { None }
-            },
-        )
-        .collect()
+    // The tags of the rows of queues and jobs.
+    let job_rows = rows.iter().filter(|(key, _)| matches!(key[2], 28..=42 | 71..=73 | 90 | 91));
+    job_rows.map(|(key, _)| StateKey::parse(key).unwrap().1).collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -780,7 +776,7 @@ async fn deletion_removes_partitions_and_idempotency_keys() {
     assert!(
         remaining
             .iter()
-            .all(|key| matches!(key, JobKey::NamespaceCounters(_) | JobKey::ClosedVersion(..))),
+            .all(|key| matches!(key, StateKey::NamespaceCounters(_) | StateKey::ClosedVersion(_))),
         "{remaining:?}"
     );
     // A submission creates the queue again, with the default of one partition.

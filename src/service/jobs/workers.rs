@@ -1,14 +1,12 @@
 //! Reads registered workers from the local replica, and converts resources to and from protobuf.
 
-use boomerang_core::{GroupId, Invalid, NamespaceId, Resources, Tags, WorkerId};
+use boomerang_core::{Invalid, NamespaceId, Resources, Tags, WorkerId};
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::jobs::JobKey;
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::jobs::WorkerRow;
 use boomerang_store::Store;
 use boomerang_wire::proto;
 use boomerang_wire::proto::worker::State;
-
-use super::state::read;
 
 /// Maximum number of queues that one worker may poll.
 pub(crate) const QUEUES_MAX: usize = 32;
@@ -18,7 +16,7 @@ pub(crate) fn read_worker(
     namespace: NamespaceId,
     id: &WorkerId,
 ) -> Result<Option<WorkerRow>, StoreError> {
-    read(store, GroupId::SYSTEM, &JobKey::Worker(namespace, id.clone()))
+    Key::worker(namespace, id).read(store)
 }
 
 /// The worker's state. An unregistered worker (`None`) counts as active.

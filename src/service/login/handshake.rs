@@ -7,8 +7,6 @@ use boomerang_core::{
 };
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::Applied;
 use boomerang_shard::api_key_expiry;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
@@ -250,7 +248,7 @@ fn uses_certificate(request: &proto::AuthHandshake, cert_client: &ClientId) -> b
 
 /// The applied index of this node's system shard replica.
 pub(crate) fn applied_index(node: &Node) -> Result<u64, StoreError> {
-    let applied: Option<Applied> = get_row(&node.store, &Key::applied(GroupId::SYSTEM))?;
+    let applied = Key::applied(GroupId::SYSTEM).read(&node.store)?;
     Ok(applied.map_or(0, |applied| applied.index))
 }
 

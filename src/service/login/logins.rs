@@ -9,8 +9,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
 use boomerang_core::{ClientId, ClientLimits, ClientNumber, Grants, GroupId, InstantMs, Owner};
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::logouts::LogoutsRow;
 use boomerang_shard::api_key_expiry;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::AuthHandshake;
@@ -173,7 +171,7 @@ impl Login {
             )
         };
         let now_ms = service.node.clock.real_ms();
-        let logouts: Option<LogoutsRow> = get_row(&service.node.store, &Key::logouts(self.number))?;
+        let logouts = Key::logouts(self.number).read(&service.node.store)?;
         if self.expires_ms <= now_ms
             || logouts.is_some_and(|logouts| logouts.is_revoked(self.began_ms, self.id))
         {

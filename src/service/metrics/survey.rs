@@ -1,19 +1,14 @@
 //! Reads the metric values that are in the store. Every scan has a row limit, so the cost of a
 //! survey does not grow with the backlog. Tasks in flight are read in addition to that limit.
 
-use std::ops::ControlFlow;
-
 use boomerang_core::{GroupId, InstantMs, NamespaceId, Owner, Partition, QueueName};
-use boomerang_schema::keys::jobs::{JobKey, JobPrefix};
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::jobs::{PartitionRow, WorkerRow};
-use boomerang_schema::rows::{DueIndexRow, ShardMetaRow, UsageRow};
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::{Key, RowKey};
+use boomerang_schema::rows::UsageRow;
+use boomerang_schema::table;
 use boomerang_wire::proto::worker::State;
 
 use super::reported_shards;
-use crate::jobs::state::scan;
 use crate::jobs::workers;
 use crate::node::Node;
 use crate::quotas::{Quotas, usage};
@@ -22,7 +17,7 @@ use crate::quotas::{Quotas, usage};
 const DUE_TASKS_MAX: usize = 200_000;
 const PARTITIONS_MAX: usize = 50_000;
 const LANES_MAX: usize = 10_000;
-const WORKERS_MAX: usize = 50_000;
+const WORKERS_MAX: u64 = 50_000;
 const QUOTAS_MAX: usize = 10_000;
 /// Keeps the peers' responses well below the message size limit.
 const QUOTAS_PER_REQUEST: usize = 250;
@@ -87,16 +82,12 @@ pub(super) fn read(node: &Node) -> Result<Survey, StoreError> {
             continue;
         }
         let usage_key = |id: NamespaceId| Key::usage(group, Owner::whole_namespace(id));
-        let keys: Vec<Key> = survey.namespaces.iter().map(|(id, _)| usage_key(*id)).collect();
-        let mut usage = Vec::new();
-        for row in node.store.get_state_many(&keys)? {
-            let row = row.map(|row| codec::decode::<UsageRow>(&row)).transpose()?;
-            usage.push(row.unwrap_or_default());
-        }
+        let keys = survey.namespaces.iter().map(|(id, _)| usage_key(*id));
+        let usage = RowKey::read_many(keys, &node.store)?;
         survey.shards.push(ShardSurvey {
             group,
             unsent_due_ms: read_unsent(node, group, taken_ms, share(DUE_TASKS_MAX))?,
-            usage,
+            usage: usage.into_iter().map(Option::unwrap_or_default).collect(),
             partitions: read_partitions(node, group, share(PARTITIONS_MAX), share(LANES_MAX))?,
         });
     }
@@ -116,32 +107,22 @@ pub(super) fn read_unsent(
     // A task that waits for the previous holder of its key is late by design.
     sent.extend(node.cluster.leader_state().blocked_tasks(group));
     let owned = node.proposer.slots().owned(group)?;
-    let meta: Option<ShardMetaRow> = get_row(&node.store, &Key::shard_meta(group))?;
-    let from = Key::due_index_from(group, meta.unwrap_or_default().due_index_start.unparked_ms);
-    let until = Key::due_index_from(group, now_ms + UPCOMING_MS);
+    let meta = Key::shard_meta(group).read(&node.store)?;
+    let start_ms = meta.unwrap_or_default().due_index_start.unparked_ms;
+    let range = table::DueIndex::range(group).at_least(start_ms).below(now_ms + UPCOMING_MS);
     let mut due_times = Vec::new();
     let mut rows = 0;
     let mut upcoming = 0;
-    if from < until {
-        node.store.visit_state(&from, &until, |(key, value)| {
-            if let Some((_, Parsed::DueIndex(due_ms, id))) = parse_state(key)
-                && !sent.contains(&id)
-            {
-                rows += 1;
-                upcoming += usize::from(due_ms > now_ms);
-                if owned.contains(id.slot())
-                    && !codec::decode::<DueIndexRow>(value).is_ok_and(|row| row.is_parked)
-                {
-                    due_times.push(due_ms);
-                }
+    range.visit(&node.store, |table::DueIndex { due_ms, id }, row| {
+        if !sent.contains(&id) {
+            rows += 1;
+            upcoming += usize::from(due_ms > now_ms);
+            if owned.contains(id.slot()) && !row.is_parked {
+                due_times.push(due_ms);
             }
-            if rows < limit && upcoming < UPCOMING_TASKS_MAX {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
-        })?;
-    }
+        }
+        rows < limit && upcoming < UPCOMING_TASKS_MAX
+    })?;
     Ok(due_times)
 }
 
@@ -152,15 +133,12 @@ fn read_partitions(
     lanes_max: usize,
 ) -> Result<Vec<PartitionSurvey>, StoreError> {
     let owned = node.proposer.slots().owned(group)?;
-    let range = Key::job_range(group, JobPrefix::Partitions(None));
-    let rows = scan::<PartitionRow>(&node.store, &range, limit)?;
+    let rows = table::QueuePartition::range(group).scan(&node.store, limit)?;
     let with_lanes = rows.iter().filter(|(_, row)| row.lanes > 0).count();
     let lanes_max = (lanes_max / with_lanes.max(1)).clamp(1, LANES_PER_PARTITION_MAX);
     let mut partitions = Vec::new();
-    for (key, row) in rows {
-        if let JobKey::Partition(partition) = key
-            && owned.contains(partition.slot)
-        {
+    for (table::QueuePartition { partition }, row) in rows {
+        if owned.contains(partition.slot) {
             let lanes = lanes_max.min(row.lanes as usize);
             partitions.push(PartitionSurvey {
                 namespace: partition.namespace,
@@ -181,41 +159,34 @@ fn first_ready_ms(
     partition: Partition,
     lanes: usize,
 ) -> Result<Option<InstantMs>, StoreError> {
-    let lane_range = |lane: [u8; 16]| Key::job_range(group, JobPrefix::Waiting(partition, lane));
-    let mut range = (lane_range([0; 16]).0, lane_range([u8::MAX; 16]).1);
+    let waiting = table::WaitingJob::range(group).partition(partition);
+    let mut range = waiting.clone();
     let mut earliest: Option<InstantMs> = None;
     for _ in 0..lanes {
-        let first = scan::<u64>(&node.store, &range, 1)?.pop();
-        let Some((JobKey::Waiting(_, lane, position), _)) = first else { break };
+        let first = range.scan(&node.store, 1)?.pop();
+        let Some((table::WaitingJob { lane, position, .. }, _)) = first else { break };
         // A job can be submitted with a due time in the past.
         let ready_ms = position.due_ms.max(position.id.created_at());
         earliest = Some(earliest.map_or(ready_ms, |earliest| earliest.min(ready_ms)));
-        range.0 = lane_range(lane).1;
+        range.from = waiting.clone().lane(lane).until;
     }
     Ok(earliest)
 }
 
 fn read_workers(node: &Node) -> Result<SystemSurvey, StoreError> {
-    let (from, until) = Key::job_range(GroupId::SYSTEM, JobPrefix::Workers(None));
     let mut system = SystemSurvey::default();
-    let mut result: Result<(), StoreError> = Ok(());
-    let mut rows = 0;
-    node.store.visit_state(&from, &until, |(_, value)| {
-        match codec::decode::<WorkerRow>(value) {
-            Ok(worker) => match workers::state(Some(&worker)) {
-                State::Dead => system.workers[2] += 1,
-                State::Draining => system.workers[1] += 1,
-                _ => {
-                    system.workers[0] += 1;
-                    system.worker_slots += u64::from(worker.profile.slots);
-                }
-            },
-            Err(error) => result = Err(error),
+    table::Worker::range().visit(&node.store, |_, worker| {
+        match workers::state(Some(&worker)) {
+            State::Dead => system.workers[2] += 1,
+            State::Draining => system.workers[1] += 1,
+            _ => {
+                system.workers[0] += 1;
+                system.worker_slots += u64::from(worker.profile.slots);
+            }
         }
-        rows += 1;
-        if rows < WORKERS_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        system.workers.iter().sum::<u64>() < WORKERS_MAX
     })?;
-    result.map(|()| system)
+    Ok(system)
 }
 
 /// Computes [`SystemSurvey::quota_ratios`] from the usage of all nodes.

@@ -29,9 +29,9 @@ use std::time::Duration;
 use boomerang_core::locks::{Mutex, RwLock};
 use boomerang_core::{GroupId, Owner, Quota, QuotaResource};
 use boomerang_raft::Observer;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::StoreError;
 use boomerang_schema::rows::{QuotaRow, ShardMetaRow};
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::table;
 use boomerang_shard::Effect;
 use boomerang_store::Store;
 use boomerang_wire::peer;
@@ -223,15 +223,9 @@ impl Quotas {
     }
 
     fn reload(&self) -> Result<(), StoreError> {
-        let (from, until) = Key::quota_range();
-        let mut loaded = HashMap::new();
-        for (key, value) in self.store.scan_state(&from, &until, usize::MAX)? {
-            let Some((_, Parsed::Quota(owner))) = parse_state(&key) else {
-                return Err(StoreError::corrupt("a quota", "invalid row key"));
-            };
-            let QuotaRow(quota) = codec::decode(&value)?;
-            loaded.insert(owner, quota);
-        }
+        let rows = table::Quota::range().all_rows(&self.store)?;
+        let loaded: HashMap<_, _> =
+            rows.into_iter().map(|(key, QuotaRow(quota))| (key.owner, quota)).collect();
         let mut by_owner = self.by_owner.write();
         self.is_empty.store(loaded.is_empty(), Ordering::Release);
         self.version.fetch_add(1, Ordering::Release);

@@ -6,10 +6,10 @@ use std::time::Duration;
 use boomerang_base::blocking;
 use boomerang_core::{GroupId, Owner};
 use boomerang_faults::Fault;
-use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::{Rows, get_row};
-use boomerang_schema::rows::{SlotsRow, UsageRow};
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::keys::{Key, RowKey};
+
+use boomerang_schema::StoreError;
+use boomerang_schema::rows::UsageRow;
 use boomerang_wire::peer;
 use futures::future::join_all;
 use tokio::time::timeout;
@@ -62,13 +62,9 @@ pub(crate) fn local_usage(
     let groups = node.cluster.groups().all().into_iter().map(|group| group.id);
     let shards = groups.filter(|group| group.shard().is_some()).map(|group| {
         let is_leader = node.router.leads(group).is_some();
-        let keys: Vec<Key> = owners.iter().map(|owner| Key::usage(group, *owner)).collect();
-        let rows = node.store.get_many(&keys)?.into_iter();
-        let rows = rows.map(|row| {
-            Ok(row.map(|row| codec::decode::<UsageRow>(&row)).transpose()?.unwrap_or_default())
-        });
-        let by_owner =
-            rows.map(|row| row.map(QuotaUsage::from)).collect::<Result<_, StoreError>>()?;
+        let keys = owners.iter().map(|owner| Key::usage(group, *owner));
+        let rows = RowKey::read_many(keys, &node.store)?.into_iter();
+        let by_owner = rows.map(|row| row.unwrap_or_default().into()).collect();
         Ok(ShardUsage { group, is_leader, by_owner })
     });
     Ok(NodeUsage { acked_sequence, in_flight, shards: shards.collect::<Result<_, StoreError>>()? })
@@ -77,7 +73,7 @@ pub(crate) fn local_usage(
 /// Whether a slot migration is in progress. The source and target shards may then both count the
 /// migrating data.
 pub(super) fn is_migrating(node: &Node) -> bool {
-    let row = blocking::in_place(|| get_row::<SlotsRow>(&node.store, &Key::slots()));
+    let row = blocking::in_place(|| Key::slots().read(&node.store));
     // A storage error can be ignored here, because other code will hit it too and stop the node.
     row.ok().flatten().is_some_and(|row| row.migration.is_some())
 }

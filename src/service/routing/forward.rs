@@ -12,7 +12,6 @@ use boomerang_core::causes::find_cause;
 use boomerang_core::{ClientLimits, GroupId, Policy, SlotSet};
 use boomerang_raft::identity::PeerChannel;
 use boomerang_schema::codec;
-use boomerang_schema::codec::stored;
 use boomerang_shard::AuditBatch;
 use boomerang_wire::peer::requests_client::RequestsClient;
 use boomerang_wire::peer::{
@@ -59,8 +58,6 @@ pub(crate) struct CallerRow {
     policy: Option<Policy>,
     limits: ClientLimits,
 }
-
-stored! { CallerRow: "a caller" }
 
 impl From<CallerRow> for Session {
     fn from(row: CallerRow) -> Self {

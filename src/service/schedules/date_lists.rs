@@ -2,12 +2,12 @@
 //! timetables refer to.
 
 use boomerang_base::blocking;
+use boomerang_core::NamespaceId;
 use boomerang_core::timetable::Dates;
-use boomerang_core::{GroupId, NamespaceId};
-use boomerang_schema::keys::calendar::{CalendarKey, CalendarPrefix};
-use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::schedules::DatesRow;
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::table;
 use boomerang_shard::{AdminAction, CalendarChange};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
@@ -16,7 +16,7 @@ use boomerang_wire::proto::{
 };
 
 use crate::Service;
-use crate::admin::{administer, scan_page};
+use crate::admin::administer;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
@@ -34,19 +34,8 @@ fn read_date_lists(
     node: &Node,
     namespace: NamespaceId,
 ) -> Result<Vec<(String, DatesRow)>, StoreError> {
-    let decode_row = |key: &[u8], value: &[u8]| match parse_state(key) {
-        Some((_, Parsed::Calendar(CalendarKey::Dates(_, name)))) => {
-            codec::decode(value).map(|row: DatesRow| Some((name, row)))
-        }
-        _ => Err(StoreError::corrupt("date list", "invalid row key")),
-    };
-    Ok(scan_page(
-        node,
-        Key::calendar_range(GroupId::SYSTEM, CalendarPrefix::Dates(namespace)),
-        usize::MAX,
-        decode_row,
-    )?
-    .0)
+    let rows = table::Dates::range().namespace(namespace).all_rows(&node.store)?;
+    Ok(rows.into_iter().map(|(key, row)| (key.name, row)).collect())
 }
 
 pub(crate) async fn put(
@@ -92,7 +81,7 @@ pub(crate) fn list(
     let mut response = ListDateListsResponse::default();
     if !name.is_empty() {
         Dates::check_name(&name)?;
-        let row = node.proposer.calendar().row(&CalendarKey::Dates(namespace, name.clone()))?;
+        let row = Key::dates(namespace, &name).read(&node.store)?;
         let row = row
             .ok_or_else(|| Problem::new(Code::NotFound, format!("date list '{name}' not found")))?;
         response.lists.push(to_proto(name, row));

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use boomerang_base::blocking;
+use boomerang_core::Owner;
 use boomerang_core::timetable::{Zone, bundled_version, bundled_zones};
-use boomerang_core::{GroupId, Owner};
-use boomerang_schema::keys::calendar::{CalendarKey, CalendarPrefix};
-use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::StoreError;
 use boomerang_schema::rows::schedules::ZoneRow;
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::table;
 use boomerang_shard::{AdminAction, CalendarChange};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
@@ -17,7 +16,7 @@ use boomerang_wire::proto::{
 use bytes::Bytes;
 
 use crate::Service;
-use crate::admin::{administer, scan_page};
+use crate::admin::administer;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
@@ -31,17 +30,8 @@ const TZIF_BYTES_MAX: usize = 16 * 1024;
 const UPDATE_BYTES_MAX: usize = 1024 * 1024;
 
 fn read_zones(node: &Node) -> Result<BTreeMap<String, ZoneRow>, StoreError> {
-    let decode_row = |key: &[u8], value: &[u8]| match parse_state(key) {
-        Some((_, Parsed::Calendar(CalendarKey::Zone(name)))) => {
-            codec::decode(value).map(|row: ZoneRow| Some((name, row)))
-        }
-        _ => Err(StoreError::corrupt("time zone", "invalid row key")),
-    };
-    let range = Key::calendar_range(GroupId::SYSTEM, CalendarPrefix::Zones);
-    Ok(blocking::in_place(|| scan_page(node, range, ZONES_MAX, decode_row))?
-        .0
-        .into_iter()
-        .collect())
+    let rows = blocking::in_place(|| table::Zone::range().scan(&node.store, ZONES_MAX))?;
+    Ok(rows.into_iter().map(|(key, row)| (key.name, row)).collect())
 }
 
 fn bundled() -> Vec<(String, Bytes)> {

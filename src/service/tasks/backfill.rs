@@ -4,8 +4,7 @@ use boomerang_base::blocking;
 use boomerang_core::Invalid;
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{CursorRow, TaskRow};
+use boomerang_schema::rows::TaskRow;
 use boomerang_shard::{CHILD_TASKS_MAX, NewTimetable, Reply, first_cursor, past_occurrences};
 use boomerang_wire::proto::{BackfillTaskRequest, BackfillTaskResponse};
 
@@ -65,9 +64,8 @@ async fn prepare(
         let reservation = reserve_quota(service, &target, |task| (1, task.counted_bytes())).await?;
         return Ok((target, reservation, Some(plan)));
     }
-    let cursor = blocking::in_place(|| {
-        get_row::<CursorRow>(&service.node.store, &Key::cursor(target.group, target.id))
-    })?;
+    let cursor =
+        blocking::in_place(|| Key::cursor(target.group, target.id).read(&service.node.store))?;
     let child_task_usage = |task: &TaskRow| {
         let cursor = cursor.unwrap_or_else(|| first_cursor(task));
         match past_occurrences(task, &cursor, request.from_ms, request.until_ms)

@@ -10,9 +10,8 @@ use std::sync::Arc;
 
 use boomerang_core::{GroupId, InstantMs};
 use boomerang_schema::codec;
-use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{DueIndexRow, NEVER, ShardMetaRow};
+use boomerang_schema::keys::{Key, ScanRows};
+use boomerang_schema::rows::{DueIndexRow, NEVER};
 use boomerang_wire::proto::count_tasks_response::Accuracy;
 use boomerang_wire::proto::{CountTasksRequest, CountTasksResponse, DueBucket};
 
@@ -92,7 +91,7 @@ fn count(
     }
     let mut shards = Vec::new();
     for group in groups {
-        let meta: Option<ShardMetaRow> = get_row(&node.store, &Key::shard_meta(*group))?;
+        let meta = Key::shard_meta(*group).read(&node.store)?;
         shards.push((meta.unwrap_or_default().pending, *group));
     }
     shards.sort_by_key(|(pending, _)| Reverse(*pending));
@@ -158,7 +157,7 @@ impl Counter {
         let skips_parked = self.without_parked && is_decided;
         for mut range in filter.namespace_ranges(node, group)? {
             if skips_parked {
-                let meta: Option<ShardMetaRow> = get_row(&node.store, &Key::shard_meta(group))?;
+                let meta = Key::shard_meta(group).read(&node.store)?;
                 let start_ms = meta.unwrap_or_default().due_index_start.unparked_ms;
                 range.from = range.from.max(start_ms.to_be_bytes().to_vec());
             }
@@ -169,7 +168,7 @@ impl Counter {
             }
             self.spent += LOOKUP_COST;
             let mut decode_result = Ok(());
-            node.store.visit_state(&from, &until, |(key, row)| {
+            node.store.visit(&from, &until, &mut |(key, row)| {
                 self.spent += 1;
                 if self.spent > self.budget.hard_limit {
                     self.response.set_accuracy(Accuracy::AtLeast);

@@ -12,10 +12,10 @@ use std::sync::Arc;
 
 use boomerang_core::{AccessScope, GroupId, InstantMs, TaskId};
 use boomerang_dispatch::propose::limiter::WorkKind;
+use boomerang_schema::keys::fields::Field;
 use boomerang_schema::keys::{HISTORY_BUCKET_MS, HistoryId, Key};
-use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{END_OF_TASK, HistoryRow, OccurrenceEnd};
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::{StoreError, codec, table};
 use boomerang_wire::convert::failure_to;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{TaskDetails, TaskState};
@@ -173,9 +173,15 @@ pub(super) fn scan(
             return Ok(false);
         }
         seeks += groups.len();
-        let range = |&group: &GroupId| {
-            let prefix = Key::history_prefix(group, hour_ms, namespace, tag);
-            ShardRange { group, prefix, from: Vec::new(), until: None }
+        let range = |&group: &GroupId| match tag {
+            Some(tag) => ShardRange::all(
+                group,
+                table::HistoryByTag::range(group).hour(hour_ms).namespace(namespace).tag(tag),
+            ),
+            None => ShardRange::all(
+                group,
+                table::History::range(group).hour(hour_ms).namespace(namespace),
+            ),
         };
         let from = match (hour_ms == first_hour_ms, is_backwards) {
             (true, _) => first_key.to_vec(),
@@ -194,11 +200,11 @@ pub(super) fn scan(
                 return Ok(false);
             }
             let key = if is_backwards { position.clone() } else { inverted(&position) };
-            let id = HistoryId::parse(&key)
+            let id = HistoryId::read(&mut &key[..])
                 .ok_or_else(|| StoreError::corrupt("history", "row key is too short"))?;
             let row: Option<HistoryRow> = match tag {
                 _ if !owned_slots[&group].contains(id.task.slot()) => None,
-                Some(_) => get_row(&node.store, &Key::history(group, namespace, id))?,
+                Some(_) => Key::history(group, id.ended_ms, namespace, id).read(&node.store)?,
                 None => Some(codec::decode(&value)?),
             };
             let task =

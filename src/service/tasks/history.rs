@@ -9,13 +9,11 @@ use std::ops::Range;
 
 use boomerang_core::timetable::BACKFILL_BASE;
 use boomerang_core::{AccessScope, GroupId, InstantMs, TaskId};
-use boomerang_schema::keys::{HISTORY_BUCKET_MS, Key, Parsed, parse_state};
-use boomerang_schema::overlay::get_row;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::{HISTORY_BUCKET_MS, HistoryId, Key};
 use boomerang_schema::rows::schedules::{Reason, TimetableHistory};
-use boomerang_schema::rows::{
-    ChildTasksRow, END_OF_TASK, HistoryRow, OccurrenceEnd, ShardMetaRow, TaskRow,
-};
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::rows::{END_OF_TASK, HistoryRow, OccurrenceEnd};
+use boomerang_schema::table;
 use boomerang_wire::convert::failure_to;
 use boomerang_wire::proto::{GetTaskRequest, Occurrence, occurrence};
 use prost::Message;
@@ -38,7 +36,7 @@ pub(super) fn retained_hours(node: &Node, group: GroupId) -> Result<Range<u64>, 
         return Ok(0..0);
     }
     // Rows carry the shard's time, which may be ahead of this node's clock.
-    let meta: ShardMetaRow = get_row(&node.store, &Key::shard_meta(group))?.unwrap_or_default();
+    let meta = Key::shard_meta(group).read(&node.store)?.unwrap_or_default();
     let now_ms = node.clock.now_ms().max(meta.now_ms);
     // Include one extra hour: a Raft log entry may have advanced the shard's time since `meta` was
     // read, or that time may have been rewound slightly after a row was written.
@@ -130,11 +128,8 @@ impl History<'_> {
     fn in_flight_occurrences(&self) -> Result<Vec<u64>, StoreError> {
         let store = &self.node.store;
         let mut numbers = Vec::new();
-        for id in get_row::<ChildTasksRow>(store, &Key::child_tasks(self.group, self.id))?
-            .unwrap_or_default()
-            .0
-        {
-            let task: Option<TaskRow> = get_row(store, &Key::task(self.group, id))?;
+        for id in Key::child_tasks(self.group, self.id).read(store)?.unwrap_or_default().0 {
+            let task = Key::task(self.group, id).read(store)?;
             numbers
                 .extend(task.map(|task| boomerang_shard::delivered_as(id, &task, BACKFILL_BASE).1));
         }
@@ -158,22 +153,18 @@ impl History<'_> {
                 break;
             }
             let namespace = self.access_scope.namespace();
-            let prefix = Key::history_prefix(self.group, hour * HISTORY_BUCKET_MS, namespace, None)
-                .join(self.id.as_bytes());
             let key_at = |(occurrence, ended_ms): HistoryPosition| {
-                prefix.join(&occurrence.to_be_bytes()).join(&ended_ms.to_be_bytes())
+                let id = HistoryId { task: self.id, occurrence, ended_ms };
+                Key::history(self.group, hour * HISTORY_BUCKET_MS, namespace, id)
             };
-            for (key, value) in
-                store.scan_state_back(&key_at(range.start), &key_at(range.end), limit)?
-            {
-                let Some((_, Parsed::History(_, occurrence, ended_ms))) = parse_state(&key) else {
-                    return Err(StoreError::corrupt("history", "invalid row key"));
-                };
-                let row: HistoryRow = codec::decode(&value)?;
+            let mut keys = table::History::range(self.group)
+                .start_at(key_at(range.start))
+                .end_before(key_at(range.end));
+            for (key, row) in keys.scan_back(store, limit)? {
                 if !self.access_scope.contains(row.owner) {
                     return Ok(Vec::new());
                 }
-                rows.push(((occurrence, ended_ms), row));
+                rows.push(((key.id.occurrence, key.id.ended_ms), row));
             }
             rows.sort_by_key(|(position, _)| Reverse(*position));
             rows.truncate(limit);

@@ -8,11 +8,9 @@
 use std::collections::HashMap;
 
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::Key;
+use boomerang_schema::keys::{Key, prefix_end};
 use boomerang_store::Store;
 use boomerang_store::engine::PinnedRows;
-
-use crate::scan::prefix_end;
 
 /// Maximum number of open iterators. Each pins a block of every SST file that it has read.
 const ITERATORS_MAX: usize = 64;
@@ -100,6 +98,7 @@ mod tests {
 
     use boomerang_core::{ClientNumber, GroupId, NamespaceId, Owner};
     use boomerang_schema::overlay::Write;
+    use boomerang_schema::table;
     use boomerang_store::memory::MemoryDisk;
     use boomerang_testkit::seed;
     use rand::RngExt;
@@ -109,7 +108,7 @@ mod tests {
     const OWNER: Owner = Owner { client: ClientNumber(7), namespace: NamespaceId::DEFAULT };
 
     fn label_prefix(group: u16, label: &str) -> Key {
-        Key::by_label_prefix(GroupId(group), OWNER).join(label.as_bytes()).join(&[0])
+        table::ByLabel::range(GroupId(group)).owner(OWNER).label(label).from
     }
 
     #[test]
@@ -148,7 +147,9 @@ mod tests {
         let labels = ["a=1", "b=1"].map(str::to_owned);
         let mut intersection = IndexIntersection::new(&store, &labels);
         assert!(
-            intersection.may_match(&Key::by_client_prefix(GroupId(1), OWNER), &[1]).unwrap(),
+            intersection
+                .may_match(&table::ByClient::range(GroupId(1)).owner(OWNER).from, &[1])
+                .unwrap(),
             "a range that is not in a label index should match"
         );
         let matched = (1..=70)

@@ -4,8 +4,6 @@
 use boomerang_base::random;
 use boomerang_core::GroupId;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::ShardMetaRow;
 use boomerang_wire::proto;
 use futures::future::join_all;
 
@@ -26,10 +24,7 @@ fn phase_ends(round: u64, name: &str) {
 }
 
 fn pending(fixture: &TestNode) -> u64 {
-    let meta = |shard| {
-        get_row::<ShardMetaRow>(&fixture.node.store, &Key::shard_meta(GroupId::of_shard(shard)))
-            .unwrap()
-    };
+    let meta = |shard| Key::shard_meta(GroupId::of_shard(shard)).read(&fixture.node.store).unwrap();
     [LOCAL_SHARD, REMOTE_SHARD].into_iter().filter_map(meta).map(|meta| meta.pending).sum()
 }
 

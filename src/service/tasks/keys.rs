@@ -2,11 +2,10 @@
 
 use boomerang_base::blocking;
 use boomerang_core::{GroupId, IdempotencyHash, TaskId};
-use boomerang_schema::keys::{HISTORY_BUCKET_MS, Key};
-use boomerang_schema::overlay::get_row;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::{HISTORY_BUCKET_MS, Key, RowKey};
+use boomerang_schema::rows::TaskKeyRow;
 use boomerang_schema::rows::workflows::OnConflict;
-use boomerang_schema::rows::{ShardMetaRow, TaskKeyRow};
-use boomerang_schema::{StoreError, codec};
 use boomerang_shard::OnKeyConflict;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::Task;
@@ -54,7 +53,7 @@ pub(super) fn resolve<'a>(
         let group = node.slots().group_of(hash.slot());
         node.require_readable(group).await?;
         // Read in this order, because one write moves a key from the first row to the second.
-        let row = match get_row::<TaskKeyRow>(&node.store, &Key::task_key(group, hash))? {
+        let row = match Key::task_key(group, hash).read(&node.store)? {
             Some(row) => Some(row),
             None => blocking::in_place(|| last_finished(node, group, hash))?,
         };
@@ -78,15 +77,13 @@ fn last_finished(
     key: IdempotencyHash,
 ) -> Result<Option<TaskKeyRow>, StoreError> {
     // Rows carry the shard's time, which may be ahead of this node's clock or have been rewound.
-    let meta: ShardMetaRow = get_row(&node.store, &Key::shard_meta(group))?.unwrap_or_default();
+    let meta = Key::shard_meta(group).read(&node.store)?.unwrap_or_default();
     let now_ms = node.clock.now_ms().max(meta.now_ms);
     let first_hour = now_ms.saturating_sub(node.config.history_ms) / HISTORY_BUCKET_MS;
-    let keys: Vec<Key> = (first_hour..=now_ms / HISTORY_BUCKET_MS + 1)
+    let keys = (first_hour..=now_ms / HISTORY_BUCKET_MS + 1)
         .rev()
-        .map(|hour| Key::finished_task_key(group, hour * HISTORY_BUCKET_MS, key))
-        .collect();
-    let newest = node.store.get_state_many(&keys)?.into_iter().flatten().next();
-    newest.map(|bytes| codec::decode(&bytes)).transpose()
+        .map(|hour| Key::finished_task_key(group, hour * HISTORY_BUCKET_MS, key));
+    Ok(RowKey::read_many(keys, &node.store)?.into_iter().flatten().next())
 }
 
 #[cfg(test)]

@@ -20,12 +20,10 @@ use boomerang_core::{
     AccessScope, GroupId, InstantMs, Invalid, NamespaceId, Owner, Permission, PolicyId, Tags,
     TaskId,
 };
-use boomerang_schema::keys::{HistoryTag, Index, Key, TagKind};
-use boomerang_schema::overlay::{Rows, get_row};
-use boomerang_schema::rows::{
-    CursorRow, DueIndexRow, HistoryRow, LabelUseRow, NEVER, PolicyRow, ShardMetaRow, TaskRow,
-};
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::keys::{HistoryTag, Index, Key, RowKey, TagKind, prefix_end};
+
+use boomerang_schema::rows::{CursorRow, DueIndexRow, HistoryRow, NEVER, TaskRow};
+use boomerang_schema::{StoreError, codec, table};
 use boomerang_store::Store;
 use boomerang_wire::convert::redacted_url;
 use boomerang_wire::proto::{ListTasksRequest, ListTasksResponse, TaskDetails, TaskState};
@@ -41,7 +39,7 @@ use crate::problem::Problem;
 use crate::routing::pages::{ITEM_OVERHEAD_BYTES, collect, page_bytes};
 use crate::scan::{
     IndexPosition, PageBudget, Part, Scan, ScanSpec, ShardRange, encode_page_token, inverted,
-    page_start, position_before, prefix_end,
+    page_start, position_before,
 };
 use crate::tasks::index_intersection::IndexIntersection;
 
@@ -280,11 +278,11 @@ fn rarest_label<'a>(
     owner: Owner,
     labels: &'a [String],
 ) -> Result<Option<&'a str>, StoreError> {
-    let keys: Vec<Key> = labels.iter().map(|label| Key::label_use(group, owner, label)).collect();
+    let keys = labels.iter().map(|label| Key::label_use(group, owner, label));
     let mut rarest = None;
-    for (label, row) in labels.iter().zip(store.get_many(&keys)?) {
+    for (label, row) in labels.iter().zip(RowKey::read_many(keys, store)?) {
         let Some(row) = row else { return Ok(None) };
-        let uses = codec::decode::<LabelUseRow>(&row)?.total();
+        let uses = row.total();
         if rarest.is_none_or(|(fewest, _)| uses < fewest) {
             rarest = Some((uses, label.as_str()));
         }
@@ -400,7 +398,7 @@ impl Filter {
         };
         let client_range = |owner| ShardRange {
             group,
-            prefix: Key::by_client_prefix(group, owner),
+            prefix: table::ByClient::range(group).owner(owner).from,
             from: due_index_range.from.clone(),
             until: due_index_range.until.clone(),
         };
@@ -424,7 +422,7 @@ impl Filter {
             return Ok(Vec::new());
         }
         // Skip the deleted rows at the start of the due-time index.
-        let meta: Option<ShardMetaRow> = get_row(store, &Key::shard_meta(group))?;
+        let meta = Key::shard_meta(group).read(store)?;
         let index_start = meta.unwrap_or_default().due_index_start.due_ms.to_be_bytes().to_vec();
         let (first, until) = self.due_range();
         let by_due = |prefix: Key| ShardRange {
@@ -441,20 +439,23 @@ impl Filter {
         };
         let mut shard_ranges = Vec::new();
         match &self.order {
-            Order::DueIndex => shard_ranges.push(by_due(Key::due_index_prefix(group))),
-            Order::Client(owner) => shard_ranges.push(by_due(Key::by_client_prefix(group, *owner))),
+            Order::DueIndex => shard_ranges.push(by_due(table::DueIndex::range(group).from)),
+            Order::Client(owner) => {
+                shard_ranges.push(by_due(table::ByClient::range(group).owner(*owner).from))
+            }
             Order::Labels(access_scope, labels) => {
-                let end = |label: &str| [label.as_bytes(), &[0]].concat();
                 for owner in owners(store, group, Index::LabelUses, *access_scope)? {
                     if let Some(label) = rarest_label(store, group, owner, labels)? {
-                        shard_ranges
-                            .push(by_due(Key::by_label_prefix(group, owner).join(&end(label))));
+                        shard_ranges.push(by_due(
+                            table::ByLabel::range(group).owner(owner).label(label).from,
+                        ));
                     }
                 }
             }
             Order::LabelPrefix(access_scope, text) => {
                 for owner in owners(store, group, Index::LabelUses, *access_scope)? {
-                    shard_ranges.push(by_text(Key::by_label_prefix(group, owner), text));
+                    shard_ranges
+                        .push(by_text(table::ByLabel::range(group).owner(owner).from, text));
                 }
             }
             Order::Name(access_scope, text) | Order::Key(access_scope, text) => {
@@ -464,7 +465,10 @@ impl Filter {
                     _ => TagKind::Name,
                 };
                 for owner in owners(store, group, Index::Tags(kind), *access_scope)? {
-                    shard_ranges.push(by_text(Key::by_tag_prefix(group, owner, kind), text));
+                    shard_ranges.push(by_text(
+                        table::ByTag::range(group).owner(owner).kind(kind).from,
+                        text,
+                    ));
                 }
             }
         }
@@ -557,17 +561,9 @@ impl Filter {
         if self.callback_prefix.is_empty() {
             return Ok(true);
         }
-        let [first, last] =
-            [0, u8::MAX].map(|byte| Key::policy(group, PolicyId([byte; PolicyId::LEN])));
-        let rows = store.scan_state(&first, &last.join(&[0]), POLICIES_MAX)?;
-        for (_, row) in &rows {
-            if redacted_url(&codec::decode::<PolicyRow>(row)?.policy.callback)
-                .starts_with(&self.callback_prefix)
-            {
-                return Ok(true);
-            }
-        }
-        Ok(rows.len() == POLICIES_MAX)
+        let rows = table::Policy::range(group).scan(store, POLICIES_MAX)?;
+        let mut urls = rows.iter().map(|(_, row)| redacted_url(&row.policy.callback));
+        Ok(rows.len() == POLICIES_MAX || urls.any(|url| url.starts_with(&self.callback_prefix)))
     }
 
     /// Whether the policy's callback matches `callback_prefix`. Cached, because many tasks share a
@@ -584,7 +580,7 @@ impl Filter {
         if let Some(cached) = self.callback_matches.borrow().get(&policy) {
             return Ok(*cached);
         }
-        let row: Option<PolicyRow> = get_row(&node.store, &Key::policy(group, policy))?;
+        let row = Key::policy(group, policy).read(&node.store)?;
         // The policy may have been deleted with its last task.
         let Some(row) = row else { return Ok(false) };
         let is_match = redacted_url(&row.policy.callback).starts_with(&self.callback_prefix);

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use boomerang_core::{GroupId, Permission};
-use boomerang_schema::codec;
-use boomerang_schema::keys::{Index, Key};
+use boomerang_schema::keys::{Index, prefix_end};
 use boomerang_schema::rows::LabelUseRow;
+use boomerang_schema::{codec, table};
 use boomerang_wire::proto::{LabelCount, ListLabelsRequest, ListLabelsResponse};
 
 use super::list::owners;
@@ -20,7 +20,6 @@ use crate::problem::Problem;
 use crate::routing::pages::{ITEM_OVERHEAD_BYTES, collect, page_bytes};
 use crate::scan::{
     IndexPosition, PageBudget, Part, Scan, ScanSpec, ShardRange, encode_page_token, page_start,
-    prefix_end,
 };
 
 /// Upper bound on the encoded size of a label's key, value and counts.
@@ -49,7 +48,7 @@ pub(crate) fn read_part(
     let mut shard_ranges = Vec::new();
     for &group in groups {
         for owner in owners(&node.store, group, Index::LabelUses, access_scope)? {
-            let prefix = Key::label_use_prefix(group, owner);
+            let prefix = table::LabelUse::range(group).owner(owner).from;
             let from = request.prefix.as_bytes().to_vec();
             let until = prefix_end(request.prefix.as_bytes());
             shard_ranges.push(ShardRange { group, prefix, from, until });

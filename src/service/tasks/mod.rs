@@ -31,8 +31,7 @@ use boomerang_core::{
     AccessScope, GroupId, IdempotencyHash, InstantMs, Owner, Permission, TaskId, TaskRef,
 };
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{CursorRow, NEVER, PolicyRow, ScheduleRow, TaskRow};
+use boomerang_schema::rows::{CursorRow, NEVER, ScheduleRow, TaskRow};
 use boomerang_wire::convert::{
     content_to, failure_to, optional_retry_to, recurrence_to, redacted_callback,
     redacted_dead_letter, timetable_to,
@@ -62,7 +61,7 @@ pub(crate) async fn resolve_task(
     let hash = IdempotencyHash::for_schedule(session.caller.owner, &name)?;
     let group = node.slots().group_of(hash.slot());
     node.require_readable(group).await?;
-    let row: Option<ScheduleRow> = get_row(&node.store, &Key::schedule(group, hash))?;
+    let row = Key::schedule(group, hash).read(&node.store)?;
     // The row may be missing only because its slot has migrated to another shard. Rule that out
     // before reporting "not found".
     node.check_still_owned(group, hash.slot())?;
@@ -111,7 +110,7 @@ pub(crate) async fn reserve_quota(
     if service.quotas.is_empty() {
         return Ok(None);
     }
-    let read = || get_row::<TaskRow>(&service.node.store, &Key::task(target.group, target.id));
+    let read = || Key::task(target.group, target.id).read(&service.node.store);
     // If the task is missing or out of scope, the state machine reports that when it applies the
     // change.
     let Some(task) =
@@ -149,7 +148,7 @@ impl ChangeEvent {
         id: TaskId,
     ) -> Self {
         let caller = session.caller.owner;
-        let read = || get_row::<TaskRow>(&node.store, &Key::task(group, id)).ok().flatten();
+        let read = || Key::task(group, id).read(&node.store).ok().flatten();
         let has_capacity = node.metrics.events.has_capacity(node.clock.now_ms(), caller);
         let task = has_capacity.then(|| blocking::in_place(read)).flatten();
         let owner = task.as_ref().map_or(caller, |task| task.owner);
@@ -213,7 +212,7 @@ pub(crate) fn details(
     id: TaskId,
     (task, cursor, payload): (TaskRow, CursorRow, Bytes),
 ) -> Result<TaskDetails, Problem> {
-    let policy: Option<PolicyRow> = get_row(&node.store, &Key::policy(group, task.policy))?;
+    let policy = Key::policy(group, task.policy).read(&node.store)?;
     let policy = policy.map(|row| row.policy);
     let (_, occurrence) = boomerang_shard::delivered_as(id, &task, cursor.occurrence);
     let (timetable, anchor_ms) = task

@@ -12,8 +12,6 @@ use boomerang_core::{
 };
 use boomerang_dispatch::propose::planner::{PlanInput, plan_occurrence};
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::calendar::CalendarKey;
-use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::schedules::{AnchoredTimetable, StoredTimetable, TimetableCursor};
 use boomerang_schema::rows::{CursorRow, ScheduleRow, TaskRow};
 use boomerang_shard::{NewTimetable, Plan};
@@ -99,7 +97,7 @@ pub(crate) fn stored_schedule(
 ) -> Result<Option<(TaskId, TaskRow, CursorRow)>, Problem> {
     let name = IdempotencyHash::for_schedule(owner, name)?;
     let group = node.slots().group_of(name.slot());
-    let Some(ScheduleRow(id)) = get_row(&node.store, &Key::schedule(group, name))? else {
+    let Some(ScheduleRow(id)) = Key::schedule(group, name).read(&node.store)? else {
         return Ok(None);
     };
     Ok(boomerang_shard::read_task(&node.store, group, id)?.map(|(task, cursor)| (id, task, cursor)))
@@ -120,8 +118,7 @@ pub(crate) async fn resolve(
     };
     let internal_session = session_for(session.caller.clone());
     for list in &timetable.except_dates {
-        let key =
-            Key::calendar(GroupId::SYSTEM, &CalendarKey::Dates(owner.namespace, list.clone()));
+        let key = Key::dates(owner.namespace, list);
         if node.store.get_state(&key)?.is_none() {
             let request = ListDateListsRequest { name: list.clone(), next_token: String::new() };
             let found =

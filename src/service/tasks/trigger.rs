@@ -4,7 +4,6 @@ use boomerang_base::blocking;
 use boomerang_core::{GroupId, IdempotencyHash, TaskId};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{IdempotencyRow, TaskRow};
 use boomerang_shard::Reply;
 use boomerang_wire::proto::{TriggerTaskRequest, TriggerTaskResponse};
@@ -40,7 +39,7 @@ fn earlier_trigger(
 ) -> Result<Option<IdempotencyRow>, Problem> {
     let Some(hash) = key.filter(|_| !service.quotas.is_empty()) else { return Ok(None) };
     let row: Option<IdempotencyRow> =
-        blocking::in_place(|| get_row(&service.node.store, &Key::idempotency(group, hash)))?;
+        blocking::in_place(|| Key::idempotency(group, hash).read(&service.node.store))?;
     Ok(row.filter(|row| row.expires_ms > service.node.clock.now_ms()))
 }
 

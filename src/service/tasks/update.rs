@@ -7,8 +7,7 @@ use boomerang_base::events::EventType;
 use boomerang_core::Invalid;
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{PolicyRow, TaskRow};
+use boomerang_schema::rows::PolicyRow;
 use boomerang_shard::{Change, Reply};
 use boomerang_wire::convert::{callback_from, dead_letter_from, headers_from, retry_from};
 use boomerang_wire::proto::{UpdateTaskRequest, UpdateTaskResponse};
@@ -47,12 +46,12 @@ fn check_kept_targets(
     target: &TargetTask,
     change: &Change,
 ) -> Result<(), Problem> {
-    let task: Option<TaskRow> = get_row(&node.store, &Key::task(target.group, target.id))?;
+    let task = Key::task(target.group, target.id).read(&node.store)?;
     // The state machine reports a task that is missing or out of scope.
     let Some(task) = task.filter(|task| target.access_scope.contains(task.owner)) else {
         return Ok(());
     };
-    let row: Option<PolicyRow> = get_row(&node.store, &Key::policy(target.group, task.policy))?;
+    let row = Key::policy(target.group, task.policy).read(&node.store)?;
     let PolicyRow { policy, .. } = row.ok_or_else(|| {
         Problem::overloaded("the task is being changed; nothing was changed", BUSY_RETRY)
     })?;

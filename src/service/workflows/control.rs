@@ -314,7 +314,7 @@ pub(crate) async fn complete(
     // Compare hashes, so that timing reveals nothing about the correct token.
     let is_valid = hash_fields(&[run.row.spec.token(id, number).as_bytes()])
         == hash_fields(&[request.token.as_bytes()]);
-    if !is_valid || run.row.spec.secret.is_empty() {
+    if !is_valid || run.row.spec.secret.0.is_empty() {
         return Err(unknown());
     }
     let result = match request.error.is_empty() {

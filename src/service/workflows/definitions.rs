@@ -12,15 +12,11 @@ use boomerang_core::{
     Callback, ClientId, ClientNumber, DestinationUser, GroupId, NamespaceId, Permission, Secret,
     WorkflowName,
 };
-use boomerang_schema::codec::Stored;
-use boomerang_schema::keys::workflows::{RunKey, RunPrefix};
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::get_row;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::AuditRow;
-use boomerang_schema::rows::workflows::{
-    CatalogRow, RetainedVersion, Summary, VersionRow, WorkflowRow,
-};
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::rows::workflows::{RetainedVersion, Summary, VersionRow, WorkflowRow};
+use boomerang_schema::table;
 use boomerang_shard::workflows::{ChunkedDefinition, RunRejection, RunReply, RunRequest};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
@@ -42,13 +38,9 @@ use crate::{Service, references};
 /// Maximum distinct names across all `approvers` lists of a definition.
 const APPROVERS_MAX: usize = 256;
 
-fn read<T: Stored>(node: &Node, key: &RunKey) -> Result<Option<T>, StoreError> {
-    get_row(&node.store, &Key::run(GroupId::SYSTEM, key))
-}
-
 /// The serial number of the latest change to the namespace's workflows that this node has applied.
 pub(super) fn catalog_serial(node: &Node, namespace: NamespaceId) -> Result<u64, Problem> {
-    Ok(read::<CatalogRow>(node, &RunKey::Catalog(namespace))?.map_or(0, |catalog| catalog.serial))
+    Ok(Key::catalog(namespace).read(&node.store)?.map_or(0, |catalog| catalog.serial))
 }
 
 fn unknown_workflow(name: &WorkflowName) -> Problem {
@@ -66,8 +58,8 @@ fn find_version(
     name: &WorkflowName,
     version: u64,
 ) -> Result<(RetainedVersion, u64), Problem> {
-    let row: WorkflowRow = read(node, &RunKey::Workflow(namespace, name.clone()))?
-        .ok_or_else(|| unknown_workflow(name))?;
+    let row =
+        Key::workflow(namespace, name).read(&node.store)?.ok_or_else(|| unknown_workflow(name))?;
     let found = row.retained.iter().rfind(|retained| version == 0 || retained.version == version);
     let not_found = || {
         Problem::new(
@@ -86,8 +78,7 @@ fn compile_version(
     name: &WorkflowName,
     retained: RetainedVersion,
 ) -> Result<(VersionRow, Graph), Problem> {
-    let row: Option<VersionRow> =
-        read(node, &RunKey::Version(namespace, name.clone(), retained.version))?;
+    let row = Key::workflow_version(namespace, retained.version, name).read(&node.store)?;
     // The workflow may have been deleted and recreated since `retained` was read.
     let is_same = find_version(node, namespace, name, retained.version)?.0 == retained;
     let row = row.filter(|_| is_same).ok_or(RunRejection::Busy)?;
@@ -129,17 +120,11 @@ pub(super) fn scan_workflows(
     after: Option<WorkflowName>,
     limit: usize,
 ) -> Result<Vec<(WorkflowName, WorkflowRow)>, StoreError> {
-    let (first, until) = Key::run_range(GroupId::SYSTEM, RunPrefix::Workflows(namespace));
-    let from = after.map_or(first, |name| {
-        Key::run(GroupId::SYSTEM, &RunKey::Workflow(namespace, name)).join(&[0])
-    });
-    let decode = |(key, value): &(Vec<u8>, Vec<u8>)| match parse_state(key) {
-        Some((_, Parsed::Run(RunKey::Workflow(_, name)))) => {
-            Ok((name, codec::decode::<WorkflowRow>(value)?))
-        }
-        _ => Err(StoreError::corrupt(WorkflowRow::NAME, "unexpected key type")),
-    };
-    node.store.scan_state(&from, &until, limit)?.iter().map(decode).collect()
+    let mut range = table::Workflow::range().namespace(namespace);
+    if let Some(name) = after {
+        range = range.start_after(Key::workflow(namespace, &name));
+    }
+    Ok(range.scan(&node.store, limit)?.into_iter().map(|(key, row)| (key.name, row)).collect())
 }
 
 fn to_proto(name: &WorkflowName, summary: Summary, latest_version: u64) -> proto::Workflow {
@@ -283,12 +268,11 @@ pub(crate) async fn put(
     // If another version is stored concurrently, the proposal is rejected as busy. The loop then
     // retries with the next version number.
     loop {
-        let existing: Option<WorkflowRow> =
-            read(&service.node, &RunKey::Workflow(owner.namespace, name.clone()))?;
+        let existing = Key::workflow(owner.namespace, &name).read(&service.node.store)?;
         let is_own = existing.as_ref().is_some_and(|existing| existing.owner == owner);
         let latest = existing.as_ref().map_or(0, |existing| existing.latest.version);
-        let latest_key = RunKey::Version(owner.namespace, name.clone(), latest);
-        let identical = read::<VersionRow>(&service.node, &latest_key)?.filter(|previous| {
+        let latest_key = Key::workflow_version(owner.namespace, latest, &name);
+        let identical = latest_key.read(&service.node.store)?.filter(|previous| {
             is_own
                 && previous.document == row.document
                 && previous.approvers == row.approvers

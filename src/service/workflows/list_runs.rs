@@ -9,10 +9,9 @@ use std::sync::Arc;
 use boomerang_core::{
     AccessScope, GroupId, IdempotencyHash, InstantMs, NamespaceId, Permission, TaskId,
 };
-use boomerang_schema::keys::workflows::RunPrefix;
 use boomerang_schema::keys::{Key, workflows};
-use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::workflows::{Phase, RunRow};
+use boomerang_schema::table;
 use boomerang_shard::workflows::run_state;
 use boomerang_wire::proto;
 use boomerang_wire::proto::run::State;
@@ -27,7 +26,7 @@ use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::{ITEM_OVERHEAD_BYTES, collect, page_budget};
-use crate::scan::{IndexPosition, Part, Scan, ScanSpec, ShardRange, page_start};
+use crate::scan::{Part, Scan, ScanSpec, ShardRange, page_start};
 use crate::tasks::labels::LabelFilter;
 use crate::workflows::read::{APPROVER_SCANNED_STEPS_MAX, run_summary, summary_for_approver};
 
@@ -58,13 +57,10 @@ pub(crate) fn read_part(
 ) -> Result<Part<proto::Run>, Problem> {
     let filter = Filter::new(node, session, request)?;
     let from = page_start(TOKEN_PREFIX, &request.next_token)?;
-    let list = RunPrefix::Listed(filter.list(session.caller.owner.namespace));
-    let ranges = groups.iter().map(|&group| ShardRange {
-        group,
-        prefix: Key::run_range(group, list).0,
-        from: IndexPosition::new(),
-        until: None,
-    });
+    let list = filter.list(session.caller.owner.namespace);
+    let ranges = groups
+        .iter()
+        .map(|&group| ShardRange::all(group, table::ListedRun::range(group).list(list)));
     let owners = Some(node.proposer.slots().as_ref());
     let mut scan = Scan::new(
         &node.store,
@@ -82,8 +78,7 @@ pub(crate) fn read_part(
             return Ok(Part { resume_after: None, ..part });
         };
         let id = TaskId::from_stored(position.last_chunk().copied().unwrap_or_default());
-        let row: Option<RunRow> =
-            get_row(&node.store, &Key::run_row(group, workflows::RunRowKind::Run, id, 0))?;
+        let row = Key::run(group, id).read(&node.store)?;
         let row = row.filter(|row| row.progress.phase.is_visible() && filter.matches(row, now_ms));
         let run = match row {
             Some(row) if access::allows(caller, &row.spec, RunAccess::Read) => {

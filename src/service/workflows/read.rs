@@ -4,11 +4,12 @@ use std::collections::hash_map::{Entry, HashMap};
 use std::sync::Arc;
 
 use boomerang_core::{RunRef, TaskId};
-use boomerang_schema::keys::workflows::{RunKey, RunPrefix, RunRowKind, StepRef};
-use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::workflows::StepRef;
 use boomerang_schema::rows::workflows::{
     Phase, RunHistoryRow, RunRow, StepDefinitionRow, StepRow, Wait,
 };
+use boomerang_schema::table;
 use boomerang_shard::workflows::{RunRejection, run_state};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
@@ -51,11 +52,8 @@ fn waiting_steps(
     if count == 0 {
         return Ok(waiting);
     }
-    let (from, until) = Key::run_range(run.group, RunPrefix::WaitingSteps(run.id));
-    for (key, _) in run.node.store.scan_state(&from, &until, count)? {
-        let Some((_, Parsed::Run(RunKey::WaitingStep(_, step_ref)))) = parse_state(&key) else {
-            continue;
-        };
+    let mut range = table::WaitingStep::range(run.group).id(run.id);
+    for (table::WaitingStep { step: step_ref, .. }, ()) in range.scan(&run.node.store, count)? {
         let row = run.step(step_ref)?;
         // The step may have ended since the scan.
         if row.wait.is_some() {
@@ -174,9 +172,9 @@ fn step_for_approver(run: &Run<'_>, caller: &Caller, name: &str) -> Result<proto
 /// Converts a run to protobuf, including its input and, if it succeeded, its output.
 pub(super) fn run_details(run: &Run<'_>, caller: &Caller) -> Result<proto::Run, Problem> {
     let mut details =
-        proto::Run { input: run.json(RunRowKind::Input, 0)?, ..run_summary(run, caller)? };
+        proto::Run { input: run.json(Key::run_input, 0)?, ..run_summary(run, caller)? };
     if details.state() == State::Succeeded {
-        details.output = run.json(RunRowKind::Result, 0)?;
+        details.output = run.json(Key::run_output, 0)?;
     }
     run.check_unchanged()?;
     Ok(details)
@@ -361,7 +359,7 @@ pub(crate) fn steps(
             }
             let has_output = with_outputs && row.state == StepState::Succeeded;
             let output =
-                if has_output { run.json(RunRowKind::Output, step_ref)? } else { String::new() };
+                if has_output { run.json(Key::step_output, step_ref)? } else { String::new() };
             Ok(page.add(proto::Step {
                 output,
                 ..step_to_proto(&run, &session.caller, &mut names, step_ref, definition, row)?
@@ -387,7 +385,7 @@ pub(crate) fn history(
     let mut names = StepNames::default();
     let mut next_token = String::new();
     'rows: for number in from.0..run.row.progress.history_pages {
-        let RunHistoryRow(at_ms, events) = run.get_required(RunRowKind::History, number)?;
+        let RunHistoryRow(at_ms, events) = run.get_required(Key::run_history, number)?;
         for (position, event) in
             (0..).zip(events).filter(|(position, _)| (number, *position) >= from)
         {

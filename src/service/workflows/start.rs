@@ -13,6 +13,7 @@ use boomerang_core::{
     WorkflowName, run_placement_hash, run_placement_text,
 };
 use boomerang_schema::keys::workflows::{app_key_hash, hash_fields};
+use boomerang_schema::rows::Redacted;
 use boomerang_schema::rows::workflows::{AppKey, ConcurrencyLimit, RunSpec};
 use boomerang_shard::workflows::{ChunkedDefinition, NewRun, RunRejection, RunReply, RunRequest};
 use boomerang_wire::peer::place_run_request::Action;
@@ -518,7 +519,11 @@ async fn store(
         started_by: request.started_by,
         depth: request.depth,
         concurrency_limit,
-        secret: if definition.has_tokens { random_bytes(SECRET_BYTES) } else { Vec::new() },
+        secret: Redacted(if definition.has_tokens {
+            random_bytes(SECRET_BYTES)
+        } else {
+            Vec::new()
+        }),
         step_count: head.head.step_count,
         compensations: head.head.compensations.clone(),
         finally: head.head.finally,

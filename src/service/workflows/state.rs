@@ -6,14 +6,12 @@ use std::time::Duration;
 use boomerang_base::blocking;
 use boomerang_core::{GroupId, Owner, RunRef, TaskId};
 use boomerang_dispatch::propose::Proposal;
-use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::workflows::{RunKey, RunRowKind, StepRef, app_key_hash};
-use boomerang_schema::overlay::get_row;
+use boomerang_schema::keys::workflows::{RunRowKind, StepRef, app_key_hash};
 use boomerang_schema::rows::workflows::{
-    AppKeyRow, ITEMS_PER_PAGE, ItemsRow, RunQuotas, RunRow, RunSpec, StepDefinitionRow, StepRow,
-    ValueRow,
+    ITEMS_PER_PAGE, ItemsRow, RunQuotas, RunRow, RunSpec, StepDefinitionRow, StepRow, ValueRow,
 };
+use boomerang_schema::table::StateRow;
 use boomerang_shard::workflows::{RunRejection, RunReply, RunRequest};
 use boomerang_shard::{Reply, Request};
 use boomerang_wire::problems::Code;
@@ -107,8 +105,7 @@ pub(super) fn resolve_run_id(
     let group = node.slots().group_of(slot);
     let hash = app_key_hash(owner, workflow, key);
     node.check_still_owned(group, slot)?;
-    let row: Option<AppKeyRow> =
-        get_row(&node.store, &Key::run(group, &RunKey::AppKey(slot, hash)))?;
+    let row = Key::run_key(group, slot, hash).read(&node.store)?;
     node.check_still_owned(group, slot)?;
     row.and_then(|row| row.holder.or(row.last_finished)).ok_or_else(|| {
         let text = format!(
@@ -154,8 +151,7 @@ impl<'a> Run<'a> {
     ) -> Result<Self, Problem> {
         let group = node.slots().group_of(id.slot());
         node.check_still_owned(group, id.slot())?;
-        let row: Option<RunRow> =
-            get_row(&node.store, &Key::run_row(group, RunRowKind::Run, id, 0))?;
+        let row = Key::run(group, id).read(&node.store)?;
         node.check_still_owned(group, id.slot())?;
         let row = row.filter(|row| row.progress.phase.is_visible() && is_accessible(&row.spec));
         Ok(Self { node, group, id, row: row.ok_or(RunRejection::NotFound)? })
@@ -197,33 +193,37 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn get<T: Stored>(
+    fn get<K: StateRow>(
         &self,
-        kind: RunRowKind,
+        kind: RunRowKind<K>,
         step_ref: impl Into<StepRef>,
-    ) -> Result<Option<T>, Problem> {
-        Ok(get_row(&self.node.store, &Key::run_row(self.group, kind, self.id, step_ref))?)
+    ) -> Result<Option<K::Value>, Problem> {
+        Ok(kind(self.group, self.id, step_ref.into()).read(&self.node.store)?)
     }
 
     /// Reads a row that must exist. It is missing only if the run has migrated, expired or been
     /// retried since it was opened.
-    pub fn get_required<T: Stored>(
+    pub fn get_required<K: StateRow>(
         &self,
-        kind: RunRowKind,
+        kind: RunRowKind<K>,
         step_ref: impl Into<StepRef>,
-    ) -> Result<T, Problem> {
+    ) -> Result<K::Value, Problem> {
         Ok(self.get(kind, step_ref)?.ok_or(RunRejection::Busy)?)
     }
 
     pub fn step_definition(&self, step: StepNumber) -> Result<StepDefinitionRow, Problem> {
-        self.get_required(RunRowKind::StepDefinition, step)
+        self.get_required(Key::step_definition, step)
     }
 
     pub fn step(&self, step_ref: StepRef) -> Result<StepRow, Problem> {
-        Ok(self.get(RunRowKind::Step, step_ref)?.unwrap_or_else(|| StepRow::new(step_ref)))
+        Ok(self.get(Key::step, step_ref)?.unwrap_or_else(|| StepRow::new(step_ref)))
     }
 
-    pub fn json(&self, kind: RunRowKind, step_ref: impl Into<StepRef>) -> Result<String, Problem> {
+    pub fn json<K: StateRow<Value = ValueRow>>(
+        &self,
+        kind: RunRowKind<K>,
+        step_ref: impl Into<StepRef>,
+    ) -> Result<String, Problem> {
         let value: Option<ValueRow> = self.get(kind, step_ref)?;
         Ok(value.map_or_else(
             || "null".to_owned(),
@@ -237,10 +237,8 @@ impl<'a> Run<'a> {
         let Some(index) = step_ref.child.filter(|_| step.work.len() > 1) else {
             return Ok(&step.work[0]);
         };
-        let ItemsRow(items) = self.get_required(
-            RunRowKind::Items,
-            StepRef::child(step_ref.step, index / ITEMS_PER_PAGE),
-        )?;
+        let ItemsRow(items) = self
+            .get_required(Key::step_items, StepRef::child(step_ref.step, index / ITEMS_PER_PAGE))?;
         let child = items.get((index % ITEMS_PER_PAGE) as usize).ok_or(RunRejection::Busy)?;
         Ok(&step.work[usize::from(child.work)])
     }

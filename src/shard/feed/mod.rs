@@ -21,14 +21,14 @@ use std::collections::BTreeMap;
 
 use boomerang_core::{GroupId, InstantMs, NamespaceId};
 use boomerang_faults::Fault;
-use boomerang_schema::StoreError;
-use boomerang_schema::keys::Key;
+use boomerang_schema::keys::{Key, KeyRange};
 use boomerang_schema::overlay::Overlay;
 use boomerang_schema::rows::ShardMetaRow;
 use boomerang_schema::rows::feed::{
     FeedContent, FeedEntryRow, FeedLimits, FeedPosition, FeedRecord, FeedRow, FeedSetting,
     FeedSettingsRow, GapReason,
 };
+use boomerang_schema::{StoreError, table};
 pub use reader::{Cursor, FeedRows, Gap, Page, Query, find_trim, read};
 use serde::{Deserialize, Serialize};
 
@@ -72,8 +72,18 @@ pub(crate) fn enabled_feeds(
     if !meta.has_feeds {
         return Ok(PendingRecords::new());
     }
-    let settings: FeedSettingsRow = rows.get(&Key::feed_settings(group))?.unwrap_or_default();
+    let settings = rows.get(&Key::feed_settings(group))?.unwrap_or_default();
     Ok(settings.feeds.into_keys().map(|namespace| (namespace, Vec::new())).collect())
+}
+
+fn entry_range(
+    group: GroupId,
+    namespace: NamespaceId,
+    from: FeedPosition,
+    until: FeedPosition,
+) -> KeyRange<table::FeedEntry> {
+    let key = |position| Key::feed_entry(group, namespace, position);
+    table::FeedEntry::range(group).start_at(key(from)).end_before(key(until))
 }
 
 impl Shard<'_, '_> {
@@ -177,9 +187,7 @@ impl Shard<'_, '_> {
         let Trim { namespace, from, until, bytes, last_ms } = trim;
         self.update_feed(namespace, |shard, feed| {
             if feed.first == from && from < until && until <= feed.next {
-                let group = shard.group;
-                let key = |position| Key::feed_entry(group, namespace, position);
-                shard.rows.delete_range(key(from), key(until));
+                shard.rows.delete_range(entry_range(shard.group, namespace, from, until));
                 feed.first = until;
                 feed.bytes = feed.bytes.saturating_sub(bytes);
                 feed.deleted_ms = last_ms;
@@ -207,7 +215,7 @@ impl Shard<'_, '_> {
         update: impl FnOnce(&mut Self, &mut FeedRow),
     ) -> Result<(), StoreError> {
         let key = Key::feed(self.group, namespace);
-        let Some(mut feed) = self.rows.get::<FeedRow>(&key)? else { return Ok(()) };
+        let Some(mut feed) = self.rows.get(&key)? else { return Ok(()) };
         if feed.rollback_ms != self.meta.rollback_ms {
             feed.rollback_ms = self.meta.rollback_ms;
             if !Fault::ReuseFeedPositions.is_on() {

@@ -2,16 +2,14 @@
 
 use boomerang_core::{GroupId, InstantMs, NamespaceId};
 use boomerang_faults::Fault;
-use boomerang_schema::keys::feed::FeedKey;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::{Rows, get_row};
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::{Key, ScanRows};
 use boomerang_schema::rows::feed::{
     FeedContent, FeedEntryRow, FeedPosition, FeedRecord, FeedRow, GapReason,
 };
-use boomerang_schema::{StoreError, codec};
 use serde::{Deserialize, Serialize};
 
-use super::Trim;
+use super::{Trim, entry_range};
 
 /// How much larger an entry can be in a response than [`FeedEntryRow::bytes`] says.
 const RESPONSE_OVERHEAD_BYTES: u64 = 250;
@@ -22,22 +20,16 @@ const TRIM_SLACK_DIVISOR: u64 = 16;
 const TRIM_ENTRIES_MAX: u64 = 500_000;
 const ENTRIES_PER_SCAN: usize = 500;
 
-/// A row's key and value.
-type Row = (Vec<u8>, Vec<u8>);
-
 /// One namespace's feed in one shard.
 pub struct FeedRows<'a> {
     pub group: GroupId,
     pub namespace: NamespaceId,
-    pub rows: &'a dyn Rows,
-    /// Returns up to the given number of rows in a half-open key range.
-    #[allow(clippy::type_complexity, reason = "an alias would hide that this is a plain scan")]
-    pub scan: &'a dyn Fn(&Key, &Key, usize) -> Result<Vec<Row>, StoreError>,
+    pub rows: &'a dyn ScanRows,
 }
 
 impl FeedRows<'_> {
     fn feed(&self) -> Result<Option<FeedRow>, StoreError> {
-        get_row(self.rows, &Key::feed(self.group, self.namespace))
+        Key::feed(self.group, self.namespace).read(self.rows)
     }
 
     fn entries(
@@ -46,18 +38,9 @@ impl FeedRows<'_> {
         until: FeedPosition,
         limit: usize,
     ) -> Result<Vec<(FeedPosition, FeedEntryRow)>, StoreError> {
-        let mut entries = Vec::new();
-        if from >= until {
-            return Ok(entries);
-        }
-        let key = |position| Key::feed_entry(self.group, self.namespace, position);
-        for (key, value) in (self.scan)(&key(from), &key(until), limit)? {
-            let Some((_, Parsed::Feed(FeedKey::Entry(_, position)))) = parse_state(&key) else {
-                return Err(StoreError::corrupt("a history feed", "unexpected key type"));
-            };
-            entries.push((position, codec::decode(&value)?));
-        }
-        Ok(entries)
+        let entries =
+            entry_range(self.group, self.namespace, from, until).scan(self.rows, limit)?;
+        Ok(entries.into_iter().map(|(key, entry)| (key.position, entry)).collect())
     }
 }
 

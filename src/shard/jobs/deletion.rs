@@ -27,9 +27,8 @@
 
 use boomerang_core::{NamespaceId, Partition, QueueName};
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::jobs::JobKey;
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::AuditRow;
-use boomerang_schema::rows::jobs::{PartitionRow, QueueRow};
 
 use super::{JobEffect, JobReply};
 use crate::Shard;
@@ -37,7 +36,7 @@ use crate::Shard;
 impl Shard<'_, '_> {
     pub(super) fn is_closed(&self, partition: Partition, version: u64) -> Result<bool, StoreError> {
         let closed: Option<u64> =
-            self.read(&JobKey::ClosedVersion(partition.namespace, partition.slot))?;
+            self.rows.get(&Key::closed_version(self.group, partition.namespace, partition.slot))?;
         Ok(closed.is_some_and(|closed| version <= closed))
     }
 
@@ -46,7 +45,7 @@ impl Shard<'_, '_> {
         match self.partitions.get(&partition) {
             Some(row) => Ok(Some(row.counts)),
             None => {
-                Ok(self.read::<PartitionRow>(&JobKey::Partition(partition))?.map(|row| row.counts))
+                Ok(self.rows.get(&Key::partition(self.group, partition))?.map(|row| row.counts))
             }
         }
     }
@@ -59,9 +58,12 @@ impl Shard<'_, '_> {
         let counts = self.job_counts(partition)?.unwrap_or_default();
         if counts == [0; 5] {
             self.partitions.remove(&partition);
-            self.erase(&JobKey::Partition(partition));
+            self.rows.delete(Key::partition(self.group, partition));
             if !self.is_closed(partition, version)? {
-                self.write(&JobKey::ClosedVersion(partition.namespace, partition.slot), &version);
+                self.rows.put(
+                    Key::closed_version(self.group, partition.namespace, partition.slot),
+                    &version,
+                );
             }
         }
         Ok(JobReply::Counts(counts))
@@ -74,15 +76,15 @@ impl Shard<'_, '_> {
         version: u64,
         audit_entry: AuditRow,
     ) -> Result<JobReply, StoreError> {
-        let key = JobKey::Queue(namespace, name);
-        if self.read::<QueueRow>(&key)?.is_none_or(|queue| queue.version != version) {
+        let key = Key::queue(namespace, &name);
+        if self.rows.get(&key)?.is_none_or(|queue| queue.version != version) {
             return Ok(JobReply::Changed(0));
         }
         let mut counters = self.namespace_counters(namespace)?;
         counters.queues -= 1;
         counters.version += 1;
-        self.erase(&key);
-        self.write(&JobKey::NamespaceCounters(namespace), &counters);
+        self.rows.delete(key);
+        self.rows.put(Key::namespace_counters(namespace), &counters);
         self.emit_job_effect(JobEffect::Registry(namespace));
         self.audit(audit_entry)?;
         Ok(JobReply::Changed(1))
@@ -94,6 +96,7 @@ pub(crate) mod tests {
     use boomerang_core::{JobState, QueueSettings};
     use boomerang_schema::codec::decode;
     use boomerang_schema::rows::jobs::NamespaceCountersRow;
+    use boomerang_schema::table::StateKey;
 
     use super::*;
     use crate::jobs::tests::{OWNER, TestShard};
@@ -166,7 +169,7 @@ pub(crate) mod tests {
             assert_eq!(shard.request(1, late_request), JobReply::Changed(0));
         }
         let remaining: Vec<_> = shard.rows().collect();
-        let [(JobKey::NamespaceCounters(_), counters), (JobKey::ClosedVersion(..), _)] =
+        let [(StateKey::NamespaceCounters(_), counters), (StateKey::ClosedVersion(_), _)] =
             &remaining[..]
         else {
             panic!("unexpected rows remain: {remaining:?}")

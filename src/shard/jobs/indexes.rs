@@ -4,9 +4,8 @@
 
 use boomerang_core::{InstantMs, JobState, Partition, Resources, TaskId};
 use boomerang_schema::StoreError;
-use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::jobs::{Hash, JobKey, LanePosition};
+use boomerang_schema::keys::jobs::{Hash, LanePosition};
 use boomerang_schema::rows::jobs::{
     EndedRow, Flow, JobInputRow, JobRow, KeyKind, LaneRow, PartitionRow,
 };
@@ -62,35 +61,6 @@ pub(super) fn resources_counter(flow: Flow) -> Hash {
 }
 
 impl Shard<'_, '_> {
-    pub(super) fn read<T: Stored>(&self, key: &JobKey) -> Result<Option<T>, StoreError> {
-        self.rows.get(&Key::job(self.group, key))
-    }
-
-    /// Reads a row that another row references. A missing row is reported as corruption.
-    pub(super) fn must_read<T: Stored>(&self, key: &JobKey) -> Result<T, StoreError> {
-        self.read(key)?
-            .ok_or_else(|| StoreError::corrupt(T::NAME, "referenced by another row but missing"))
-    }
-
-    pub(super) fn write(&mut self, key: &JobKey, row: &impl Stored) {
-        self.write_sized(key, row, 64);
-    }
-
-    /// `bytes` is the approximate encoded size.
-    pub(super) fn write_sized(&mut self, key: &JobKey, row: &impl Stored, bytes: usize) {
-        match key.is_written_once() {
-            true => self.rows.put_once(Key::job(self.group, key), row, bytes),
-            false => self.rows.put_sized(Key::job(self.group, key), row, bytes),
-        }
-    }
-
-    pub(super) fn erase(&mut self, key: &JobKey) {
-        match key.is_written_once() {
-            true => self.rows.delete_once(Key::job(self.group, key)),
-            false => self.rows.delete(Key::job(self.group, key)),
-        }
-    }
-
     pub(super) fn emit_job_effect(&mut self, effect: JobEffect) {
         self.effects.push(Effect::Job(Box::new(effect)));
     }
@@ -109,7 +79,7 @@ impl Shard<'_, '_> {
         partition: Partition,
     ) -> Result<&mut PartitionRow, StoreError> {
         if !self.partitions.contains_key(&partition) {
-            let stored = self.must_read(&JobKey::Partition(partition))?;
+            let stored = self.rows.require(&Key::partition(self.group, partition))?;
             self.partitions.insert(partition, stored);
         }
         Ok(self.partitions.get_mut(&partition).expect("the partition is cached"))
@@ -117,12 +87,12 @@ impl Shard<'_, '_> {
 
     pub(crate) fn store_partitions(&mut self) {
         for (partition, row) in std::mem::take(&mut self.partitions) {
-            self.write(&JobKey::Partition(partition), &row);
+            self.rows.put(Key::partition(self.group, partition), &row);
         }
     }
 
     pub(super) fn count(&self, partition: Partition, counter: Hash) -> Result<u64, StoreError> {
-        Ok(self.read(&JobKey::Count(partition, counter))?.unwrap_or(0))
+        Ok(self.rows.get(&Key::job_count(self.group, partition, counter))?.unwrap_or(0))
     }
 
     fn add_to_count(
@@ -134,8 +104,8 @@ impl Shard<'_, '_> {
         let mut count = self.count(partition, counter)?;
         add(&mut count, delta);
         match count {
-            0 => self.erase(&JobKey::Count(partition, counter)),
-            count => self.write(&JobKey::Count(partition, counter), &count),
+            0 => self.rows.delete(Key::job_count(self.group, partition, counter)),
+            count => self.rows.put(Key::job_count(self.group, partition, counter), &count),
         }
         Ok(())
     }
@@ -143,13 +113,13 @@ impl Shard<'_, '_> {
     /// Adds a job to its lane's count (`delta` is 1) or removes it (-1). The lane row exists only
     /// while the lane has waiting jobs.
     fn add_to_lane(&mut self, job: &JobRow, delta: i8) -> Result<(), StoreError> {
-        let key = JobKey::Lane(job.partition, job.lane);
+        let key = Key::lane(self.group, job.partition, job.lane);
         let empty_lane = || LaneRow {
             flow: Flow::new(job.owner.client, &job.spec),
             resources: job.spec.resources.clone(),
             waiting: 0,
         };
-        let mut lane = self.read(&key)?.unwrap_or_else(empty_lane);
+        let mut lane = self.rows.get(&key)?.unwrap_or_else(empty_lane);
         let before = lane.waiting;
         lane.waiting = before
             .checked_add_signed(delta.into())
@@ -162,8 +132,8 @@ impl Shard<'_, '_> {
             }
         }
         match lane.waiting {
-            0 => self.erase(&key),
-            _ => self.write(&key, &lane),
+            0 => self.rows.delete(key),
+            _ => self.rows.put(key, &lane),
         }
         Ok(())
     }
@@ -176,8 +146,8 @@ impl Shard<'_, '_> {
             JobState::Waiting if job.is_follower => {}
             JobState::Waiting => {
                 self.add_to_lane(job, 1)?;
-                self.write(
-                    &JobKey::Waiting(partition, job.lane, lane_position(id, job)),
+                self.rows.put(
+                    Key::waiting_job(self.group, partition, job.lane, lane_position(id, job)),
                     &lease_bytes(job),
                 );
                 self.emit_job_waiting(id, job);
@@ -201,8 +171,8 @@ impl Shard<'_, '_> {
                     job.number = counters.ended.end;
                     counters.ended.end += 1;
                     counters.ended_bytes += retained_bytes(job);
-                    self.write(
-                        &JobKey::Ended(partition, job.number),
+                    self.rows.put(
+                        Key::ended_job(self.group, partition, job.number),
                         &EndedRow { id, ended_ms: job.ended_ms },
                     );
                 } else if job.input_bytes > SMALL_INPUT_BYTES_MAX {
@@ -212,12 +182,12 @@ impl Shard<'_, '_> {
             }
         }
         if let Some(at_ms) = deadline(job) {
-            self.write(&JobKey::Deadline(at_ms, id), &());
+            self.rows.put(Key::job_deadline(self.group, at_ms, id), &());
             self.emit_job_effect(JobEffect::Deadline(at_ms));
         }
         self.partition_mut(partition)?.counts[job.state as usize] += 1;
-        self.write(&JobKey::ByState(partition, job.state, id), &());
-        self.write_sized(&JobKey::Job(id), job, JOB_ROW_BYTES + job.spec.bytes());
+        self.rows.put(Key::job_by_state(self.group, partition, job.state, id), &());
+        self.rows.put_sized(Key::job(self.group, id), job, JOB_ROW_BYTES + job.spec.bytes());
         self.count_job(job, 1)
     }
 
@@ -228,8 +198,8 @@ impl Shard<'_, '_> {
         if may_be_retried && counters.retryable_bytes + job.input_bytes <= RETRYABLE_BYTES_MAX {
             counters.retryable_bytes += job.input_bytes;
         } else {
-            self.erase(&JobKey::Input(id));
-            self.write(&JobKey::Input(id), &JobInputRow(Bytes::new()));
+            self.rows.delete(Key::job_input(self.group, id));
+            self.rows.put(Key::job_input(self.group, id), &JobInputRow(Bytes::new()));
             job.input_bytes = 0;
             job.is_input_dropped = true;
         }
@@ -243,7 +213,12 @@ impl Shard<'_, '_> {
             JobState::Waiting if job.is_follower => {}
             JobState::Waiting => {
                 self.add_to_lane(job, -1)?;
-                self.erase(&JobKey::Waiting(partition, job.lane, lane_position(id, job)));
+                self.rows.delete(Key::waiting_job(
+                    self.group,
+                    partition,
+                    job.lane,
+                    lane_position(id, job),
+                ));
                 self.emit_job_effect(JobEffect::Partition(
                     partition,
                     PartitionUpdate::Dequeued(job.lane, lane_position(id, job)),
@@ -261,17 +236,17 @@ impl Shard<'_, '_> {
             JobState::Succeeded | JobState::Failed | JobState::Cancelled => {
                 if job.spec.task.is_none() {
                     self.partition_mut(partition)?.ended_bytes -= retained_bytes(job);
-                    self.erase(&JobKey::Ended(partition, job.number));
+                    self.rows.delete(Key::ended_job(self.group, partition, job.number));
                 } else if job.input_bytes > SMALL_INPUT_BYTES_MAX {
                     self.partition_mut(partition)?.retryable_bytes -= job.input_bytes;
                 }
             }
         }
         if let Some(at_ms) = deadline(job) {
-            self.erase(&JobKey::Deadline(at_ms, id));
+            self.rows.delete(Key::job_deadline(self.group, at_ms, id));
         }
         self.partition_mut(partition)?.counts[job.state as usize] -= 1;
-        self.erase(&JobKey::ByState(partition, job.state, id));
+        self.rows.delete(Key::job_by_state(self.group, partition, job.state, id));
         self.count_job(job, -1)
     }
 }

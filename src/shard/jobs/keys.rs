@@ -7,10 +7,11 @@
 //! 2. If there are two, the first has started and the second is a *follower*. A follower is in no
 //!    lane, so it cannot be claimed until the first job has finished or was removed.
 
-use boomerang_core::{Owner, Partition, TaskId};
-use boomerang_schema::StoreError;
-use boomerang_schema::keys::jobs::{Hash, JobKey};
+use boomerang_core::{GroupId, Owner, Partition, TaskId};
+use boomerang_schema::keys::jobs::Hash;
+use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::jobs::{ApplicationKeyRow, JobRow, JobSpec, KeyHolderRow, KeyKind};
+use boomerang_schema::{StoreError, table};
 
 use crate::Shard;
 
@@ -19,8 +20,13 @@ use crate::Shard;
 pub(super) const OTHER_IDEMPOTENCY_KEYS_MAX: usize = 100;
 
 /// The row that names the holder of the idempotency key `hash`, in the scope of the job `spec`.
-pub(super) fn holder_key(partition: Partition, spec: &JobSpec, hash: Hash) -> JobKey {
-    JobKey::KeyHolder(partition, hash, spec.idempotency_scope())
+pub(super) fn holder_key(
+    group: GroupId,
+    partition: Partition,
+    spec: &JobSpec,
+    hash: Hash,
+) -> RowKey<table::JobIdempotency> {
+    Key::job_idempotency(group, partition, hash, spec.idempotency_scope())
 }
 
 impl Shard<'_, '_> {
@@ -30,10 +36,10 @@ impl Shard<'_, '_> {
         partition: Partition,
         owner: Owner,
         key: &str,
-    ) -> Result<Option<(JobKey, ApplicationKeyRow)>, StoreError> {
+    ) -> Result<Option<(RowKey<table::JobKey>, ApplicationKeyRow)>, StoreError> {
         let Some(hash) = KeyKind::Application.hash_key(key) else { return Ok(None) };
-        let row_key = JobKey::ApplicationKey(partition, hash, owner.client);
-        let row: Option<ApplicationKeyRow> = self.read(&row_key)?;
+        let row_key = Key::job_key(self.group, partition, hash, owner.client);
+        let row = self.rows.get(&row_key)?;
         Ok(Some((row_key, row.unwrap_or_default())))
     }
 
@@ -53,7 +59,7 @@ impl Shard<'_, '_> {
             self.job_key_row(job.partition, job.owner, &job.spec.key)?
         {
             row.unfinished.push(id);
-            self.write(&row_key, &row);
+            self.rows.put(row_key, &row);
         }
         Ok(())
     }
@@ -73,7 +79,7 @@ impl Shard<'_, '_> {
         if let [first, follower_id] = row.unfinished[..]
             && first == id
         {
-            let mut follower: JobRow = self.must_read(&JobKey::Job(follower_id))?;
+            let mut follower = self.rows.require(&Key::job(self.group, follower_id))?;
             self.unindex_job(follower_id, &follower)?;
             follower.is_follower = false;
             self.store_job(follower_id, &mut follower)?;
@@ -82,8 +88,8 @@ impl Shard<'_, '_> {
         row.last_finished =
             if is_retained { Some(id) } else { row.last_finished.filter(|last| *last != id) };
         match row.latest() {
-            Some(_) => self.write(&row_key, &row),
-            None => self.erase(&row_key),
+            Some(_) => self.rows.put(row_key, &row),
+            None => self.rows.delete(row_key),
         }
         Ok(())
     }
@@ -97,7 +103,7 @@ impl Shard<'_, '_> {
         old: JobRow,
     ) -> Result<(), StoreError> {
         self.unindex_job(id, &old)?;
-        self.erase(&JobKey::Input(id));
+        self.rows.delete(Key::job_input(self.group, id));
         job.is_follower = old.is_follower;
         job.other_idempotency_keys = old.other_idempotency_keys;
         if let Some(key) = KeyKind::Idempotency.hash_key(&old.spec.idempotency_key) {
@@ -111,9 +117,9 @@ impl Shard<'_, '_> {
     pub(super) fn add_job_idempotency_key(&mut self, id: TaskId, job: &mut JobRow, key: Hash) {
         if job.other_idempotency_keys.len() >= OTHER_IDEMPOTENCY_KEYS_MAX {
             let oldest = job.other_idempotency_keys.remove(0);
-            self.erase(&holder_key(job.partition, &job.spec, oldest));
+            self.rows.delete(holder_key(self.group, job.partition, &job.spec, oldest));
         }
         job.other_idempotency_keys.push(key);
-        self.write(&holder_key(job.partition, &job.spec, key), &KeyHolderRow(id));
+        self.rows.put(holder_key(self.group, job.partition, &job.spec, key), &KeyHolderRow(id));
     }
 }

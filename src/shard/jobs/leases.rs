@@ -12,10 +12,8 @@
 use boomerang_core::{Fence, InstantMs, JobState, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::jobs::JobKey;
-use boomerang_schema::rows::jobs::{
-    JobAttemptRow, JobAttemptState, JobRow, KeyKind, OutputRow, Report,
-};
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobRow, KeyKind, Report};
 use bytes::Bytes;
 
 use super::indexes::deadline;
@@ -104,15 +102,16 @@ impl Shard<'_, '_> {
     /// or 0 if there is none.
     fn archive_last_attempt(&mut self, id: TaskId, job: &mut JobRow) -> Result<u32, StoreError> {
         let Some(attempt) = &job.last_attempt else { return Ok(0) };
-        self.write(&JobKey::Attempt(id, attempt.claim), attempt);
+        self.rows.put(Key::job_attempt(self.group, id, attempt.claim), attempt);
         if attempt.claim >= JobRow::ATTEMPTS_RETAINED {
             let oldest = attempt.claim + 1 - JobRow::ATTEMPTS_RETAINED;
-            let dropped_attempt: JobAttemptRow = self.must_read(&JobKey::Attempt(id, oldest))?;
-            let output: OutputRow = self.read(&JobKey::Output(id, oldest))?.unwrap_or_default();
+            let dropped_attempt = self.rows.require(&Key::job_attempt(self.group, id, oldest))?;
+            let output =
+                self.rows.get(&Key::job_output(self.group, id, oldest))?.unwrap_or_default();
             job.attempt_bytes -=
                 ATTEMPT_BYTES + (output.bytes() + dropped_attempt.error.len()) as u64;
-            self.erase(&JobKey::Attempt(id, oldest));
-            self.erase(&JobKey::Output(id, oldest));
+            self.rows.delete(Key::job_attempt(self.group, id, oldest));
+            self.rows.delete(Key::job_output(self.group, id, oldest));
         }
         Ok(attempt.claim)
     }
@@ -143,13 +142,13 @@ impl Shard<'_, '_> {
         let until_ms =
             attempt.lease_until_ms.max(if cancel { 0 } else { now_ms + job.spec.lease_ms });
         if until_ms > attempt.lease_until_ms && !Fault::LoseLeaseExtension.is_on() {
-            self.erase(&JobKey::Deadline(attempt.lease_until_ms, lease.id));
-            self.write(&JobKey::Deadline(until_ms, lease.id), &());
+            self.rows.delete(Key::job_deadline(self.group, attempt.lease_until_ms, lease.id));
+            self.rows.put(Key::job_deadline(self.group, until_ms, lease.id), &());
             self.emit_job_effect(JobEffect::Deadline(until_ms));
             attempt.lease_until_ms = until_ms;
         }
         job.progress = progress.unwrap_or(job.progress);
-        self.write(&JobKey::Job(lease.id), &job);
+        self.rows.put(Key::job(self.group, lease.id), &job);
         Ok(JobReply::Extended { until_ms, remaining_ms: until_ms - now_ms, cancel })
     }
 
@@ -201,7 +200,7 @@ impl Shard<'_, '_> {
         attempt.exit_code = exit_code;
         attempt.error = error;
         if output.bytes() > 0 && !Fault::DropResults.is_on() {
-            self.write(&JobKey::Output(id, attempt.claim), &output);
+            self.rows.put(Key::job_output(self.group, id, attempt.claim), &output);
         }
         self.end_job_attempt(id, job, state, next_due_ms)
     }
@@ -214,7 +213,7 @@ impl Shard<'_, '_> {
     ) -> Result<Option<JobAttemptRow>, StoreError> {
         let mut attempt = job.last_attempt.clone();
         while let Some(later) = attempt.as_ref().filter(|attempt| attempt.token > lease.token) {
-            attempt = self.read(&JobKey::Attempt(lease.id, later.claim - 1))?;
+            attempt = self.rows.get(&Key::job_attempt(self.group, lease.id, later.claim - 1))?;
         }
         Ok(attempt.filter(|attempt| lease.matches_attempt(attempt)))
     }

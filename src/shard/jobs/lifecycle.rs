@@ -5,9 +5,9 @@ use boomerang_core::{AccessScope, Due, JobState, Partition, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::jobs::{Hash, JobKey};
+use boomerang_schema::keys::jobs::Hash;
 use boomerang_schema::rows::jobs::{
-    EndedRow, Flow, JobInputRow, JobRow, KeyHolderRow, KeyKind, LaneRow, PartitionRow,
+    Flow, JobInputRow, JobRow, KeyHolderRow, KeyKind, PartitionRow,
 };
 use bytes::Bytes;
 
@@ -70,20 +70,20 @@ impl Shard<'_, '_> {
     pub(crate) fn prefetch_jobs(&mut self, request: &JobRequest, keys: &mut Vec<Key>) {
         let group = self.group;
         let JobRequest::Submit(submit) = request else {
-            keys.extend(request.jobs().iter().map(|id| Key::job(group, &JobKey::Job(*id))));
+            keys.extend(request.jobs().iter().map(|id| Key::job(group, *id).into()));
             return self.rows.reserve(keys.len() * ROWS_PER_JOB);
         };
         let partition = Partition::new(submit.owner.namespace, &submit.queue, submit.partition);
         let holders = submit.jobs.iter().filter_map(|job| {
             let hash = KeyKind::Idempotency.hash_key(&job.spec.idempotency_key)?;
-            Some(Key::job(group, &holder_key(partition, &job.spec, hash)))
+            Some(Key::from(holder_key(group, partition, &job.spec, hash)))
         });
         keys.extend(holders);
         self.rows.reserve(submit.jobs.len() * ROWS_PER_JOB);
     }
 
     pub(super) fn job(&self, id: TaskId) -> Result<Option<JobRow>, StoreError> {
-        self.read(&JobKey::Job(id))
+        self.rows.get(&Key::job(self.group, id))
     }
 
     fn submit(&mut self, mut submit: Submit) -> Result<JobReply, StoreError> {
@@ -104,7 +104,7 @@ impl Shard<'_, '_> {
                 ended_bytes: 0,
                 retryable_bytes: 0,
             };
-            let row = self.read(&JobKey::Partition(partition))?.unwrap_or(empty_row);
+            let row = self.rows.get(&Key::partition(self.group, partition))?.unwrap_or(empty_row);
             self.partitions.insert(partition, row);
         }
         let jobs = std::mem::take(&mut submit.jobs);
@@ -123,11 +123,11 @@ impl Shard<'_, '_> {
         let idempotency = KeyKind::Idempotency
             .hash_key(&spec.idempotency_key)
             .filter(|_| !Fault::SkipIdempotency.is_on());
-        let holder = idempotency.map(|hash| holder_key(partition, &spec, hash));
+        let holder = idempotency.map(|hash| holder_key(self.group, partition, &spec, hash));
         if let Some(holder) = &holder
-            && let Some(KeyHolderRow(id)) = self.read(holder)?
+            && let Some(KeyHolderRow(id)) = self.rows.get(holder)?
         {
-            let job: JobRow = self.must_read(&JobKey::Job(id))?;
+            let job = self.rows.require(&Key::job(self.group, id))?;
             return Ok((job.owner == submit.owner)
                 .then_some(Submitted { id, job, outcome: SubmitOutcome::Duplicate })
                 .ok_or(JobRejection::InUse));
@@ -136,13 +136,13 @@ impl Shard<'_, '_> {
         let (outcome, replaced) = match self.job_key_holder(partition, submit.owner, &spec.key)? {
             None => (SubmitOutcome::Created, None),
             Some(id) => {
-                let mut job: JobRow = self.must_read(&JobKey::Job(id))?;
+                let mut job = self.rows.require(&Key::job(self.group, id))?;
                 match on_conflict {
                     OnConflict::Reject => return Ok(Err(JobRejection::KeyHeld(id))),
                     OnConflict::Keep => {
                         if let Some(key) = idempotency {
                             self.add_job_idempotency_key(id, &mut job, key);
-                            self.write(&JobKey::Job(id), &job);
+                            self.rows.put(Key::job(self.group, id), &job);
                         }
                         return Ok(Ok(Submitted { id, job, outcome: SubmitOutcome::Duplicate }));
                     }
@@ -192,13 +192,13 @@ impl Shard<'_, '_> {
         if let Some((_, old)) = replaced {
             self.replace_job(id, &mut job, old)?;
         } else if let Some(key) = KeyKind::Application.hash_key(&job.spec.key) {
-            self.write(&JobKey::ByKey(partition, key, id), &());
+            self.rows.put(Key::job_by_key(self.group, partition, key, id), &());
             self.acquire_job_key(id, &job)?;
         }
         let row_bytes = input.len() + 16;
-        self.write_sized(&JobKey::Input(id), &JobInputRow(input), row_bytes);
-        if let Some(holder) = &holder {
-            self.write(holder, &KeyHolderRow(id));
+        self.rows.put_sized(Key::job_input(self.group, id), &JobInputRow(input), row_bytes);
+        if let Some(holder) = holder {
+            self.rows.put(holder, &KeyHolderRow(id));
         }
         self.store_job(id, &mut job)?;
         Ok(Ok(Submitted { id, job, outcome }))
@@ -219,7 +219,7 @@ impl Shard<'_, '_> {
             )));
         }
         if u64::from(lanes) < DISTINCT_RESOURCES_MAX
-            || self.read::<LaneRow>(&JobKey::Lane(partition, lane))?.is_some()
+            || self.rows.get(&Key::lane(self.group, partition, lane))?.is_some()
         {
             return Ok(None);
         }
@@ -392,7 +392,7 @@ impl Shard<'_, '_> {
         }
         let mut trimmed = 0;
         for number in self.partition_mut(partition)?.ended.clone().take(TRIM_BATCH_SIZE) {
-            if let Some(oldest) = self.read::<EndedRow>(&JobKey::Ended(partition, number))? {
+            if let Some(oldest) = self.rows.get(&Key::ended_job(self.group, partition, number))? {
                 if !retention.should_remove(
                     &oldest,
                     self.partition_mut(partition)?.ended_bytes,
@@ -400,7 +400,7 @@ impl Shard<'_, '_> {
                 ) {
                     break;
                 }
-                self.remove_job(oldest.id, &self.must_read(&JobKey::Job(oldest.id))?)?;
+                self.remove_job(oldest.id, &self.rows.require(&Key::job(self.group, oldest.id))?)?;
             }
             trimmed += 1;
         }
@@ -410,18 +410,20 @@ impl Shard<'_, '_> {
 
     pub(super) fn remove_job(&mut self, id: TaskId, job: &JobRow) -> Result<(), StoreError> {
         self.unindex_job(id, job)?;
-        job.claims().for_each(|number| self.erase(&JobKey::Output(id, number)));
-        job.claims().skip(1).for_each(|number| self.erase(&JobKey::Attempt(id, number)));
+        job.claims().for_each(|number| self.rows.delete(Key::job_output(self.group, id, number)));
+        job.claims()
+            .skip(1)
+            .for_each(|number| self.rows.delete(Key::job_attempt(self.group, id, number)));
         let idempotency_key = KeyKind::Idempotency.hash_key(&job.spec.idempotency_key);
         for key in idempotency_key.iter().chain(&job.other_idempotency_keys) {
-            self.erase(&holder_key(job.partition, &job.spec, *key));
+            self.rows.delete(holder_key(self.group, job.partition, &job.spec, *key));
         }
         self.release_job_key(id, job, false)?;
         if let Some(key) = KeyKind::Application.hash_key(&job.spec.key) {
-            self.erase(&JobKey::ByKey(job.partition, key, id));
+            self.rows.delete(Key::job_by_key(self.group, job.partition, key, id));
         }
-        self.erase(&JobKey::Input(id));
-        self.erase(&JobKey::Job(id));
+        self.rows.delete(Key::job_input(self.group, id));
+        self.rows.delete(Key::job(self.group, id));
         Ok(())
     }
 }

@@ -2,9 +2,9 @@
 //! replicates.
 
 use boomerang_core::{NamespaceId, Owner, QueueName, QueueSettings, WorkerId};
-use boomerang_schema::StoreError;
-use boomerang_schema::keys::jobs::JobKey;
+use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::jobs::{NamespaceCountersRow, QueueRow, WorkerRow};
+use boomerang_schema::{StoreError, table};
 
 use super::{JobEffect, JobRejection, JobReply, WorkerAction};
 use crate::Shard;
@@ -19,7 +19,7 @@ impl Shard<'_, '_> {
         &self,
         namespace: NamespaceId,
     ) -> Result<NamespaceCountersRow, StoreError> {
-        Ok(self.read(&JobKey::NamespaceCounters(namespace))?.unwrap_or_default())
+        Ok(self.rows.get(&Key::namespace_counters(namespace))?.unwrap_or_default())
     }
 
     pub(super) fn put_queue(
@@ -29,8 +29,8 @@ impl Shard<'_, '_> {
         version: u64,
         settings: QueueSettings,
     ) -> Result<JobReply, StoreError> {
-        let key = JobKey::Queue(namespace, name);
-        if self.read::<QueueRow>(&key)?.map_or(0, |queue| queue.version) != version {
+        let key = Key::queue(namespace, &name);
+        if self.rows.get(&key)?.map_or(0, |queue| queue.version) != version {
             return Ok(JobReply::Changed(0));
         }
         let mut counters = self.namespace_counters(namespace)?;
@@ -42,8 +42,8 @@ impl Shard<'_, '_> {
             )));
         }
         counters.version += 1;
-        self.write(&key, &QueueRow { settings, version: counters.version });
-        self.write(&JobKey::NamespaceCounters(namespace), &counters);
+        self.rows.put(key, &QueueRow { settings, version: counters.version });
+        self.rows.put(Key::namespace_counters(namespace), &counters);
         self.emit_job_effect(JobEffect::Registry(namespace));
         Ok(JobReply::Changed(1))
     }
@@ -54,8 +54,8 @@ impl Shard<'_, '_> {
         let counters = self.namespace_counters(namespace)?;
         let workers = counters.workers.saturating_add_signed(delta);
         if workers <= WORKERS_MAX {
-            self.write(
-                &JobKey::NamespaceCounters(namespace),
+            self.rows.put(
+                Key::namespace_counters(namespace),
                 &NamespaceCountersRow { workers, ..counters },
             );
         }
@@ -68,9 +68,9 @@ impl Shard<'_, '_> {
         id: WorkerId,
         action: WorkerAction,
     ) -> Result<JobReply, StoreError> {
-        let key = JobKey::Worker(caller.namespace, id);
+        let key = Key::worker(caller.namespace, &id);
         let now_ms = self.meta.now_ms;
-        let existing: Option<WorkerRow> = self.read(&key)?;
+        let existing = self.rows.get(&key)?;
         let was_alive = existing.as_ref().is_some_and(|worker| !worker.is_dead);
         let was_blocked =
             existing.as_ref().is_some_and(|worker| worker.is_dead || worker.drain.is_some());
@@ -111,10 +111,10 @@ impl Shard<'_, '_> {
                 WorkerRow { is_dead: true, ..worker }
             }
             (WorkerAction::Deregister, _) if is_owner => {
-                return self.remove_worker(caller.namespace, &key);
+                return self.remove_worker(caller.namespace, key);
             }
             (WorkerAction::Prune, _) if !was_alive => {
-                return self.remove_worker(caller.namespace, &key);
+                return self.remove_worker(caller.namespace, key);
             }
             (WorkerAction::MarkDead(_) | WorkerAction::Prune, _) => {
                 return Ok(JobReply::Changed(0));
@@ -129,7 +129,7 @@ impl Shard<'_, '_> {
                 return Ok(JobReply::Rejected(JobRejection::InUse));
             }
         };
-        self.write(&key, &worker);
+        self.rows.put(key, &worker);
         if worker.is_dead {
             return Ok(JobReply::Changed(1));
         }
@@ -142,9 +142,9 @@ impl Shard<'_, '_> {
     fn remove_worker(
         &mut self,
         namespace: NamespaceId,
-        key: &JobKey,
+        key: RowKey<table::Worker>,
     ) -> Result<JobReply, StoreError> {
-        self.erase(key);
+        self.rows.delete(key);
         self.count_worker(namespace, -1).map(|_| JobReply::Changed(1))
     }
 }

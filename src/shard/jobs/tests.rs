@@ -6,12 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use boomerang_core::{ClientNumber, GroupId, Headers, Resources, Retry, Tags};
 use boomerang_faults::Fault;
 use boomerang_schema::codec::decode;
-use boomerang_schema::keys::jobs::JobKey;
-use boomerang_schema::keys::{Parsed, parse_state};
 use boomerang_schema::overlay::{MemoryRows, Overlay};
 use boomerang_schema::rows::jobs::{ApplicationKeyRow, KeyKind, LaneRow, PartitionRow};
 use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::{Applied, ShardMetaRow};
+use boomerang_schema::table::{self, StateKey};
 use boomerang_seed::rounds;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -78,19 +77,21 @@ impl TestShard {
         Ok(shard)
     }
 
-    pub(super) fn rows(&self) -> impl Iterator<Item = (JobKey, &[u8])> {
+    pub(super) fn rows(&self) -> impl Iterator<Item = (StateKey, &[u8])> {
         self.rows.0.iter().filter_map(|(key, value)| {
-            match parse_state(key.as_ref()).expect("valid state key").1 {
-                Parsed::Job(key) => Some((key, &value[..])),
-                _ => None,
-            }
+            let (_, key) = StateKey::parse(key.as_ref()).expect("valid state key");
+            (!matches!(key, StateKey::Usage(_))).then_some((key, &value[..]))
         })
     }
 
     pub(super) fn jobs(&self) -> BTreeMap<TaskId, JobRow> {
         self.rows()
             .filter_map(|(key, value)| {
-                if let JobKey::Job(id) = key { Some((id, decode(value).unwrap())) } else { None }
+                if let StateKey::Job(table::Job { id }) = key {
+                    Some((id, decode(value).unwrap()))
+                } else {
+                    None
+                }
             })
             .collect()
     }
@@ -235,27 +236,39 @@ impl TestShard {
         let mut by_key = 0;
         let mut key_row = ApplicationKeyRow::default();
         for (key, value) in self.rows() {
-            let job = key.job().map(|id| {
+            let id = match &key {
+                StateKey::JobInput(table::JobInput { id })
+                | StateKey::JobAttempt(table::JobAttempt { id, .. })
+                | StateKey::JobOutput(table::JobOutput { id, .. })
+                | StateKey::JobByState(table::JobByState { id, .. })
+                | StateKey::JobByKey(table::JobByKey { id, .. })
+                | StateKey::JobDeadline(table::JobDeadline { id, .. }) => Some(*id),
+                StateKey::WaitingJob(key) => Some(key.position.id),
+                _ => None,
+            };
+            let job = id.map(|id| {
                 jobs.get(&id).unwrap_or_else(|| panic!("{key:?} references a missing job"))
             });
             match key {
-                JobKey::Partition(_) => assert_eq!(
+                StateKey::QueuePartition(_) => assert_eq!(
                     decode::<PartitionRow>(value).unwrap().counts,
                     JobState::ALL.map(|state| count(&|job| job.state == state))
                 ),
-                JobKey::Lane(_, lane) => assert_eq!(
+                StateKey::Lane(table::Lane { lane, .. }) => assert_eq!(
                     decode::<LaneRow>(value).unwrap().waiting,
                     count(&|job| job.lane == lane
                         && job.state == JobState::Waiting
                         && !job.is_follower)
                 ),
-                JobKey::ByState(_, state, _) => assert_eq!(job.unwrap().state, state),
-                JobKey::ByKey(..) => by_key += 1,
-                JobKey::ApplicationKey(..) => key_row = decode(value).unwrap(),
-                JobKey::Waiting(.., position) => {
+                StateKey::JobByState(table::JobByState { state, .. }) => {
+                    assert_eq!(job.unwrap().state, state)
+                }
+                StateKey::JobByKey(_) => by_key += 1,
+                StateKey::JobKey(_) => key_row = decode(value).unwrap(),
+                StateKey::WaitingJob(table::WaitingJob { position, .. }) => {
                     waiting += u64::from(position.due_ms == job.unwrap().due_ms)
                 }
-                JobKey::Deadline(at_ms, _) => {
+                StateKey::JobDeadline(table::JobDeadline { at_ms, .. }) => {
                     deadlines += u64::from(
                         job.unwrap().running().is_some_and(|run| run.lease_until_ms == at_ms),
                     )
@@ -300,7 +313,11 @@ impl TestShard {
         let held: BTreeSet<_> = self
             .rows()
             .filter_map(|(key, _)| {
-                if let JobKey::KeyHolder(_, hash, scope) = key { Some((hash, scope)) } else { None }
+                if let StateKey::JobIdempotency(table::JobIdempotency { hash, scope, .. }) = key {
+                    Some((hash, scope))
+                } else {
+                    None
+                }
             })
             .collect();
         assert_eq!(keys, Vec::from_iter(held), "each key should be held by exactly one job");
@@ -389,7 +406,7 @@ fn random_logs_keep_invariants_replay_identically_and_leak_no_rows() {
             )
             .unwrap();
         let remaining: Vec<_> = shard.rows().filter(|(key, _)| key.slot().is_some()).collect();
-        let [(JobKey::Partition(_), row)] = &remaining[..] else {
+        let [(StateKey::QueuePartition(_), row)] = &remaining[..] else {
             panic!("unexpected rows remain: {remaining:?}")
         };
         let row: PartitionRow = decode(row).unwrap();

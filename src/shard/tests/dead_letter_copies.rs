@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::settle::PENDING_COPIES_MAX;
+use boomerang_schema::keys::Key;
 
 const YEAR_MS: u64 = 365 * 24 * 3_600_000;
 
@@ -122,7 +123,7 @@ fn only_recurring_tasks_have_a_limit_on_pending_copies() {
         let dead_letters = PENDING_COPIES_MAX;
         let pending_copies = PENDING_COPIES_MAX;
         let full = UsageRow { dead_letters, pending_copies, ..stored };
-        shard.rows.0.insert(key, codec::encode(Format::NEWEST, &full));
+        shard.rows.0.insert(key.into(), codec::encode(Format::NEWEST, &full));
         let settle = script::request("settle a 0.1 failed");
         shard.apply_unvalidated(vec![script::batch(three_attempts(), 2_001, settle)]);
         let state = copy_state(&shard).expect("the dead letter should be stored");

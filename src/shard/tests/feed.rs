@@ -1,11 +1,12 @@
 //! Tests of the history feed. A model test checks its guarantee across failovers, slot migrations,
 //! rollbacks, disabled periods and trimming.
 
-use boomerang_schema::keys::feed::FeedKey;
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::feed::{
     FeedContent, FeedEntryRow, FeedLimits, FeedOutcome, FeedPosition, FeedRecord, FeedRow,
     FeedSetting, FeedSettingsRow, FeedSubject, GapReason,
 };
+use boomerang_schema::table::StateKey;
 use rand::SeedableRng;
 
 use super::*;
@@ -33,9 +34,8 @@ pub(crate) fn enable(rows: &mut MemoryRows, meta: &mut ShardMetaRow, namespace: 
 }
 
 fn entries(rows: &MemoryRows) -> Vec<FeedEntryRow> {
-    let is_entry = |key: &Key| {
-        matches!(parse_state(key.as_ref()), Some((_, Parsed::Feed(FeedKey::Entry(..)))))
-    };
+    let is_entry =
+        |key: &Key| matches!(StateKey::parse(key.as_ref()), Some((_, StateKey::FeedEntry(_))));
     let entries = rows.0.iter().filter(|(key, _)| is_entry(key));
     entries.map(|(_, value)| codec::decode(value).unwrap()).collect()
 }
@@ -66,12 +66,7 @@ fn batch_at(now_ms: InstantMs, request: Request) -> Batch {
 }
 
 fn with_feed_rows<T>(shard: &TestShard, use_rows: impl FnOnce(&FeedRows<'_>) -> T) -> T {
-    let scan = |from: &Key, until: &Key, limit: usize| {
-        let rows = shard.rows.0.range(from.clone()..until.clone()).take(limit);
-        let rows = rows.map(|(key, value)| (key.clone().into_bytes(), value.clone()));
-        Ok::<_, StoreError>(rows.collect::<Vec<_>>())
-    };
-    use_rows(&FeedRows { group: GROUP, namespace: NAMESPACE, rows: &shard.rows, scan: &scan })
+    use_rows(&FeedRows { group: GROUP, namespace: NAMESPACE, rows: &shard.rows })
 }
 
 fn read_page(shard: &TestShard, cursor: Cursor, limit: usize, now_ms: InstantMs) -> Page {

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use boomerang_schema::codec::assert_golden;
-use boomerang_schema::keys::{Parsed, parse_state};
 use data_encoding::HEXLOWER;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -31,7 +30,7 @@ fn encoding_is_unchanged() {
             let key: &[u8] = key.as_ref();
             let line = format!("row {} {}\n", HEXLOWER.encode(key), HEXLOWER.encode(&value));
             hash.update(&line);
-            if matches!(parse_state(key).unwrap().1, Parsed::Job(_) | Parsed::Run(_)) {
+            if matches!(key[2], 28..=42 | 50..=66 | 71..=73 | 90..=96) {
                 by_tag.entry(key[2]).or_insert(line);
             }
         }

@@ -25,13 +25,14 @@ use boomerang_core::{
 use boomerang_faults::Fault;
 use boomerang_schema::codec;
 use boomerang_schema::format::Format;
-use boomerang_schema::keys::{Parsed, parse_state};
-use boomerang_schema::overlay::{MemoryRows, get_row};
+use boomerang_schema::keys::{HistoryId, Key};
+use boomerang_schema::overlay::MemoryRows;
 use boomerang_schema::rows::{
-    AuditRow, ChildTasksRow, ClientRow, CopyState, DeadLetterRow, HistoryUseRow, IdempotencyRow,
-    LabelUseRow, NEVER, PayloadId, PayloadRow, PayloadUsesRow, Schedule, ScheduleRow, SenderRow,
-    TaskKeyRow, UsageRow,
+    AuditRow, ChildTasksRow, CopyState, DeadLetterRow, HistoryUseRow, IdempotencyRow, LabelUseRow,
+    NEVER, PayloadId, PayloadRow, PayloadUsesRow, Schedule, ScheduleRow, SenderRow, TaskKeyRow,
+    UsageRow,
 };
+use boomerang_schema::table::{self, StateKey};
 use boomerang_seed as seed;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -76,10 +77,11 @@ impl TestShard {
 
     /// Reads the first row of the due-time index, as the leader does.
     fn probe(&self) -> DueIndexProbe {
-        let due = self.rows.0.keys().filter_map(|key| match parse_state(key.as_ref()).unwrap().1 {
-            Parsed::DueIndex(due_ms, _) => Some(due_ms),
-            _ => None,
-        });
+        let due =
+            self.rows.0.keys().filter_map(|key| match StateKey::parse(key.as_ref()).unwrap().1 {
+                StateKey::DueIndex(table::DueIndex { due_ms, .. }) => Some(due_ms),
+                _ => None,
+            });
         let first_ms = due.min().unwrap_or(InstantMs::MAX);
         DueIndexProbe { probes: self.meta.due_index_start.probes, first_ms, unparked_ms: first_ms }
     }
@@ -94,10 +96,10 @@ impl TestShard {
     /// Asserts that only task history remains: one record and one counter for each of `hours`
     /// hours. Even the policy row must be gone.
     fn assert_only_history(&self, hours: usize) {
-        let kinds: Vec<Parsed> =
-            self.rows.0.keys().map(|key| parse_state(key.as_ref()).unwrap().1).collect();
+        let kinds: Vec<StateKey> =
+            self.rows.0.keys().map(|key| StateKey::parse(key.as_ref()).unwrap().1).collect();
         assert!(
-            kinds.iter().all(|kind| matches!(kind, Parsed::History(..) | Parsed::HistoryUse(_))),
+            kinds.iter().all(|kind| matches!(kind, StateKey::History(_) | StateKey::HistoryUse(_))),
             "{kinds:?}"
         );
         assert_eq!(
@@ -110,10 +112,11 @@ impl TestShard {
     /// Formats a task's history, for example `0 acknowledged, 1-3 skipped`.
     fn history(&self, task: TaskId) -> String {
         let entries =
-            self.rows.0.keys().filter_map(|key| match parse_state(key.as_ref()).unwrap().1 {
-                Parsed::History(id, occurrence, _)
-                    if id == task && occurrence != rows::END_OF_TASK =>
-                {
+            self.rows.0.keys().filter_map(|key| match StateKey::parse(key.as_ref()).unwrap().1 {
+                StateKey::History(table::History {
+                    id: HistoryId { task: id, occurrence, .. },
+                    ..
+                }) if id == task && occurrence != rows::END_OF_TASK => {
                     let HistoryRow { ended, count, .. } = self.get(key).unwrap();
                     let last = if count > 1 {
                         format!("-{}", occurrence + count - 1)
@@ -169,8 +172,8 @@ impl TestShard {
         let mut stored_keys = BTreeSet::new();
         let mut expected_keys = BTreeSet::new();
         for key in self.rows.0.keys() {
-            match parse_state(key.as_ref()).expect("valid row key").1 {
-                Parsed::Task(id) => {
+            match StateKey::parse(key.as_ref()).expect("valid row key").1 {
+                StateKey::Task(table::Task { id }) => {
                     tasks += 1;
                     let (task, cursor) = read_task(&self.rows, GROUP, id).unwrap().unwrap();
                     *policy_uses.entry(task.policy).or_default() += 1;
@@ -230,8 +233,9 @@ impl TestShard {
                             Some(row),
                             "label index entry of {id} for {label}"
                         );
-                        let uses =
-                            labels.entry(Key::label_use(GROUP, task.owner, &label)).or_default();
+                        let uses = labels
+                            .entry(Key::from(Key::label_use(GROUP, task.owner, &label)))
+                            .or_default();
                         *uses = uses.plus(LabelUseRow::for_task(cursor.due_ms, cursor.attempt));
                     }
                     let due_ms = timing_of(&task, &cursor).map_or(
@@ -255,19 +259,19 @@ impl TestShard {
                         "{id} must be in the same slot as its parent {parent_id}"
                     );
                 }
-                Parsed::Parked(destination, due_ms, id) => {
+                StateKey::Parked(table::Parked { destination, due_ms, id }) => {
                     let (_, cursor) = read_task(&self.rows, GROUP, id).unwrap().unwrap();
                     let expected = (Parking::Parked(destination.name), due_ms);
                     assert_eq!((cursor.parking, cursor.due_ms), expected, "cursor of {id}");
                     parked_index += 1;
                 }
-                Parsed::ByClient(..) => by_client += 1,
-                Parsed::ByTag(..) => by_tag += 1,
-                Parsed::ByLabel(..) => by_label += 1,
-                Parsed::LabelUse(..) => {
+                StateKey::ByClient(_) => by_client += 1,
+                StateKey::ByTag(_) => by_tag += 1,
+                StateKey::ByLabel(_) => by_label += 1,
+                StateKey::LabelUse(_) => {
                     label_uses.insert(key.clone(), self.get(key).unwrap());
                 }
-                Parsed::ChildTasks(parent) => {
+                StateKey::ChildTasks(table::ChildTasks { id: parent }) => {
                     let ChildTasksRow(ids) = self.get(key).unwrap();
                     assert!(!ids.is_empty(), "the child task list of {parent} should not be empty");
                     for id in ids {
@@ -281,18 +285,24 @@ impl TestShard {
                         );
                     }
                 }
-                Parsed::Idempotency(hash) => {
+                StateKey::Idempotency(table::Idempotency { hash }) => {
                     let row: IdempotencyRow = self.get(key).unwrap();
                     idempotency_rows.insert((row.expires_ms, hash));
                 }
                 // The row may list a key that has since been reused with a later expiry time.
-                Parsed::IdempotencyExpiry(expires_ms, first) => {
+                StateKey::IdempotencyExpiry(table::IdempotencyExpiry {
+                    expires_ms,
+                    hash: first,
+                }) => {
                     let hashes: Vec<IdempotencyHash> = self.get(key).unwrap();
                     assert_eq!(hashes[0], first, "an expiry row should be keyed by its first hash");
                     idempotency_expiries.extend(hashes.into_iter().map(|hash| (expires_ms, hash)));
                 }
-                Parsed::History(..) | Parsed::HistoryByTag(_) | Parsed::Calendar(_) => {}
-                Parsed::DueIndex(due_ms, id) => {
+                StateKey::History(_)
+                | StateKey::HistoryByTag(_)
+                | StateKey::CalendarUser(_)
+                | StateKey::Review(_) => {}
+                StateKey::DueIndex(table::DueIndex { due_ms, id }) => {
                     due_index += 1;
                     assert!(
                         due_ms >= self.meta.due_index_start.due_ms,
@@ -304,7 +314,7 @@ impl TestShard {
                         "an indexed task should exist"
                     );
                 }
-                Parsed::Cursor(id) => {
+                StateKey::Cursor(table::Cursor { id }) => {
                     let (task, cursor) =
                         read_task(&self.rows, GROUP, id).unwrap().expect("the task should exist");
                     assert_ne!(
@@ -313,7 +323,7 @@ impl TestShard {
                         "the initial cursor must not be stored"
                     );
                 }
-                Parsed::Policy(id) => {
+                StateKey::Policy(table::Policy { id }) => {
                     let row: PolicyRow = self.get(key).unwrap();
                     assert_eq!(
                         row.policy.id(),
@@ -321,7 +331,7 @@ impl TestShard {
                         "a policy should be stored under its hash: {row:?}"
                     );
                 }
-                Parsed::DeadLetter(dead_letter_id) => {
+                StateKey::DeadLetter(table::DeadLetter { id: dead_letter_id }) => {
                     let row: DeadLetterRow = self.get(key).unwrap();
                     let client_key = Key::client_dead_letter(GROUP, row.owner, dead_letter_id);
                     assert!(
@@ -343,18 +353,18 @@ impl TestShard {
                     }
                     dead_letters += 1;
                 }
-                Parsed::ClientDeadLetter(..) => client_dead_letters += 1,
-                Parsed::Schedule(name) => {
+                StateKey::ClientDeadLetter(_) => client_dead_letters += 1,
+                StateKey::Schedule(table::Schedule { name }) => {
                     let ScheduleRow(id) = self.get(key).unwrap();
                     stored_schedules.insert(name, id);
                 }
-                Parsed::TaskKey(hash) => {
+                StateKey::TaskKey(table::TaskKey { key: hash }) => {
                     let TaskKeyRow { holder, predecessor } = self.get(key).unwrap();
                     stored_keys.insert((holder, hash, predecessor.is_some()));
                     stored_keys.extend(predecessor.map(|id| (id, hash, false)));
                 }
-                Parsed::FinishedTaskKey(..) => {}
-                Parsed::Sender(_) => {
+                StateKey::FinishedTaskKey(_) => {}
+                StateKey::Sender(_) => {
                     let row: SenderRow = self.get(key).unwrap();
                     let numbers: Vec<u64> = row.stored.iter().map(|entry| entry.number).collect();
                     let are_unacknowledged =
@@ -364,12 +374,12 @@ impl TestShard {
                         "numbers must be sorted and unacknowledged: {row:?}"
                     );
                 }
-                Parsed::Payload(_) => payloads += 1,
-                Parsed::Usage(owner) => {
+                StateKey::Payload(_) => payloads += 1,
+                StateKey::Usage(table::Usage { owner }) => {
                     let row: UsageRow = self.get(key).unwrap();
                     stored_usage.insert(owner, row);
                 }
-                Parsed::Owned | Parsed::PayloadUses(_) | Parsed::HistoryUse(_) => {}
+                StateKey::Owned(_) | StateKey::PayloadUses(_) | StateKey::HistoryUse(_) => {}
                 other => panic!("unexpected row in a shard: {other:?}"),
             }
         }
@@ -764,7 +774,7 @@ fn due_index_start_never_passes_first_row() {
 fn empty_shards() -> [TestShard; 2] {
     let mut without_slots = TestShard::default();
     let empty_row = codec::encode(Format::NEWEST, &OwnedRow::default());
-    without_slots.rows.0.insert(Key::owned(GROUP), empty_row);
+    without_slots.rows.0.insert(Key::owned(GROUP).into(), empty_row);
     [TestShard::default(), without_slots].map(|mut shard| {
         shard.apply(vec![Batch { format: Format::NEXT, ..Batch::default() }]);
         shard
@@ -791,15 +801,14 @@ impl TestShard {
             .rows
             .0
             .iter()
-            .filter(|(key, _)| parse_state(key.as_ref()).unwrap().1.slot().is_some());
+            .filter(|(key, _)| StateKey::parse(key.as_ref()).unwrap().1.slot().is_some());
         rows.map(|(key, value)| (key.as_ref()[2..].to_vec().into(), value.clone().into())).collect()
     }
 
     fn policies(&self) -> Vec<Policy> {
-        let rows =
-            self.rows.0.iter().filter(|(key, _)| {
-                matches!(parse_state(key.as_ref()), Some((_, Parsed::Policy(_))))
-            });
+        let rows = self.rows.0.iter().filter(|(key, _)| {
+            matches!(StateKey::parse(key.as_ref()), Some((_, StateKey::Policy(_))))
+        });
         rows.map(|(_, value)| codec::decode::<PolicyRow>(value).unwrap().policy).collect()
     }
 }
@@ -884,8 +893,8 @@ fn migrated_slots_behave_like_unmigrated_ones() {
             let mut rows = shard.slot_rows();
             rows.retain(|(key, value)| {
                 let is_idempotency_key = matches!(
-                    parse_state(&[&[0, 1], &key[..]].concat()),
-                    Some((_, Parsed::Idempotency(_)))
+                    StateKey::parse(&[&[0, 1], &key[..]].concat()),
+                    Some((_, StateKey::Idempotency(_)))
                 );
                 !is_idempotency_key
                     || codec::decode::<IdempotencyRow>(value).unwrap().expires_ms
@@ -1282,7 +1291,7 @@ fn client_and_api_key_lifecycle() {
         assert_eq!(submit(administer(action, admin_namespace)), (reply, rows), "{case}");
     }
     submit(administer(put("orders", "four", None), None));
-    let row: ClientRow = get_row(&rows, &Key::client("orders")).unwrap().unwrap();
+    let row = Key::client("orders").read(&rows).unwrap().unwrap();
     assert_eq!(row.number, ClientNumber(2), "a reused name should get a new client number");
 }
 
@@ -1476,11 +1485,12 @@ fn history_is_limited_per_client_and_hour() {
             ..Batch::default()
         }]);
         let history_count = |name| {
-            let rows =
-                shard.rows.0.keys().filter_map(|key| match parse_state(key.as_ref()).unwrap().1 {
-                    Parsed::History(..) => Some(shard.get::<HistoryRow>(key).unwrap().owner),
+            let rows = shard.rows.0.keys().filter_map(|key| {
+                match StateKey::parse(key.as_ref()).unwrap().1 {
+                    StateKey::History(_) => Some(shard.get::<HistoryRow>(key).unwrap().owner),
                     _ => None,
-                });
+                }
+            });
             rows.filter(|row_owner| *row_owner == owner(name)).count()
         };
         let used = shard
@@ -1501,11 +1511,10 @@ fn history_is_limited_per_client_and_hour() {
     );
     let prune = Request::Prune(Prune { history_before: 2 * HOUR, ..Prune::default() });
     shard.apply(vec![Batch { now_ms: 3 * HOUR, requests: vec![prune], ..Batch::default() }]);
-    let remaining = shard
-        .rows
-        .0
-        .keys()
-        .filter(|key| matches!(parse_state(key.as_ref()), Some((_, Parsed::HistoryUse(_)))));
+    let remaining =
+        shard.rows.0.keys().filter(|key| {
+            matches!(StateKey::parse(key.as_ref()), Some((_, StateKey::HistoryUse(_))))
+        });
     assert_eq!(remaining.count(), 2, "the first hour's counters should be pruned too");
 }
 
@@ -1516,8 +1525,8 @@ fn history_index_is_pruned_with_its_hour() {
     for ended_ms in [HOUR - 1, HOUR] {
         let id = HistoryId { task: TaskId::new(0, Slot(0), 1), occurrence: 0, ended_ms };
         let tag = boomerang_schema::keys::HistoryTag::Name("n");
-        let key = Key::history_by_tag(GROUP, NamespaceId::DEFAULT, tag, id);
-        shard.rows.0.insert(key, codec::encode(Format::NEWEST, &()));
+        let key = Key::history_by_tag(GROUP, id.ended_ms, NamespaceId::DEFAULT, tag, id);
+        shard.rows.0.insert(key.into(), codec::encode(Format::NEWEST, &()));
     }
     let requests = vec![Request::Prune(Prune { history_before: HOUR, ..Prune::default() })];
     shard.apply(vec![Batch { now_ms: 2 * HOUR, requests, ..Batch::default() }]);

@@ -1,5 +1,6 @@
 //! Tests of parking. Other requests are written in script syntax.
 
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
 
 use super::*;

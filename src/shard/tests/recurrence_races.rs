@@ -4,9 +4,11 @@
 //! plan or occurrence is often stale. Every occurrence number must still get exactly one outcome.
 
 use boomerang_core::timetable::{Context, Overlap, Timetable, Zone};
+use boomerang_schema::keys::HistoryId;
 use boomerang_schema::rows::restore::{OverdueAction, Resume};
 use boomerang_schema::rows::schedules::{AnchoredTimetable, NextDue, Reason, StoredTimetable};
 use boomerang_schema::rows::{END_OF_TASK, OccurrenceEnd};
+use boomerang_schema::table::{self, StateKey};
 
 use super::*;
 
@@ -178,7 +180,10 @@ impl Simulation {
     fn check_history(&self) {
         let mut next_numbers = BTreeMap::new();
         for key in self.shard.rows.0.keys() {
-            if let Parsed::History(id, occurrence, _) = parse_state(key.as_ref()).unwrap().1
+            if let StateKey::History(table::History {
+                id: HistoryId { task: id, occurrence, .. },
+                ..
+            }) = StateKey::parse(key.as_ref()).unwrap().1
                 && occurrence < END_OF_TASK
             {
                 let HistoryRow { count, .. } = self.shard.get(key).unwrap();

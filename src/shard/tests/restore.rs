@@ -1,8 +1,9 @@
 //! Tests of restoring, resuming and overdue tasks. Requests are written in script syntax, whose
 //! task IDs have the timestamp 0, so those tasks count as being from the backup.
 
-use boomerang_schema::rows::AccessMetaRow;
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
+use boomerang_schema::rows::{AccessMetaRow, Redacted};
 
 use super::*;
 
@@ -20,10 +21,10 @@ impl TestShard {
     }
 
     pub(super) fn restore(&mut self, now_ms: InstantMs) {
-        let meta_key = Key::shard_meta(GROUP);
+        let meta_key = Key::from(Key::shard_meta(GROUP));
         self.rows.0.insert(meta_key.clone(), codec::encode(self.meta.format, &self.meta));
-        let written = restored_rows(GROUP, 1, now_ms, &[], &|key| self.rows.get(key)).unwrap();
-        self.rows.0.extend(written);
+        let written = restored_rows(GROUP, 1, now_ms, &[], &self.rows).unwrap();
+        self.rows.store(written.into_iter().collect());
         self.meta = codec::decode(&self.rows.0.remove(&meta_key).unwrap()).unwrap();
     }
 
@@ -78,9 +79,10 @@ fn restore_raises_fence_and_watermark_and_pauses() {
 #[test]
 fn restore_gives_an_added_shard_no_slots() {
     let added = GroupId(2);
-    let written = restored_rows(added, 1, RESTORED_MS, &[], &|_| Ok(None)).unwrap();
-    let owned: OwnedRow =
-        get_row(&MemoryRows(written.into_iter().collect()), &Key::owned(added)).unwrap().unwrap();
+    let mut rows = MemoryRows::default();
+    let written = restored_rows(added, 1, RESTORED_MS, &[], &rows).unwrap();
+    rows.store(written.into_iter().collect());
+    let owned = Key::owned(added).read(&rows).unwrap().unwrap();
     assert_eq!(owned, OwnedRow { fence_base: RESTORED_MS, ..OwnedRow::default() });
 }
 
@@ -88,12 +90,13 @@ fn restore_gives_an_added_shard_no_slots() {
 fn restore_replaces_the_cookie_secret() {
     let encoded = |secret: &[u8]| {
         let last_client = ClientNumber(4);
-        let secret = secret.to_vec();
+        let secret = Redacted(secret.to_vec());
         let row = AccessMetaRow { last_client, secret, ..Default::default() };
-        (Key::access_meta(), codec::encode(Format::default(), &row))
+        Key::access_meta().put(Format::default(), &row)
     };
-    let rows = MemoryRows([encoded(b"old")].into());
-    let written = restored_rows(GroupId::SYSTEM, 1, RESTORED_MS, b"new", &|key| rows.get(key));
+    let mut rows = MemoryRows::default();
+    rows.store([encoded(b"old")].into_iter().collect());
+    let written = restored_rows(GroupId::SYSTEM, 1, RESTORED_MS, b"new", &rows);
     assert_eq!(written.unwrap(), [encoded(b"new")]);
 }
 
@@ -109,9 +112,14 @@ fn raise_fence_does_not_pause() {
 fn raise_fence_skips_client_and_namespace_numbers() {
     let last_client = ClientNumber(4);
     let last_namespace = NamespaceId(2);
-    let before =
-        AccessMetaRow { last_client, last_namespace, secret: vec![7], ..Default::default() };
-    let rows = MemoryRows([(Key::access_meta(), codec::encode(Format::default(), &before))].into());
+    let before = AccessMetaRow {
+        last_client,
+        last_namespace,
+        secret: Redacted(vec![7]),
+        ..Default::default()
+    };
+    let rows =
+        MemoryRows([(Key::access_meta().into(), codec::encode(Format::default(), &before))].into());
     let mut overlay = Overlay::new(&rows);
     let requests = vec![Request::RaiseFence(RaiseFence { now_ms: 9_000, initial_shards: 1 })];
     let batch = Batch { requests, ..Batch::default() };

@@ -44,10 +44,12 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use boomerang_core::timetable::Timetable;
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::OccurrenceEnd;
 use boomerang_schema::rows::schedules::{
     AnchoredTimetable, NextDue, Reason, ReviewRow, StoredTimetable,
 };
+use boomerang_schema::table::StateKey;
 
 use super::*;
 
@@ -722,33 +724,9 @@ fn show(shard: &TestShard, target: &Show) -> String {
 
 /// Counts the rows of each kind.
 fn show_rows(shard: &TestShard) -> String {
-    let mut counts = BTreeMap::<&str, usize>::new();
+    let mut counts = BTreeMap::<String, usize>::new();
     for key in shard.rows.0.keys() {
-        let kind = match parse_state(key.as_ref()).expect("valid row key").1 {
-            Parsed::Task(_) => "task",
-            Parsed::DueIndex(..) => "due index",
-            Parsed::Cursor(_) => "cursor",
-            Parsed::Policy(_) => "policy",
-            Parsed::DeadLetter(_) => "dead letter",
-            Parsed::Idempotency(_) => "idempotency",
-            Parsed::Schedule(_) => "schedule",
-            Parsed::TaskKey(_) => "task key",
-            Parsed::FinishedTaskKey(..) => "finished task key",
-            Parsed::IdempotencyExpiry(..) => "idempotency expiry",
-            Parsed::Sender(_) => "sender",
-            Parsed::History(..) => "history",
-            Parsed::HistoryByTag(_) => "history by tag",
-            Parsed::ByClient(..) => "by client",
-            Parsed::ByTag(..) => "by tag",
-            Parsed::ByLabel(..) => "by label",
-            Parsed::LabelUse(..) => "label use",
-            Parsed::ChildTasks(_) => "child tasks",
-            Parsed::ClientDeadLetter(..) => "dead letter by client",
-            Parsed::Payload(_) => "payload",
-            Parsed::Usage(_) => "usage",
-            Parsed::HistoryUse(_) => "history use",
-            other => panic!("unexpected row in a shard: {other:?}"),
-        };
+        let kind = StateKey::parse(key.as_ref()).expect("valid row key").1.name().replace('_', " ");
         *counts.entry(kind).or_default() += 1;
     }
     counts.iter().map(|(kind, count)| format!("{kind} {count}")).collect::<Vec<_>>().join(", ")

@@ -1,6 +1,7 @@
 //! Tests of task keys that need several requests in one batch, or the retention of the history.
 
-use boomerang_schema::keys::HISTORY_BUCKET_MS;
+use boomerang_schema::keys::{HISTORY_BUCKET_MS, Key};
+use boomerang_schema::table::StateKey;
 
 use super::*;
 
@@ -56,7 +57,7 @@ fn finished_key_follows_history_retention_and_limit() {
 #[test]
 fn key_rows_migrate_with_their_slot() {
     let key = IdempotencyHash::for_task_key(owner("me"), "k").unwrap();
-    for row in [Key::task_key(GROUP, key), Key::finished_task_key(GROUP, 5, key)] {
-        assert_eq!(parse_state(row.as_ref()).unwrap().1.slot(), Some(key.slot()), "{row:?}");
+    for row in [&*Key::task_key(GROUP, key), &Key::finished_task_key(GROUP, 5, key)] {
+        assert_eq!(StateKey::parse(row.as_ref()).unwrap().1.slot(), Some(key.slot()), "{row:?}");
     }
 }

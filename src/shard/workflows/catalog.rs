@@ -4,7 +4,6 @@
 use boomerang_core::{AccessScope, NamespaceId, Owner, WorkflowName};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::workflows::RunKey;
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::rows::workflows::{CatalogRow, RetainedVersion, VersionRow, WorkflowRow};
 
@@ -31,8 +30,8 @@ impl Shard<'_, '_> {
         let namespace = owner.namespace;
         let version = row.summary.version;
         let bytes = row.document.len() as u64;
-        let key = Key::run(self.group, &RunKey::Workflow(namespace, name.clone()));
-        let existing: Option<WorkflowRow> = self.rows.get(&key)?;
+        let key = Key::workflow(namespace, &name);
+        let existing = self.rows.get(&key)?;
         let (previous_owner, mut retained) = existing
             .map_or((owner, Default::default()), |existing| (existing.owner, existing.retained));
         if !access_scope.contains(previous_owner) {
@@ -58,10 +57,7 @@ impl Shard<'_, '_> {
             )));
         }
         if let Some(dropped) = dropped {
-            self.rows.delete(Key::run(
-                self.group,
-                &RunKey::Version(namespace, name.clone(), dropped.version),
-            ));
+            self.rows.delete(Key::workflow_version(namespace, dropped.version, &name));
         }
         retained.push_back(RetainedVersion {
             version,
@@ -72,7 +68,7 @@ impl Shard<'_, '_> {
         });
         self.rows
             .put(key, &WorkflowRow { owner, access_scope, latest: row.summary.clone(), retained });
-        self.rows.put(Key::run(self.group, &RunKey::Version(namespace, name, version)), row);
+        self.rows.put(Key::workflow_version(namespace, version, &name), row);
         self.put_catalog(namespace, catalog);
         self.audit(audit_entry)?;
         Ok(RunReply::Done)
@@ -85,8 +81,8 @@ impl Shard<'_, '_> {
         name: &WorkflowName,
         audit_entry: AuditRow,
     ) -> Result<RunReply, StoreError> {
-        let key = Key::run(self.group, &RunKey::Workflow(namespace, name.clone()));
-        let Some(existing) = self.rows.get::<WorkflowRow>(&key)? else {
+        let key = Key::workflow(namespace, name);
+        let Some(existing) = self.rows.get(&key)? else {
             return Ok(RunReply::Rejected(RunRejection::NotFound));
         };
         if !access_scope.contains(existing.owner) {
@@ -96,10 +92,7 @@ impl Shard<'_, '_> {
         catalog.workflows -= 1;
         for retained in existing.retained {
             catalog.bytes -= retained.bytes;
-            self.rows.delete(Key::run(
-                self.group,
-                &RunKey::Version(namespace, name.clone(), retained.version),
-            ));
+            self.rows.delete(Key::workflow_version(namespace, retained.version, name));
         }
         self.rows.delete(key);
         self.put_catalog(namespace, catalog);
@@ -109,13 +102,12 @@ impl Shard<'_, '_> {
 
     /// Reads the namespace's workflow totals and increments their serial number. Writes nothing.
     fn next_catalog(&self, namespace: NamespaceId) -> Result<CatalogRow, StoreError> {
-        let catalog: CatalogRow =
-            self.rows.get(&Key::run(self.group, &RunKey::Catalog(namespace)))?.unwrap_or_default();
+        let catalog = self.rows.get(&Key::catalog(namespace))?.unwrap_or_default();
         Ok(CatalogRow { serial: catalog.serial + 1, ..catalog })
     }
 
     fn put_catalog(&mut self, namespace: NamespaceId, catalog: CatalogRow) {
-        self.rows.put(Key::run(self.group, &RunKey::Catalog(namespace)), &catalog);
+        self.rows.put(Key::catalog(namespace), &catalog);
         self.effects.push(Effect::Job(Box::new(JobEffect::Registry(namespace))));
     }
 }

@@ -3,7 +3,8 @@
 
 use boomerang_core::{AccessScope, ClientId, TaskId};
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::workflows::{RunRowKind, StepRef};
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::workflows::StepRef;
 use boomerang_schema::rows::workflows::{Phase, Progress, Rewind, RunQuotas};
 use boomerang_workflow::{StepNumber, StepState};
 use bytes::Bytes;
@@ -146,7 +147,7 @@ impl Driver<'_, '_, '_> {
         if row.cancel.is_none() {
             self.record(Some(step_ref), "cancelling", &reason, Some(caller));
             row.cancel = Some(reason);
-            self.put(RunRowKind::Step, step_ref, &row);
+            self.put(Key::step, step_ref, &row);
             self.worklist.push_back(step_ref);
         }
         Ok(None)
@@ -240,7 +241,7 @@ impl Driver<'_, '_, '_> {
             self.run.reason = previous.reason;
             self.run.ended = previous.ended;
         }
-        self.delete(RunRowKind::Result, 0);
+        self.delete(Key::run_output, 0);
         self.record(from.map(StepRef::from), "retried", "", Some(caller));
         self.take_key()?;
         self.activate()?;

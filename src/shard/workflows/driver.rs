@@ -12,13 +12,13 @@ use std::rc::Rc;
 use boomerang_core::{ClientId, InstantMs, Invalid, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
-use boomerang_schema::codec::Stored;
-use boomerang_schema::keys::Key;
-use boomerang_schema::keys::workflows::{RunKey, RunRowKind, StepRef};
+use boomerang_schema::keys::workflows::{RunRowKind, StepRef};
+use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::workflows::{
     Phase, Progress, RunEvent, RunHistoryRow, RunRow, RunSpec, StepDefinitionRow, StepRow,
     ValueRow, WorklistRow,
 };
+use boomerang_schema::table::StateRow;
 use boomerang_workflow::{Json, Scope, StepNumber, StepResult, StepState};
 use bytes::Bytes;
 
@@ -117,7 +117,7 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
     }
 
     pub fn open(shard: &'s mut Shard<'a, 'b>, id: TaskId) -> Result<Option<Self>, StoreError> {
-        let Some(row) = shard.rows.get(&Key::run_row(shard.group, RunRowKind::Run, id, 0))? else {
+        let Some(row) = shard.rows.get(&Key::run(shard.group, id))? else {
             return Ok(None);
         };
         Ok(Some(Self::new(shard, id, row)))
@@ -125,8 +125,8 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
 
     /// Opens a run that another row references. A missing run is reported as corruption.
     pub fn open_existing(shard: &'s mut Shard<'a, 'b>, id: TaskId) -> Result<Self, StoreError> {
-        Self::open(shard, id)?
-            .ok_or_else(|| StoreError::corrupt(RunRow::NAME, format!("{id} is missing")))
+        let row = shard.rows.require(&Key::run(shard.group, id))?;
+        Ok(Self::new(shard, id, row))
     }
 
     pub fn has_budget(&self) -> bool {
@@ -157,38 +157,35 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
         Ok(())
     }
 
-    pub fn key(&self, key: &RunKey) -> Key {
-        Key::run(self.shard.group, key)
+    fn key<K>(&self, kind: RunRowKind<K>, step_ref: impl Into<StepRef>) -> RowKey<K> {
+        kind(self.shard.group, self.id, step_ref.into())
     }
 
-    fn get<T: Stored>(
+    pub fn must_get<K: StateRow>(
         &self,
-        kind: RunRowKind,
+        kind: RunRowKind<K>,
         step_ref: impl Into<StepRef>,
-    ) -> Result<Option<T>, StoreError> {
-        self.shard.rows.get(&Key::run_row(self.shard.group, kind, self.id, step_ref))
+    ) -> Result<K::Value, StoreError> {
+        self.shard.rows.require(&self.key(kind, step_ref))
     }
 
-    pub fn must_get<T: Stored>(
-        &self,
-        kind: RunRowKind,
+    pub fn put<K: StateRow>(
+        &mut self,
+        kind: RunRowKind<K>,
         step_ref: impl Into<StepRef>,
-    ) -> Result<T, StoreError> {
-        self.get(kind, step_ref)?
-            .ok_or_else(|| StoreError::corrupt(T::NAME, format!("missing in run {}", self.id)))
+        row: &K::Value,
+    ) {
+        self.shard.rows.put(self.key(kind, step_ref), row);
     }
 
-    pub fn put<T: Stored>(&mut self, kind: RunRowKind, step_ref: impl Into<StepRef>, row: &T) {
-        self.shard.rows.put(Key::run_row(self.shard.group, kind, self.id, step_ref), row);
-    }
-
-    pub fn delete(&mut self, kind: RunRowKind, step_ref: impl Into<StepRef>) {
-        self.shard.rows.delete(Key::run_row(self.shard.group, kind, self.id, step_ref));
+    pub fn delete<K: StateRow>(&mut self, kind: RunRowKind<K>, step_ref: impl Into<StepRef>) {
+        self.shard.rows.delete(self.key(kind, step_ref));
     }
 
     pub fn step(&self, step_ref: impl Into<StepRef>) -> Result<StepRow, StoreError> {
         let step_ref: StepRef = step_ref.into();
-        Ok(self.get(RunRowKind::Step, step_ref)?.unwrap_or_else(|| StepRow::new(step_ref)))
+        let stored = self.shard.rows.get(&self.key(Key::step, step_ref))?;
+        Ok(stored.unwrap_or_else(|| StepRow::new(step_ref)))
     }
 
     pub fn step_definition(
@@ -200,20 +197,19 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
         {
             return Ok(definition.clone());
         }
-        let definition: Rc<StepDefinitionRow> =
-            Rc::new(self.must_get(RunRowKind::StepDefinition, step)?);
+        let definition: Rc<StepDefinitionRow> = Rc::new(self.must_get(Key::step_definition, step)?);
         self.spend_bytes(definition.bytes);
         self.cached_definition = Some((step, definition.clone()));
         Ok(definition)
     }
 
     /// Reads an input or output value. Returns empty bytes if the row does not exist.
-    pub fn value(
+    pub fn value<K: StateRow<Value = ValueRow>>(
         &mut self,
-        kind: RunRowKind,
+        kind: RunRowKind<K>,
         step_ref: impl Into<StepRef>,
     ) -> Result<Bytes, StoreError> {
-        let ValueRow(value) = self.get(kind, step_ref)?.unwrap_or_default();
+        let ValueRow(value) = self.shard.rows.get(&self.key(kind, step_ref))?.unwrap_or_default();
         self.spend_bytes(value.len());
         Ok(value)
     }
@@ -228,7 +224,7 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
         self.spend(reads.len() + tokens.len());
         let mut scope = Scope {
             run_id: self.id.to_string(),
-            input: Json::value("input", &self.value(RunRowKind::Input, 0)?)?,
+            input: Json::value("input", &self.value(Key::run_input, 0)?)?,
             tokens: tokens.iter().map(|step| (*step, self.spec.token(self.id, *step))).collect(),
             run_state: self.run.verdict.map_or("", StepState::name),
             run_reason: self.run.reason.clone(),
@@ -238,7 +234,7 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
             let StepRow { state, reason, .. } = self.step(step)?;
             let output_step =
                 if Fault::WrongOutput.is_on() { step.saturating_sub(1) } else { step };
-            let output = Json::value("output", &self.value(RunRowKind::Output, output_step)?)?;
+            let output = Json::value("output", &self.value(Key::step_output, output_step)?)?;
             scope.steps.insert(step, StepResult { state, reason, output });
         }
         Ok(scope)
@@ -278,7 +274,7 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
     pub fn set_expiry(&mut self, expiry_ms: Option<InstantMs>) {
         let group = self.shard.group;
         let id = self.id;
-        let key = |at_ms| Key::run(group, &RunKey::Expiry(at_ms, id));
+        let key = |at_ms| Key::run_expiry(group, at_ms, id);
         if let Some(previous_ms) = std::mem::replace(&mut self.run.expiry_ms, expiry_ms) {
             self.shard.rows.delete(key(previous_ms));
         }
@@ -291,7 +287,7 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
     /// usage, and emits a [`RunUpdate`] if clients can see a change.
     pub fn store(mut self) -> Result<(), StoreError> {
         for page in Vec::from(std::mem::take(&mut self.worklist)).chunks(COMMAND_UNITS) {
-            self.put(RunRowKind::Worklist, self.run.worklist.end, &WorklistRow(page.to_vec()));
+            self.put(Key::worklist, self.run.worklist.end, &WorklistRow(page.to_vec()));
             self.run.worklist.end += 1;
         }
         let history = std::mem::take(&mut self.history);
@@ -301,7 +297,7 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
                 history.iter().map(|event| HISTORY_EVENT_BYTES + event.reason.len()).sum(),
             );
             self.put(
-                RunRowKind::History,
+                Key::run_history,
                 self.run.history_pages,
                 &RunHistoryRow(self.now_ms, history),
             );
@@ -334,10 +330,7 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
                 }),
             })));
         }
-        shard.rows.put(
-            Key::run_row(shard.group, RunRowKind::Run, id, 0),
-            &RunRow { spec, progress: run },
-        );
+        shard.rows.put(Key::run(shard.group, id), &RunRow { spec, progress: run });
         Ok(())
     }
 }

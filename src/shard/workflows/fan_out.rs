@@ -3,7 +3,8 @@
 //! output.
 
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::workflows::{RunRowKind, StepRef};
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::workflows::StepRef;
 use boomerang_schema::rows::workflows::{FanOut, ITEMS_PER_PAGE, ItemsRow, StepRow, ValueRow};
 use boomerang_workflow::{
     Child, FanOutSpec, Json, Scope, Step, StepNumber, StepState, VALUE_BYTES_MAX,
@@ -50,7 +51,7 @@ impl Driver<'_, '_, '_> {
             self.add_stored_bytes(items_size + rows_size);
             for (page, items) in (0..).zip(children.chunks(ITEMS_PER_PAGE as usize)) {
                 self.put(
-                    RunRowKind::Items,
+                    Key::step_items,
                     StepRef::child(step_ref.step, page),
                     &ItemsRow(items.to_vec()),
                 );
@@ -133,7 +134,7 @@ impl Driver<'_, '_, '_> {
         let mut scope = self.scope(&step.reads, &step.tokens)?;
         let definition_bytes = self.step_definition(step_ref.step)?.bytes;
         let ItemsRow(items) = self.must_get(
-            RunRowKind::Items,
+            Key::step_items,
             StepRef::child(step_ref.step, fan_out.released / ITEMS_PER_PAGE),
         )?;
         self.spend_bytes(item_bytes(&items));
@@ -153,7 +154,7 @@ impl Driver<'_, '_, '_> {
                 {
                     self.end_step(child, step, &mut row, StepState::Failed, reason)?;
                 }
-                self.put(RunRowKind::Step, child, &row);
+                self.put(Key::step, child, &row);
             }
             fan_out.released += 1;
             if row.state != StepState::Running {
@@ -180,11 +181,11 @@ impl Driver<'_, '_, '_> {
         let mut list = if fan_out.gathered == 0 {
             b"[".to_vec()
         } else {
-            self.value(RunRowKind::Output, step_ref)?.to_vec()
+            self.value(Key::step_output, step_ref)?.to_vec()
         };
         for index in fan_out.gathered..fan_out.count.min(fan_out.gathered + ITEMS_PER_PAGE) {
             self.spend(1);
-            let output = self.value(RunRowKind::Output, StepRef::child(step_ref.step, index))?;
+            let output = self.value(Key::step_output, StepRef::child(step_ref.step, index))?;
             list.extend((index > 0).then_some(b','));
             list.extend_from_slice(if output.is_empty() { &b"null"[..] } else { &output[..] });
             if list.len() >= VALUE_BYTES_MAX {
@@ -202,7 +203,7 @@ impl Driver<'_, '_, '_> {
             Json::value("output", &list)?;
             self.add_stored_bytes(list.len());
         }
-        self.put(RunRowKind::Output, step_ref, &ValueRow(list.into()));
+        self.put(Key::step_output, step_ref, &ValueRow(list.into()));
         Ok(is_complete)
     }
 
@@ -227,7 +228,7 @@ impl Driver<'_, '_, '_> {
             fan_out.ended.add(child.state, step.on_failure);
             child.notified = 1;
             parent.attempts = parent.attempts.max(child.attempts);
-            self.put(RunRowKind::Step, number, &parent);
+            self.put(Key::step, number, &parent);
             if self.worklist.back() != Some(&StepRef::from(number)) {
                 self.worklist.push_back(number.into());
             }

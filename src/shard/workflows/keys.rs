@@ -6,10 +6,9 @@
 //! started can have a predecessor, so a key never has more than one.
 
 use boomerang_core::{InstantMs, TaskId};
-use boomerang_schema::StoreError;
-use boomerang_schema::keys::Key;
-use boomerang_schema::keys::workflows::{RunKey, RunRowKind};
+use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::workflows::{AppKeyRow, OnConflict, RunSpec, ValueRow};
+use boomerang_schema::{StoreError, table};
 use boomerang_workflow::StepState;
 use bytes::Bytes;
 
@@ -18,9 +17,9 @@ use super::{RunRejection, RunReply};
 
 impl Driver<'_, '_, '_> {
     /// The row of the run's key, or `None` if the run has no key.
-    fn app_key_row(&self) -> Result<Option<(Key, AppKeyRow)>, StoreError> {
+    fn app_key_row(&self) -> Result<Option<(RowKey<table::RunKey>, AppKeyRow)>, StoreError> {
         let Some(app_key) = &self.spec.key else { return Ok(None) };
-        let key = self.key(&RunKey::AppKey(self.id.slot(), app_key.hash));
+        let key = Key::run_key(self.shard.group, self.id.slot(), app_key.hash);
         let row = self.shard.rows.get(&key)?.unwrap_or_default();
         Ok(Some((key, row)))
     }
@@ -68,13 +67,13 @@ impl Driver<'_, '_, '_> {
     /// Replaces the content and due time of a run that has not started. The run keeps its pause and
     /// any signals that it has received.
     fn replace(mut self, spec: RunSpec, input: Bytes, due_ms: InstantMs) -> Result<(), StoreError> {
-        let old_bytes = self.value(RunRowKind::Input, 0)?.len() + self.spec.tags.bytes();
+        let old_bytes = self.value(Key::run_input, 0)?.len() + self.spec.tags.bytes();
         self.run.stored_bytes -= old_bytes as u64;
         self.add_stored_bytes(input.len() + spec.tags.bytes());
         // Update the usage now, because the quota checks assume that a run does not shrink.
         self.shard.count_run(self.spec.owner, self.counted_bytes, self.run.stored_bytes)?;
         self.counted_bytes = self.run.stored_bytes;
-        self.put(RunRowKind::Input, 0, &ValueRow(input));
+        self.put(Key::run_input, 0, &ValueRow(input));
         self.spec = RunSpec { idempotency: self.spec.idempotency, ..spec };
         let client = self.spec.client.clone();
         self.record(None, "replaced", "", Some(&client));

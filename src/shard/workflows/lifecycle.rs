@@ -3,7 +3,7 @@
 use boomerang_core::InstantMs;
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::workflows::RunRowKind;
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::NEVER;
 use boomerang_schema::rows::workflows::{HeadRow, Phase, ValueRow, WorklistRow};
 use boomerang_workflow::{OnFailure, StepState, Tally};
@@ -85,8 +85,8 @@ impl Driver<'_, '_, '_> {
         } else if let Some(step_ref) = self.worklist.pop_front() {
             self.evaluate_step(step_ref)?;
         } else if let Some(page) = self.run.worklist.next() {
-            let WorklistRow(steps) = self.must_get(RunRowKind::Worklist, page)?;
-            self.delete(RunRowKind::Worklist, page);
+            let WorklistRow(steps) = self.must_get(Key::worklist, page)?;
+            self.delete(Key::worklist, page);
             self.worklist = steps.into();
         } else if let Some(step) = self.run.full_pass.next() {
             self.evaluate_step(step.into())?;
@@ -157,12 +157,12 @@ impl Driver<'_, '_, '_> {
     }
 
     fn store_result(&mut self) -> Result<(), StepError> {
-        let HeadRow { head, bytes } = self.must_get(RunRowKind::Head, 0)?;
+        let HeadRow { head, bytes } = self.must_get(Key::run_head, 0)?;
         let scope = self.scope(&head.reads, &[])?;
         let output = self.render(&scope, |scope| head.output(scope))?;
         self.spend_bytes(bytes + output.as_str().len());
         self.add_stored_bytes(output.as_str().len());
-        self.put(RunRowKind::Result, 0, &ValueRow(output.as_str().to_owned().into()));
+        self.put(Key::run_output, 0, &ValueRow(output.as_str().to_owned().into()));
         Ok(())
     }
 
@@ -180,7 +180,7 @@ impl Driver<'_, '_, '_> {
             {
                 self.run.verdict = Some(StepState::Failed);
                 self.run.reason = format!("step 'finally' failed: {}", row.reason);
-                self.delete(RunRowKind::Result, 0);
+                self.delete(Key::run_output, 0);
             }
         }
         self.run.phase = Phase::Ended;

@@ -2,7 +2,8 @@
 //! expires. Each iteration changes only a few rows.
 
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::workflows::{RunRowKind, StepRef};
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::workflows::StepRef;
 use boomerang_schema::rows::workflows::{FanOut, ITEMS_PER_PAGE, Phase, Rewind, StepRow};
 use boomerang_workflow::{StepNumber, StepState};
 
@@ -54,7 +55,7 @@ impl Driver<'_, '_, '_> {
             return Ok(Some(rewind));
         } else {
             self.recount(row.state, StepState::Waiting);
-            self.delete(RunRowKind::Output, step);
+            self.delete(Key::step_output, step);
             let fan_out = row
                 .fan_out
                 .filter(|_| !is_outdated)
@@ -65,7 +66,7 @@ impl Driver<'_, '_, '_> {
             let started_ms = if is_kept { row.started_ms } else { 0 };
             row = StepRow { predecessors, fan_out, started_ms, ..StepRow::new(step.into()) };
         }
-        self.put(RunRowKind::Step, step, &row);
+        self.put(Key::step, step, &row);
         Ok(Some(Rewind { from, step: step + 1, ..Rewind::default() }))
     }
 
@@ -88,20 +89,20 @@ impl Driver<'_, '_, '_> {
         let step_ref = StepRef::child(step, fan_out.released);
         let child = self.step(step_ref)?;
         if keep_items && child.state == StepState::Succeeded {
-            self.put(RunRowKind::Step, step_ref, &StepRow { notified: 0, ..child });
+            self.put(Key::step, step_ref, &StepRow { notified: 0, ..child });
         } else {
-            self.delete(RunRowKind::Step, step_ref);
-            self.delete(RunRowKind::Output, step_ref);
+            self.delete(Key::step, step_ref);
+            self.delete(Key::step_output, step_ref);
             self.recount(child.state, StepState::Ready);
         }
         if !keep_items {
             fan_out.count = index;
             self.run.counts[StepState::Ready as usize] -= 1;
             if index.is_multiple_of(ITEMS_PER_PAGE) {
-                self.delete(RunRowKind::Items, StepRef::child(step, index / ITEMS_PER_PAGE));
+                self.delete(Key::step_items, StepRef::child(step, index / ITEMS_PER_PAGE));
             }
         }
-        self.put(RunRowKind::Step, step, &*parent);
+        self.put(Key::step, step, &*parent);
         Ok(true)
     }
 
@@ -113,7 +114,10 @@ impl Driver<'_, '_, '_> {
             return Ok(());
         }
         if std::mem::replace(&mut self.run.phase, Phase::Deleting) == Phase::Ended {
-            for key in self.list_keys().into_iter().chain(self.idempotency_row_key()) {
+            for key in self.list_keys() {
+                self.shard.rows.delete(key);
+            }
+            if let Some(key) = self.idempotency_row_key() {
                 self.shard.rows.delete(key);
             }
             self.forget_key()?;
@@ -121,20 +125,21 @@ impl Driver<'_, '_, '_> {
         while self.has_budget() {
             self.spend(1);
             if let Some(page) = self.run.history_pages.checked_sub(1) {
-                self.delete(RunRowKind::History, page);
+                self.delete(Key::run_history, page);
                 self.run.history_pages = page;
             } else if let Some(step) = self.run.loaded.checked_sub(1) {
                 let mut row = self.step(step)?;
                 if !self.reset_last_child(step, &mut row, false)? {
-                    [RunRowKind::StepDefinition, RunRowKind::Step, RunRowKind::Output]
-                        .into_iter()
-                        .for_each(|kind| self.delete(kind, step));
+                    self.delete(Key::step_definition, step);
+                    self.delete(Key::step, step);
+                    self.delete(Key::step_output, step);
                     self.run.loaded = step;
                 }
             } else {
-                [RunRowKind::Run, RunRowKind::Head, RunRowKind::Input, RunRowKind::Result]
-                    .into_iter()
-                    .for_each(|kind| self.delete(kind, 0));
+                self.shard.rows.delete(Key::run(self.shard.group, self.id));
+                self.delete(Key::run_head, 0);
+                self.delete(Key::run_input, 0);
+                self.delete(Key::run_output, 0);
                 self.set_expiry(None);
                 return self.shard.count_run(self.spec.owner, self.counted_bytes, 0);
             }

@@ -20,12 +20,12 @@
 
 use boomerang_core::{IdempotencyHash, Slot, TaskId};
 use boomerang_faults::Fault;
-use boomerang_schema::StoreError;
-use boomerang_schema::keys::Key;
-use boomerang_schema::keys::workflows::{RunKey, RunRowKind, app_key_list, hash_fields, list};
+use boomerang_schema::keys::workflows::{app_key_list, hash_fields, list};
+use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::workflows::{
     ConcurrencyLimitRow, Phase, Progress, RunKeyHolderRow, RunRow, StepDefinitionRow, ValueRow,
 };
+use boomerang_schema::{StoreError, table};
 use boomerang_workflow::StepState;
 use bytes::Bytes;
 
@@ -54,8 +54,7 @@ impl Shard<'_, '_> {
         hash: IdempotencyHash,
         reserve: Option<Slot>,
     ) -> Result<Option<RunReply>, StoreError> {
-        let holder: Option<RunKeyHolderRow> =
-            self.rows.get(&Key::run(self.group, &RunKey::KeyHolder(slot, hash)))?;
+        let holder = self.rows.get(&Key::run_idempotency(self.group, slot, hash))?;
         let existing_id = match holder.filter(|_| !Fault::SkipIdempotency.is_on()) {
             Some(RunKeyHolderRow(id)) => Some(id),
             None => self.idempotency_row(self.alias(hash, slot))?.map(|alias| alias.id),
@@ -141,8 +140,8 @@ impl Shard<'_, '_> {
             return Ok(RunReply::Rejected(RunRejection::OverQuota));
         }
         driver.add_stored_bytes(head.bytes + input.len() + driver.spec.tags.bytes());
-        driver.put(RunRowKind::Head, 0, &head);
-        driver.put(RunRowKind::Input, 0, &ValueRow(input));
+        driver.put(Key::run_head, 0, &head);
+        driver.put(Key::run_input, 0, &ValueRow(input));
         let replaced = driver.load(&step_definitions)?;
         replaced.map_or(Ok(RunReply::Done), |replaced| self.started_reply(id, false, replaced))
     }
@@ -188,7 +187,7 @@ impl Driver<'_, '_, '_> {
     /// last chunk, makes the run visible and returns whether it replaced the holder of its key.
     fn load(mut self, step_definitions: &[StepDefinitionRow]) -> Result<Option<bool>, StoreError> {
         for definition in step_definitions {
-            self.put(RunRowKind::StepDefinition, self.run.loaded, definition);
+            self.put(Key::step_definition, self.run.loaded, definition);
             self.add_stored_bytes(charged_bytes(definition));
             self.run.loaded += 1;
         }
@@ -217,23 +216,27 @@ impl Driver<'_, '_, '_> {
     }
 
     /// Row keys of the run's entries in the listings of its namespace, its workflow and its key.
-    pub fn list_keys(&self) -> Vec<Key> {
+    pub fn list_keys(&self) -> Vec<RowKey<table::ListedRun>> {
         let namespace = self.spec.owner.namespace;
         ["", self.spec.workflow.as_str()]
             .into_iter()
             .map(|name| list(namespace, name))
             .chain(self.spec.key.as_ref().map(|key| app_key_list(namespace, &key.text)))
-            .map(|hash| self.key(&RunKey::Listed(hash, self.id)))
+            .map(|hash| Key::listed_run(self.shard.group, hash, self.id))
             .collect()
     }
 
-    pub fn idempotency_row_key(&self) -> Option<Key> {
-        self.spec.idempotency.map(|hash| self.key(&RunKey::KeyHolder(self.id.slot(), hash)))
+    pub fn idempotency_row_key(&self) -> Option<RowKey<table::RunIdempotency>> {
+        self.spec
+            .idempotency
+            .map(|hash| Key::run_idempotency(self.shard.group, self.id.slot(), hash))
     }
 
-    fn concurrency_row(&self) -> Result<Option<(Key, ConcurrencyLimitRow)>, StoreError> {
+    fn concurrency_row(
+        &self,
+    ) -> Result<Option<(RowKey<table::RunConcurrency>, ConcurrencyLimitRow)>, StoreError> {
         let Some(concurrency) = &self.spec.concurrency_limit else { return Ok(None) };
-        let key = self.key(&RunKey::ConcurrencyLimit(concurrency.hash));
+        let key = Key::run_concurrency(self.shard.group, concurrency.hash);
         let row = self.shard.rows.get(&key)?.unwrap_or_default();
         Ok(Some((key, row)))
     }
@@ -275,7 +278,7 @@ impl Driver<'_, '_, '_> {
 
     fn admit_queued(
         &mut self,
-        key: Key,
+        key: RowKey<table::RunConcurrency>,
         mut concurrency: ConcurrencyLimitRow,
     ) -> Result<(), StoreError> {
         let free = concurrency.limit.saturating_sub(concurrency.running) as usize;

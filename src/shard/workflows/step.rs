@@ -7,7 +7,8 @@
 use boomerang_core::truncate_utf8;
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::workflows::{RunRowKind, StepRef};
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::workflows::StepRef;
 use boomerang_schema::rows::workflows::{Phase, StepDefinitionRow, StepRow, ValueRow};
 use boomerang_workflow::{NOTE_BYTES_MAX, OnFailure, Step, StepState};
 
@@ -34,7 +35,7 @@ impl Driver<'_, '_, '_> {
             }
         }
         if row != original {
-            self.put(RunRowKind::Step, step_ref, &row);
+            self.put(Key::step, step_ref, &row);
         }
         Ok(())
     }
@@ -50,16 +51,12 @@ impl Driver<'_, '_, '_> {
         // happened.
         if is_running && let Some(report) = row.report.take() {
             report.map_err(StepError::Failed)?;
-            let raw = self.value(RunRowKind::Output, step_ref)?;
+            let raw = self.value(Key::step_output, step_ref)?;
             let output = step.work[usize::from(row.work)].output(&raw)?;
             if !raw.is_empty() {
                 self.reserve_bytes(output.as_str().len())?;
                 self.add_stored_bytes(output.as_str().len());
-                self.put(
-                    RunRowKind::Output,
-                    step_ref,
-                    &ValueRow(output.as_str().to_owned().into()),
-                );
+                self.put(Key::step_output, step_ref, &ValueRow(output.as_str().to_owned().into()));
             }
             return Ok(self.end_step(step_ref, step, row, StepState::Succeeded, String::new())?);
         }
@@ -191,7 +188,7 @@ impl Driver<'_, '_, '_> {
         self.set_state(step_ref, row, state, reason);
         row.report = None;
         if state != StepState::Succeeded {
-            self.delete(RunRowKind::Output, step_ref);
+            self.delete(Key::step_output, step_ref);
         }
         if self.is_cleanup(step_ref.step) {
             self.end_compensation(step_ref, step, row);
@@ -238,7 +235,7 @@ impl Driver<'_, '_, '_> {
             successor.predecessors.add(row.state, definition.step.on_failure);
             successor.predecessors.blocked +=
                 u32::from(row.state == StepState::Omitted && row.predecessors.has_failure());
-            self.put(RunRowKind::Step, next, &successor);
+            self.put(Key::step, next, &successor);
             // Evaluate the successor only after all its predecessors have ended. A step with many
             // predecessors has a large definition, which would otherwise be read once per
             // predecessor.

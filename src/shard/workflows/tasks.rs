@@ -6,7 +6,8 @@ use boomerang_core::{
     Callback, Headers, InstantMs, Outcome, Policy, Protocol, Retry, Tags, TaskId,
 };
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::workflows::{RunRowKind, StepRef};
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::workflows::StepRef;
 use boomerang_schema::rows::workflows::{
     Delegation, StepRow, StepTask, ValueRow, Wait, WorkflowTaskKind,
 };
@@ -107,9 +108,9 @@ impl Shard<'_, '_> {
             let mut driver = Driver::open_existing(self, run)?;
             let row = driver.step(step_ref)?;
             if !row.is_stopping(task) {
-                driver.put(RunRowKind::Step, step_ref, &StepRow { link, reason, ..row });
+                driver.put(Key::step, step_ref, &StepRow { link, reason, ..row });
             } else if link.is_some() {
-                driver.put(RunRowKind::Step, step_ref, &StepRow { link, ..row });
+                driver.put(Key::step, step_ref, &StepRow { link, ..row });
             } else if driver.shard.remove_if_present(task)? {
                 // There is no job to wait for, and the queue may never accept one.
                 driver.run.active_steps -= 1;
@@ -129,11 +130,11 @@ impl Driver<'_, '_, '_> {
         }
         if row.report.is_none() {
             if let Some(output) = result.as_ref().ok().filter(|output| !output.is_empty()) {
-                self.put(RunRowKind::Output, step_ref, &ValueRow(output.clone()));
+                self.put(Key::step_output, step_ref, &ValueRow(output.clone()));
             }
             row.report = Some(result.map(drop));
         }
-        self.put(RunRowKind::Step, step_ref, &row);
+        self.put(Key::step, step_ref, &row);
         self.worklist.push_back(step_ref);
     }
 

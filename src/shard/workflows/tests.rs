@@ -12,16 +12,16 @@ use boomerang_core::{
     Slots,
 };
 use boomerang_faults::Fault;
-use boomerang_schema::StoreError;
-use boomerang_schema::codec::{self, Stored};
+use boomerang_schema::keys::Key;
 use boomerang_schema::keys::workflows::RunRowKind;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::overlay::{MemoryRows, Overlay, Rows, get_row};
+use boomerang_schema::overlay::{MemoryRows, Overlay, Rows};
 use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::workflows::{
-    ConcurrencyLimit, Phase, Progress, RunRow, StepRow, Summary, ValueRow, WorkflowTaskKind,
+    ConcurrencyLimit, Phase, Progress, StepRow, Summary, ValueRow, WorkflowTaskKind,
 };
-use boomerang_schema::rows::{PolicyRow, ShardMetaRow, UsageRow};
+use boomerang_schema::rows::{PolicyRow, Redacted, ShardMetaRow, UsageRow};
+use boomerang_schema::table::{self, StateKey, StateRow};
+use boomerang_schema::{StoreError, codec};
 use boomerang_seed::rounds;
 use boomerang_workflow::StepState::{Cancelled, Failed, Omitted, Ready, Skipped, Succeeded};
 use boomerang_workflow::{Budget, Document};
@@ -150,7 +150,7 @@ impl TestShard {
                 hash: KEY,
                 limit: rule.limit,
             }),
-            secret: vec![7],
+            secret: Redacted(vec![7]),
             step_count: head.head.step_count,
             compensations: head.head.compensations.clone(),
             finally: head.head.finally,
@@ -186,16 +186,21 @@ impl TestShard {
         self.start_with(definition, |_| {})
     }
 
-    fn row<T: Stored>(&self, kind: RunRowKind, id: TaskId, step_ref: StepRef) -> Option<T> {
-        get_row(&self.rows, &Key::run_row(GROUP, kind, id, step_ref)).unwrap()
+    fn row<K: StateRow>(
+        &self,
+        kind: RunRowKind<K>,
+        id: TaskId,
+        step_ref: StepRef,
+    ) -> Option<K::Value> {
+        kind(GROUP, id, step_ref).read(&self.rows).unwrap()
     }
 
     fn run(&self, id: TaskId) -> Progress {
-        self.row::<RunRow>(RunRowKind::Run, id, StepRef::default()).unwrap().progress
+        Key::run(GROUP, id).read(&self.rows).unwrap().unwrap().progress
     }
 
     fn usage(&self) -> UsageRow {
-        get_row(&self.rows, &Key::usage(GROUP, OWNER)).unwrap().unwrap_or_default()
+        Key::usage(GROUP, OWNER).read(&self.rows).unwrap().unwrap_or_default()
     }
 
     fn outcome(&self, id: TaskId) -> Option<StepState> {
@@ -206,7 +211,7 @@ impl TestShard {
         let steps = (0..self.run(id).loaded).map(StepRef::from);
         steps
             .map(|step_ref| {
-                self.row(RunRowKind::Step, id, step_ref).unwrap_or_else(|| StepRow::new(step_ref))
+                self.row(Key::step, id, step_ref).unwrap_or_else(|| StepRow::new(step_ref))
             })
             .collect()
     }
@@ -219,15 +224,8 @@ impl TestShard {
     fn due(&self) -> (Vec<Request>, Vec<Call>) {
         let mut wakes = Vec::new();
         let mut calls = Vec::new();
-        for (key, _) in self
-            .rows
-            .0
-            .range(Key::due_index_from(GROUP, 0)..Key::due_index_from(GROUP, self.now_ms + 1))
-            .take(64)
-        {
-            let Some((_, Parsed::DueIndex(_, id))) = parse_state(key.as_ref()) else {
-                panic!("{key:?}")
-            };
+        let mut due = table::DueIndex::range(GROUP).below(self.now_ms + 1);
+        for (table::DueIndex { id, .. }, _) in due.scan(&self.rows, 64).unwrap() {
             let found = crate::read_task(&self.rows, GROUP, id).unwrap().unwrap();
             let (task, cursor, payload) =
                 crate::read_payload(&self.rows, GROUP, id, found).unwrap().unwrap();
@@ -264,16 +262,16 @@ impl TestShard {
 
     fn assert_pruned_after_retention(&mut self, ids: &[TaskId]) {
         for key in self.rows.0.keys() {
-            let (_, parsed) = parse_state(key.as_ref()).unwrap();
+            let (_, parsed) = StateKey::parse(key.as_ref()).unwrap();
             assert!(
-                matches!(parsed, Parsed::Usage(_)) || parsed.slot() == Some(Slot(0)),
+                matches!(parsed, StateKey::Usage(_)) || parsed.slot() == Some(Slot(0)),
                 "{key:?} should belong to slot 0, so that it migrates with the run"
             );
         }
         assert_eq!(self.meta.active_runs, 0, "every run has ended");
         self.now_ms += RETENTION_MS;
         for &id in ids {
-            while self.row::<RunRow>(RunRowKind::Run, id, StepRef::default()).is_some() {
+            while Key::run(GROUP, id).read(&self.rows).unwrap().is_some() {
                 assert!(
                     self.run(id).expiry_ms.is_some(),
                     "the run should have an expiry time: {:?}",
@@ -282,7 +280,8 @@ impl TestShard {
                 self.request(RunRequest::Prune(id));
             }
         }
-        let remaining: Vec<_> = self.rows.0.keys().map(|key| parse_state(key.as_ref())).collect();
+        let remaining: Vec<_> =
+            self.rows.0.keys().map(|key| StateKey::parse(key.as_ref())).collect();
         assert!(
             remaining.is_empty() && self.meta.pending == 0,
             "no rows should remain after pruning: {remaining:?}"
@@ -620,7 +619,7 @@ fn wide_fan_out_is_cancelled_retried_and_gathered_incrementally() {
     );
     shard.control(id, retry_from(None));
     assert_eq!(shard.run_until_idle(&[]).len(), 1_000);
-    let ValueRow(output) = shard.row(RunRowKind::Result, id, StepRef::default()).unwrap();
+    let ValueRow(output) = shard.row(Key::run_output, id, StepRef::default()).unwrap();
     let names: Value = (0..1_000).map(|index| format!("e[{index}]")).collect();
     assert_eq!(output, names.to_string());
     shard.assert_pruned_after_retention(&[id]);
@@ -769,7 +768,7 @@ fn timers_fire_when_due_and_early_signal_is_buffered() {
         (vec![Succeeded, Succeeded, Failed, Cancelled], Some(Failed))
     );
     assert_eq!(
-        shard.row(RunRowKind::Output, id, StepRef::from(1)),
+        shard.row(Key::step_output, id, StepRef::from(1)),
         Some(ValueRow("1".into())),
         "the first signal must win"
     );
@@ -922,7 +921,7 @@ fn run_usage_and_active_count_migrate_with_the_slot() {
         .rows
         .0
         .iter()
-        .filter(|(key, _)| parse_state(key.as_ref()).unwrap().1.slot().is_some());
+        .filter(|(key, _)| StateKey::parse(key.as_ref()).unwrap().1.slot().is_some());
     let rows: Vec<(Bytes, Bytes)> = migrating
         .map(|(key, value)| {
             (Bytes::copy_from_slice(key.as_ref()).slice(2..), Bytes::copy_from_slice(value))
@@ -935,7 +934,7 @@ fn run_usage_and_active_count_migrate_with_the_slot() {
         .rows
         .0
         .iter()
-        .filter(|(key, _)| matches!(parse_state(key.as_ref()), Some((_, Parsed::Policy(_)))))
+        .filter(|(key, _)| matches!(StateKey::parse(key.as_ref()), Some((_, StateKey::Policy(_)))))
         .map(|(_, value)| codec::decode::<PolicyRow>(value).unwrap().policy)
         .collect();
     target.apply(vec![step(MigrationStep::Import { policies, rows }); 2]);

@@ -2,9 +2,10 @@
 //! clients see. Rows used: waiting step, run list entry.
 
 use boomerang_core::InstantMs;
-use boomerang_schema::keys::Key;
-use boomerang_schema::keys::workflows::{RunKey, StepRef, approval_list};
+use boomerang_schema::keys::workflows::{StepRef, approval_list};
+use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::workflows::{Phase, Progress, StepRow, Wait};
+use boomerang_schema::table;
 use boomerang_wire::proto::run::State;
 use boomerang_workflow::StepState;
 
@@ -36,7 +37,7 @@ impl Driver<'_, '_, '_> {
         row.wait = Some(wait);
         self.run.waits.steps += 1;
         self.run.waits.with_timeout += u32::from(row.timer_task.is_some());
-        let key = self.key(&RunKey::WaitingStep(self.id, step_ref));
+        let key = Key::waiting_step(self.shard.group, self.id, step_ref);
         self.shard.rows.put(key, &());
         if wait == Wait::Approval {
             self.run.waits.approvals += 1;
@@ -52,7 +53,7 @@ impl Driver<'_, '_, '_> {
         let Some(wait) = row.wait.take() else { return };
         self.run.waits.steps -= 1;
         self.run.waits.with_timeout -= u32::from(row.timer_task.is_some());
-        let key = self.key(&RunKey::WaitingStep(self.id, step_ref));
+        let key = Key::waiting_step(self.shard.group, self.id, step_ref);
         self.shard.rows.delete(key);
         if wait == Wait::Approval {
             self.run.waits.approvals -= 1;
@@ -63,7 +64,7 @@ impl Driver<'_, '_, '_> {
         }
     }
 
-    fn approval_list_key(&self) -> Key {
-        self.key(&RunKey::Listed(approval_list(self.spec.owner.namespace), self.id))
+    fn approval_list_key(&self) -> RowKey<table::ListedRun> {
+        Key::listed_run(self.shard.group, approval_list(self.spec.owner.namespace), self.id)
     }
 }

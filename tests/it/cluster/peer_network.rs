@@ -25,7 +25,7 @@ use boomerang_raft::network::ReplicaClient;
 use boomerang_raft::peer_credentials::{PeerCredentials, incoming};
 use boomerang_raft::peer_secret::ClusterSecret;
 use boomerang_raft::types::{
-    Command, LogId, Membership, MembershipRow, TypeConfig, Vote, decode_entry, log_id, term_of,
+    Command, LogId, Membership, TypeConfig, Vote, decode_entry, log_id, term_of, to_membership_row,
     vote,
 };
 use boomerang_raft::{
@@ -870,7 +870,7 @@ impl ForgedSnapshot {
             to: Some(address(GROUP, to)),
             vote: Some(to_peer_vote(&metrics.vote)),
             last_log_id: metrics.last_applied.as_ref().map(to_peer_id),
-            membership: codec::encode(Format::OLDEST, &MembershipRow::from(membership)).into(),
+            membership: codec::encode(Format::OLDEST, &to_membership_row(membership)).into(),
             membership_log_id: metrics.membership_config.log_id().as_ref().map(to_peer_id),
         };
         Self { header, rows: from.rows(GROUP) }

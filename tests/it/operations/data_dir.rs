@@ -233,7 +233,7 @@ fn inspect_shows_stopped_node_without_modifying_it() {
     node.admin().add_client("orders", "127.0.0.1:1", None);
     let mut client = Client::login(node.started.tcp, "orders", &password_of("orders"));
     let (task, due_ms) = client.register_once(b"open sesame", LATER_MS);
-    let (other_task, _) = client.register_once(b"another", LATER_MS);
+    client.register_once(b"another", LATER_MS);
     let (cancelled, _) = client.register_once(b"cancelled", LATER_MS);
     assert_eq!(client.cancel(&cancelled).status, OK);
     node.kill();
@@ -244,9 +244,7 @@ fn inspect_shows_stopped_node_without_modifying_it() {
     let report = inspect_json(&dir, &[]);
     let to_apply: u64 = report.groups().map(|group| number(&group["to_apply"])).sum();
     assert!(to_apply > 0 && number(&report.0["tasks"]) < 2, "{:?}", report.0);
-    let output = inspect(&dir, &["--task", &task]);
-    assert_eq!(output.code, Some(0), "{}", output.stderr);
-    assert!(output.stdout.contains(" create (not applied yet)"), "{}", output.stdout);
+
     assert_eq!(contents(&dir), before);
 
     node.restart();
@@ -299,7 +297,7 @@ fn inspect_shows_stopped_node_without_modifying_it() {
     }
     let rows = text(&["--rows"]);
     assert_eq!(
-        rows.lines().filter(|line| line.starts_with("state") && line.contains(" task 0")).count(),
+        rows.lines().filter(|line| line.starts_with("state") && line.contains(" task id=")).count(),
         2,
         "{rows}"
     );
@@ -308,20 +306,20 @@ fn inspect_shows_stopped_node_without_modifying_it() {
     let lines: Vec<serde_json::Value> =
         as_json.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert!(
-        lines.iter().any(|line| line["row"] == format!("task {task}") && line["family"] == "state"),
+        lines
+            .iter()
+            .any(|line| line["row"] == format!("task id={task}") && line["family"] == "state"),
         "{as_json}"
     );
-    let task_details = text(&["--task", &task]);
     for expected in [
-        &format!(" task {task} client=orders"),
-        &format!(" due-index {due_ms} {task}"),
-        " policy ",
+        &format!(" task id={task} TaskRow"),
+        &format!(" due_index due_ms={due_ms} id={task}"),
+        " policy id=",
         "open sesame",
     ] {
-        assert!(task_details.contains(expected), "{expected} not found in:\n{task_details}");
+        assert!(rows.contains(expected), "{expected} not found in:\n{rows}");
     }
-    assert!(!task_details.contains(&other_task), "{task_details}");
-    for stdout in [summary, shard_details, rows, as_json, task_details] {
+    for stdout in [summary, shard_details, rows, as_json] {
         assert!(!stdout.contains("argon2") && !stdout.contains(ADMIN_PASSWORD), "{stdout}");
     }
     assert_eq!(contents(&dir), before, "inspect modified the directory");
@@ -354,7 +352,7 @@ fn inspect_errors_explain_cause_and_fix() {
         path
     };
     let identity = std::fs::read_to_string(dir.join("boomerang.json")).unwrap();
-    let task_id_in_slot = |slot: u16| format!("01a1fcdf-d301-7{slot:03x}-838b-2ee828ed8c5d");
+
     let thesis = create_dir_with("thesis", &[("thesis.tex", "years of work")]);
     let before = contents(temp.path());
     let suggestion = format!("did you mean {}?", dir.display());
@@ -391,22 +389,8 @@ fn inspect_errors_explain_cause_and_fix() {
         (create_dir_with("begun", &[("boomerang.json", &identity)]), vec![], 1, "has no database"),
         (dir.clone(), vec!["--shard", "2"], 1, "it contains shards system, 0, 1"),
         (dir.clone(), vec!["--shard", "2", "--rows"], 1, "it contains shards system, 0, 1"),
-        (
-            dir.clone(),
-            vec!["--task", &task_id_in_slot(2_048)],
-            1,
-            "no row or log entry of shard 1 refers to it",
-        ),
-        (
-            dir.clone(),
-            vec!["--task", &task_id_in_slot(2_047)],
-            1,
-            "no row or log entry of shard 0 refers to it",
-        ),
         (dir.clone(), vec!["--shard", "many"], 2, "--shard"),
         (dir.clone(), vec!["--shard", "4096"], 2, "0 to 4095"),
-        (dir.clone(), vec!["--task", "nonsense"], 2, "is not a UUID"),
-        (dir.clone(), vec!["--task", &task_id_in_slot(0), "--rows"], 2, "--rows"),
     ] {
         let output = inspect(&path, &flags);
         assert_eq!(
@@ -438,7 +422,12 @@ fn inspect_reports_corruption() {
         let meta = Key::shard_meta(GroupId(1));
         let client = Key::client("admin");
         let truncated = store.get_state(&client).unwrap().unwrap()[..40].to_vec();
-        store.write_state([(meta, Write::Put(vec![99])), (client, Write::Put(truncated))]).unwrap();
+        store
+            .write_state([
+                (meta.into(), Write::Put(vec![99])),
+                (client.into(), Write::Put(truncated)),
+            ])
+            .unwrap();
         let system_shard = GroupId::SYSTEM;
         let from = Key::log_entry(system_shard, 0);
         let until = Key::log_end(system_shard);
@@ -446,8 +435,8 @@ fn inspect_reports_corruption() {
         let last = rows.len() as u64 - 1;
         assert!(last > 1, "the log needs an entry between its first and last");
         let deletion = LogWrite::DeleteRange(
-            Key::log_entry(system_shard, 1),
-            Key::log_entry(system_shard, last),
+            Key::log_entry(system_shard, 1).into(),
+            Key::log_entry(system_shard, last).into(),
         );
         store.write_log(vec![deletion]).unwrap();
         store.flush_state(true).unwrap();
@@ -461,8 +450,8 @@ fn inspect_reports_corruption() {
         output.stderr
     );
     for expected in [
-        "state shard=system client \"admin\" ? a client is corrupt",
-        "state shard=0 meta ? shard meta is corrupt: format 99 is unknown",
+        "state shard=system client name=\"admin\" ? ClientRow is corrupt",
+        "state shard=0 shard_meta ? ShardMetaRow is corrupt: format 99 is unknown",
         &format!("log   shard=system entries 1 to {} ? they are missing", last - 1),
     ] {
         assert!(output.stdout.contains(expected), "{expected} not found in:\n{}", output.stdout);

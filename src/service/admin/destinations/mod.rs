@@ -13,10 +13,10 @@ use boomerang_core::{
     PermissionExtent, Protocol, Secret,
 };
 use boomerang_dispatch::propose::Proposal;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::StoreError;
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::rows::destinations::DestinationRow;
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::table;
 use boomerang_shard::{AdminAction, Administer, DestinationChange, Reply, Request};
 use boomerang_wire::convert::method_from;
 use boomerang_wire::problems::Code;
@@ -28,7 +28,6 @@ use boomerang_wire::proto::{
 use prost::Message;
 use url::Url;
 
-use super::scan_page;
 use crate::Service;
 use crate::audit::caller_entry;
 use crate::auth::sessions::Session;
@@ -439,14 +438,9 @@ fn scan(
     namespace: NamespaceId,
     is_included: impl Fn(&DestinationRow) -> bool,
 ) -> Result<Vec<Destination>, StoreError> {
-    let decode = |key: &[u8], value: &[u8]| {
-        let Some((_, Parsed::Destination(_, name))) = parse_state(key) else {
-            return Err(StoreError::corrupt("a destination", "invalid row key"));
-        };
-        let row: DestinationRow = codec::decode(value)?;
-        Ok(is_included(&row).then(|| to_proto(&name, &row)))
-    };
-    Ok(scan_page(node, Key::destination_range(namespace), usize::MAX, decode)?.0)
+    let rows = table::Destination::range().namespace(namespace).all_rows(&node.store)?;
+    let included = rows.iter().filter(|(_, row)| is_included(row));
+    Ok(included.map(|(key, row)| to_proto(&key.name, row)).collect())
 }
 
 fn to_proto(name: &DestinationName, row: &DestinationRow) -> Destination {

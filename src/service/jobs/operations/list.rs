@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use boomerang_core::{GroupId, JobState, Partition, Permission, QueueName, TaskId};
+use boomerang_core::{GroupId, JobState, NamespaceId, Partition, Permission, QueueName, TaskId};
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::jobs::{JobKey, JobPrefix, inverted};
+use boomerang_schema::keys::jobs::inverted;
 use boomerang_schema::rows::jobs::{JobRow, KeyHolderRow, KeyKind, PartitionRow};
+use boomerang_schema::table;
 use boomerang_wire::proto::{Job, ListJobsRequest, ListJobsResponse, job};
 use prost::Message;
 
@@ -16,7 +17,6 @@ use crate::auth::sessions::Session;
 use crate::jobs::read::{
     correlation_id, is_visible, job_to_proto, may_control, read_inputs, state_to_proto,
 };
-use crate::jobs::state::{read, scan};
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::{ITEM_OVERHEAD_BYTES, collect, page_budget};
@@ -73,7 +73,7 @@ pub(crate) fn read_part(
         // so skip a repeated position.
         if part.resume_after.as_ref() != Some(&position)
             && let Some(job) =
-                read(&node.store, group, &JobKey::Job(id))?.filter(|job| is_visible(session, job))
+                Key::job(group, id).read(&node.store)?.filter(|job| is_visible(session, job))
             && client.is_none_or(|client| client.contains(job.owner))
             && task.is_none_or(|task| job.spec.task == Some(task))
             && labels.iter().all(|label| label.matches(&job.spec.tags))
@@ -108,15 +108,14 @@ fn partitions(
     groups: &[GroupId],
 ) -> Result<Partitions, Problem> {
     let queue: Option<QueueName> = (!queue.is_empty()).then(|| queue.parse()).transpose()?;
-    let prefix = JobPrefix::Partitions(Some(session.caller.owner.namespace));
+
     let mut found = Partitions::new();
     for &group in groups {
         let owned_slots = node.proposer.slots().owned(group)?;
-        for (key, row) in
-            scan::<PartitionRow>(&node.store, &Key::job_range(group, prefix), usize::MAX)?
-        {
-            if let JobKey::Partition(partition) = key
-                && owned_slots.contains(partition.slot)
+        let range =
+            table::QueuePartition::range(group).with::<NamespaceId>(session.caller.owner.namespace);
+        for (table::QueuePartition { partition }, row) in range.all_rows(&node.store)? {
+            if owned_slots.contains(partition.slot)
                 && queue.as_ref().is_none_or(|queue| *queue == row.queue)
             {
                 found.insert(partition, (group, row));
@@ -138,8 +137,8 @@ fn candidates<'a>(
     if let Some(key) = KeyKind::Idempotency.hash_key(&request.idempotency_key) {
         let mut found = BTreeMap::new();
         for (partition, (group, _)) in partitions {
-            let range = Key::job_range(*group, JobPrefix::KeyHolders(*partition, key));
-            for (_, KeyHolderRow(id)) in scan(&node.store, &range, SCANNED_JOBS_MAX)? {
+            let mut range = table::JobIdempotency::range(*group).partition(*partition).hash(key);
+            for (_, KeyHolderRow(id)) in range.scan(&node.store, SCANNED_JOBS_MAX)? {
                 found.insert(inverted(id.as_bytes()).to_vec(), (*group, id));
             }
             if found.len() >= SCANNED_JOBS_MAX {
@@ -153,14 +152,9 @@ fn candidates<'a>(
     let mut ranges = Vec::new();
     let key = KeyKind::Application.hash_key(&request.key);
     for (partition, (group, row)) in partitions {
-        let range = |prefix: JobPrefix| ShardRange {
-            group: *group,
-            prefix: Key::job_range(*group, prefix).0,
-            from: IndexPosition::new(),
-            until: None,
-        };
         if let Some(key) = key {
-            ranges.push(range(JobPrefix::ByKey(*partition, key)));
+            let by_key = table::JobByKey::range(*group).partition(*partition).hash(key);
+            ranges.push(ShardRange::all(*group, by_key));
             continue;
         }
         // A state that has no jobs is normally skipped. It is scanned anyway if the request lists
@@ -173,7 +167,8 @@ fn candidates<'a>(
                 && (row.counts[state as usize] > 0
                     || has_unfinished && request.state() == job::State::Any)
             {
-                ranges.push(range(JobPrefix::ByState(*partition, state)));
+                let by_state = table::JobByState::range(*group).partition(*partition).state(state);
+                ranges.push(ShardRange::all(*group, by_state));
             }
         }
     }

@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use boomerang_core::{GroupId, NamespaceId};
-use boomerang_schema::keys::Key;
-use boomerang_schema::keys::jobs::{JobKey, JobPrefix};
+use boomerang_core::NamespaceId;
 use boomerang_schema::rows::jobs::QueueRow;
+use boomerang_schema::table;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{ListQueuesRequest, ListQueuesResponse};
 use futures::future::join_all;
@@ -13,7 +12,6 @@ use futures::future::join_all;
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::queues::{Queue, refresh};
-use crate::jobs::state::scan;
 use crate::node::Node;
 use crate::problem::Problem;
 
@@ -47,14 +45,12 @@ fn matching_queues(node: &Node, namespace: NamespaceId, name: &str) -> Result<Ve
     if !name.is_empty() {
         return Ok(vec![Queue::existing(node, namespace, &name.parse()?)?]);
     }
-    let rows = scan(
-        &node.store,
-        &Key::job_range(GroupId::SYSTEM, JobPrefix::Queues(namespace)),
-        usize::MAX,
-    )?;
-    let queue = |(key, QueueRow { settings, version })| match key {
-        JobKey::Queue(namespace, name) => Some(Queue { namespace, name, settings, version }),
-        _ => None,
+    let rows = table::Queue::range().namespace(namespace).all_rows(&node.store)?;
+    let queue = |(table::Queue { namespace, name }, QueueRow { settings, version })| Queue {
+        namespace,
+        name,
+        settings,
+        version,
     };
-    Ok(rows.into_iter().filter_map(queue).collect())
+    Ok(rows.into_iter().map(queue).collect())
 }

@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use boomerang_core::{GroupId, WorkerId};
-use boomerang_schema::keys::Key;
-use boomerang_schema::keys::jobs::{JobKey, JobPrefix};
+use boomerang_core::WorkerId;
 use boomerang_schema::rows::jobs::{Drain, WorkerRow};
+use boomerang_schema::table;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{ListWorkersRequest, ListWorkersResponse};
@@ -14,7 +13,7 @@ use prost::Message;
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::common::page_limit;
-use crate::jobs::state::scan;
+
 use crate::jobs::workers::{read_worker, resources_to_proto, state};
 use crate::node::Node;
 use crate::problem::Problem;
@@ -45,14 +44,12 @@ fn list_page(
             .push(to_proto(&id, read_worker(&node.store, namespace, &id)?.ok_or_else(not_found)?));
         return Ok(page);
     }
-    let (from, until) = Key::job_range(GroupId::SYSTEM, JobPrefix::Workers(Some(namespace)));
+    let mut range = table::Worker::range().namespace(namespace);
+    range.from = range.from.join(request.next_token.as_bytes());
     let limit = page_limit(request.limit);
     let mut bytes = 0;
-    for (key, row) in
-        scan(&node.store, &(from.join(request.next_token.as_bytes()), until), limit + 1)?
-    {
-        let JobKey::Worker(_, id) = key else { continue };
-        let worker = to_proto(&id, row);
+    for (key, row) in range.scan(&node.store, limit + 1)? {
+        let worker = to_proto(&key.id, row);
         bytes += ITEM_OVERHEAD_BYTES + worker.encoded_len();
         if page.workers.len() == limit || bytes > page_bytes(node) && !page.workers.is_empty() {
             page.next_token = worker.worker_id;

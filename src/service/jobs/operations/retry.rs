@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use boomerang_core::{AccessScope, Permission, TaskId};
-use boomerang_schema::keys::jobs::JobKey;
-use boomerang_schema::rows::jobs::JobRow;
+use boomerang_schema::keys::Key;
 use boomerang_shard::jobs::JobRequest;
 use boomerang_wire::proto::job::State;
 use boomerang_wire::proto::{RetryJobRequest, RetryJobResponse};
@@ -12,7 +11,6 @@ use boomerang_wire::proto::{RetryJobRequest, RetryJobResponse};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::read::{change_job, job_id};
-use crate::jobs::state::read;
 use crate::operation::Respond;
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
@@ -47,8 +45,7 @@ async fn reserve_quota(
     access_scope: AccessScope,
 ) -> Result<(TaskId, QuotaReservation), Problem> {
     let id = job_id(id)?;
-    let job: Option<JobRow> =
-        read(&service.node.store, service.node.slots().group_of(id.slot()), &JobKey::Job(id))?;
+    let job = Key::job(service.node.slots().group_of(id.slot()), id).read(&service.node.store)?;
     let Some(job) = job.filter(|job| access_scope.contains(job.owner)) else {
         return Ok((id, QuotaReservation::unlimited()));
     };

@@ -1,7 +1,7 @@
 //! Tests of due times, keys and waiting steps.
 
-use boomerang_schema::keys::workflows::RunKey;
 use boomerang_schema::rows::workflows::{AppKey, OnConflict};
+use boomerang_schema::table::StateKey;
 use boomerang_wire::proto::run::State;
 
 use super::*;
@@ -182,9 +182,8 @@ fn run_is_waiting_only_while_no_step_executes() {
     assert_eq!(shard.client_state(id), State::Running);
     shard.run_until_idle(&[]);
     assert_eq!(shard.client_state(id), State::Waiting);
-    let is_waiting_step = |key: &&Key| {
-        matches!(parse_state(key.as_ref()), Some((_, Parsed::Run(RunKey::WaitingStep(..)))))
-    };
+    let is_waiting_step =
+        |key: &&Key| matches!(StateKey::parse(key.as_ref()), Some((_, StateKey::WaitingStep(_))));
     assert_eq!(shard.rows.0.keys().filter(is_waiting_step).count(), 3);
     shard.control(id, cancel());
     shard.assert_pruned_after_retention(&[id]);

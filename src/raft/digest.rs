@@ -98,7 +98,7 @@ pub fn digest_range(
 }
 
 /// Builds a digest incrementally. Rows must be added in key order.
-pub(super) struct Digester {
+pub struct Digester {
     applied_key: Key,
     digest: Digest,
     hash: Sha256,
@@ -107,7 +107,7 @@ pub(super) struct Digester {
 impl Digester {
     pub fn new(group: GroupId) -> Self {
         let digest = Digest { applied: None, rows: 0, hash: [0; 32] };
-        Self { applied_key: Key::applied(group), digest, hash: Sha256::new() }
+        Self { applied_key: Key::applied(group).into(), digest, hash: Sha256::new() }
     }
 
     pub fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
@@ -132,12 +132,23 @@ impl Digester {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_core::NamespaceId;
+    use boomerang_schema::format::Format;
     use boomerang_schema::overlay::Write;
-    use boomerang_schema::rows::{DueIndexRow, ShardMetaRow};
 
     use super::*;
-    use crate::inspect::tests::{GROUP, fill, id, put};
+
+    const GROUP: GroupId = GroupId(1);
+
+    fn put(store: &Store, key: impl Into<Key>, value: &impl codec::Stored) {
+        store
+            .write_state([(key.into(), Write::Put(codec::encode(Format::NEWEST, value)))])
+            .unwrap();
+    }
+
+    fn fill(store: &Store) {
+        put(store, Key::applied(GROUP), &Applied { term: 1, index: 3 });
+        put(store, Key::shard_meta(GROUP), &1u64);
+    }
 
     #[test]
     fn digest_covers_only_its_own_group() {
@@ -146,7 +157,7 @@ mod tests {
         fill(&store);
         let before = digest(&store, GROUP).unwrap();
         assert_eq!(before.applied, Some(Applied { term: 1, index: 3 }));
-        put(&store, Key::shard_meta(GroupId(2)), &ShardMetaRow::default());
+        put(&store, Key::shard_meta(GroupId(2)), &1u64);
         put(&store, Key::client("other"), &7u64);
         assert_eq!(digest(&store, GROUP).unwrap(), before);
         put(&store, Key::applied(GROUP), &Applied { term: 2, index: 4 });
@@ -155,19 +166,7 @@ mod tests {
             before.hash,
             "the last applied entry must not affect the hash"
         );
-        put(
-            &store,
-            Key::due_index(GROUP, 5, id()),
-            &DueIndexRow {
-                occurrence: 1,
-                attempt: 3,
-                recurring: false,
-                namespace: NamespaceId::DEFAULT,
-                client: boomerang_core::ClientNumber::default(),
-                subqueue: 0,
-                is_parked: false,
-            },
-        );
+        put(&store, Key::shard_meta(GROUP), &2u64);
         assert_ne!(digest(&store, GROUP).unwrap().hash, before.hash);
     }
 

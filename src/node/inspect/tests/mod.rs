@@ -11,14 +11,14 @@ use boomerang_core::{
     Failure, FailureClass, Grants, GroupId, Headers, IdempotencyHash, NamespaceId, Outcome, Owner,
     Policy, Protocol, Quota, Recurrence, Retry, Secret, ShardId, Slot, SlotMove, Tags, TaskId,
 };
+use boomerang_raft::types::{Command, LogEntry, Member, Membership, encode_entry, log_id};
 use boomerang_schema::codec;
-use boomerang_schema::codec::Stored;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::parking::DestinationId;
-use boomerang_schema::keys::{HistoryId, Key, TagKind, parse_state};
-use boomerang_schema::overlay::Write as StateWrite;
+use boomerang_schema::keys::{HistoryId, Key, RowKey, TagKind};
 use boomerang_schema::rows::destinations::DestinationRow;
 use boomerang_schema::rows::logouts::LogoutsRow;
+use boomerang_schema::rows::raft::VoteRow;
 use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
 use boomerang_schema::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkAction, BulkChange, BulkProgress,
@@ -26,10 +26,11 @@ use boomerang_schema::rows::{
     CursorRow, DeadLetterRow, DueIndexRow, EndedTask, FailedAttempt, FinishedTask, HistoryRow,
     HistoryUseRow, IdempotencyRow, LabelUseRow, MigrationRow, NamespaceRow, OccurrenceEnd,
     OwnedRow, Parking, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow,
-    Schedule, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, TaskKeyRow, TaskKind, TaskRow,
-    UsageRow,
+    Redacted, Schedule, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, TaskKeyRow, TaskKind,
+    TaskRow, UsageRow,
 };
 use boomerang_schema::sealing::{KeyFingerprint, WrappedKey};
+use boomerang_schema::table::{StateKey, StateRow};
 use boomerang_shard::{
     AdminAction, Administer, AuditBatch, Backfill, Batch, BulkStep, Cancel, CatchUp, Change,
     Create, Detach, DispatchStatus, DueIndexProbe, Edit, Idempotency, InFlightAttempt,
@@ -40,8 +41,6 @@ use boomerang_shard::{
 use boomerang_store::{LogWrite, Store};
 use bytes::Bytes;
 use openraft::entry::{Entry, EntryPayload};
-
-use crate::types::{Command, LogEntry, Member, Membership, Vote, VoteRow, encode_entry, log_id};
 
 pub const GROUP: GroupId = GroupId(1);
 
@@ -59,8 +58,8 @@ pub fn id() -> TaskId {
     TaskId::new(1_700_000_000_000, Slot(0), 7)
 }
 
-pub fn put(store: &Store, key: Key, value: &impl Stored) {
-    store.write_state([(key, StateWrite::Put(codec::encode(Format::NEWEST, value)))]).unwrap();
+pub fn put<K: StateRow>(store: &Store, key: RowKey<K>, value: &K::Value) {
+    store.write_state([key.put(Format::NEWEST, value)]).unwrap();
 }
 
 /// One request of each kind, except for jobs, workflows and timetables.
@@ -486,7 +485,7 @@ pub fn fill(store: &Store) {
         })),
     };
     let history_id = HistoryId { task: id(), occurrence: 0, ended_ms: 4 };
-    put(store, Key::history(GROUP, owner.namespace, history_id), &history);
+    put(store, Key::history(GROUP, history_id.ended_ms, owner.namespace, history_id), &history);
     put(store, Key::policy(GROUP, policy().id()), &PolicyRow { policy: policy(), tasks: 1 });
     let payload_id = PayloadId { task: id(), version: 2 };
     put(store, Key::payload(GROUP, payload_id), &PayloadRow(payload));
@@ -547,7 +546,7 @@ pub fn fill(store: &Store) {
     };
     let row = ClientRow {
         number: ClientNumber(2),
-        password_hash: "$argon2id$secret".into(),
+        password_hash: Redacted("$argon2id$secret".into()),
         grants: Grants::administrator(),
         policy: Some(with_secrets),
         limits: ClientLimits::default(),
@@ -558,13 +557,13 @@ pub fn fill(store: &Store) {
     let row = ApiKeyRow {
         client,
         label: "ci".into(),
-        secret_hash: [7; 32],
+        secret_hash: Redacted([7; 32]),
         since_ms: 1,
         expires_ms: None,
         used_ms: 0,
     };
     put(store, Key::api_key("k1"), &row);
-    let secret = b"swordfish".to_vec();
+    let secret = Redacted(b"swordfish".to_vec());
     put(
         store,
         Key::access_meta(),
@@ -607,18 +606,18 @@ pub fn fill(store: &Store) {
     for (index, payload) in (1..).zip(payloads) {
         let entry: LogEntry = Entry { log_id: log_id(1, index), payload };
         store
-            .write_log(vec![LogWrite::Put(Key::log_entry(GROUP, index), encode_entry(&entry))])
+            .write_log(vec![LogWrite::Put(
+                Key::log_entry(GROUP, index).into(),
+                encode_entry(&entry),
+            )])
             .unwrap();
     }
-    let vote = VoteRow::from(&Vote::new(3, 1));
+    let vote = VoteRow { term: 3, voted_for: 1, committed: false };
     store
         .write_log(vec![
-            LogWrite::Put(Key::log_vote(GROUP), codec::encode(Format::NEWEST, &vote)),
-            LogWrite::Put(
-                Key::log_purged(GROUP),
-                codec::encode(Format::NEWEST, &Applied { term: 1, index: 0 }),
-            ),
-            LogWrite::Put(Key::log_replica(GROUP), codec::encode(Format::NEWEST, &1u64)),
+            LogWrite::put(Key::log_vote(GROUP), Format::NEWEST, &vote),
+            LogWrite::put(Key::log_purged(GROUP), Format::NEWEST, &Applied { term: 1, index: 0 }),
+            LogWrite::put(Key::log_replica(GROUP), Format::NEWEST, &1u64),
         ])
         .unwrap();
 }
@@ -632,6 +631,6 @@ fn job_and_workflow_rows_are_decoded() {
         let (key, value) = line.split_once(' ').unwrap();
         let [key, value] =
             [key, value].map(|hex| data_encoding::HEXLOWER.decode(hex.as_bytes()).unwrap());
-        super::rows::decode_state(&parse_state(&key).unwrap().1, &value).unwrap();
+        StateKey::parse(&key).unwrap().1.decode(&value).unwrap();
     }
 }

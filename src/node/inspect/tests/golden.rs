@@ -3,13 +3,13 @@
 use std::fmt::Write;
 
 use boomerang_schema::codec::assert_golden;
-use boomerang_schema::keys::{Key, parse_log, parse_state};
+use boomerang_schema::keys::Key;
 use boomerang_store::engine::ColumnFamily;
 use boomerang_store::memory::MemoryDisk;
 use data_encoding::HEXLOWER;
 
 use super::{feed_samples, fill, schedule_samples};
-use crate::inspect::rows::{decode_log, decode_state};
+use crate::inspect::line::Line;
 
 #[test]
 fn encoding_is_unchanged() {
@@ -21,15 +21,10 @@ fn encoding_is_unchanged() {
     for family in [ColumnFamily::State, ColumnFamily::Log] {
         let mut rows = store.pin(family, &Key::first(), None);
         while let Some((key, value)) = rows.next().unwrap() {
-            match family {
-                ColumnFamily::State => {
-                    drop(decode_state(&parse_state(key).unwrap().1, value).unwrap())
-                }
-                ColumnFamily::Log => drop(decode_log(&parse_log(key).unwrap().1, value).unwrap()),
-            }
+            assert!(!Line::new(family, key, value).is_corrupt());
             writeln!(text, "{family:?} {} {}", HEXLOWER.encode(key), HEXLOWER.encode(value))
                 .unwrap();
         }
     }
-    assert_golden(concat!(env!("CARGO_MANIFEST_DIR"), "/inspect/tests/golden.txt"), &text);
+    assert_golden(concat!(env!("CARGO_MANIFEST_DIR"), "/src/node/inspect/tests/golden.txt"), &text);
 }

@@ -2,9 +2,8 @@
 
 use boomerang_core::timetable::{Dates, Every, Overlap, Timetable};
 use boomerang_core::{AccessScope, GroupId, NamespaceId};
-use boomerang_schema::keys::calendar::CalendarKey;
+use boomerang_raft::types::{Command, LogEntry, encode_entry, log_id};
 use boomerang_schema::keys::{HistoryId, Key};
-use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::schedules::{
     AnchoredTimetable, CalendarRow, DatesRow, NextDue, Reason, ReviewRow, StoredTimetable,
     TimetableCursor, ZoneRow,
@@ -18,7 +17,6 @@ use boomerang_store::{LogWrite, Store};
 use openraft::entry::EntryPayload;
 
 use super::{GROUP, id, put};
-use crate::types::{Command, LogEntry, encode_entry, log_id};
 
 /// Adds the samples in a separate group. The store must already contain the rows from
 /// `super::fill`.
@@ -48,8 +46,8 @@ pub fn fill(store: &Store) {
     };
     let (task, cursor) = read_task(store, GROUP, id()).unwrap().unwrap();
     let history_id = HistoryId { task: id(), occurrence: 0, ended_ms: 4 };
-    let history_key = |group| Key::history(group, NamespaceId(3), history_id);
-    let history: HistoryRow = get_row(store, &history_key(GROUP)).unwrap().unwrap();
+    let history_key = |group| Key::history(group, history_id.ended_ms, NamespaceId(3), history_id);
+    let history: HistoryRow = history_key(GROUP).read(store).unwrap().unwrap();
     put(
         store,
         Key::task(group, id()),
@@ -67,7 +65,6 @@ pub fn fill(store: &Store) {
     };
     put(store, history_key(group), &history);
 
-    let key = |key| Key::calendar(group, &key);
     let version = CalendarRow {
         revision: 2,
         zones_revision: 1,
@@ -81,11 +78,11 @@ pub fn fill(store: &Store) {
     };
     let progress =
         ReviewRow { revision: 2, last_migration: 3, last_checked: Some(id()), is_done: true };
-    put(store, key(CalendarKey::Version), &version);
-    put(store, key(CalendarKey::Zone("A/B".into())), &ZoneRow { tzif: "TZif".into(), revision: 1 });
-    put(store, key(CalendarKey::Dates(namespace, "off".into())), &dates);
-    put(store, key(CalendarKey::Review), &progress);
-    put(store, key(CalendarKey::User(id())), &());
+    put(store, Key::calendar(), &version);
+    put(store, Key::zone("A/B"), &ZoneRow { tzif: "TZif".into(), revision: 1 });
+    put(store, Key::dates(namespace, "off"), &dates);
+    put(store, Key::review(group), &progress);
+    put(store, Key::calendar_user(group, id()), &());
 
     let skipped = vec![SkippedRange {
         count: 2,
@@ -138,7 +135,7 @@ pub fn fill(store: &Store) {
         CalendarChange::PutDates(namespace, "off".into(), dates),
         CalendarChange::RemoveDates(namespace, "off".into()),
     ] {
-        let entry = get_row(store, &Key::audit(1)).unwrap().unwrap();
+        let entry = Key::audit(1).read(store).unwrap().unwrap();
         requests.push(Request::Administer(Box::new(Administer {
             action: AdminAction::Calendar(change),
             entry,
@@ -147,5 +144,5 @@ pub fn fill(store: &Store) {
     }
     let payload = EntryPayload::Normal(Command(Batch { requests, ..Batch::default() }.encode(0)));
     let entry = encode_entry(&LogEntry { log_id: log_id(1, 1), payload });
-    store.write_log(vec![LogWrite::Put(Key::log_entry(group, 1), entry)]).unwrap();
+    store.write_log(vec![LogWrite::Put(Key::log_entry(group, 1).into(), entry)]).unwrap();
 }

@@ -1,6 +1,7 @@
 //! Test fixture: the rows and requests of the history feed.
 
 use boomerang_core::{FailureClass, NamespaceId, Tags};
+use boomerang_raft::types::{Command, LogEntry, encode_entry, log_id};
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::feed::{
     FeedContent, FeedEntryRow, FeedJob, FeedLimits, FeedOutcome, FeedPosition, FeedRecord, FeedRow,
@@ -12,7 +13,6 @@ use boomerang_store::{LogWrite, Store};
 use openraft::entry::{Entry, EntryPayload};
 
 use super::{GROUP, id, put};
-use crate::types::{Command, LogEntry, encode_entry, log_id};
 
 pub fn fill(store: &Store) {
     let namespace = NamespaceId(3);
@@ -85,5 +85,7 @@ pub fn fill(store: &Store) {
     }
     let payload = EntryPayload::Normal(Command(Batch { requests, ..Batch::default() }.encode(64)));
     let entry: LogEntry = Entry { log_id: log_id(1, 20), payload };
-    store.write_log(vec![LogWrite::Put(Key::log_entry(GROUP, 20), encode_entry(&entry))]).unwrap();
+    store
+        .write_log(vec![LogWrite::Put(Key::log_entry(GROUP, 20).into(), encode_entry(&entry))])
+        .unwrap();
 }
