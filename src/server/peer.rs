@@ -44,13 +44,21 @@ impl PeerRequestServer {
         self.service.get().cloned().map(PeerHandler::new)
     }
 
-    async fn serve<T: Send + 'static>(
+    /// Runs `work` on the service's runtime. While this node is starting, responds with
+    /// `while_starting` instead, or fails if that is `None`.
+    async fn serve<T: Send + 'static, F: Future<Output = Result<T, Status>> + Send + 'static>(
         &self,
-        work: impl Future<Output = Result<T, Status>> + Send + 'static,
-    ) -> Result<T, Status> {
+        while_starting: Option<T>,
+        work: impl FnOnce(PeerHandler) -> F,
+    ) -> Result<Response<T>, Status> {
+        let Some(handler) = self.handler() else {
+            return while_starting
+                .map(Response::new)
+                .ok_or_else(|| Status::unavailable("the node is starting"));
+        };
         // Abort the Tokio task if this future is dropped, as if the work had run inline.
-        let mut work = AbortOnDropHandle::new(self.runtime.spawn(work));
-        (&mut work).await.map_err(|error| Status::internal(error.to_string()))?
+        let work = AbortOnDropHandle::new(self.runtime.spawn(work(handler)));
+        work.await.map_err(|error| Status::internal(error.to_string()))?.map(Response::new)
     }
 
     /// Starts serving requests. Panics if called twice.
@@ -70,127 +78,100 @@ impl Requests for PeerRequestServer {
         &self,
         request: Request<peer::ForwardRequest>,
     ) -> Result<Response<peer::ForwardResponse>, Status> {
-        let result = match self.handler() {
-            Some(handler) => {
-                self.serve(async move { handler.forward(request.into_inner()).await }).await?
-            }
-            None => forward_response::Result::NotLeader(not_started()),
-        };
-        Ok(Response::new(peer::ForwardResponse { result: Some(result) }))
+        let response = |result| peer::ForwardResponse { result: Some(result) };
+        let redirect = response(forward_response::Result::NotLeader(not_started()));
+        self.serve(Some(redirect), |handler| async move {
+            handler.forward(request.into_inner()).await.map(response)
+        })
+        .await
     }
 
     async fn list_partial(
         &self,
         request: Request<peer::ListPartialRequest>,
     ) -> Result<Response<peer::ListPartialResponse>, Status> {
-        let result = match self.handler() {
-            Some(handler) => match handler.shed_load() {
-                Some(rejection) => rejection,
-                None => {
-                    self.serve(async move { handler.list_partial(request.into_inner()).await })
-                        .await?
-                }
-            },
-            None => list_partial_response::Result::NotLeader(not_started()),
-        };
-        Ok(Response::new(peer::ListPartialResponse { result: Some(result) }))
+        let response = |result| peer::ListPartialResponse { result: Some(result) };
+        if let Some(rejection) = self.handler().and_then(|handler| handler.shed_load()) {
+            return Ok(Response::new(response(rejection)));
+        }
+        let redirect = response(list_partial_response::Result::NotLeader(not_started()));
+        self.serve(Some(redirect), |handler| async move {
+            handler.list_partial(request.into_inner()).await.map(response)
+        })
+        .await
     }
 
     async fn identify(
         &self,
         request: Request<peer::IdentifyRequest>,
     ) -> Result<Response<peer::IdentifyResponse>, Status> {
-        Ok(Response::new(match self.handler() {
-            Some(handler) => {
-                self.serve(async move { handler.identify(request.into_inner()).await }).await?
-            }
-            None => {
-                let result = Some(identify_response::Result::NotLeader(not_started()));
-                peer::IdentifyResponse { result, applied_index: 0 }
-            }
-        }))
+        let result = Some(identify_response::Result::NotLeader(not_started()));
+        let redirect = peer::IdentifyResponse { result, applied_index: 0 };
+        self.serve(
+            Some(redirect),
+            |handler| async move { handler.identify(request.into_inner()).await },
+        )
+        .await
     }
 
     async fn grant_attempts(
         &self,
         request: Request<peer::GrantAttemptsRequest>,
     ) -> Result<Response<peer::GrantAttemptsResponse>, Status> {
-        Ok(Response::new(match self.handler() {
-            Some(handler) => {
-                self.serve(async move { handler.grant_attempts(request.into_inner()).await })
-                    .await?
-            }
-            None => peer::GrantAttemptsResponse::default(),
-        }))
+        self.serve(Some(Default::default()), |handler| async move {
+            handler.grant_attempts(request.into_inner()).await
+        })
+        .await
     }
 
     async fn grant_quota(
         &self,
         request: Request<peer::GrantQuotaRequest>,
     ) -> Result<Response<peer::GrantQuotaResponse>, Status> {
-        Ok(Response::new(match self.handler() {
-            Some(handler) => {
-                self.serve(async move { handler.grant_quota(request.into_inner()).await }).await?
-            }
-            None => peer::GrantQuotaResponse {
-                result: Some(grant_quota_response::Result::NotLeader(not_started())),
-            },
-        }))
+        let result = Some(grant_quota_response::Result::NotLeader(not_started()));
+        self.serve(Some(peer::GrantQuotaResponse { result }), |handler| async move {
+            handler.grant_quota(request.into_inner()).await
+        })
+        .await
     }
 
     async fn usage(
         &self,
         request: Request<peer::UsageRequest>,
     ) -> Result<Response<peer::UsageResponse>, Status> {
-        let Some(handler) = self.handler() else {
-            return Err(Status::unavailable("the node is starting"));
-        };
-        Ok(Response::new(self.serve(async move { handler.usage(request.into_inner()) }).await?))
+        self.serve(None, |handler| async move { handler.usage(request.into_inner()) }).await
     }
 
     async fn log(
         &self,
         request: Request<peer::LogRequest>,
     ) -> Result<Response<peer::LogResponse>, Status> {
-        let Some(handler) = self.handler() else {
-            return Err(Status::unavailable("the node is starting"));
-        };
-        Ok(Response::new(self.serve(async move { handler.log(request.into_inner()).await }).await?))
+        self.serve(None, |handler| async move { handler.log(request.into_inner()).await }).await
     }
 
     async fn poll_ends(
         &self,
         request: Request<peer::PollEndsRequest>,
     ) -> Result<Response<peer::PollEndsResponse>, Status> {
-        let Some(handler) = self.handler() else {
-            return Err(Status::unavailable("the node is starting"));
-        };
-        Ok(Response::new(
-            self.serve(async move { handler.poll_ends(request.into_inner()).await }).await?,
-        ))
+        self.serve(None, |handler| async move { handler.poll_ends(request.into_inner()).await })
+            .await
     }
 
     async fn backup_step(
         &self,
         request: Request<peer::BackupStepRequest>,
     ) -> Result<Response<peer::BackupStepResponse>, Status> {
-        let Some(handler) = self.handler() else {
-            return Err(Status::unavailable("the node is starting"));
-        };
-        Ok(Response::new(
-            self.serve(async move { handler.backup_step(request.into_inner()).await }).await?,
-        ))
+        self.serve(None, |handler| async move { handler.backup_step(request.into_inner()).await })
+            .await
     }
 
     async fn report(
         &self,
         request: Request<peer::ReportRequest>,
     ) -> Result<Response<peer::ReportResponse>, Status> {
-        Ok(Response::new(match self.handler() {
-            Some(handler) => {
-                self.serve(async move { handler.report(request.into_inner()).await }).await?
-            }
-            None => peer::ReportResponse { stored: false },
-        }))
+        self.serve(Some(peer::ReportResponse { stored: false }), |handler| async move {
+            handler.report(request.into_inner()).await
+        })
+        .await
     }
 }

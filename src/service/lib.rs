@@ -186,7 +186,7 @@ impl Service {
 
     /// Returns the component that delivers tasks whose target is a queue or a workflow.
     pub fn task_targets(self: &Arc<Self>) -> Arc<dyn JobRunner> {
-        targets::TaskTargets::new(self.clone())
+        Arc::new(targets::TaskTargets { service: self.clone() })
     }
 
     /// Returns the background loops, which the caller must run until shutdown. `removals` carries

@@ -35,6 +35,7 @@ use tokio::time::sleep;
 
 use crate::Service;
 use crate::auth::sessions::Session;
+use crate::jobs::convert::job_from_proto;
 use crate::jobs::state::call_leader;
 use crate::jobs::submit::TaskOrigin;
 use crate::jobs::{ends, queues, read, submit};
@@ -54,7 +55,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// Delivers this node's attempts to the cluster's queues and workflows.
 pub(crate) struct TaskTargets {
-    service: Arc<Service>,
+    pub service: Arc<Service>,
 }
 
 /// The output of an attempt, or the class and text of its failure.
@@ -104,10 +105,6 @@ impl JobRunner for TaskTargets {
 }
 
 impl TaskTargets {
-    pub fn new(service: Arc<Service>) -> Arc<Self> {
-        Arc::new(Self { service })
-    }
-
     /// Submits the job and waits for it to finish. Also returns how many attempts the job made
     /// after its first.
     async fn run_job(
@@ -149,12 +146,7 @@ impl TaskTargets {
         }
         let job_id = self.submit(session, &queue, job, task_origin).boxed().await?;
         if origin.step.is_some() {
-            self.run_limited(
-                session,
-                Target,
-                start::link(&self.service.node, task, &job_id).boxed(),
-            )
-            .await;
+            self.link(session, task, &job_id).await;
         }
         let reader = operator_session(session);
         let fetch = || {
@@ -217,45 +209,21 @@ impl TaskTargets {
         for idempotency_key in origin.cancels {
             let earlier_run =
                 PlaceRunRequest { idempotency_key, precancelled: true, ..request.clone() };
-            let run_id = self
-                .retry_until_definite(session, CancelJob, || {
-                    start::start(&self.service, session, earlier_run.clone()).boxed()
-                })
-                .await?
-                .run_id;
-            let reason = "the next occurrence of its schedule has started".to_owned();
-            self.cancel(
+            self.cancel_run(
                 session,
-                run_id.parse()?,
-                CancelRunRequest { run_id, reason, step: String::new() },
+                &earlier_run,
+                "the next occurrence of its schedule has started",
             )
-            .await;
+            .await?;
         }
-        let kind = if request.precancelled { CancelJob } else { Target };
-        let run_id = self
-            .retry_until_definite(session, kind, || {
-                start::start(&self.service, session, request.clone()).boxed()
-            })
-            .await?
-            .run_id;
         if request.precancelled {
-            let reason = "the step that started it has ended".to_owned();
-            self.cancel(
-                session,
-                run_id.parse()?,
-                CancelRunRequest { run_id, reason, step: String::new() },
-            )
-            .await;
+            self.cancel_run(session, &request, "the step that started it has ended").await?;
             return Ok(Ok(Bytes::new()));
         }
+        let run_id = self.start_run(session, Target, &request).await?;
         drop((request, tags));
         if step.is_some() {
-            self.run_limited(
-                session,
-                Target,
-                start::link(&self.service.node, task, &run_id).boxed(),
-            )
-            .await;
+            self.link(session, task, &run_id).await;
         }
         let reader = operator_session(session);
         let fetch = || {
@@ -278,6 +246,40 @@ impl TaskTargets {
             _ => "failed",
         };
         Ok(Err((FailureClass::BadStatus, format!("run {run_id} {status}: {}", run.reason))))
+    }
+
+    /// Returns the ID of the run that `request` starts or finds.
+    async fn start_run(
+        &self,
+        session: &Arc<Session>,
+        kind: WorkKind,
+        request: &PlaceRunRequest,
+    ) -> Result<String, Problem> {
+        let send = || start::start(&self.service, session, request.clone()).boxed();
+        Ok(self.retry_until_definite(session, kind, send).await?.run_id)
+    }
+
+    /// Cancels the run with the idempotency key of the precancelled `request`.
+    async fn cancel_run(
+        &self,
+        session: &Arc<Session>,
+        request: &PlaceRunRequest,
+        reason: &str,
+    ) -> Result<(), Problem> {
+        let run_id = self.start_run(session, CancelJob, request).await?;
+        let id = run_id.parse()?;
+        self.cancel(
+            session,
+            id,
+            CancelRunRequest { run_id, reason: reason.to_owned(), step: String::new() },
+        )
+        .await;
+        Ok(())
+    }
+
+    async fn link(&self, session: &Session, task: TaskId, target: &str) {
+        self.run_limited(session, Target, start::link(&self.service.node, task, target).boxed())
+            .await;
     }
 
     /// Returns once the job or run is cancelled, has finished, or no longer exists.
@@ -377,7 +379,6 @@ impl TaskTargets {
         has_ended: fn(&T) -> bool,
     ) -> Result<T, Problem> {
         let node = &self.service.node;
-        let jobs = &self.service;
         let _wait = node.virtual_time.as_ref().map(|time| time.begin_wait(task, id));
         let mut backoff = BACKOFF_MIN;
         let mut was_notified = false;
@@ -386,8 +387,9 @@ impl TaskTargets {
             // subscribe only once the limiter has granted a permit, because the slot could move to
             // another shard while this waits for the permit.
             let subscribe_and_read = async {
-                let missed_signal = ends::watch_shard(jobs, node.slots().group_of(id.slot()));
-                let end_signal = jobs.tracker.await_end(id);
+                let missed_signal =
+                    ends::watch_shard(&self.service, node.slots().group_of(id.slot()));
+                let end_signal = self.service.tracker.await_end(id);
                 (missed_signal, end_signal, fetch().await)
             };
             let (mut missed_signal, mut end_signal, found) =
@@ -520,7 +522,7 @@ pub(crate) fn check(
     let (queue, job) = build_job(callback, payload, headers, tags, "key".to_owned())?;
     let settings =
         queues::settings(node, session.caller.owner.namespace, &queue)?.unwrap_or_default();
-    submit::check(node, session, &settings, job).map(drop)
+    job_from_proto(node, session, &settings, job).map(drop)
 }
 
 fn build_job(
@@ -996,7 +998,7 @@ mod tests {
         id: TaskId,
         job: &Arc<SilentJob>,
     ) -> JoinHandle<bool> {
-        let targets = TaskTargets::new(fixture.service.clone());
+        let targets = TaskTargets { service: fixture.service.clone() };
         let job = job.clone();
         let caller = fixture.client().caller.clone();
         let owner = Owner { namespace, ..caller.owner };

@@ -147,32 +147,24 @@ async fn handle(
         }
         Some(Action::Drain(params)) => {
             service.control.require_etcd()?.drain(params.node_id).await?;
-            record(
-                &service.login.audit,
-                caller_entry(&session.caller, "node.drain", params.node_id, ""),
-            )
-            .await;
+            audit_node(service, session, "node.drain", params.node_id).await;
             Ok(None)
         }
         Some(Action::Undrain(params)) => {
             service.control.require_etcd()?.undrain(params.node_id).await?;
-            record(
-                &service.login.audit,
-                caller_entry(&session.caller, "node.undrain", params.node_id, ""),
-            )
-            .await;
+            audit_node(service, session, "node.undrain", params.node_id).await;
             Ok(None)
         }
         Some(Action::Forget(params)) => {
             service.control.require_etcd()?.forget(params.node_id).await?;
-            record(
-                &service.login.audit,
-                caller_entry(&session.caller, "node.forget", params.node_id, ""),
-            )
-            .await;
+            audit_node(service, session, "node.forget", params.node_id).await;
             Ok(None)
         }
     }
+}
+
+async fn audit_node(service: &Service, session: &Session, action: &str, node_id: u64) {
+    record(&service.login.audit, caller_entry(&session.caller, action, node_id, "")).await;
 }
 
 fn require_node(node: &Node, node_id: u64) -> Result<(), Problem> {
@@ -204,7 +196,7 @@ async fn transfer_leaders(
         AvoidLeadershipError::Unreachable(_) => Problem::maybe_done(error.to_string()),
     })?;
     let action = if undo { "node.undo_transfer_leaders" } else { "node.transfer_leaders" };
-    record(&service.login.audit, caller_entry(&session.caller, action, node_id, "")).await;
+    audit_node(service, session, action, node_id).await;
     Ok(())
 }
 
@@ -219,8 +211,7 @@ async fn compact_node(
         Problem::maybe_done(format!("node {node_id} did not respond; retry when it is reachable"))
     })?;
     if request.start {
-        let entry = caller_entry(&session.caller, "node.compact", node_id, "");
-        record(&service.login.audit, entry).await;
+        audit_node(service, session, "node.compact", node_id).await;
     }
     Ok(progress)
 }

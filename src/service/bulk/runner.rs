@@ -20,7 +20,6 @@ use boomerang_schema::rows::{
 };
 use boomerang_shard::BulkStep;
 use boomerang_wire::problems::Code;
-use boomerang_wire::routing::Access;
 
 use super::items::{CLOCK_SKEW_MS, Items};
 use super::{RUNNING_MS_MAX, owners_page, read, store};
@@ -65,9 +64,7 @@ async fn run_round(service: &Arc<Service>) -> Result<(), Problem> {
     let mut after_key = None;
     let mut runnable_changes = Vec::new();
     loop {
-        if !service.node.router.is_single_node()
-            && !service.node.router.can_serve(GroupId::SYSTEM, Access::Read).await
-        {
+        if service.node.require_readable(GroupId::SYSTEM).await.is_err() {
             return Ok(());
         }
         let (rows, next_key) = owners_page(&service.node, after_key, |_| true)?;

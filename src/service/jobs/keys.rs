@@ -11,10 +11,11 @@ use boomerang_wire::peer::partition_request::Action;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 
+use super::convert::KEY_BYTES_MAX;
 use super::queues::Queue;
 use super::read::job_id;
 use super::state::call_leader;
-use super::submit::{KEY_BYTES_MAX, partition_of_key};
+use super::submit::partition_of_key;
 use super::{check_field_size, queues};
 use crate::Service;
 use crate::auth::sessions::Session;

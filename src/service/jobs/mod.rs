@@ -11,6 +11,7 @@
 //! The durable state of jobs and of the registry is managed by [`boomerang_shard::jobs`]. This
 //! module keeps only a cache of that state in memory, and the cache is valid for one leader term.
 
+pub(crate) mod convert;
 pub(crate) mod ends;
 pub(crate) mod keys;
 pub mod logs;

@@ -29,10 +29,11 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::convert::{resources_from_proto, resources_to_proto};
 use super::matcher::{RESERVED_WAIT, UNDELIVERED_ERROR};
 use super::queues::Queue;
 use super::state::call_leader;
-use super::workers::{QUEUES_MAX, resources_from_proto, resources_to_proto};
+use super::workers::QUEUES_MAX;
 use super::{WAIT_SLICE, millis, wait_duration, workers};
 use crate::Service;
 use crate::auth::sessions::Session;

@@ -4,28 +4,26 @@
 use std::sync::Arc;
 
 use boomerang_base::events::{Audience, Details, EventType, Subject};
-use boomerang_core::{
-    GroupId, Headers, InstantMs, Invalid, JobState, Permission, QueueName, TaskId,
-};
+use boomerang_core::{GroupId, Headers, Invalid, JobState, Permission, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{Key, RowKey};
-use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobInputRow, JobRow};
+use boomerang_schema::rows::jobs::{JobAttemptState, JobInputRow, JobRow};
 use boomerang_shard::jobs::{JobRejection, JobReply, JobRequest, Lease};
-use boomerang_wire::convert::headers_to;
 use boomerang_wire::proto;
-use boomerang_wire::proto::{GetJobRequest, GetJobResponse, job, job_attempt};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{GetJobRequest, GetJobResponse, job};
 use prost::Message;
 use tokio::time::Instant;
 
-use super::state::{propose, read_from_leader, rejection_to_problem};
-use super::workers::resources_to_proto;
-use super::{WAIT_SLICE, keys, millis, spans, wait_duration};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::operation::Respond;
 use crate::problem::Problem;
 use crate::routing::pages::page_bytes;
+use super::{WAIT_SLICE, keys, millis, spans, wait_duration};
+use super::convert::{attempt_to_proto, correlation_id, job_to_proto, state_to_proto};
+use super::state::{propose, read_from_leader, rejection_to_problem};
 
 pub(crate) fn job_id(text: &str) -> Result<TaskId, Problem> {
     text.parse()
@@ -51,100 +49,6 @@ pub(crate) fn is_visible(session: &Session, job: &JobRow) -> bool {
 pub(crate) fn may_control(session: &Session, job: &JobRow) -> bool {
     session.caller.check(Permission::Change).is_ok()
         && session.caller.access_scope(Permission::Change).contains(job.controller())
-}
-
-pub(crate) fn correlation_id(id: TaskId, job: &JobRow) -> String {
-    job.spec
-        .headers
-        .as_deref()
-        .and_then(Headers::correlation_id)
-        .map_or_else(|| job.spec.task.unwrap_or(id).to_string(), str::to_owned)
-}
-
-/// The state that clients see. A job becomes due without a write, so the three states of a waiting
-/// job are derived from the time.
-pub(crate) fn state_to_proto(id: TaskId, job: &JobRow, now_ms: InstantMs) -> job::State {
-    match job.state {
-        JobState::Waiting if job.attempt > 1 => job::State::Retrying,
-        // The shard's time, from which the ID was made, can be slightly ahead of this node's clock.
-        JobState::Waiting if job.due_ms > now_ms.max(id.created_at()) => job::State::Scheduled,
-        JobState::Waiting => job::State::Queued,
-        JobState::Running => job::State::Running,
-        JobState::Succeeded => job::State::Succeeded,
-        JobState::Failed => job::State::Failed,
-        JobState::Cancelled => job::State::Cancelled,
-    }
-}
-
-fn attempt_to_proto(attempt: JobAttemptRow) -> proto::JobAttempt {
-    let state = match attempt.state {
-        JobAttemptState::Running => job_attempt::State::Running,
-        JobAttemptState::Succeeded => job_attempt::State::Succeeded,
-        JobAttemptState::Failed => job_attempt::State::Failed,
-        JobAttemptState::Released => job_attempt::State::Released,
-        JobAttemptState::Expired => job_attempt::State::Expired,
-        JobAttemptState::TimedOut => job_attempt::State::TimedOut,
-        JobAttemptState::Cancelled => job_attempt::State::Cancelled,
-    };
-    proto::JobAttempt {
-        claim: attempt.claim,
-        attempt: attempt.attempt,
-        state: state.into(),
-        worker_id: attempt.worker.to_string(),
-        token: attempt.token.to_string(),
-        started_ms: attempt.started_ms,
-        lease_until_ms: attempt.lease_until_ms,
-        ended_ms: attempt.ended_ms,
-        exit_code: attempt.exit_code,
-        error: attempt.error,
-        ..Default::default()
-    }
-}
-
-/// Converts a job for a response. Includes only the latest attempt, without its result, stack and
-/// log tail. Leaves `work` and `may_control` unset.
-pub(crate) fn job_to_proto(
-    id: TaskId,
-    job: JobRow,
-    queue: &QueueName,
-    partition: u8,
-    now_ms: InstantMs,
-) -> proto::Job {
-    let state = state_to_proto(id, &job, now_ms);
-    let correlation_id = correlation_id(id, &job);
-    let spec = job.spec;
-    proto::Job {
-        job_id: id.to_string(),
-        queue: queue.to_string(),
-        partition: partition.into(),
-        client_id: job.client.to_string(),
-        state: state.into(),
-        name: spec.tags.name().unwrap_or_default().to_owned(),
-        labels: spec.tags.labels().iter().cloned().collect(),
-        priority: spec.priority.into(),
-        resources: Some(resources_to_proto(spec.resources)),
-        created_ms: id.created_at(),
-        due_ms: job.due_ms,
-        ended_ms: job.ended_ms,
-        attempt: job.attempt,
-        attempts_max: spec.retry.attempts_max,
-        lease_ms: spec.lease_ms,
-        timeout_ms: spec.timeout_ms,
-        idempotency_key: spec.idempotency_key,
-        key: spec.key,
-        concurrency_key: spec.concurrency_key,
-        headers: Some(proto::Headers {
-            correlation_id,
-            ..spec.headers.as_deref().map(headers_to).unwrap_or_default()
-        }),
-        input: None,
-        progress: job.progress,
-        cancelling: job.cancelling,
-        attempts: job.last_attempt.into_iter().map(attempt_to_proto).collect(),
-        task_id: spec.task.map(|task| task.to_string()).unwrap_or_default(),
-        may_control: false,
-        run_id: spec.run.map(|run| run.to_string()).unwrap_or_default(),
-    }
 }
 
 /// Reads the input (handler, command and payload) of several jobs in one batch. Returns `None` for
@@ -279,6 +183,7 @@ pub(crate) async fn change_job<A: 'static>(
     let id = request.jobs()[0];
     let callback_node = node.clone();
     let is_finish = matches!(request, JobRequest::Finish(..));
+    let is_cancel = matches!(request, JobRequest::Cancel(..));
     let is_reschedule = matches!(request, JobRequest::Reschedule(..));
     let to_response = move |reply| {
         let JobReply::Job { job, changed } = reply else {
@@ -295,7 +200,13 @@ pub(crate) async fn change_job<A: 'static>(
         to_response(&job, state_to_proto(id, &job, callback_node.clock.now_ms()), changed)
     };
     propose(node, node.slots().group_of(id.slot()), request, move |reply| {
-        respond(reply.map(to_response))
+        respond(reply.map(to_response).map_err(|problem| match problem.code {
+            // These two conflict only with a job that has already finished.
+            Code::Conflict if is_cancel || is_reschedule => {
+                Problem { code: Code::TooLate, ..problem }
+            }
+            _ => problem,
+        }))
     })
     .await;
 }

@@ -100,14 +100,6 @@ pub(super) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> P
     }
 }
 
-/// Converts the error of a request that conflicts only with a job that has already finished.
-pub(super) fn conflict_is_too_late(problem: Problem) -> Problem {
-    match problem.code {
-        Code::Conflict => Problem { code: Code::TooLate, ..problem },
-        _ => problem,
-    }
-}
-
 /// Proposes a request to a shard that this node leads, and returns once the request's order in the
 /// Raft log is fixed. `on_reply` receives the reply and must not block.
 pub(crate) async fn propose(

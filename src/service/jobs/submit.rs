@@ -6,12 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use boomerang_base::events::EventType;
-use boomerang_core::{ClientNumber, GroupId, Invalid, QueueName, QueueSettings, Tags, TaskId};
-use boomerang_schema::rows::jobs::{JobSpec, KeyKind};
+use boomerang_core::{ClientNumber, GroupId, QueueName, QueueSettings, TaskId};
+use boomerang_schema::rows::jobs::KeyKind;
 use boomerang_shard::jobs::{
     JobRejection, JobReply, JobRequest, NewJob, Submit, SubmitOutcome, Submitted,
 };
-use boomerang_wire::convert::{headers_from, retry_from};
 use boomerang_wire::peer::partition_request::Action;
 use boomerang_wire::peer::{PartitionResponse, partition_request};
 use boomerang_wire::proto;
@@ -22,119 +21,16 @@ use futures::FutureExt;
 use futures::future::join_all;
 use prost::Message;
 
+use super::convert::{job_from_proto, state_to_proto};
+use super::queues;
 use super::queues::Queue;
-use super::read::{emit_event, report_state_change, state_to_proto};
+use super::read::{emit_event, report_state_change};
 use super::state::{propose_and_wait, rejection_to_problem};
-use super::workers::resources_from_proto;
-use super::{check_field_size, queues};
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
-use crate::{Service, common};
-
-pub(super) const KEY_BYTES_MAX: usize = 256;
-const TIMEOUT_MS_MAX: u64 = 366 * 24 * 3_600_000;
-/// Maximum encoded size of a job's input, excluding the payload.
-const COMMAND_BYTES_MAX: usize = 64 * 1024;
-
-fn check_input(input: &proto::JobInput) -> Result<(), Invalid> {
-    let command = input.command.as_ref();
-    let programs = command.map_or(0, |command| {
-        usize::from(!command.argv.is_empty()) + usize::from(!command.shell.is_empty())
-    });
-    let reason = match &input.container {
-        _ if !input.handler.is_empty() && (command.is_some() || input.container.is_some()) => {
-            "handler: cannot be combined with command or container"
-        }
-        _ if programs > 1 => "command: set either argv or shell, not both",
-        None if command.is_some() && programs == 0 => "command: requires argv or shell",
-        Some(container) if container.image.is_empty() => "container.image: must not be empty",
-        _ => {
-            return check_field_size(
-                "command",
-                input.encoded_len() - input.payload.len(),
-                COMMAND_BYTES_MAX,
-            );
-        }
-    };
-    Err(Invalid::new(reason))
-}
-
-/// Validates a job and fills in the queue's defaults.
-pub(crate) fn check(
-    node: &Node,
-    session: &Session,
-    queue: &QueueSettings,
-    job: proto::NewJob,
-) -> Result<NewJob, Problem> {
-    let proto::NewJob {
-        delay_ms, due_ms, timeout_ms, idempotency_key, key, concurrency_key, ..
-    } = job;
-    let input = job.input.unwrap_or_default();
-    check_input(&input)?;
-    node.config.limits.for_client(session.limits).check_payload(input.payload.len())?;
-    node.due(session, (delay_ms > 0).then_some(delay_ms), due_ms)?;
-    for (field, value) in [
-        ("idempotency_key", &idempotency_key),
-        ("key", &key),
-        ("concurrency_key", &concurrency_key),
-    ] {
-        check_field_size(field, value.len(), KEY_BYTES_MAX)?;
-    }
-    if key.chars().any(char::is_control) {
-        return Err(Problem::invalid("key: contains control characters"));
-    }
-    if queue.partitions > 1
-        && !key.is_empty()
-        && !concurrency_key.is_empty()
-        && key != concurrency_key
-    {
-        let text = "key: must equal concurrency_key in a queue with several partitions, because \
-                    each of them selects the job's partition. Omit one of them, or use a queue \
-                    with one partition.";
-        return Err(Problem::invalid(text));
-    }
-    let on_conflict = common::on_conflict(job.on_conflict, &key)?;
-    let priority_error = || {
-        Problem::invalid(format!(
-            "priority: must be from 0 to {} in this queue",
-            queue.priorities - 1
-        ))
-    };
-    let lease_ms = if job.lease_ms == 0 { queue.lease_ms } else { job.lease_ms };
-    QueueSettings::check_lease(lease_ms)?;
-    if timeout_ms > TIMEOUT_MS_MAX {
-        return Err(Problem::invalid("timeout_ms: must be at most one year, or 0 for no limit"));
-    }
-    let spec = JobSpec {
-        tags: Tags::new(&job.name, job.labels)?,
-        headers: headers_from(job.headers.as_ref())?,
-        priority: u8::try_from(job.priority)
-            .ok()
-            .filter(|priority| *priority < queue.priorities)
-            .ok_or_else(priority_error)?,
-        resources: resources_from_proto(job.resources)?,
-        retry: job.retry.as_ref().map_or(Ok(queue.retry), retry_from)?,
-        lease_ms,
-        timeout_ms,
-        idempotency_key,
-        key,
-        concurrency_key,
-        task: None,
-        author: None,
-        run: None,
-    };
-    Ok(NewJob {
-        spec,
-        input: input.encode_to_vec().into(),
-        due_ms,
-        delay_ms,
-        over_quota: false,
-        is_precancelled: false,
-        on_conflict,
-    })
-}
 
 /// Validates all jobs. In a batch, the error is prefixed with the index of the invalid job.
 fn check_all(
@@ -154,7 +50,7 @@ fn check_all(
     jobs.into_iter()
         .enumerate()
         .map(|(index, job)| {
-            check(node, session, queue, job).map_err(|problem| with_index(index, problem))
+            job_from_proto(node, session, queue, job).map_err(|problem| with_index(index, problem))
         })
         .collect()
 }

@@ -84,6 +84,10 @@ pub(crate) enum Forwarded<T> {
     Unknown(String),
 }
 
+fn malformed<T>(node_id: u64) -> Forwarded<T> {
+    Forwarded::Unknown(format!("the response of node {node_id} is malformed"))
+}
+
 /// Whether the call failed to connect, which means that the request was never sent.
 fn is_connect_error(status: &Status) -> bool {
     find_cause::<tonic::ConnectError>(status).is_some()
@@ -114,6 +118,11 @@ pub(crate) fn record_leader_hint(node: &Node, hint: &peer::NotLeader) {
             LeaderHint { node_id: hint.leader_node, term: hint.term },
         );
     }
+}
+
+fn not_leader<T>(node: &Node, hint: &peer::NotLeader) -> Forwarded<T> {
+    record_leader_hint(node, hint);
+    Forwarded::NotLeader
 }
 
 /// Forwards a request to another node and waits for the response. See [`peer::ForwardRequest`] for
@@ -152,13 +161,10 @@ pub(super) fn send<'a, R: Forwardable>(
             Ok(Ok(response)) => response.into_inner(),
         };
         match response.result {
-            Some(forward_response::Result::NotLeader(hint)) => {
-                record_leader_hint(node, &hint);
-                Forwarded::NotLeader
-            }
+            Some(forward_response::Result::NotLeader(hint)) => not_leader(node, &hint),
             result => match result.and_then(|result| request.parse(result)) {
                 Some(response) => Forwarded::Response(response),
-                None => Forwarded::Unknown(format!("the response of node {node_id} is malformed")),
+                None => malformed(node_id),
             },
         }
     })
@@ -209,14 +215,11 @@ pub(super) fn fetch_part<'a>(
                     resume_after,
                 }))
             }
-            Some(list_partial_response::Result::NotLeader(hint)) => {
-                record_leader_hint(node, &hint);
-                Forwarded::NotLeader
-            }
+            Some(list_partial_response::Result::NotLeader(hint)) => not_leader(node, &hint),
             Some(list_partial_response::Result::Problem(bytes)) => {
                 Forwarded::Response(Err(decode_problem(bytes)))
             }
-            _ => Forwarded::Unknown(format!("the response of node {node_id} is malformed")),
+            _ => malformed(node_id),
         }
     })
 }
@@ -292,11 +295,8 @@ pub(crate) async fn poll_ends(
     let request = peer::PollEndsRequest { group: group.0.into(), cursor };
     match client.poll_ends(request).await.map(|response| response.into_inner().result) {
         Ok(Some(poll_ends_response::Result::Ended(ended))) => Forwarded::Response(ended),
-        Ok(Some(poll_ends_response::Result::NotLeader(hint))) => {
-            record_leader_hint(node, &hint);
-            Forwarded::NotLeader
-        }
-        Ok(None) => Forwarded::Unknown(format!("the response of node {node_id} is empty")),
+        Ok(Some(poll_ends_response::Result::NotLeader(hint))) => not_leader(node, &hint),
+        Ok(None) => malformed(node_id),
         Err(status) => classify_error(&status),
     }
 }

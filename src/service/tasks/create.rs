@@ -55,18 +55,17 @@ pub(crate) async fn create(
     }
     // Reserving quota may need a call to another node, so spawn the work to avoid blocking the
     // connection's next request.
-    let service_clone = service.clone();
+    let permit = service.quotas.permit().await;
+    let service = service.clone();
     let work = async move {
         let bytes = stored_payload_bytes(&mut task);
-        let reservation = service_clone
-            .quotas
-            .reserve_capacity(&service_clone.node, session.caller.owner, 1, bytes)
-            .await;
+        let reservation =
+            service.quotas.reserve_capacity(&service.node, session.caller.owner, 1, bytes).await;
         let (respond, response) = response_channel();
-        create_one(&service_clone, &session, &mut task, reservation, respond).await;
+        create_one(&service, &session, &mut task, reservation, respond).await;
         response.await
     };
-    spawn_holding(service.quotas.permit().await, respond, work);
+    spawn_holding(permit, respond, work);
 }
 
 /// Handles a task that may go to any shard, preferring a shard that this node leads.
@@ -77,18 +76,18 @@ pub(crate) async fn create_in_cluster(
     respond: Respond<RegistrationResponse>,
 ) {
     let session_clone = session.clone();
-    let service_clone = service.clone();
+    let node = service.node.clone();
     if !service.node.router.leads_any() {
-        let work = async move { forward_create(&service_clone.node, &session_clone, task).await };
+        let work = async move { forward_create(&node, &session_clone, task).await };
         return respond_in_background(&service.node, respond, work).await;
     }
     let retry_copy = Box::new(task.clone());
     let respond = Box::new(move |result| match result {
         Err(problem) if Problem::is_not_leader(&problem) => {
-            service_clone.node.router.refresh_leaders();
+            node.router.refresh_leaders();
             tokio::spawn(async move {
-                let _permit = service_clone.node.router.forward_permit().await;
-                respond(forward_create(&service_clone.node, &session_clone, *retry_copy).await);
+                let _permit = node.router.forward_permit().await;
+                respond(forward_create(&node, &session_clone, *retry_copy).await);
             });
         }
         result => respond(result),

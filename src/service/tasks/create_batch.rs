@@ -48,18 +48,19 @@ pub(crate) async fn create(
     }
     // Reserving quota may need a call to another node, so spawn the work to avoid blocking the
     // connection's next request.
-    let service_clone = service.clone();
+    let permit = service.quotas.permit().await;
+    let service = service.clone();
     let work = async move {
         let bytes = batch.tasks.iter_mut().map(stored_payload_bytes).sum();
-        let reservation = service_clone
+        let reservation = service
             .quotas
-            .reserve_capacity(&service_clone.node, session.caller.owner, count, bytes)
+            .reserve_capacity(&service.node, session.caller.owner, count, bytes)
             .await;
         let (respond, response) = operation::response_channel();
-        create_all(&service_clone, &session, batch, first, reservation, respond).await;
+        create_all(&service, &session, batch, first, reservation, respond).await;
         response.await
     };
-    spawn_holding(service.quotas.permit().await, respond, work);
+    spawn_holding(permit, respond, work);
 }
 
 pub(crate) async fn create_in_cluster(

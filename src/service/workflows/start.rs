@@ -229,16 +229,7 @@ async fn resolve_run(
         response = call_slot_leader(service, session, parse_slot(reserved)?, Action::Find, request)
             .await?;
     }
-    let PlaceRunResponse { run_id, version, duplicate, replaced, due_ms, state, .. } = response;
-    Ok((!run_id.is_empty()).then(|| CreateRunResponse {
-        run_id,
-        version,
-        duplicate,
-        replaced,
-        due_ms,
-        state,
-        ..Default::default()
-    }))
+    Ok(response.run)
 }
 
 /// Finds the run with the request's idempotency key, if there is one.
@@ -442,17 +433,15 @@ pub(crate) async fn place_run(
     match reply {
         RunReply::Done => {}
         RunReply::Started { id, version, duplicate, replaced, due_ms, state } => {
-            let run_id = id.to_string();
-            let state = state.into();
-            response = PlaceRunResponse {
-                run_id,
+            response.run = Some(CreateRunResponse {
+                run_id: id.to_string(),
                 version,
                 duplicate,
                 replaced,
                 due_ms,
-                state,
-                ..response
-            };
+                state: state.into(),
+                ..Default::default()
+            });
         }
         RunReply::Reserved(slot) => response.reserved = Some(slot.0.into()),
         RunReply::Rejected(rejection) => return Err(rejection.into()),

@@ -998,27 +998,15 @@ pub mod place_run_request {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PlaceRunResponse {
-    /// If a run was found or started, `run_id`, `version` and `duplicate` are as in
-    /// `CreateRunResponse`.
-    #[prost(string, tag = "1")]
-    pub run_id: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "2")]
-    pub version: u64,
-    #[prost(bool, tag = "3")]
-    pub duplicate: bool,
+    /// The run that was found or started, if any.
+    #[prost(message, optional, tag = "1")]
+    pub run: ::core::option::Option<super::CreateRunResponse>,
     /// The slot recorded for the run with this idempotency key.
-    #[prost(uint32, optional, tag = "4")]
+    #[prost(uint32, optional, tag = "2")]
     pub reserved: ::core::option::Option<u32>,
     /// With `CATALOG`: the sequence number of the latest change to the namespace's workflows.
-    #[prost(uint64, tag = "5")]
+    #[prost(uint64, tag = "3")]
     pub serial: u64,
-    /// `replaced`, `due_ms` and `state` are as in `CreateRunResponse`.
-    #[prost(bool, tag = "6")]
-    pub replaced: bool,
-    #[prost(uint64, tag = "7")]
-    pub due_ms: u64,
-    #[prost(enumeration = "super::run::State", tag = "8")]
-    pub state: i32,
 }
 /// Reads or configures one shard's history feed on its leader.
 #[allow(clippy::all)]

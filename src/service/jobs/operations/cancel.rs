@@ -9,7 +9,6 @@ use boomerang_wire::proto::{CancelJobRequest, CancelJobResponse, job};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::read::{change_job, job_id};
-use crate::jobs::state::conflict_is_too_late;
 use crate::operation::Respond;
 
 pub(crate) async fn cancel(
@@ -20,8 +19,6 @@ pub(crate) async fn cancel(
 ) {
     let request = job_id(&request.job_id)
         .map(|id| JobRequest::Cancel(id, session.caller.access_scope(Permission::Change)));
-    let respond: Respond<_> =
-        Box::new(move |response| respond(response.map_err(conflict_is_too_late)));
     change_job(&service.node, request, respond, |_, state, _| CancelJobResponse {
         state: state.into(),
         in_flight: state == job::State::Running,

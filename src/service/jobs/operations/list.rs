@@ -5,18 +5,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use boomerang_core::{GroupId, JobState, NamespaceId, Partition, Permission, QueueName, TaskId};
+use boomerang_schema::table;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::inverted;
 use boomerang_schema::rows::jobs::{JobRow, KeyHolderRow, KeyKind, PartitionRow};
-use boomerang_schema::table;
 use boomerang_wire::proto::{Job, ListJobsRequest, ListJobsResponse, job};
 use prost::Message;
 
 use crate::Service;
 use crate::auth::sessions::Session;
-use crate::jobs::read::{
-    correlation_id, is_visible, job_to_proto, may_control, read_inputs, state_to_proto,
-};
+use crate::jobs::convert::{correlation_id, job_to_proto, state_to_proto};
+use crate::jobs::read::{is_visible, may_control, read_inputs};
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::{ITEM_OVERHEAD_BYTES, collect, page_budget};

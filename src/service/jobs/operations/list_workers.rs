@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use boomerang_core::WorkerId;
-use boomerang_schema::rows::jobs::{Drain, WorkerRow};
 use boomerang_schema::table;
-use boomerang_wire::problems::Code;
+use boomerang_schema::rows::jobs::{Drain, WorkerRow};
 use boomerang_wire::proto;
+use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{ListWorkersRequest, ListWorkersResponse};
 use prost::Message;
 
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::common::page_limit;
-
-use crate::jobs::workers::{read_worker, resources_to_proto, state};
+use crate::jobs::convert::resources_to_proto;
+use crate::jobs::workers::{read_worker, state};
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::{ITEM_OVERHEAD_BYTES, page_bytes};

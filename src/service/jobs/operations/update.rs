@@ -9,7 +9,6 @@ use boomerang_wire::proto::{UpdateJobRequest, UpdateJobResponse};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::read::{change_job, job_id};
-use crate::jobs::state::conflict_is_too_late;
 use crate::node::Node;
 use crate::operation::Respond;
 use crate::problem::Problem;
@@ -21,8 +20,6 @@ pub(crate) async fn update(
     respond: Respond<UpdateJobResponse>,
 ) {
     let request = validate(&service.node, &session, &request);
-    let respond: Respond<_> =
-        Box::new(move |response| respond(response.map_err(conflict_is_too_late)));
     change_job(&service.node, request, respond, |job, _, _| UpdateJobResponse {
         due_ms: job.due_ms,
         ..Default::default()

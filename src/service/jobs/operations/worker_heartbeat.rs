@@ -10,9 +10,10 @@ use boomerang_wire::proto::{HeartbeatWorkerRequest, HeartbeatWorkerResponse, wor
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::check_field_size;
+use crate::jobs::convert::resources_from_proto;
 use crate::jobs::read::job_id;
 use crate::jobs::state::propose_pipelined;
-use crate::jobs::workers::{QUEUES_MAX, resources_from_proto};
+use crate::jobs::workers::QUEUES_MAX;
 use crate::operation::Pending;
 use crate::problem::Problem;
 

@@ -1,0 +1,232 @@
+//! Converts a job between its protobuf messages and its stored form. A new field of a job is
+//! validated in [`job_from_proto`] and returned in [`job_to_proto`].
+
+use boomerang_core::{
+    Headers, InstantMs, Invalid, JobState, QueueName, QueueSettings, Resources, Tags, TaskId,
+};
+use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobRow, JobSpec};
+use boomerang_shard::jobs::NewJob;
+use boomerang_wire::convert::{headers_from, headers_to, retry_from};
+use boomerang_wire::proto;
+use boomerang_wire::proto::{job, job_attempt};
+use prost::Message;
+
+use super::check_field_size;
+use crate::auth::sessions::Session;
+use crate::common;
+use crate::node::Node;
+use crate::problem::Problem;
+
+pub(super) const KEY_BYTES_MAX: usize = 256;
+const TIMEOUT_MS_MAX: u64 = 366 * 24 * 3_600_000;
+/// Maximum encoded size of a job's input, excluding the payload.
+const COMMAND_BYTES_MAX: usize = 64 * 1024;
+
+/// Validates a job and fills in the queue's defaults.
+pub(crate) fn job_from_proto(
+    node: &Node,
+    session: &Session,
+    queue: &QueueSettings,
+    job: proto::NewJob,
+) -> Result<NewJob, Problem> {
+    let proto::NewJob {
+        delay_ms, due_ms, timeout_ms, idempotency_key, key, concurrency_key, ..
+    } = job;
+    let input = job.input.unwrap_or_default();
+    check_input(&input)?;
+    node.config.limits.for_client(session.limits).check_payload(input.payload.len())?;
+    node.due(session, (delay_ms > 0).then_some(delay_ms), due_ms)?;
+    for (field, value) in [
+        ("idempotency_key", &idempotency_key),
+        ("key", &key),
+        ("concurrency_key", &concurrency_key),
+    ] {
+        check_field_size(field, value.len(), KEY_BYTES_MAX)?;
+    }
+    if key.chars().any(char::is_control) {
+        return Err(Problem::invalid("key: contains control characters"));
+    }
+    if queue.partitions > 1
+        && !key.is_empty()
+        && !concurrency_key.is_empty()
+        && key != concurrency_key
+    {
+        let text = "key: must equal concurrency_key in a queue with several partitions, because \
+                    each of them selects the job's partition. Omit one of them, or use a queue \
+                    with one partition.";
+        return Err(Problem::invalid(text));
+    }
+    let on_conflict = common::on_conflict(job.on_conflict, &key)?;
+    let priority_error = || {
+        Problem::invalid(format!(
+            "priority: must be from 0 to {} in this queue",
+            queue.priorities - 1
+        ))
+    };
+    let lease_ms = if job.lease_ms == 0 { queue.lease_ms } else { job.lease_ms };
+    QueueSettings::check_lease(lease_ms)?;
+    if timeout_ms > TIMEOUT_MS_MAX {
+        return Err(Problem::invalid("timeout_ms: must be at most one year, or 0 for no limit"));
+    }
+    let spec = JobSpec {
+        tags: Tags::new(&job.name, job.labels)?,
+        headers: headers_from(job.headers.as_ref())?,
+        priority: u8::try_from(job.priority)
+            .ok()
+            .filter(|priority| *priority < queue.priorities)
+            .ok_or_else(priority_error)?,
+        resources: resources_from_proto(job.resources)?,
+        retry: job.retry.as_ref().map_or(Ok(queue.retry), retry_from)?,
+        lease_ms,
+        timeout_ms,
+        idempotency_key,
+        key,
+        concurrency_key,
+        task: None,
+        author: None,
+        run: None,
+    };
+    Ok(NewJob {
+        spec,
+        input: input.encode_to_vec().into(),
+        due_ms,
+        delay_ms,
+        over_quota: false,
+        is_precancelled: false,
+        on_conflict,
+    })
+}
+
+/// Converts a job for a response. Includes only the latest attempt, without its result, stack and
+/// log tail. Leaves `input` and `may_control` unset.
+pub(crate) fn job_to_proto(
+    id: TaskId,
+    job: JobRow,
+    queue: &QueueName,
+    partition: u8,
+    now_ms: InstantMs,
+) -> proto::Job {
+    let state = state_to_proto(id, &job, now_ms);
+    let correlation_id = correlation_id(id, &job);
+    let spec = job.spec;
+    proto::Job {
+        job_id: id.to_string(),
+        queue: queue.to_string(),
+        partition: partition.into(),
+        client_id: job.client.to_string(),
+        state: state.into(),
+        name: spec.tags.name().unwrap_or_default().to_owned(),
+        labels: spec.tags.labels().iter().cloned().collect(),
+        priority: spec.priority.into(),
+        resources: Some(resources_to_proto(spec.resources)),
+        created_ms: id.created_at(),
+        due_ms: job.due_ms,
+        ended_ms: job.ended_ms,
+        attempt: job.attempt,
+        attempts_max: spec.retry.attempts_max,
+        lease_ms: spec.lease_ms,
+        timeout_ms: spec.timeout_ms,
+        idempotency_key: spec.idempotency_key,
+        key: spec.key,
+        concurrency_key: spec.concurrency_key,
+        headers: Some(proto::Headers {
+            correlation_id,
+            ..spec.headers.as_deref().map(headers_to).unwrap_or_default()
+        }),
+        input: None,
+        progress: job.progress,
+        cancelling: job.cancelling,
+        attempts: job.last_attempt.into_iter().map(attempt_to_proto).collect(),
+        task_id: spec.task.map(|task| task.to_string()).unwrap_or_default(),
+        may_control: false,
+        run_id: spec.run.map(|run| run.to_string()).unwrap_or_default(),
+    }
+}
+
+fn check_input(input: &proto::JobInput) -> Result<(), Invalid> {
+    let command = input.command.as_ref();
+    let programs = command.map_or(0, |command| {
+        usize::from(!command.argv.is_empty()) + usize::from(!command.shell.is_empty())
+    });
+    let reason = match &input.container {
+        _ if !input.handler.is_empty() && (command.is_some() || input.container.is_some()) => {
+            "handler: cannot be combined with command or container"
+        }
+        _ if programs > 1 => "command: set either argv or shell, not both",
+        None if command.is_some() && programs == 0 => "command: requires argv or shell",
+        Some(container) if container.image.is_empty() => "container.image: must not be empty",
+        _ => {
+            return check_field_size(
+                "command",
+                input.encoded_len() - input.payload.len(),
+                COMMAND_BYTES_MAX,
+            );
+        }
+    };
+    Err(Invalid::new(reason))
+}
+
+/// The state that clients see. A job becomes due without a write, so the three states of a waiting
+/// job are derived from the time.
+pub(crate) fn state_to_proto(id: TaskId, job: &JobRow, now_ms: InstantMs) -> job::State {
+    match job.state {
+        JobState::Waiting if job.attempt > 1 => job::State::Retrying,
+        // The shard's time, from which the ID was made, can be slightly ahead of this node's clock.
+        JobState::Waiting if job.due_ms > now_ms.max(id.created_at()) => job::State::Scheduled,
+        JobState::Waiting => job::State::Queued,
+        JobState::Running => job::State::Running,
+        JobState::Succeeded => job::State::Succeeded,
+        JobState::Failed => job::State::Failed,
+        JobState::Cancelled => job::State::Cancelled,
+    }
+}
+
+pub(super) fn attempt_to_proto(attempt: JobAttemptRow) -> proto::JobAttempt {
+    let state = match attempt.state {
+        JobAttemptState::Running => job_attempt::State::Running,
+        JobAttemptState::Succeeded => job_attempt::State::Succeeded,
+        JobAttemptState::Failed => job_attempt::State::Failed,
+        JobAttemptState::Released => job_attempt::State::Released,
+        JobAttemptState::Expired => job_attempt::State::Expired,
+        JobAttemptState::TimedOut => job_attempt::State::TimedOut,
+        JobAttemptState::Cancelled => job_attempt::State::Cancelled,
+    };
+    proto::JobAttempt {
+        claim: attempt.claim,
+        attempt: attempt.attempt,
+        state: state.into(),
+        worker_id: attempt.worker.to_string(),
+        token: attempt.token.to_string(),
+        started_ms: attempt.started_ms,
+        lease_until_ms: attempt.lease_until_ms,
+        ended_ms: attempt.ended_ms,
+        exit_code: attempt.exit_code,
+        error: attempt.error,
+        ..Default::default()
+    }
+}
+
+pub(crate) fn correlation_id(id: TaskId, job: &JobRow) -> String {
+    job.spec
+        .headers
+        .as_deref()
+        .and_then(Headers::correlation_id)
+        .map_or_else(|| job.spec.task.unwrap_or(id).to_string(), str::to_owned)
+}
+
+/// Converts and validates resources. Their labels have the same limits as task labels.
+pub(crate) fn resources_from_proto(
+    message: Option<proto::Resources>,
+) -> Result<Resources, Invalid> {
+    let proto::Resources { cpu_millis, memory_bytes, labels } = message.unwrap_or_default();
+    Ok(Resources {
+        cpu_millis,
+        memory_bytes,
+        labels: Tags::new("", labels)?.labels().iter().cloned().collect(),
+    })
+}
+
+pub(crate) fn resources_to_proto(resources: Resources) -> proto::Resources {
+    let Resources { cpu_millis, memory_bytes, labels } = resources;
+    proto::Resources { cpu_millis, memory_bytes, labels: labels.into_iter().collect() }
+}
