@@ -11,13 +11,12 @@ use boomerang_base::events::{Audience, Details, Event, EventTarget, EventType, S
 use boomerang_core::{AccessScope, GroupId, InstantMs, Invalid, Owner, Permission, TaskRef};
 use boomerang_wire::proto;
 use boomerang_wire::proto::{ListEventsRequest, ListEventsResponse, event};
-use prost::Message;
 
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::routing::pages::{ITEM_OVERHEAD_BYTES, collect, page_budget};
+use crate::routing::pages::{collect, page_budget};
 use crate::scan::{IndexPosition, Part, encode_page_token, invalid_page_token, page_start};
 use crate::tasks::labels::LabelFilter;
 
@@ -66,13 +65,12 @@ pub(crate) fn read_part(
             .ok_or_else(invalid_page_token)?,
     };
     let from_ms = from.first_chunk().copied().map_or(0, InstantMs::from_be_bytes);
-    let budget = page_budget(node, request.limit);
+    let mut budget = page_budget(node, request.limit);
     let mut part = Part::default();
     // The next page resumes after this position. It starts out just after all events up to
     // `until_ms`, and is moved back to the page's last event if the page fills up.
     let mut scanned_to = event_position(until_ms, u64::MAX, u64::MAX)
         .max(from.iter().copied().take(POSITION_BYTES).collect());
-    let mut bytes = 0;
     for event in node.metrics.events.since(now_ms, (from_ms.saturating_sub(1), u64::MAX), until_ms)
     {
         let position = event_position(event.at_ms, node_id, event.number);
@@ -80,8 +78,7 @@ pub(crate) fn read_part(
             continue;
         }
         let message = to_proto(&event, node_id);
-        bytes += ITEM_OVERHEAD_BYTES + message.encoded_len();
-        if part.items.len() == budget.items || bytes > budget.bytes && !part.items.is_empty() {
+        if !budget.admit(part.items.len(), &message) {
             scanned_to =
                 part.items.last().map(|(last, _)| last.clone()).expect("a full page is not empty");
             break;

@@ -4,14 +4,13 @@ use std::sync::Arc;
 
 use boomerang_core::{GroupId, Permission};
 use boomerang_wire::proto::{DeadLetter, ListDeadLettersRequest, ListDeadLettersResponse};
-use prost::Message;
 
 use super::{Filter, INDEX, scan, to_proto};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::routing::pages::{ITEM_OVERHEAD_BYTES, collect, page_budget};
+use crate::routing::pages::{collect, page_budget};
 use crate::scan::Part;
 
 pub(crate) async fn list(
@@ -35,8 +34,7 @@ pub(crate) fn read_part(
     groups: &[GroupId],
 ) -> Result<Part<DeadLetter>, Problem> {
     let filter = Filter::new(node, session, request.filter.as_ref(), Permission::Read)?;
-    let budget = page_budget(node, request.limit);
-    let mut bytes = 0;
+    let mut budget = page_budget(node, request.limit);
     let mut items = Vec::new();
     let resume_after = scan(
         node,
@@ -46,8 +44,7 @@ pub(crate) fn read_part(
         budget.items,
         |group, position, id, row| {
             let Some(dead_letter) = to_proto(node, group, id, row)? else { return Ok(true) };
-            bytes += ITEM_OVERHEAD_BYTES + dead_letter.encoded_len();
-            let fits = bytes <= budget.bytes || items.is_empty();
+            let fits = budget.admit(items.len(), &dead_letter);
             if fits {
                 items.push((position.clone(), dead_letter));
             }

@@ -16,38 +16,38 @@
 //! Thousands of idle workers start a round with every poll that arrives or times out. Such a round
 //! must not examine the other waiting polls.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::collections::btree_map::RangeMut;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::rate_limit::{Rate, TokenBucket};
 use boomerang_core::{GroupId, Owner, Partition, Resources};
-use boomerang_schema::{StoreError, table};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{Hash, LanePosition};
 use boomerang_schema::rows::jobs::{LaneRow, OutputRow, Report};
+use boomerang_schema::{StoreError, table};
 use boomerang_shard::jobs::{ClaimJobs, Finish, JobReply, JobRequest, Lease, PartitionUpdate};
-use boomerang_wire::proto;
 use boomerang_wire::peer::{PartitionResponse, partition_request};
+use boomerang_wire::proto;
 use boomerang_wire::proto::worker;
 use boomerang_wire::routing::Access;
 use futures::future::join_all;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use super::convert::{job_to_proto, resources_from_proto};
+use super::queues::Queue;
+use super::ready::{PartitionStore, ReadyJobs, WorkerOffer};
+use super::state::{is_shard_paused, propose_and_wait};
+use super::{WAIT_SLICE, millis, millis_rounded_up, read, spans, workers};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::JobTracker;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::page_bytes;
-use super::{WAIT_SLICE, millis, millis_rounded_up, read, spans, workers};
-use super::convert::{job_to_proto, resources_from_proto};
-use super::queues::Queue;
-use super::ready::{PartitionStore, ReadyJobs, WorkerOffer};
-use super::state::{is_shard_paused, propose_and_wait};
 
 /// A matcher exits after this long without a poll.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

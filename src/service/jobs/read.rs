@@ -9,21 +9,21 @@ use boomerang_schema::StoreError;
 use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::jobs::{JobAttemptState, JobInputRow, JobRow};
 use boomerang_shard::jobs::{JobRejection, JobReply, JobRequest, Lease};
-use boomerang_wire::proto;
 use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
 use boomerang_wire::proto::{GetJobRequest, GetJobResponse, job};
 use prost::Message;
 use tokio::time::Instant;
 
+use super::convert::{attempt_to_proto, correlation_id, job_to_proto, state_to_proto};
+use super::state::{propose, read_from_leader, rejection_to_problem};
+use super::{WAIT_SLICE, keys, millis, spans, wait_duration};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::operation::Respond;
 use crate::problem::Problem;
 use crate::routing::pages::page_bytes;
-use super::{WAIT_SLICE, keys, millis, spans, wait_duration};
-use super::convert::{attempt_to_proto, correlation_id, job_to_proto, state_to_proto};
-use super::state::{propose, read_from_leader, rejection_to_problem};
 
 pub(crate) fn job_id(text: &str) -> Result<TaskId, Problem> {
     text.parse()

@@ -19,7 +19,6 @@ use boomerang_wire::responses::ResponseMessage;
 use boomerang_wire::routing::BATCH_TASKS_MAX;
 use futures::FutureExt;
 use futures::future::join_all;
-use prost::Message;
 
 use super::convert::{job_from_proto, state_to_proto};
 use super::queues;

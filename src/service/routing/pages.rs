@@ -57,6 +57,17 @@ pub(crate) fn page_budget(node: &Node, limit: u32) -> PageBudget {
     PageBudget { items: page_limit(limit), bytes: page_bytes(node) }
 }
 
+impl PageBudget {
+    /// Counts `item` against the budget, and returns whether it fits on a page that already has
+    /// `count` items. The first item always fits.
+    pub fn admit(&mut self, count: usize, item: &impl Message) -> bool {
+        let bytes = ITEM_OVERHEAD_BYTES + item.encoded_len();
+        let fits = count == 0 || count < self.items && bytes <= self.bytes;
+        self.bytes = self.bytes.saturating_sub(bytes);
+        fits
+    }
+}
+
 /// Reads the partial result of a request `R` for some groups. May be slow, so it runs on the read
 /// pool. The items are `()` if only their index positions matter.
 pub(crate) type ReadPart<R, T> = fn(&Node, &Session, &R, &[GroupId]) -> Result<Part<T>, Problem>;

@@ -4,10 +4,9 @@
 use boomerang_base::blocking;
 use boomerang_core::NamespaceId;
 use boomerang_core::timetable::Dates;
-use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::schedules::DatesRow;
-use boomerang_schema::table;
+use boomerang_schema::{StoreError, table};
 use boomerang_shard::{AdminAction, CalendarChange};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
@@ -20,7 +19,8 @@ use crate::admin::administer;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::routing::pages::{ITEM_OVERHEAD_BYTES, page_bytes};
+use crate::routing::pages::page_bytes;
+use crate::scan::PageBudget;
 
 /// Maximum number of date lists per namespace.
 const LISTS_MAX: usize = 256;
@@ -87,13 +87,12 @@ pub(crate) fn list(
         response.lists.push(to_proto(name, row));
         return Ok(response);
     }
-    let mut bytes = 0;
+    let mut budget = PageBudget { items: LISTS_MAX, bytes: page_bytes(node) };
     for (name, row) in
         read_date_lists(node, namespace)?.into_iter().filter(|(name, _)| *name >= next_token)
     {
         let list = to_proto(name, row);
-        bytes += ITEM_OVERHEAD_BYTES + prost::Message::encoded_len(&list);
-        if bytes > page_bytes(node) && !response.lists.is_empty() {
+        if !budget.admit(response.lists.len(), &list) {
             response.next_token = list.name;
             break;
         }

@@ -21,13 +21,11 @@ use boomerang_core::{
     TaskId,
 };
 use boomerang_schema::keys::{HistoryTag, Index, Key, RowKey, TagKind, prefix_end};
-
 use boomerang_schema::rows::{CursorRow, DueIndexRow, HistoryRow, NEVER, TaskRow};
 use boomerang_schema::{StoreError, codec, table};
 use boomerang_store::Store;
 use boomerang_wire::convert::redacted_url;
 use boomerang_wire::proto::{ListTasksRequest, ListTasksResponse, TaskDetails, TaskState};
-use prost::Message;
 
 use super::labels::LabelFilter;
 use super::{details, finished, state};
@@ -36,7 +34,7 @@ use crate::auth::sessions::Session;
 use crate::common::page_limit;
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::routing::pages::{ITEM_OVERHEAD_BYTES, collect, page_bytes};
+use crate::routing::pages::{collect, page_bytes};
 use crate::scan::{
     IndexPosition, PageBudget, Part, Scan, ScanSpec, ShardRange, encode_page_token, inverted,
     page_start, position_before,
@@ -78,8 +76,7 @@ pub(crate) fn read_part(
     let filter = Filter::new(node, session, request)?;
     let (boundary, is_backwards) = filter.order.parse_token(&request.next_token)?;
     let from = page_start(filter.order.token_prefix(), &boundary)?;
-    let mut page =
-        Page { part: Part::default(), budget: budget(node, request), bytes: 0, scanned: 0 };
+    let mut page = Page { part: Part::default(), budget: budget(node, request), scanned: 0 };
     let starts_in_finished = finished::contains(&from);
     let add_unfinished = |page: &mut Page| {
         if !filter.includes_unfinished || (starts_in_finished && !is_backwards) {
@@ -104,7 +101,6 @@ pub(crate) fn read_part(
 pub(super) struct Page {
     part: Part<TaskDetails>,
     budget: PageBudget,
-    bytes: usize,
     scanned: usize,
 }
 
@@ -119,8 +115,7 @@ impl Page {
     pub fn add(&mut self, position: IndexPosition, task: Option<TaskDetails>) -> bool {
         self.scanned += 1;
         if let Some(task) = task {
-            self.bytes += ITEM_OVERHEAD_BYTES + task.encoded_len();
-            if self.bytes > self.budget.bytes && !self.part.items.is_empty() {
+            if !self.budget.admit(self.part.items.len(), &task) {
                 return false;
             }
             self.part.items.push((position.clone(), task));

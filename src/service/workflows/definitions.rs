@@ -12,26 +12,23 @@ use boomerang_core::{
     Callback, ClientId, ClientNumber, DestinationUser, GroupId, NamespaceId, Permission, Secret,
     WorkflowName,
 };
-use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::rows::workflows::{RetainedVersion, Summary, VersionRow, WorkflowRow};
-use boomerang_schema::table;
+use boomerang_schema::{StoreError, table};
 use boomerang_shard::workflows::{ChunkedDefinition, RunRejection, RunReply, RunRequest};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_workflow::{Document, Graph, Head, nodes};
-use prost::Message;
 
 use super::parse::parse;
 use super::state::propose;
 use crate::audit::caller_entry;
 use crate::auth::sessions::Session;
-use crate::common::page_limit;
 use crate::login::LoginService;
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::routing::pages::{ITEM_OVERHEAD_BYTES, page_bytes};
+use crate::routing::pages::page_budget;
 use crate::scan::invalid_page_token;
 use crate::{Service, references};
 
@@ -364,19 +361,15 @@ pub(crate) fn list(
         .then(|| request.next_token.parse::<WorkflowName>())
         .transpose();
     let after = after.map_err(|_| invalid_page_token())?;
-    let limit = page_limit(request.limit);
-    let mut bytes = 0;
+    let mut budget = page_budget(&service.node, request.limit);
     let mut page = proto::ListWorkflowsResponse::default();
     for (name, WorkflowRow { latest: summary, .. }) in
-        scan_workflows(&service.node, session.caller.owner.namespace, after, limit + 1)?
+        scan_workflows(&service.node, session.caller.owner.namespace, after, budget.items + 1)?
     {
         let version = summary.version;
         let workflow = to_proto(&name, summary, version);
-        bytes += ITEM_OVERHEAD_BYTES + workflow.encoded_len();
-        if let Some(last) = page
-            .workflows
-            .last()
-            .filter(|_| page.workflows.len() == limit || bytes > page_bytes(&service.node))
+        if !budget.admit(page.workflows.len(), &workflow)
+            && let Some(last) = page.workflows.last()
         {
             page.next_token = last.name.clone();
             break;

@@ -16,7 +16,6 @@ use boomerang_shard::workflows::run_state;
 use boomerang_wire::proto;
 use boomerang_wire::proto::run::State;
 use boomerang_wire::proto::{ListRunsRequest, ListRunsResponse};
-use prost::Message;
 
 use super::access;
 use super::access::RunAccess;
@@ -25,7 +24,7 @@ use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::routing::pages::{ITEM_OVERHEAD_BYTES, collect, page_budget};
+use crate::routing::pages::{collect, page_budget};
 use crate::scan::{Part, Scan, ScanSpec, ShardRange, page_start};
 use crate::tasks::labels::LabelFilter;
 use crate::workflows::read::{APPROVER_SCANNED_STEPS_MAX, run_summary, summary_for_approver};
@@ -67,8 +66,7 @@ pub(crate) fn read_part(
         ScanSpec { ranges: ranges.collect(), from, owners, with_values: false },
     )?;
     let mut part = Part::default();
-    let budget = page_budget(node, request.limit);
-    let mut bytes = 0;
+    let mut budget = page_budget(node, request.limit);
     let mut scanned = 0;
     let now_ms = node.clock.now_ms();
     let caller = &session.caller;
@@ -96,8 +94,7 @@ pub(crate) fn read_part(
             _ => None,
         };
         if let Some(run) = run {
-            bytes += ITEM_OVERHEAD_BYTES + run.encoded_len();
-            if part.items.len() == budget.items || bytes > budget.bytes && !part.items.is_empty() {
+            if !budget.admit(part.items.len(), &run) {
                 break;
             }
             part.items.push((position.clone(), run));

@@ -15,9 +15,7 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::run::State;
 use boomerang_wire::proto::{GetRunRequest, GetRunResponse, step};
-use boomerang_workflow::VALUE_BYTES_MAX;
-use boomerang_workflow::{StarterAction, StepNumber, StepState};
-use prost::Message;
+use boomerang_workflow::{StarterAction, StepNumber, StepState, VALUE_BYTES_MAX};
 use tokio::time::Instant;
 
 use super::access;
@@ -26,12 +24,10 @@ use super::state::{Run, resolve_run_id};
 use crate::Service;
 use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
-use crate::common::page_limit;
 use crate::jobs::state::read_from_leader;
 use crate::jobs::{WAIT_SLICE, millis, wait_duration};
-use crate::node::Node;
 use crate::problem::Problem;
-use crate::routing::pages::{ITEM_OVERHEAD_BYTES, page_bytes};
+use crate::routing::pages::page_budget;
 use crate::scan::invalid_page_token;
 
 /// Maximum steps scanned for one page.
@@ -234,31 +230,6 @@ impl StepNames {
     }
 }
 
-/// A page limited by item count and encoded size.
-struct Page<T> {
-    items: Vec<T>,
-    limit: usize,
-    bytes_left: usize,
-}
-
-impl<T: Message> Page<T> {
-    fn new(node: &Node, limit: u32) -> Self {
-        Self { items: Vec::new(), limit: page_limit(limit), bytes_left: page_bytes(node) }
-    }
-
-    /// Adds an item, or returns false if it does not fit. The first item always fits.
-    fn add(&mut self, item: T) -> bool {
-        let bytes = ITEM_OVERHEAD_BYTES + item.encoded_len();
-        let fits =
-            self.items.is_empty() || self.items.len() < self.limit && bytes <= self.bytes_left;
-        if fits {
-            self.bytes_left = self.bytes_left.saturating_sub(bytes);
-            self.items.push(item);
-        }
-        fits
-    }
-}
-
 /// Parses a page token of the form `<number>-<number>`. An empty token gives zeros.
 fn parse_page_token(token: &str) -> Result<(u32, u32), Problem> {
     if token.is_empty() {
@@ -346,7 +317,8 @@ pub(crate) fn steps(
     let with_outputs = request.with_outputs
         && access::allows(&session.caller, &run.row.spec, RunAccess::ReadStepOutputs);
     let mut scan_budget = 0..if target_step.is_some() { 1 } else { SCANNED_STEPS_MAX };
-    let mut page = Page::new(node, request.limit);
+    let mut budget = page_budget(node, request.limit);
+    let mut steps = Vec::new();
     let mut names = StepNames::default();
     let next = run.scan(
         target_step.unwrap_or(StepRef { step, child: child.checked_sub(1) }),
@@ -360,10 +332,13 @@ pub(crate) fn steps(
             let has_output = with_outputs && row.state == StepState::Succeeded;
             let output =
                 if has_output { run.json(Key::step_output, step_ref)? } else { String::new() };
-            Ok(page.add(proto::Step {
+            let step = proto::Step {
                 output,
                 ..step_to_proto(&run, &session.caller, &mut names, step_ref, definition, row)?
-            }))
+            };
+            let fits = budget.admit(steps.len(), &step);
+            steps.extend(fits.then_some(step));
+            Ok(fits)
         },
     )?;
     run.check_unchanged()?;
@@ -371,7 +346,7 @@ pub(crate) fn steps(
         format!("{}-{}", step_ref.step, step_ref.child.map_or(0, |index| index + 1))
     };
     let next_token = next.filter(|_| target_step.is_none()).map(token).unwrap_or_default();
-    Ok(proto::ListRunStepsResponse { steps: page.items, next_token, ..Default::default() })
+    Ok(proto::ListRunStepsResponse { steps, next_token, ..Default::default() })
 }
 
 pub(crate) fn history(
@@ -400,13 +375,14 @@ pub(crate) fn history(
                 reason: event.reason,
                 client_id: event.client.map(|client| client.to_string()).unwrap_or_default(),
             };
-            if !page.add(entry) {
+            if !budget.admit(entries.len(), &entry) {
                 next_token = format!("{number}-{position}");
                 break 'rows;
             }
+            entries.push(entry);
         }
     }
-    Ok(proto::GetRunHistoryResponse { entries: page.items, next_token, ..Default::default() })
+    Ok(proto::GetRunHistoryResponse { entries, next_token, ..Default::default() })
 }
 
 /// Allows [`VALUE_BYTES_MAX`] for each of three parts: the input, the output, and the remaining

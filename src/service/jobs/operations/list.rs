@@ -5,12 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use boomerang_core::{GroupId, JobState, NamespaceId, Partition, Permission, QueueName, TaskId};
-use boomerang_schema::table;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::inverted;
 use boomerang_schema::rows::jobs::{JobRow, KeyHolderRow, KeyKind, PartitionRow};
+use boomerang_schema::table;
 use boomerang_wire::proto::{Job, ListJobsRequest, ListJobsResponse, job};
-use prost::Message;
 
 use crate::Service;
 use crate::auth::sessions::Session;
@@ -18,7 +17,7 @@ use crate::jobs::convert::{correlation_id, job_to_proto, state_to_proto};
 use crate::jobs::read::{is_visible, may_control, read_inputs};
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::routing::pages::{ITEM_OVERHEAD_BYTES, collect, page_budget};
+use crate::routing::pages::{collect, page_budget};
 use crate::scan::{IndexPosition, Part, Scan, ScanSpec, ShardRange, page_start};
 use crate::tasks::labels::LabelFilter;
 
@@ -60,8 +59,7 @@ pub(crate) fn read_part(
         (!request.task_id.is_empty()).then(|| request.task_id.parse()).transpose()?;
     let partitions = partitions(node, session, &request.queue, groups)?;
     let mut part = Part::default();
-    let budget = page_budget(node, request.limit);
-    let mut bytes = 0;
+    let mut budget = page_budget(node, request.limit);
     for (scanned_count, candidate) in candidates(node, request, &partitions)?.enumerate() {
         if part.items.len() == budget.items || scanned_count == SCANNED_JOBS_MAX {
             return Ok(part);
@@ -87,8 +85,7 @@ pub(crate) fn read_part(
                 may_control: may_control(session, &job),
                 ..job_to_proto(id, job, &partition.queue, partition.number, now_ms)
             };
-            bytes += ITEM_OVERHEAD_BYTES + job.encoded_len();
-            if bytes > budget.bytes && !part.items.is_empty() {
+            if !budget.admit(part.items.len(), &job) {
                 return Ok(part);
             }
             part.items.push((position.clone(), job));

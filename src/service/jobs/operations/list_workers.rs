@@ -3,21 +3,19 @@
 use std::sync::Arc;
 
 use boomerang_core::WorkerId;
-use boomerang_schema::table;
 use boomerang_schema::rows::jobs::{Drain, WorkerRow};
-use boomerang_wire::proto;
+use boomerang_schema::table;
 use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
 use boomerang_wire::proto::{ListWorkersRequest, ListWorkersResponse};
-use prost::Message;
 
 use crate::Service;
 use crate::auth::sessions::Session;
-use crate::common::page_limit;
 use crate::jobs::convert::resources_to_proto;
 use crate::jobs::workers::{read_worker, state};
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::routing::pages::{ITEM_OVERHEAD_BYTES, page_bytes};
+use crate::routing::pages::page_budget;
 
 pub(crate) async fn list(
     service: &Service,
@@ -46,12 +44,10 @@ fn list_page(
     }
     let mut range = table::Worker::range().namespace(namespace);
     range.from = range.from.join(request.next_token.as_bytes());
-    let limit = page_limit(request.limit);
-    let mut bytes = 0;
-    for (key, row) in range.scan(&node.store, limit + 1)? {
+    let mut budget = page_budget(node, request.limit);
+    for (key, row) in range.scan(&node.store, budget.items + 1)? {
         let worker = to_proto(&key.id, row);
-        bytes += ITEM_OVERHEAD_BYTES + worker.encoded_len();
-        if page.workers.len() == limit || bytes > page_bytes(node) && !page.workers.is_empty() {
+        if !budget.admit(page.workers.len(), &worker) {
             page.next_token = worker.worker_id;
             break;
         }
