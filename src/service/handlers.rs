@@ -176,14 +176,14 @@ handlers! {
         in_cluster: callback(tasks::create_batch::create_in_cluster),
         response: tasks::create_batch::response_bytes;
     CancellationRequest: callback(tasks::cancel::cancel);
-    CancelTasksRequest: callback(tasks::cancel_batch::cancel),
-        in_cluster: callback(tasks::cancel_batch::cancel_in_cluster),
-        response: tasks::cancel_batch::response_bytes;
+    CancelTasksRequest: callback(tasks::cancel::cancel_batch),
+        in_cluster: callback(tasks::cancel::cancel_batch_in_cluster),
+        response: tasks::cancel::batch_response_bytes;
     UpdateTaskRequest: pipelined(tasks::update::update);
-    PauseTaskRequest: pipelined(tasks::pause::pause);
-    TriggerTaskRequest: pipelined(tasks::trigger::trigger);
-    RetryTaskRequest: pipelined(tasks::retry::retry);
-    BackfillTaskRequest: pipelined(tasks::backfill::backfill);
+    PauseTaskRequest: pipelined(tasks::control::pause);
+    TriggerTaskRequest: pipelined(tasks::control::trigger);
+    RetryTaskRequest: pipelined(tasks::control::retry);
+    BackfillTaskRequest: pipelined(tasks::control::backfill);
     GetTaskRequest: in_order(tasks::get::get), response: large;
     ListTasksRequest: gathered(tasks::list::list), parts: tasks::list::read_part, response: large;
     ListLabelsRequest: gathered(tasks::list_labels::list),
@@ -202,41 +202,41 @@ handlers! {
     DeleteDateListRequest: in_order(schedules::date_lists::delete);
 
     // Dead letters
-    GetDeadLetterRequest: blocking(dead_letters::get::get), response: large;
-    ListDeadLettersRequest: gathered(dead_letters::list::list),
-        parts: dead_letters::list::read_part, response: large;
+    GetDeadLetterRequest: blocking(dead_letters::read::get), response: large;
+    ListDeadLettersRequest: gathered(dead_letters::read::list),
+        parts: dead_letters::read::read_part, response: large;
     GroupDeadLettersRequest: self_routed(dead_letters::group::group),
         parts: dead_letters::group::read_part, response: large;
-    ReplayDeadLettersRequest: in_order(dead_letters::replay::replay),
-        validate: dead_letters::replay::validate,
-        in_cluster: self_routed(dead_letters::replay::replay_in_cluster), response: large;
-    PurgeDeadLettersRequest: in_order(dead_letters::purge::purge),
-        in_cluster: self_routed(dead_letters::purge::purge_in_cluster),
+    ReplayDeadLettersRequest: in_order(dead_letters::change::replay),
+        validate: dead_letters::change::validate,
+        in_cluster: self_routed(dead_letters::change::replay_in_cluster), response: large;
+    PurgeDeadLettersRequest: in_order(dead_letters::change::purge),
+        in_cluster: self_routed(dead_letters::change::purge_in_cluster),
         parts: dead_letters::read_positions;
-    DeleteDeadLetterRequest: in_order(dead_letters::purge::delete);
+    DeleteDeadLetterRequest: in_order(dead_letters::change::delete);
 
     // Jobs
     CreateJobsRequest: self_routed(jobs::submit::create), response: jobs::submit::response_bytes;
     GetJobRequest: in_order(jobs::read::get_local), waiting: jobs::read::wait, response: large;
-    ListJobsRequest: gathered(jobs::operations::list::list), parts: jobs::operations::list::read_part, response: large;
-    CancelJobRequest: callback(jobs::operations::cancel::cancel);
-    RetryJobRequest: callback(jobs::operations::retry::retry);
-    UpdateJobRequest: callback(jobs::operations::update::update);
+    ListJobsRequest: gathered(jobs::list::list), parts: jobs::list::read_part, response: large;
+    CancelJobRequest: callback(jobs::control::cancel);
+    RetryJobRequest: callback(jobs::control::retry);
+    UpdateJobRequest: callback(jobs::control::update);
     PollQueuesRequest: long_poll(jobs::poll::poll), response: large;
-    HeartbeatJobRequest: callback(jobs::operations::heartbeat::heartbeat);
-    FinishJobRequest: callback(jobs::operations::finish::finish);
-    AppendJobLogRequest: callback(jobs::operations::append_log::append_log);
-    ReadJobLogRequest: long_poll(jobs::operations::read_log::read_log), response: large;
+    HeartbeatJobRequest: callback(jobs::leases::heartbeat);
+    FinishJobRequest: callback(jobs::leases::finish);
+    AppendJobLogRequest: callback(jobs::logs::requests::append);
+    ReadJobLogRequest: long_poll(jobs::logs::requests::read), response: large;
 
     // Queues and workers
-    PutQueueRequest: self_routed(jobs::operations::put_queue::put);
-    PauseQueueRequest: self_routed(jobs::operations::put_queue::pause);
-    ListQueuesRequest: self_routed(jobs::operations::list_queues::list), response: large;
-    PurgeQueueRequest: self_routed(jobs::operations::purge_queue::purge);
-    DeleteQueueRequest: in_order(jobs::operations::delete_queue::delete);
-    HeartbeatWorkerRequest: pipelined(jobs::operations::worker_heartbeat::heartbeat);
-    DrainWorkerRequest: pipelined(jobs::operations::drain_worker::drain);
-    ListWorkersRequest: in_order(jobs::operations::list_workers::list), response: large;
+    PutQueueRequest: self_routed(jobs::queue_admin::put);
+    PauseQueueRequest: self_routed(jobs::queue_admin::pause);
+    ListQueuesRequest: self_routed(jobs::queue_admin::list), response: large;
+    PurgeQueueRequest: self_routed(jobs::queue_admin::purge);
+    DeleteQueueRequest: in_order(jobs::queue_admin::delete);
+    HeartbeatWorkerRequest: pipelined(jobs::workers::heartbeat);
+    DrainWorkerRequest: pipelined(jobs::workers::drain);
+    ListWorkersRequest: in_order(jobs::workers::list), response: large;
 
     // Workflows
     PutWorkflowRequest: in_order(workflows::definitions::put), response: large;
@@ -261,23 +261,24 @@ handlers! {
 
     // Bulk changes, events and the history feed
     StartBulkChangeRequest: in_order(bulk::start::start);
-    ListBulkChangesRequest: blocking(bulk::list::list), response: large;
-    StopBulkChangeRequest: in_order(bulk::stop::stop);
+    ListBulkChangesRequest: blocking(bulk::list), response: large;
+    StopBulkChangeRequest: in_order(bulk::stop);
     ListEventsRequest: gathered(events::list), parts: events::read_part, response: large;
     ReadHistoryFeedRequest: self_routed(feed::read), response: large;
 
     // Clients and namespaces
-    ClientRegistration: in_order(admin::register_client::register), validate: admin::register_client::validate;
-    ClientDeregistration: in_order(admin::remove_client::remove), parts: admin::remove_client::read_part;
-    ListClientsRequest: blocking(admin::list_clients::list), response: large;
-    LogOutRequest: in_order(admin::log_out::log_out);
-    CreateApiKeyRequest: in_order(admin::create_key::create);
-    RevokeApiKeyRequest: in_order(admin::revoke_key::revoke);
-    ListApiKeysRequest: blocking(admin::list_keys::list), response: large;
-    PutNamespaceRequest: in_order(admin::put_namespace::put);
-    ListNamespacesRequest: blocking(admin::list_namespaces::list), response: large;
-    PutQuotaRequest: in_order(admin::put_quota::put);
-    GetStatsRequest: spawned(admin::usage::usage), response: admin::usage::response_bytes;
+    ClientRegistration: in_order(admin::clients::register), validate: admin::clients::validate;
+    ClientDeregistration: in_order(admin::remove_client::remove),
+        parts: admin::remove_client::read_part;
+    ListClientsRequest: blocking(admin::clients::list), response: large;
+    LogOutRequest: in_order(admin::clients::log_out);
+    CreateApiKeyRequest: in_order(admin::keys::create);
+    RevokeApiKeyRequest: in_order(admin::keys::revoke);
+    ListApiKeysRequest: blocking(admin::keys::list), response: large;
+    PutNamespaceRequest: in_order(admin::namespaces::put);
+    ListNamespacesRequest: blocking(admin::namespaces::list), response: large;
+    PutQuotaRequest: in_order(admin::quotas::put);
+    GetStatsRequest: spawned(admin::quotas::usage), response: admin::quotas::response_bytes;
     ListAuditRequest: in_order(admin::list_audit::list), response: large;
 
     // Destinations
@@ -289,6 +290,6 @@ handlers! {
     // The cluster
     GetShardMapRequest: in_order(admin::cluster::shard_map);
     ClusterRequest: in_order(admin::cluster::manage);
-    UpgradeClusterRequest: in_order(admin::upgrade::upgrade);
+    UpgradeClusterRequest: in_order(admin::cluster::upgrade);
     BackupRequest: spawned(backup::step), response: backup::response_bytes;
 }

@@ -3,25 +3,18 @@
 //! [`administer`] commits a change and its audit entry atomically.
 
 pub mod alarms;
+pub(crate) mod clients;
 pub(crate) mod cluster;
-pub(crate) mod create_key;
 pub(crate) mod destinations;
+pub(crate) mod keys;
 pub(crate) mod list_audit;
-pub(crate) mod list_clients;
-pub(crate) mod list_keys;
-pub(crate) mod list_namespaces;
 pub(crate) mod liveness;
-pub(crate) mod log_out;
-pub(crate) mod put_namespace;
-pub(crate) mod put_quota;
-pub(crate) mod register_client;
+pub(crate) mod namespaces;
+pub(crate) mod quotas;
 pub(crate) mod remove_client;
 mod repair_clock;
 mod resume;
-pub(crate) mod revoke_key;
 pub mod sealing_key;
-pub(crate) mod upgrade;
-pub(crate) mod usage;
 
 use std::collections::BTreeMap;
 

@@ -2,31 +2,33 @@
 //! system shard stores each change and its progress, and [`runner`] executes it.
 
 mod items;
-pub(crate) mod list;
 pub mod runner;
 pub(crate) mod start;
-pub(crate) mod stop;
 
 use boomerang_base::blocking;
-use boomerang_core::{ClientNumber, GroupId, Owner, Permission};
+use boomerang_core::{AccessScope, ClientNumber, GroupId, Owner, Permission};
 use boomerang_dispatch::propose::Proposal;
-use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{
     BulkAction, BulkChange, BulkProgress, BulkResource, BulkRow, BulkState,
 };
-use boomerang_schema::table;
+use boomerang_schema::{StoreError, table};
 use boomerang_shard::{BulkStep, Reply, Request};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::bulk_change::{Action, Resource, State};
+use boomerang_wire::proto::{
+    ListBulkChangesRequest, ListBulkChangesResponse, StopBulkChangeRequest, StopBulkChangeResponse,
+};
+use data_encoding::HEXLOWER;
 
 use crate::Service;
 use crate::admin::scan_page;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::tasks::trigger::TRIGGER_KEY_TTL_MS;
+use crate::scan::invalid_page_token;
+use crate::tasks::control::TRIGGER_KEY_TTL_MS;
 
 /// Age at which a running change fails. It is well below the TTL of a trigger's idempotency key,
 /// so a change that repeats a page of tasks cannot trigger one twice.
@@ -150,4 +152,45 @@ pub(crate) fn to_proto(owner: Owner, change: BulkChange) -> proto::BulkChange {
         error,
         resource: resource.into(),
     }
+}
+
+/// Lists bulk changes with their progress.
+pub(crate) fn list(
+    service: &Service,
+    session: &Session,
+    request: &ListBulkChangesRequest,
+) -> Result<ListBulkChangesResponse, Problem> {
+    let node = &service.node;
+    if !request.id.is_empty() {
+        let (owner, change) = find_change(node, session, &request.id, Permission::Read)?;
+        return Ok(ListBulkChangesResponse {
+            changes: vec![to_proto(owner, change)],
+            ..Default::default()
+        });
+    }
+    let after_key = HEXLOWER.decode(request.next_token.as_bytes());
+    let after_key = after_key.map_err(|_| invalid_page_token())?;
+    let (rows, next_key) = match session.caller.access_scope(Permission::Read) {
+        AccessScope::Own(owner) => (vec![(owner, read_owner_changes(node, owner)?)], None),
+        access_scope => owners_page(node, Some(after_key), |owner| access_scope.contains(owner))?,
+    };
+    let changes = rows
+        .into_iter()
+        .flat_map(|(owner, row)| row.0.into_iter().map(move |change| to_proto(owner, change)));
+    let next_token = HEXLOWER.encode(&next_key.unwrap_or_default());
+    Ok(ListBulkChangesResponse { changes: changes.collect(), next_token, ..Default::default() })
+}
+
+/// Stops a bulk change once its current page is processed. Has no effect on a finished change.
+pub(crate) async fn stop(
+    service: &Service,
+    session: &Session,
+    request: StopBulkChangeRequest,
+) -> Result<StopBulkChangeResponse, Problem> {
+    let (owner, change) = find_change(&service.node, session, &request.id, Permission::Change)?;
+    store(service, owner, change.number, BulkStep::Stop).await?;
+    Ok(StopBulkChangeResponse {
+        change: Some(to_proto(owner, read(&service.node, owner, change.number)?)),
+        ..Default::default()
+    })
 }

@@ -130,7 +130,7 @@ impl FilterBuilder<'_> {
             ..given
         };
         self.check_size(filter.encoded_len(), "job")?;
-        self.check_list(&filter, jobs::operations::list::read_part)?;
+        self.check_list(&filter, jobs::list::read_part)?;
         if filter.state() == job::State::Any {
             self.check_finished(finished)?;
             match self.action {

@@ -3,11 +3,9 @@
 //! A replay or purge by filter handles one page per request and returns a cursor, so the client
 //! can show progress or stop.
 
-pub(crate) mod get;
+pub(crate) mod change;
 pub(crate) mod group;
-pub(crate) mod list;
-pub(crate) mod purge;
-pub(crate) mod replay;
+pub(crate) mod read;
 
 use std::sync::Arc;
 

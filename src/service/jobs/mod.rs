@@ -11,15 +11,18 @@
 //! The durable state of jobs and of the registry is managed by [`boomerang_shard::jobs`]. This
 //! module keeps only a cache of that state in memory, and the cache is valid for one leader term.
 
+pub(crate) mod control;
 pub(crate) mod convert;
 pub(crate) mod ends;
 pub(crate) mod keys;
+pub(crate) mod leases;
+pub(crate) mod list;
 pub mod logs;
 pub(crate) mod maintenance;
 pub(crate) mod matcher;
-pub(crate) mod operations;
 pub(crate) mod partition;
 pub(crate) mod poll;
+pub(crate) mod queue_admin;
 pub(crate) mod queues;
 pub(crate) mod read;
 mod ready;

@@ -1,5 +1,5 @@
 //! Tests for reserving and granting capacity. The individual quota limits are tested in
-//! `src/service/admin/put_quota.rs`.
+//! `src/service/admin/quotas.rs`.
 
 use std::time::Duration;
 

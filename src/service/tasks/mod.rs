@@ -1,11 +1,10 @@
-//! Task operations, one per file, and their shared lookups and conversions.
+//! The task handlers, and their shared lookups and conversions.
 
 pub(crate) mod activity;
 mod attempts;
-pub(crate) mod backfill;
 mod batch_results;
 pub(crate) mod cancel;
-pub(crate) mod cancel_batch;
+pub(crate) mod control;
 pub(crate) mod count;
 pub(crate) mod create;
 pub(crate) mod create_batch;
@@ -19,10 +18,7 @@ mod keys;
 pub(crate) mod labels;
 pub(crate) mod list;
 pub(crate) mod list_labels;
-pub(crate) mod pause;
 pub(crate) mod planning;
-pub(crate) mod retry;
-pub(crate) mod trigger;
 pub(crate) mod update;
 
 use boomerang_base::blocking;

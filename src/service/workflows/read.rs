@@ -356,7 +356,8 @@ pub(crate) fn history(
 ) -> Result<proto::GetRunHistoryResponse, Problem> {
     let from = parse_page_token(&request.next_token)?;
     let run = Run::open(&service.node, session, &request.run_id, RunAccess::Read)?;
-    let mut page = Page::new(&service.node, request.limit);
+    let mut budget = page_budget(&service.node, request.limit);
+    let mut entries = Vec::new();
     let mut names = StepNames::default();
     let mut next_token = String::new();
     'rows: for number in from.0..run.row.progress.history_pages {

@@ -7,6 +7,7 @@
 mod directory;
 pub mod local;
 pub(crate) mod replicas;
+pub(crate) mod requests;
 mod segment;
 
 use boomerang_base::flags::{defaults, mebibytes, range};

@@ -1,15 +1,18 @@
-//! Creates a namespace, or updates its note, its default retry policies and its history feed.
+//! Creates, updates and lists namespaces.
 
 use std::sync::Arc;
 
 use boomerang_core::time_format::format_duration;
-use boomerang_core::{Invalid, NamespaceName};
+use boomerang_core::{Invalid, NamespaceName, Roles};
 use boomerang_schema::rows::NamespaceRetry;
 use boomerang_shard::AdminAction;
-use boomerang_wire::convert::retry_from;
+use boomerang_wire::convert::{retry_from, retry_to};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
-use boomerang_wire::proto::{PutNamespaceRequest, PutNamespaceResponse};
+use boomerang_wire::proto::{
+    FeedSettings, ListNamespacesRequest, ListNamespacesResponse, Namespace, PutNamespaceRequest,
+    PutNamespaceResponse,
+};
 
 use super::{administer, unknown_namespace};
 use crate::auth::sessions::Session;
@@ -20,6 +23,7 @@ const NOTE_BYTES_MAX: usize = 256;
 /// Low enough that a list of all namespaces fits in one response.
 const NAMESPACES_MAX: usize = 1_000;
 
+/// Creates a namespace, or updates its note, its default retry policies and its history feed.
 pub(crate) async fn put(
     service: &Service,
     session: &Arc<Session>,
@@ -75,10 +79,50 @@ fn retry_defaults(defaults: &proto::RetryDefaults) -> Result<NamespaceRetry, Inv
     })
 }
 
+/// Lists the namespaces in which the caller has a role.
+pub(crate) fn list(
+    service: &Service,
+    session: &Session,
+    _: &ListNamespacesRequest,
+) -> Result<ListNamespacesResponse, Problem> {
+    let node = &service.node;
+    let caller = &session.caller;
+    // An unregistered caller's roles come from its JWT, which is not stored. The session holds only
+    // the caller's global roles and its roles in the current namespace.
+    let row =
+        node.directory.client(&caller.client)?.filter(|row| row.number == caller.owner.client);
+    let roles_in = |namespace| match &row {
+        Some(row) => row.grants.roles_in(namespace),
+        None if namespace == caller.owner.namespace => caller.roles,
+        None => caller.global_roles,
+    };
+    let feeds = crate::feed::settings(node)?.feeds;
+    let visible = node.directory.namespaces()?.into_iter().filter_map(|(name, row)| {
+        let roles: Roles = roles_in(row.id);
+        (!roles.is_empty()).then(|| Namespace {
+            name: name.to_string(),
+            namespace_number: row.id.0,
+            note: row.note,
+            since_ms: row.since_ms,
+            retry: (row.retry != Default::default()).then(|| {
+                boomerang_wire::proto::RetryDefaults {
+                    callbacks: row.retry.callback.as_ref().map(retry_to),
+                    jobs: row.retry.job.as_ref().map(retry_to),
+                }
+            }),
+            history_feed: feeds.get(&row.id).map(|feed| FeedSettings {
+                retention_ms: feed.limits.retention_ms,
+                max_bytes: feed.limits.bytes_max,
+            }),
+            roles: roles.iter().map(|role| role.to_string()).collect(),
+        })
+    });
+    Ok(ListNamespacesResponse { namespaces: visible.collect(), ..Default::default() })
+}
+
 #[cfg(test)]
 mod tests {
     use boomerang_wire::FRAME_BYTES_MAX;
-    use boomerang_wire::proto::ListNamespacesRequest;
     use prost::Message;
 
     use super::*;
@@ -206,5 +250,27 @@ mod tests {
             Code::MaybeDone,
             "may have been",
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn caller_sees_namespaces_where_it_has_a_role() {
+        let fixture = TestNode::start().await;
+        let shop = PutNamespaceRequest {
+            name: "shop".into(),
+            note: "what is sold".into(),
+            ..Default::default()
+        };
+        fixture.call(&fixture.admin(), shop).await.unwrap();
+        let list_for = async |session: &Arc<Session>| {
+            let namespaces =
+                fixture.call(session, ListNamespacesRequest {}).await.unwrap().namespaces;
+            let lines = namespaces
+                .into_iter()
+                .map(|namespace| format!("{} {}", namespace.name, namespace.roles.join(" ")));
+            lines.collect::<Vec<_>>()
+        };
+        assert_eq!(list_for(&fixture.admin()).await, ["default admin", "shop admin"]);
+        assert_eq!(list_for(&fixture.admin_of("shop")).await, ["shop admin"]);
+        assert_eq!(list_for(&fixture.client()).await, ["default producer"]);
     }
 }

@@ -1,11 +1,15 @@
-//! Lists dead letters, oldest first.
+//! Gets and lists dead letters.
 
 use std::sync::Arc;
 
 use boomerang_core::{GroupId, Permission};
-use boomerang_wire::proto::{DeadLetter, ListDeadLettersRequest, ListDeadLettersResponse};
+use boomerang_schema::keys::Key;
+use boomerang_wire::proto::{
+    DeadLetter, GetDeadLetterRequest, GetDeadLetterResponse, ListDeadLettersRequest,
+    ListDeadLettersResponse,
+};
 
-use super::{Filter, INDEX, scan, to_proto};
+use super::{Filter, INDEX, group_of, not_found, scan, to_proto};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
@@ -13,6 +17,24 @@ use crate::problem::Problem;
 use crate::routing::pages::{collect, page_budget};
 use crate::scan::Part;
 
+/// Returns one dead letter by ID.
+pub(crate) fn get(
+    service: &Service,
+    session: &Session,
+    request: &GetDeadLetterRequest,
+) -> Result<GetDeadLetterResponse, Problem> {
+    let node = &service.node;
+    let (id, group) = group_of(node, &request.dead_letter_id)?;
+    let row = Key::dead_letter(group, id).read(&node.store)?;
+    // Report another client's dead letter as not found, so that its existence is not revealed.
+    let row = row.filter(|row| session.caller.access_scope(Permission::Read).contains(row.owner));
+    let dead_letter = row.map(|row| to_proto(node, group, id, row)).transpose();
+    node.check_still_owned(group, id.task.slot())?;
+    let dead_letter = dead_letter?.flatten().ok_or_else(|| not_found(id))?;
+    Ok(GetDeadLetterResponse { dead_letter: Some(dead_letter), ..Default::default() })
+}
+
+/// Lists dead letters, oldest first.
 pub(crate) async fn list(
     service: &Service,
     session: &Arc<Session>,
@@ -62,7 +84,47 @@ mod tests {
     use boomerang_wire::proto::DeadLetterFilter;
 
     use super::*;
-    use crate::test_util::{TestNode, assert_problem};
+    use crate::test_util::{LOCAL_SHARD, REMOTE_SHARD, TestNode, assert_problem, unknown_id};
+
+    fn get(id: impl Into<String>) -> GetDeadLetterRequest {
+        GetDeadLetterRequest { dead_letter_id: id.into() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn visible_only_to_owner_and_admin() {
+        let fixture = TestNode::start().await;
+        let id = fixture.create_dead_letter().await;
+        for session in [fixture.client(), fixture.admin()] {
+            let dead_letter = fixture.call(&session, get(&id)).await.unwrap().dead_letter.unwrap();
+            assert_eq!((dead_letter.client_id.as_str(), dead_letter.attempts), ("orders", 1));
+        }
+        let unknown_dead_letter = |shard| format!("{}@7", unknown_id(shard));
+        assert_problem(
+            "another client",
+            &fixture.expect_rejection(&fixture.other_client(), get(&id)).await,
+            Code::NotFound,
+            "not found",
+        );
+        assert_problem(
+            "unknown ID",
+            &fixture
+                .expect_rejection(&fixture.admin(), get(unknown_dead_letter(LOCAL_SHARD)))
+                .await,
+            Code::NotFound,
+            "not found",
+        );
+        assert_problem(
+            "malformed ID",
+            &fixture.expect_rejection(&fixture.admin(), get("seven")).await,
+            Code::InvalidRequest,
+            "dead_letter_id",
+        );
+        let fixture = fixture.with_another_node();
+        let rejection = fixture
+            .expect_rejection(&fixture.client(), get(unknown_dead_letter(REMOTE_SHARD)))
+            .await;
+        assert_problem("remote shard", &rejection, Code::NotLeader, "shard 1");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn pages_are_ordered_oldest_first() {

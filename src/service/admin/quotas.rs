@@ -1,16 +1,32 @@
-//! Sets the quota of one client, or the quota shared by all clients of a namespace.
+//! Sets quotas and reports usage.
 
-use boomerang_core::{ClientId, Invalid, NamespaceName, Owner, Permission, Quota};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use boomerang_core::{
+    AccessScope, ClientId, Invalid, NamespaceId, NamespaceName, Owner, Permission, Quota,
+};
+use boomerang_schema::table;
 use boomerang_shard::AdminAction;
-use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
-use boomerang_wire::proto::{PutQuotaRequest, PutQuotaResponse};
+use boomerang_wire::proto::{
+    GetStatsRequest, GetStatsResponse, PutQuotaRequest, PutQuotaResponse, Usage,
+};
 
-use super::{administer, client_in_scope};
+use super::{administer, client_in_scope, scan_page, unknown_namespace};
 use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::problem::Problem;
+use crate::quotas::messages::QuotaUsage;
+use crate::quotas::usage;
 
+const CLIENTS_MAX: usize = 1_000;
+/// Number of owners (clients or namespaces) whose usage is counted in one cluster-wide request.
+/// Bounds how long each node scans its shards before other requests can run.
+const OWNERS_PER_BATCH: usize = 64;
+
+/// Sets the quota of one client, or the quota shared by all clients of a namespace.
 pub(crate) async fn put(
     service: &Service,
     session: &Session,
@@ -26,18 +42,12 @@ pub(crate) async fn put(
         "" => session.caller.owner.namespace,
         name => {
             let name: NamespaceName = name.parse()?;
-            let row = node.directory.namespaces()?.remove(&name);
-            let row = row.ok_or_else(|| {
-                Problem::new(Code::NotFound, format!("namespace '{name}' not found"))
-            })?;
-            if session
-                .caller
-                .admin_namespace()
-                .is_some_and(|admin_namespace| admin_namespace != row.id)
+            let id = node.directory.namespace(&name)?.ok_or_else(|| unknown_namespace(&name))?;
+            if session.caller.admin_namespace().is_some_and(|admin_namespace| admin_namespace != id)
             {
                 session.caller.check(Permission::ManageCluster)?;
             }
-            row.id
+            id
         }
     };
     let owner = match client_id.as_str() {
@@ -70,7 +80,7 @@ fn quota_from_proto(quota: proto::Quota) -> Quota {
 }
 
 /// Converts a quota to its protobuf form, in which 0 means unlimited.
-pub(crate) fn quota_to_proto(quota: Quota) -> proto::Quota {
+fn quota_to_proto(quota: Quota) -> proto::Quota {
     proto::Quota {
         tasks: quota.tasks.unwrap_or_default(),
         payload_bytes: quota.payload_bytes.unwrap_or_default(),
@@ -92,13 +102,90 @@ fn display_text(quota: &Quota) -> String {
     if limits.is_empty() { "no limit".to_owned() } else { limits.join(", ") }
 }
 
+pub(crate) fn response_bytes(request: &GetStatsRequest, frame_bytes_max: usize) -> usize {
+    if request.each { frame_bytes_max } else { 0 }
+}
+
+/// Reports the usage and quotas of clients and namespaces.
+pub(crate) async fn usage(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    request: GetStatsRequest,
+) -> Result<GetStatsResponse, Problem> {
+    let caller = &session.caller;
+    let target = match (
+        request.client_id.as_str(),
+        service.node.directory.scope(session, &request.client_id, Permission::Read)?,
+    ) {
+        ("", _) | (_, AccessScope::Namespace(_)) => (caller.client.to_string(), caller.owner),
+        (name, AccessScope::Own(owner)) => (name.to_owned(), owner),
+    };
+    let mut subjects = vec![target];
+    let visible_namespace = match caller.access_scope(Permission::Read) {
+        AccessScope::Namespace(namespace) => Some(namespace),
+        AccessScope::Own(_) => None,
+    };
+    if let Some(namespace) = visible_namespace {
+        subjects.push((String::new(), Owner::whole_namespace(namespace)));
+        if request.each {
+            // This scan costs as much as a page of a list request, so it also runs on the read
+            // pool.
+            let admin = service.clone();
+            let read = move |_: &Node, _: &Session| clients_in(&admin, namespace);
+            subjects.extend(service.node.read_page(session.clone(), read).await?);
+        }
+    }
+    let owners: Vec<Owner> = subjects.iter().map(|(_, target)| *target).collect();
+    let mut loads = Vec::with_capacity(owners.len());
+    for batch in owners.chunks(OWNERS_PER_BATCH) {
+        loads.extend(usage::cluster_usage(&service.node, &service.quotas, batch).await.stored);
+    }
+    let mut usages = subjects.into_iter().zip(loads).map(|((client_id, target), load)| {
+        let QuotaUsage { amount, dead_letters, dead_letter_bytes } = load;
+        Usage {
+            client_id,
+            tasks: amount.tasks,
+            payload_bytes: amount.bytes,
+            dead_letters,
+            dead_letter_bytes,
+            quota: Some(quota_to_proto(service.quotas.get(target))),
+        }
+    });
+    let client = usages.next();
+    let namespace = visible_namespace.and_then(|_| usages.next());
+    Ok(GetStatsResponse { client, namespace, clients: usages.collect(), ..Default::default() })
+}
+
+/// Returns the clients that have a role or a quota in the namespace, keyed by name.
+fn clients_in(
+    service: &Service,
+    namespace: NamespaceId,
+) -> Result<BTreeMap<String, Owner>, Problem> {
+    let mut clients = BTreeMap::new();
+    let mut names = BTreeMap::new();
+    scan_page(&service.node, table::Client::range(), CLIENTS_MAX, |key, row| {
+        names.insert(row.number, key.name.clone());
+        let has_role = !row.grants.roles_in(namespace).is_empty();
+        Ok(has_role.then(|| clients.insert(key.name, Owner { client: row.number, namespace })))
+    })?;
+    for owner in
+        service.quotas.owners_in(namespace).into_iter().filter(|owner| !owner.is_whole_namespace())
+    {
+        let name = names.get(&owner.client).cloned().unwrap_or_else(|| owner.client.to_string());
+        clients.insert(name, owner);
+    }
+    // Omit the built-in administrator: it has a role in every namespace, but creates tasks only
+    // in the one that it is using.
+    clients.remove(ClientId::ADMIN);
+    Ok(clients.into_iter().take(CLIENTS_MAX).collect())
+}
+
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
+    use boomerang_wire::problems::Code;
     use boomerang_wire::proto::detail::UsedUp;
     use boomerang_wire::proto::{
-        CancellationRequest, ClientRegistrationRequest, GetStatsRequest, PutNamespaceRequest, Task,
+        CancellationRequest, ClientRegistrationRequest, PutNamespaceRequest, Task,
         TriggerTaskRequest, UpdateTaskRequest,
     };
 
@@ -389,5 +476,30 @@ mod tests {
         };
         let replayed = fixture.call(&fixture.client(), replay).await.unwrap().replayed;
         assert!(!replayed[0].task_id.is_empty(), "the replay should create a task: {replayed:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn usage_checks_permissions_and_reader_capacity() {
+        let fixture = TestNode::start().await;
+        fixture.create_task().await;
+        let usage_of = |client: &str| GetStatsRequest { client_id: client.into(), each: false };
+        let own_usage = fixture.call(&fixture.client(), usage_of("")).await.unwrap();
+        assert_eq!((own_usage.client.unwrap().tasks, own_usage.namespace), (1, None));
+        let rejection =
+            fixture.expect_rejection(&fixture.client(), usage_of("another-client")).await;
+        assert_problem("another client", &rejection, Code::Unauthorized, "its own objects");
+        let saturation_guard = fixture.node.readers.saturate();
+        let each = GetStatsRequest { each: true, ..GetStatsRequest::default() };
+        assert_problem(
+            "read pool full",
+            &fixture.expect_rejection(&fixture.admin(), each.clone()).await,
+            Code::Overloaded,
+            "wait",
+        );
+        drop(saturation_guard);
+        fixture
+            .call(&fixture.admin(), each)
+            .await
+            .expect("the request should succeed once the read pool has capacity");
     }
 }

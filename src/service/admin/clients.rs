@@ -1,16 +1,33 @@
-//! Registers a client, or updates an existing one.
+//! Registers, lists and logs out clients.
 
-use boomerang_core::{ClientId, ClientLimits, Grants, Owner, Role};
-use boomerang_shard::{AdminAction, PutClient};
-use boomerang_wire::convert::merge_policy;
-use boomerang_wire::proto::{ClientRegistrationRequest, ClientRegistrationResponse};
+use boomerang_core::{ClientId, ClientLimits, Grants, GroupId, Owner, Role};
+use boomerang_dispatch::propose::Proposal;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::ClientRow;
+use boomerang_schema::table;
+use boomerang_shard::{AdminAction, PutClient, Request};
+use boomerang_wire::convert::{
+    merge_policy, optional_retry_to, redacted_callback, redacted_dead_letter,
+};
+use boomerang_wire::proto;
+use boomerang_wire::proto::{
+    ClientAccount, ClientRegistrationRequest, ClientRegistrationResponse, ListClientsRequest,
+    ListClientsResponse, LogOutRequest, LogOutResponse,
+};
 
-use super::{administer, format_grants, namespace_names, parse_grants};
+use super::{administer, format_grants, namespace_names, parse_grants, scan_page};
 use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
+use crate::common::page_limit;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::{Service, references};
+
+/// How far a login's start time (`began_ms`) may be in the future, to allow for clock skew between
+/// nodes. When a client has too many logouts to store, all its logins up to the oldest stored start
+/// time are revoked. Without this bound, anyone who once held the client's key could therefore
+/// revoke all its future logins.
+const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
 /// Rejects blocked addresses, unless the session accepts them. Only the node that has the session
 /// knows that.
@@ -28,6 +45,7 @@ pub(crate) fn validate(
     Ok(())
 }
 
+/// Registers a client, or updates an existing one.
 pub(crate) async fn register(
     service: &Service,
     session: &Session,
@@ -93,8 +111,72 @@ pub(crate) async fn register(
     Ok(ClientRegistrationResponse::default())
 }
 
+/// Lists clients by name. A namespace administrator sees only clients with a role in that
+/// namespace.
+pub(crate) fn list(
+    service: &Service,
+    session: &Session,
+    request: &ListClientsRequest,
+) -> Result<ListClientsResponse, Problem> {
+    let node = &service.node;
+    let names = namespace_names(node)?;
+    let admin_namespace = session.caller.admin_namespace();
+    let range = table::Client::range().start_after(Key::client(&request.next_token));
+    let (clients, last_key) = scan_page(node, range, page_limit(request.limit), |key, row| {
+        let is_visible =
+            admin_namespace.is_none_or(|namespace| !row.grants.roles_in(namespace).is_empty());
+        Ok(is_visible.then(|| {
+            to_proto(node, key.name, &row, format_grants(&row.grants, &names, admin_namespace))
+        }))
+    })?;
+    let next_token = last_key.map(|key| key.name).unwrap_or_default();
+    Ok(ListClientsResponse { clients, next_token, ..Default::default() })
+}
+
+fn to_proto(node: &Node, client_id: String, row: &ClientRow, roles: Vec<String>) -> ClientAccount {
+    let ClientRow { number, password_hash: _, grants: _, policy, limits, since_ms, api_keys } = row;
+    ClientAccount {
+        client_id,
+        client_number: number.0,
+        roles,
+        since_ms: *since_ms,
+        api_keys: u32::try_from(api_keys.len()).unwrap_or(u32::MAX),
+        limits: Some(proto::ClientLimits {
+            delay_max_ms: limits.delay_max_ms.unwrap_or_default(),
+            payload_bytes_max: limits.payload_bytes_max.unwrap_or_default(),
+            interval_min_ms: limits.interval_min_ms.unwrap_or_default(),
+        }),
+        callback: policy.as_ref().map(|policy| redacted_callback(&policy.callback)),
+        retry: policy
+            .as_ref()
+            .and_then(|policy| optional_retry_to(&policy.effective_retry(node.config.retry))),
+        dlq: policy
+            .as_ref()
+            .and_then(|policy| policy.dead_letter.as_deref())
+            .map(redacted_dead_letter),
+    }
+}
+
+/// Revokes one of the caller's own cookie logins on all nodes.
+pub(crate) async fn log_out(
+    service: &Service,
+    session: &Session,
+    request: LogOutRequest,
+) -> Result<LogOutResponse, Problem> {
+    if request.began_ms == 0 || request.began_ms > service.node.clock.real_ms() + CLOCK_SKEW_MS_MAX
+    {
+        return Err(Problem::invalid("began_ms: must be nonzero and not in the future"));
+    }
+    service.throttle.admit(session.caller.owner.client, "logouts", service.node.clock.real_ms())?;
+    let request = Request::LogOut(session.caller.owner.client, request.began_ms, request.login_id);
+    service.node.proposer.submit_and_wait(GroupId::SYSTEM, Proposal::Plain(request)).await?;
+    Ok(LogOutResponse::default())
+}
+
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use boomerang_core::NamespaceId;
     use boomerang_wire::problems::Code;
     use boomerang_wire::proto::PutNamespaceRequest;
@@ -228,5 +310,89 @@ mod tests {
             Code::MaybeDone,
             "may have been",
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn namespace_admin_sees_only_its_clients() {
+        let fixture = TestNode::start().await;
+        fixture
+            .call(
+                &fixture.admin(),
+                PutNamespaceRequest { name: "shop".into(), ..Default::default() },
+            )
+            .await
+            .unwrap();
+        for (name, roles) in [
+            ("a", &["producer"][..]),
+            ("b", &["viewer@shop", "producer"]),
+            ("c", &["operator@shop"]),
+        ] {
+            let client = ClientRegistrationRequest {
+                client_id: name.into(),
+                password: "x".into(),
+                roles: roles.iter().map(|role| role.to_string()).collect(),
+                ..Default::default()
+            };
+            fixture.call(&fixture.admin(), client).await.unwrap();
+        }
+        let list_all = async |session: &Arc<Session>| {
+            let mut found = Vec::new();
+            let mut next_token = String::new();
+            loop {
+                let page = fixture
+                    .call(session, ListClientsRequest { limit: 1, next_token })
+                    .await
+                    .unwrap();
+                found.extend(
+                    page.clients
+                        .into_iter()
+                        .map(|client| (client.client_id, client.roles.join(" "))),
+                );
+                next_token = page.next_token;
+                if next_token.is_empty() {
+                    return found;
+                }
+            }
+        };
+        let to_owned = |pairs: &[(&str, &str)]| -> Vec<_> {
+            pairs.iter().map(|(name, roles)| (name.to_string(), roles.to_string())).collect()
+        };
+        let all = [
+            ("a", "producer@default"),
+            ("b", "producer@default viewer@shop"),
+            ("c", "operator@shop"),
+        ];
+        assert_eq!(list_all(&fixture.admin()).await, to_owned(&all));
+        let in_shop = [("b", "viewer@shop"), ("c", "operator@shop")];
+        assert_eq!(
+            list_all(&fixture.admin_of("shop")).await,
+            to_owned(&in_shop),
+            "roles in other namespaces should be hidden"
+        );
+        let rejection =
+            fixture.expect_rejection(&fixture.client(), ListClientsRequest::default()).await;
+        assert_problem("non-admin caller", &rejection, Code::Unauthorized, "administrator");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn logouts_are_throttled_per_client() {
+        let fixture = TestNode::start().await;
+        let client = fixture.client().caller.owner.client;
+        let now_ms = fixture.node.clock.now_ms();
+        let count_admitted = |at_ms| {
+            (0..2_000)
+                .filter(|_| fixture.service.throttle.admit(client, "logouts", at_ms).is_ok())
+                .count()
+        };
+        assert_eq!(count_admitted(now_ms), 1_000);
+        let request = || LogOutRequest { began_ms: now_ms, login_id: 1 };
+        assert_problem(
+            "over the limit",
+            &fixture.expect_rejection(&fixture.client(), request()).await,
+            Code::Overloaded,
+            "too many logouts",
+        );
+        fixture.call(&fixture.other_client(), request()).await.unwrap();
+        assert_eq!(count_admitted(now_ms + 3_000), 3);
     }
 }

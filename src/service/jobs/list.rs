@@ -11,10 +11,10 @@ use boomerang_schema::rows::jobs::{JobRow, KeyHolderRow, KeyKind, PartitionRow};
 use boomerang_schema::table;
 use boomerang_wire::proto::{Job, ListJobsRequest, ListJobsResponse, job};
 
+use super::convert::{correlation_id, job_to_proto, state_to_proto};
+use super::read::{is_visible, may_control, read_inputs};
 use crate::Service;
 use crate::auth::sessions::Session;
-use crate::jobs::convert::{correlation_id, job_to_proto, state_to_proto};
-use crate::jobs::read::{is_visible, may_control, read_inputs};
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::{collect, page_budget};

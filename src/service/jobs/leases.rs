@@ -1,0 +1,109 @@
+//! The requests of a lease's holder: heartbeats, and the outcome of the attempt.
+
+use std::sync::Arc;
+
+use boomerang_core::{JobState, truncate_utf8};
+use boomerang_schema::rows::jobs::{JobRow, OutputRow, Report};
+use boomerang_shard::jobs::{Finish, JobReply, JobRequest};
+use boomerang_wire::proto::finish_job_request::Outcome;
+use boomerang_wire::proto::{
+    FinishJobRequest, FinishJobResponse, HeartbeatJobRequest, HeartbeatJobResponse, job,
+};
+
+use super::check_field_size;
+use super::read::{change_job, lease};
+use super::state::propose;
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::node::Node;
+use crate::operation::Respond;
+use crate::problem::Problem;
+
+const PROGRESS_BYTES_MAX: usize = 4 * 1024;
+const RESULT_BYTES_MAX: usize = 64 * 1024;
+const STORED_ERROR_BYTES_MAX: usize = 2 * 1024;
+const STORED_STACK_BYTES_MAX: usize = 8 * 1024;
+const STORED_LOG_TAIL_BYTES_MAX: usize = 4 * 1024;
+
+/// Extends a job lease. The response comes from the state machine, so the worker learns of an
+/// extension only after it has been replicated.
+pub(crate) async fn heartbeat(
+    service: &Service,
+    session: Arc<Session>,
+    request: HeartbeatJobRequest,
+    respond: Respond<HeartbeatJobResponse>,
+) {
+    let progress_bytes = request.progress.as_ref().map_or(0, |progress| progress.len());
+    if let Err(invalid) = check_field_size("progress", progress_bytes, PROGRESS_BYTES_MAX) {
+        return respond(Err(invalid.into()));
+    }
+    let lease = match lease(&session, &request.job_id, &request.token) {
+        Ok(lease) => lease,
+        Err(problem) => return respond(Err(problem)),
+    };
+    let group = service.node.slots().group_of(lease.id.slot());
+    let request = JobRequest::Heartbeat(lease, request.progress);
+    propose(&service.node, group, request, move |reply| respond(reply.map(extended))).await;
+}
+
+fn extended(reply: JobReply) -> HeartbeatJobResponse {
+    let JobReply::Extended { until_ms, remaining_ms, cancel } = reply else {
+        unreachable!("unexpected reply to a heartbeat: {reply:?}")
+    };
+    // The worker measures `valid_for_ms` from when it sent the heartbeat, while `remaining_ms`
+    // counts from the leader timestamp. That timestamp is taken later, but it is rounded down to a
+    // millisecond, so subtract 1 ms to be safe.
+    HeartbeatJobResponse {
+        valid_for_ms: remaining_ms - 1,
+        lease_until_ms: until_ms,
+        cancel,
+        ..Default::default()
+    }
+}
+
+/// Ends an attempt with the outcome that its worker reports: complete, fail or release.
+pub(crate) async fn finish(
+    service: &Service,
+    session: Arc<Session>,
+    request: FinishJobRequest,
+    respond: Respond<FinishJobResponse>,
+) {
+    let node = &service.node;
+    change_job(node, validate_finish(node, &session, request), respond, finished).await;
+}
+
+fn validate_finish(
+    node: &Node,
+    session: &Session,
+    request: FinishJobRequest,
+) -> Result<JobRequest, Problem> {
+    let report = match request.outcome() {
+        Outcome::Complete => Report::Complete,
+        Outcome::Fail if request.permanent => Report::FailPermanently,
+        Outcome::Fail => Report::Fail,
+        Outcome::Release => Report::Release,
+        Outcome::Unspecified => {
+            return Err(Problem::invalid("outcome: must be COMPLETE, FAIL or RELEASE"));
+        }
+    };
+    let FinishJobRequest {
+        job_id, token, result, exit_code, error, log_tail, stack, delay_ms, ..
+    } = request;
+    check_field_size("result", result.len(), RESULT_BYTES_MAX)?;
+    node.config.limits.check_delay(delay_ms.unwrap_or(0))?;
+    let error = truncate_utf8(error, STORED_ERROR_BYTES_MAX);
+    let output = OutputRow {
+        result,
+        log_tail: log_tail.slice(log_tail.len().saturating_sub(STORED_LOG_TAIL_BYTES_MAX)..),
+        stack: truncate_utf8(stack, STORED_STACK_BYTES_MAX),
+    };
+    Ok(JobRequest::Finish(
+        lease(session, &job_id, &token)?,
+        Finish { report, delay_ms, exit_code, error, output },
+    ))
+}
+
+fn finished(job: &JobRow, state: job::State, changed: bool) -> FinishJobResponse {
+    let due_ms = if job.state == JobState::Waiting { job.due_ms } else { 0 };
+    FinishJobResponse { state: state.into(), due_ms, duplicate: !changed, ..Default::default() }
+}
