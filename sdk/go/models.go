@@ -10,27 +10,27 @@ import (
 
 type wireAttemptEnd struct {
 	Token     string         `json:"token"`
-	Result    Value          `json:"result,omitzero"`
 	ExitCode  int            `json:"exit_code,omitzero"`
 	Error     string         `json:"error,omitzero"`
-	Stack     string         `json:"stack,omitzero"`
 	LogTail   string         `json:"log_tail,omitzero"`
-	Retryable *bool          `json:"retryable,omitzero"`
 	Delay     *time.Duration `json:"delay,omitzero"`
+	Stack     string         `json:"stack,omitzero"`
+	Result    Value          `json:"result,omitzero"`
+	Retryable *bool          `json:"retryable,omitzero"`
 }
 
 func (v wireAttemptEnd) MarshalJSON() (data []byte, err error) {
 	type plain wireAttemptEnd
 	w := struct {
 		*plain
+		Delay        *duration `json:"delay,omitzero"`
 		Result       Value     `json:"result,omitzero"`
 		ResultBase64 []byte    `json:"result_base64,omitzero"`
-		Delay        *duration `json:"delay,omitzero"`
 	}{plain: (*plain)(&v)}
+	w.Delay = (*duration)(v.Delay)
 	if w.Result, w.ResultBase64, err = splitValue(v.Result); err != nil {
 		return nil, err
 	}
-	w.Delay = (*duration)(v.Delay)
 	return marshal(w)
 }
 
@@ -38,37 +38,38 @@ func (v *wireAttemptEnd) UnmarshalJSON(data []byte) error {
 	type plain wireAttemptEnd
 	w := struct {
 		*plain
+		Delay        *duration `json:"delay,omitzero"`
 		Result       Value     `json:"result,omitzero"`
 		ResultBase64 []byte    `json:"result_base64,omitzero"`
-		Delay        *duration `json:"delay,omitzero"`
 	}{plain: (*plain)(v)}
 	err := json.Unmarshal(data, &w)
+	v.Delay = (*time.Duration)(w.Delay)
 	if value := joinValue(w.Result, w.ResultBase64); !value.IsZero() {
 		v.Result = value
 	}
-	v.Delay = (*time.Duration)(w.Delay)
 	return err
 }
 
-// Why an attempt failed.
+// AttemptFailure is the reason that an attempt failed.
 type AttemptFailure struct {
-	// Failure class, such as refused, timeout or bad_status.
+	// The failure class. One of refused, timeout, bad_status, bad_response, broken, unreachable,
+	// too_large, circuit_open, forbidden, overdue.
 	Class string `json:"class"`
 	// Human-readable error message.
 	Error string `json:"error"`
 	// When the attempt ended.
 	At time.Time `json:"at,omitzero"`
-	// Status code, if an HTTP receiver responded.
+	// The status code, if an HTTP receiver responded with an error.
 	HTTPStatus int `json:"http_status,omitzero"`
-	// The first 1,024 bytes of that response's body.
+	// The first 1,024 bytes of that response's body. Invalid UTF-8 is replaced.
 	ResponseBody string `json:"response_body,omitzero"`
 }
 
 // Past time range to backfill: the occurrences that were due in it are delivered now.
 type BackfillRange struct {
-	// Start of the range, inclusive.
+	// Earliest due time, inclusive.
 	From time.Time `json:"from"`
-	// End of the range, inclusive.
+	// Latest due time, inclusive.
 	Until time.Time `json:"until"`
 }
 
@@ -111,9 +112,7 @@ const (
 	BackoffExponential Backoff = "exponential"
 )
 
-// How to authenticate to a broker: with username and password, token or nkey. Never returned.
-// If omitted, the stored credentials are kept, which is rejected if the scheme or the servers
-// of url change. {} removes them.
+// How to authenticate to a broker: with username and password, token, nkey, or nothing.
 type BrokerCredentials struct {
 	Username string `json:"username,omitzero"`
 	Password string `json:"password,omitzero"`
@@ -125,7 +124,7 @@ type BrokerCredentials struct {
 	Nkey string `json:"nkey,omitzero"`
 }
 
-// PEM texts for the TLS connections to a broker. Never returned, and kept like credentials.
+// PEM texts for the TLS connections to a broker.
 type BrokerTls struct {
 	// Root certificates that replace the system's.
 	CA string `json:"ca,omitzero"`
@@ -135,34 +134,37 @@ type BrokerTls struct {
 	Key string `json:"key,omitzero"`
 }
 
-// BulkChange is an action applied to all tasks, jobs or runs that match a filter, and its
-// progress.
+// BulkChange is an action applied to every task, job or workflow run that matches a filter. The
+// cluster executes it in the background, so it continues even if the client or a node fails.
 type BulkChange struct {
 	ID string `json:"id"`
-	// The client that started it.
+	// The client that started the change.
 	Client string `json:"client"`
-	// tasks, jobs or runs.
+	// One of tasks, jobs, runs.
 	Resource string `json:"resource"`
-	// cancel, retry, pause, resume or trigger.
+	// One of cancel, pause, resume, trigger, retry.
 	Action string `json:"action"`
 	DryRun bool   `json:"dry_run"`
-	// running, then one of done, stopped and failed.
+	// A change starts as running, and ends in any other state. One of running, done, stopped,
+	// failed.
 	State string `json:"state"`
-	// Matching items found so far that needed the action. Except in a dry run, this is the sum of
-	// done, not_found, too_late and rejected.
+	// Number of items found so far that match the filter and are not already in the requested
+	// state. Except in a dry run, this is the sum of done, not_found, too_late and rejected.
 	Found int64 `json:"found"`
-	// Items that were changed.
+	// Number of items changed.
 	Done int64 `json:"done"`
-	// Items that ended between being found and being changed.
+	// Number of items that ended after they were found but before they could be changed.
 	NotFound int64 `json:"not_found"`
-	// Items that were not changed because an attempt may be in flight.
+	// Number of items not changed because an attempt may have been in flight.
 	TooLate int64 `json:"too_late"`
-	// Items that were not changed because of a quota or a conflict.
-	Rejected int64     `json:"rejected"`
-	Started  time.Time `json:"started"`
-	Updated  time.Time `json:"updated"`
-	// Why the bulk change failed or is stalled.
+	// When the change was started.
+	Started time.Time `json:"started"`
+	// When the change was last updated.
+	Updated time.Time `json:"updated"`
+	// Why the change failed or is blocked. Unset otherwise.
 	Error string `json:"error,omitzero"`
+	// Number of items not changed because of a quota or a conflict.
+	Rejected int64 `json:"rejected"`
 }
 
 // Where and how a task is delivered. Set either url or destination. A URL string is accepted in
@@ -220,14 +222,19 @@ type CallbackDetails struct {
 	Destination string `json:"destination,omitzero"`
 	// Path that is appended to the destination's URL.
 	Path string `json:"path,omitzero"`
-	// Absent for the default.
+	// How long to wait for the receiver's response. Default: the node's timeout.
+	Timeout time.Duration `json:"timeout,omitzero"`
+	// UDP only: waits for a response datagram. If false, an attempt succeeds as soon as it is sent.
+	Acknowledge bool `json:"acknowledge,omitzero"`
+	// HTTP only: uses HTTP/2 with prior knowledge on connections without TLS. With TLS, the version
+	// is negotiated.
+	HTTP2 bool `json:"http2,omitzero"`
+	// HTTP only: follows redirects. If false, a redirect fails the attempt.
+	FollowRedirects bool `json:"follow_redirects,omitzero"`
+	// HTTP only: POST, PUT, PATCH, DELETE or GET. Unset means POST.
 	Method string `json:"method,omitzero"`
-	// Names of the additional request headers, in lowercase and sorted.
-	HeaderNames     []string      `json:"header_names,omitzero"`
-	Timeout         time.Duration `json:"timeout,omitzero"`
-	Acknowledge     bool          `json:"acknowledge,omitzero"`
-	HTTP2           bool          `json:"http2,omitzero"`
-	FollowRedirects bool          `json:"follow_redirects,omitzero"`
+	// The names of the additional request headers, in lowercase and sorted.
+	HeaderNames []string `json:"header_names,omitzero"`
 }
 
 func (v CallbackDetails) MarshalJSON() (data []byte, err error) {
@@ -251,13 +258,13 @@ func (v *CallbackDetails) UnmarshalJSON(data []byte) error {
 	return err
 }
 
-// Container is the container that a job runs in.
+// Container is a container for the worker to run.
 type Container struct {
 	Image string     `json:"image"`
 	Pull  PullPolicy `json:"pull,omitzero"`
 }
 
-// DeadLetter is an occurrence whose attempts have all failed.
+// DeadLetter is an occurrence whose attempts all failed.
 type DeadLetter struct {
 	// The payload.
 	Payload       Value  `json:"payload,omitzero"`
@@ -274,19 +281,21 @@ type DeadLetter struct {
 	// Occurrence number, starting at 0.
 	Occurrence int64     `json:"occurrence"`
 	Due        time.Time `json:"due"`
-	// When the occurrence became a dead letter.
-	Failed   time.Time `json:"failed"`
-	Attempts int       `json:"attempts"`
+	// When the occurrence was dead-lettered.
+	Failed time.Time `json:"failed"`
+	// Number of attempts made.
+	Attempts int `json:"attempts"`
 	// Why the last attempt failed.
 	Failure  *AttemptFailure  `json:"failure,omitzero"`
 	Callback *CallbackDetails `json:"callback,omitzero"`
-	// The job that the task submits, instead of a payload.
-	Job   *JobTemplate `json:"job,omitzero"`
-	Retry *RetryPolicy `json:"retry,omitzero"`
-	// Destination for a copy of the dead letter.
+	Retry    *RetryPolicy     `json:"retry,omitzero"`
+	// The task's destination for a copy of the dead letter.
 	Destination string `json:"destination,omitzero"`
-	// Delivery status of the copy.
+	// Status of the copy sent to destination: unset if there is no copy, in progress (followed by
+	// the last error, if any) until it is delivered, delivered, or the error if it was given up.
 	Copy string `json:"copy,omitzero"`
+	// The job that the task submits, instead of a payload.
+	Job *JobTemplate `json:"job,omitzero"`
 }
 
 func (v DeadLetter) MarshalJSON() (data []byte, err error) {
@@ -316,26 +325,29 @@ func (v *DeadLetter) UnmarshalJSON(data []byte) error {
 	return err
 }
 
-// Filter for dead letters, with the same fields as the list query. It applies to the request's
-// namespace.
+// Selects dead letters in the request's namespace.
 type DeadLetterFilter struct {
-	// Filter by client name, or by client number such as #17.
+	// Matches dead letters of this client, given by name or by a number such as #17. Selecting
+	// another client's dead letters requires a role that covers the whole namespace.
 	Client string `json:"client,omitzero"`
-	// Filter by task ID.
-	Task         string    `json:"task,omitzero"`
-	FailedAfter  time.Time `json:"failed_after,omitzero"`
+	// Matches dead letters created at or after this time.
+	FailedAfter time.Time `json:"failed_after,omitzero"`
+	// Matches dead letters created before this time.
 	FailedBefore time.Time `json:"failed_before,omitzero"`
+	// Matches dead letters of this task.
+	Task string `json:"task,omitzero"`
 	// Filter by the failure class of the last attempt, such as refused or timeout.
 	Class string `json:"class,omitzero"`
-	// Filter by exact task name.
-	Name string `json:"name,omitzero"`
-	// Filter by the start of the task name.
+	// Matches dead letters whose task name starts with this text.
 	NamePrefix string `json:"name_prefix,omitzero"`
-	// Filter by exact callback URL, as reported in a dead letter group.
+	// Matches dead letters with exactly this callback URL, as returned in DeadLetterGroup.callback.
 	Callback string `json:"callback,omitzero"`
-	// Filter by the error of a dead letter group. Numbers and IDs in it match any others.
+	// Matches dead letters whose task has exactly this name.
+	Name string `json:"name,omitzero"`
+	// Matches dead letters with this error text, ignoring the IDs and numbers in it, as
+	// DeadLetterGroup does.
 	Error string `json:"error,omitzero"`
-	// Maximum number of dead letters to process in one request.
+	// Maximum number of dead letters per page or request.
 	Limit int `json:"limit,omitzero"`
 	// next from the previous response; use the same filter.
 	Cursor string `json:"cursor,omitzero"`
@@ -419,29 +431,37 @@ type wireDeadLettersPurged struct {
 	Next   string `json:"next,omitzero"`
 }
 
-// Destination is a named endpoint, without its credentials.
+// Destination is a named endpoint of a namespace, without its credentials. Callbacks refer to
+// it by name, so a change also applies to the tasks that already exist.
 type Destination struct {
 	Name string `json:"name"`
-	URL  string `json:"url"`
-	// Absent for the default, POST.
-	Method  string        `json:"method,omitzero"`
+	// An http, https, grpc, tcp or udp URL, or a broker: nats://SERVERS/SUBJECT,
+	// kafka://SERVERS/TOPIC or amqp://SERVERS/VHOST?exchange=E&routing_key=K. The schemes nats+tls,
+	// kafka+tls and amqps use TLS. It must not contain credentials.
+	URL string `json:"url"`
+	// HTTP only: the method for callbacks that set none. Default: POST.
+	Method string `json:"method,omitzero"`
+	// The timeout for callbacks that set none. Default: the node's timeout.
 	Timeout time.Duration `json:"timeout,omitzero"`
-	// Maximum number of attempts per rate_period; 0 means no limit.
-	RateLimit  int           `json:"rate_limit"`
+	// Maximum number of attempts per rate_period, evenly spaced. 0, the default, means no limit.
+	RateLimit int `json:"rate_limit"`
+	// The period for rate_limit. Default: one second.
 	RatePeriod time.Duration `json:"rate_period"`
-	// Maximum number of attempts in flight; 0 means no limit.
-	Concurrency    int      `json:"concurrency"`
+	// Maximum number of attempts in flight. 0, the default, means no limit.
+	Concurrency int `json:"concurrency"`
+	// The clients that may use the destination, or * for all clients of the namespace. A client
+	// that may change destinations can always use them.
 	AllowedClients []string `json:"allowed_clients"`
-	// Names of the stored headers, in lowercase and sorted.
+	// The names of the stored headers, in lowercase and sorted.
 	HeaderNames []string `json:"header_names"`
 	// Number of stored signing secrets.
 	SecretCount int `json:"secret_count"`
-	// Brokers only: which of username, password, token, nkey, tls.ca, tls.cert and tls.key are
-	// stored. Absent if none is.
-	CredentialNames []string `json:"credential_names,omitzero"`
-	// Whether attempts wait until the destination is resumed.
+	// Attempts wait until the destination is resumed.
 	Paused  bool      `json:"paused"`
 	Updated time.Time `json:"updated"`
+	// Brokers only: which of username, password, token, nkey, tls.ca, tls.cert and tls.key are
+	// stored.
+	CredentialNames []string `json:"credential_names,omitzero"`
 }
 
 func (v Destination) MarshalJSON() (data []byte, err error) {
@@ -471,14 +491,16 @@ func (v *Destination) UnmarshalJSON(data []byte) error {
 
 // DrainWorkerOptions holds the optional parameters of [Client.DrainWorker].
 type DrainWorkerOptions struct {
-	// Also make the worker exit once it is drained.
+	// Also asks the worker to exit once it has drained.
 	Terminate bool `json:"terminate,omitzero"`
 }
 
-// How daylight saving time affects a due time. shifted: the clock change skips the local time,
-// so the due time moved to the end of the gap. first, second: the local time occurs twice, and
-// this is its first or second instance. offset_changed: the UTC offset differs from that of the
-// previous due time.
+// How a daylight saving change affects this time.
+//
+// - shifted: The local time was skipped, so the occurrence moved to the end of the gap.
+// - first: The first instance of a repeated local time.
+// - second: The second instance of a repeated local time.
+// - offset_changed: The UTC offset differs from that of the previous time in the preview.
 type DstEffect string
 
 const (
@@ -488,8 +510,12 @@ const (
 	DstEffectOffsetChanged DstEffect = "offset_changed"
 )
 
-// How to handle a fixed time of day that daylight saving time skips. Default: shift, which
-// moves it to the end of the gap.
+// How to handle a fixed local time that a daylight saving change skips. The default is to shift
+// it.
+//
+// - shift: Move the occurrence to the end of the gap. Skip it if the gap is longer than three
+// hours.
+// - skip: Skip the occurrence.
 type DstGap string
 
 const (
@@ -497,7 +523,11 @@ const (
 	DstGapSkip  DstGap = "skip"
 )
 
-// How to handle a fixed time of day that daylight saving time repeats. Default: first.
+// How to handle a fixed local time that a daylight saving change repeats. The default is the
+// first instance.
+//
+// - first: The task is due only at the first of the two instances of that local time.
+// - both: The task is due at both instances.
 type DstOverlap string
 
 const (
@@ -505,39 +535,57 @@ const (
 	DstOverlapBoth  DstOverlap = "both"
 )
 
-// Event is a task, worker, workflow or cluster event.
+// Event is an event concerning a task, job, workflow run, worker, shard or node.
 type Event struct {
 	// Event ID. Pass it as a cursor to resume a list or stream after this event.
 	ID    string    `json:"id"`
 	Event EventKind `json:"event"`
 	At    time.Time `json:"at"`
-	// Node that reported the event.
+	// The node that reported the event.
 	Node int64 `json:"node"`
-	// Normally 1. An event about a client without a task or worker is a summary: it stands for
-	// count events of this type that were not reported individually, all within one second.
-	Count  int64             `json:"count"`
+	// Normally 1. When a client causes too many events to report individually, the excess of each
+	// type is reported as one summary event per second. This is the number of events that the
+	// summary stands for. A summary is about a client, and has no task or worker.
+	Count int64 `json:"count"`
+	// ID of the task, job or workflow run. In the events of a run, name is the workflow's name.
 	Task   string            `json:"task,omitzero"`
 	Client string            `json:"client,omitzero"`
 	Name   string            `json:"name,omitzero"`
 	Labels map[string]string `json:"labels,omitzero"`
-	// Occurrence number, starting at 0.
-	Occurrence *int64 `json:"occurrence,omitzero"`
-	// Attempt number, starting at 1.
+	// Attempt number, starting at 1. Unset if the event is not about an attempt.
 	Attempt int       `json:"attempt,omitzero"`
 	Due     time.Time `json:"due,omitzero"`
-	// Why an attempt failed.
+	// Why the attempt failed.
 	Failure string `json:"failure,omitzero"`
-	// Correlation ID of the affected job.
-	CorrelationID string `json:"correlation_id,omitzero"`
 	// Shard whose leadership changed; absent for the system shard.
 	Shard *int `json:"shard,omitzero"`
-	// Node that went up or down.
+	// For node_up and node_down: the affected node.
 	AboutNode int64 `json:"about_node,omitzero"`
-	// Worker that came up or was marked dead.
+	// For worker_up and worker_dead: the affected worker.
 	Worker string `json:"worker,omitzero"`
+	// For job events: the job's correlation ID.
+	CorrelationID string `json:"correlation_id,omitzero"`
+	// Occurrence number, starting at 0.
+	Occurrence *int64 `json:"occurrence,omitzero"`
 }
 
-// Type of an event.
+// EventKind is the event type.
+//
+// - dispatched: An attempt was dispatched.
+// - succeeded: An attempt succeeded.
+// - retried: An attempt failed and will be retried.
+// - failed: The last attempt failed.
+// - leadership_gained: The node became the leader of a shard.
+// - leadership_lost: The node stopped leading a shard.
+// - missed: Occurrences that could not start on time were skipped or merged.
+// - node_up: A node became reachable, for the first time or after being down.
+// - node_down: A node has not responded for three seconds.
+// - worker_up: A worker registered, or resumed its heartbeats after being declared dead.
+// - worker_dead: A worker missed three heartbeats.
+// - run_started: A workflow run started.
+// - run_changed: A workflow run was paused, resumed, retried or cancelled, or some of its steps
+// changed state.
+// - run_ended: A workflow run finished. failure is empty if it succeeded.
 type EventKind string
 
 const (
@@ -551,9 +599,9 @@ const (
 	EventKindSucceeded        EventKind = "succeeded"
 	EventKindRetried          EventKind = "retried"
 	EventKindFailed           EventKind = "failed"
-	EventKindMissed           EventKind = "missed"
 	EventKindLeadershipGained EventKind = "leadership_gained"
 	EventKindLeadershipLost   EventKind = "leadership_lost"
+	EventKindMissed           EventKind = "missed"
 	EventKindNodeUp           EventKind = "node_up"
 	EventKindNodeDown         EventKind = "node_down"
 	EventKindWorkerUp         EventKind = "worker_up"
@@ -565,7 +613,7 @@ const (
 
 // Events is a page of events.
 type Events struct {
-	// Events in chronological order.
+	// In chronological order.
 	Events []Event `json:"events"`
 	// cursor for the events after this page.
 	Next string `json:"next"`
@@ -657,7 +705,7 @@ type GetWorkflowOptions struct {
 	Version int `json:"version,omitzero"`
 }
 
-// Job is a job and its current state.
+// Job is a stored job and its current state.
 type Job struct {
 	// The payload.
 	Payload       Value  `json:"payload,omitzero"`
@@ -667,29 +715,32 @@ type Job struct {
 	Traceparent string `json:"traceparent,omitzero"`
 	ID          string `json:"id"`
 	Queue       string `json:"queue"`
-	Partition   int    `json:"partition"`
-	// Owning client.
+	// The queue partition that stores the job.
+	Partition int `json:"partition"`
+	// The client that owns the job.
 	Client string   `json:"client"`
 	State  JobState `json:"state"`
-	// Whether the job was cancelled while running and its worker has not stopped it yet.
-	Cancelling bool `json:"cancelling"`
-	// Whether the caller has permission to cancel or retry the job, whatever its state. Always
-	// false when the job is returned as part of a lease.
-	MayControl bool              `json:"may_control"`
+	// The job was cancelled while running, and its worker has not stopped yet.
+	Cancelling bool              `json:"cancelling"`
 	Name       string            `json:"name,omitzero"`
 	Labels     map[string]string `json:"labels"`
 	Command    Command           `json:"command,omitzero"`
+	// Name of a function registered with the worker. Cannot be combined with command or container.
+	Handler string `json:"handler,omitzero"`
+	// The complete environment of the command. Nothing is inherited from the worker.
 	Env        map[string]string `json:"env,omitzero"`
 	WorkingDir string            `json:"working_dir,omitzero"`
-	User       string            `json:"user,omitzero"`
-	Container  *Container        `json:"container,omitzero"`
-	Handler    string            `json:"handler,omitzero"`
-	Priority   int               `json:"priority"`
-	Resources  *Resources        `json:"resources,omitzero"`
-	Created    time.Time         `json:"created"`
-	Due        time.Time         `json:"due,omitzero"`
-	Ended      time.Time         `json:"ended,omitzero"`
-	// Number of the next, current or final attempt, starting at 1.
+	// User name or numeric ID to run the command as. Default: the worker's user.
+	User      string     `json:"user,omitzero"`
+	Container *Container `json:"container,omitzero"`
+	Priority  int        `json:"priority"`
+	Resources *Resources `json:"resources,omitzero"`
+	Created   time.Time  `json:"created"`
+	Due       time.Time  `json:"due,omitzero"`
+	// Unset until the job has finished.
+	Ended time.Time `json:"ended,omitzero"`
+	// Number of the upcoming, current or final attempt, starting at 1. It does not increase if a
+	// worker releases the job back to the queue.
 	Attempt        int           `json:"attempt"`
 	AttemptsMax    int           `json:"attempts_max"`
 	Lease          time.Duration `json:"lease"`
@@ -697,9 +748,12 @@ type Job struct {
 	IdempotencyKey string        `json:"idempotency_key,omitzero"`
 	Key            string        `json:"key,omitzero"`
 	ConcurrencyKey string        `json:"concurrency_key,omitzero"`
-	// ID of the task that submitted the job.
+	// The task that submitted the job, if any.
 	Task string `json:"task,omitzero"`
-	// ID of the workflow run whose step submitted the job. Retry that run instead of the job.
+	// Whether the caller has permission to cancel or retry the job, regardless of its state. Always
+	// false in a Lease.
+	MayControl bool `json:"may_control"`
+	// The workflow run whose step submitted the job, if any. Retry the run instead of the job.
 	Run string `json:"run,omitzero"`
 	// Most recent progress reported by a heartbeat of any attempt.
 	Progress Value `json:"progress,omitzero"`
@@ -764,14 +818,18 @@ type JobAttempt struct {
 	// Attempt number, starting at 1. If the worker releases the job, the next claim has the same
 	// attempt number.
 	Attempt int `json:"attempt"`
-	// Counts the job's claims, starting at 1, and identifies the log.
+	// Counts the job's claims, starting at 1, and identifies the log. It differs from attempt once
+	// a worker has released the job or a client has retried it.
 	Claim    int             `json:"claim"`
 	State    JobAttemptState `json:"state"`
 	WorkerID string          `json:"worker_id"`
-	// Lease token: the Raft term and log index, as <term>.<index>. It also serves as a fencing
-	// token. Only the client that claimed the job can use it.
-	Token      string    `json:"token"`
-	Started    time.Time `json:"started"`
+	// The lease token: the Raft term and log index, in the form term.index with two decimal
+	// numbers. It is also a fencing token: compared as a pair of numbers, it is larger than the
+	// token of every earlier attempt of the job. It is not a secret, because only the client that
+	// claimed the job can use it.
+	Token   string    `json:"token"`
+	Started time.Time `json:"started"`
+	// The replicated expiry time of the lease, by the shard's clock.
 	LeaseUntil time.Time `json:"lease_until,omitzero"`
 	Ended      time.Time `json:"ended,omitzero"`
 }
@@ -803,7 +861,11 @@ func (v *JobAttempt) UnmarshalJSON(data []byte) error {
 	return err
 }
 
-// State or outcome of a job's attempt.
+// JobAttemptState is the state or outcome of an attempt.
+//
+// - released: The worker returned the job to the queue.
+// - expired: The lease expired.
+// - timed_out: The attempt exceeded the job's timeout.
 type JobAttemptState string
 
 const (
@@ -819,9 +881,9 @@ const (
 // Request to apply an action to all jobs that match a filter.
 type JobBulkRequest struct {
 	Filter JobFilter `json:"filter,omitzero"`
-	// Allow an empty filter, which selects all jobs that the caller may change.
+	// Allow an empty filter, which selects all items that the caller may change.
 	All bool `json:"all,omitzero"`
-	// Count the matching jobs without changing them. The count is reported in found.
+	// Count the matching items without changing them. The count is reported in found.
 	DryRun bool `json:"dry_run,omitzero"`
 	// Return at once instead of waiting for the change to end. See [Client.GetBulkChange].
 	NoWait bool `json:"-"`
@@ -829,7 +891,8 @@ type JobBulkRequest struct {
 
 // Result of cancelling a job.
 type JobCancelled struct {
-	// cancelled, or running until the job's worker has stopped it.
+	// cancelled, or running if a worker holds the job. In that case the next heartbeat response
+	// tells the worker to stop, and the job does not run again.
 	State JobState `json:"state"`
 	// Whether a worker may still be executing the job. No further attempt follows.
 	InFlight bool `json:"in_flight"`
@@ -837,38 +900,42 @@ type JobCancelled struct {
 
 // Result of creating a job, returned once a quorum of replicas has stored it.
 type JobCreated struct {
-	ID    string    `json:"id"`
+	ID string `json:"id"`
+	// The job's current state.
 	State JobState  `json:"state"`
 	Due   time.Time `json:"due,omitzero"`
-	// Nothing was stored, because this job already has the idempotency_key or key.
+	// Nothing was stored, because an existing job holds the idempotency key or key. id refers to
+	// that job.
 	Duplicate bool `json:"duplicate"`
-	// The job replaced or follows another one with the same key.
+	// The job replaced or follows an existing one with the same key.
 	Replaced bool `json:"replaced"`
 }
 
 // Selects jobs.
 type JobFilter struct {
+	Queue string   `json:"queue,omitzero"`
 	State JobState `json:"state,omitzero"`
-	// true selects items that have succeeded, failed or been cancelled, and false the others.
-	// Ignored if state is set.
-	Finished *bool `json:"finished,omitzero"`
-	// Filter by exact name.
-	Name string `json:"name,omitzero"`
-	// Filter by the start of the name.
-	NamePrefix string `json:"name_prefix,omitzero"`
-	// Filter by label: key=value, or key=prefix*. An item must have all of the labels.
-	Label []string `json:"label,omitzero"`
-	// Filter by application key.
-	Key string `json:"key,omitzero"`
-	// Filter by client name, or by client number such as #17.
+	// Matches jobs of this client, given by name or by a number such as #17.
 	Client string `json:"client,omitzero"`
-	Queue  string `json:"queue,omitzero"`
-	// Filter by the worker of the last attempt.
-	WorkerID       string `json:"worker_id,omitzero"`
+	// Matches jobs with exactly this name.
+	Name string `json:"name,omitzero"`
+	// Matches jobs that have all of these labels. Each is key=value for an exact match, or
+	// key=prefix* for a prefix match.
+	Label []string `json:"label,omitzero"`
+	// Matches the worker of the job's latest attempt.
+	WorkerID string `json:"worker_id,omitzero"`
+	// Looked up directly, so the cost does not depend on the number of jobs.
 	IdempotencyKey string `json:"idempotency_key,omitzero"`
 	CorrelationID  string `json:"correlation_id,omitzero"`
-	// Filter by the ID of the task that submitted the job.
+	// Matches jobs submitted by this task.
 	Task string `json:"task,omitzero"`
+	// Matches jobs whose name starts with this text.
+	NamePrefix string `json:"name_prefix,omitzero"`
+	// Matches jobs with this key. Uses an index.
+	Key string `json:"key,omitzero"`
+	// True matches only jobs that have succeeded, failed or been cancelled, and false only the
+	// others. Ignored if state is set.
+	Finished *bool `json:"finished,omitzero"`
 }
 
 type wireJobLog struct {
@@ -882,22 +949,25 @@ type wireJobLog struct {
 
 // Result of retrying a job.
 type JobRetried struct {
-	State JobState  `json:"state"`
 	Due   time.Time `json:"due"`
+	State JobState  `json:"state"`
 }
 
-// State of a job. scheduled: not due yet. queued: due, and waiting for a worker or for the
-// previous holder of its key. retrying: waiting for the next attempt after a failure.
+// JobState is the lifecycle state of a job.
+//
+// - queued: Due, and waiting for a worker or for the previous holder of its key.
+// - scheduled: Not due yet, and on its first attempt.
+// - retrying: Waiting for the next attempt after a failure.
 type JobState string
 
 const (
-	JobStateScheduled JobState = "scheduled"
 	JobStateQueued    JobState = "queued"
 	JobStateRunning   JobState = "running"
-	JobStateRetrying  JobState = "retrying"
 	JobStateSucceeded JobState = "succeeded"
 	JobStateFailed    JobState = "failed"
 	JobStateCancelled JobState = "cancelled"
+	JobStateScheduled JobState = "scheduled"
+	JobStateRetrying  JobState = "retrying"
 )
 
 // JobTemplate is the job that a schedule submits at each due time. The fields work as in a new
@@ -906,23 +976,37 @@ type JobTemplate struct {
 	// Default: default.
 	Queue string `json:"queue,omitzero"`
 	// Default: the schedule's name.
-	Name       string            `json:"name,omitzero"`
-	Labels     map[string]string `json:"labels,omitzero"`
-	Handler    string            `json:"handler,omitzero"`
-	Command    Command           `json:"command,omitzero"`
+	Name    string  `json:"name,omitzero"`
+	Command Command `json:"command,omitzero"`
+	// Name of a function registered with the worker. Cannot be combined with command or container.
+	Handler string `json:"handler,omitzero"`
+	// A []byte is sent as binary data.
+	Payload any `json:"payload,omitzero"`
+	// The complete environment of the command. Nothing is inherited from the worker.
 	Env        map[string]string `json:"env,omitzero"`
 	WorkingDir string            `json:"working_dir,omitzero"`
-	User       string            `json:"user,omitzero"`
-	Container  *Container        `json:"container,omitzero"`
-	// A []byte is sent as binary data.
-	Payload        any           `json:"payload,omitzero"`
-	ContentType    string        `json:"content_type,omitzero"`
-	CorrelationID  string        `json:"correlation_id,omitzero"`
-	Priority       int           `json:"priority,omitzero"`
-	Resources      *Resources    `json:"resources,omitzero"`
-	Lease          time.Duration `json:"lease,omitzero"`
-	Timeout        time.Duration `json:"timeout,omitzero"`
-	ConcurrencyKey string        `json:"concurrency_key,omitzero"`
+	// User name or numeric ID to run the command as. Default: the worker's user.
+	User      string     `json:"user,omitzero"`
+	Container *Container `json:"container,omitzero"`
+	// Key-value pairs for filtering jobs.
+	Labels map[string]string `json:"labels,omitzero"`
+	// From 0 to the queue's priorities minus 1. Higher priorities run first.
+	Priority int `json:"priority,omitzero"`
+	// The resources that a worker must have free to run the job.
+	Resources *Resources `json:"resources,omitzero"`
+	// How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the queue's
+	// lease.
+	Lease time.Duration `json:"lease,omitzero"`
+	// Time limit for one attempt, at most one year. Default: no limit.
+	Timeout time.Duration `json:"timeout,omitzero"`
+	// Groups jobs for fair queueing: different keys are served round-robin. The queue's
+	// concurrency_per_key limits how many jobs with the same key run at once. The key may be at
+	// most 256 bytes long.
+	ConcurrencyKey string `json:"concurrency_key,omitzero"`
+	// Media type of the payload, such as application/json.
+	ContentType string `json:"content_type,omitzero"`
+	// An ID of the client's choice that links the task to related work.
+	CorrelationID string `json:"correlation_id,omitzero"`
 }
 
 func (v JobTemplate) MarshalJSON() (data []byte, err error) {
@@ -1011,21 +1095,25 @@ type wireLeases struct {
 
 // ListDeadLettersOptions holds the optional parameters of [Client.ListDeadLetters].
 type ListDeadLettersOptions struct {
-	// Filter by client name, or by client number such as #17.
+	// Matches dead letters of this client, given by name or by a number such as #17. Selecting
+	// another client's dead letters requires a role that covers the whole namespace.
 	Client string `json:"client,omitzero"`
-	// Filter by task ID.
-	Task         string    `json:"task,omitzero"`
-	FailedAfter  time.Time `json:"failed_after,omitzero"`
+	// Matches dead letters created at or after this time.
+	FailedAfter time.Time `json:"failed_after,omitzero"`
+	// Matches dead letters created before this time.
 	FailedBefore time.Time `json:"failed_before,omitzero"`
+	// Matches dead letters of this task.
+	Task string `json:"task,omitzero"`
 	// Filter by the failure class of the last attempt, such as refused or timeout.
 	Class string `json:"class,omitzero"`
-	// Filter by exact task name.
-	Name string `json:"name,omitzero"`
-	// Filter by the start of the task name.
+	// Matches dead letters whose task name starts with this text.
 	NamePrefix string `json:"name_prefix,omitzero"`
-	// Filter by exact callback URL, as reported in a dead letter group.
+	// Matches dead letters with exactly this callback URL, as returned in DeadLetterGroup.callback.
 	Callback string `json:"callback,omitzero"`
-	// Filter by the error of a dead letter group. Numbers and IDs in it match any others.
+	// Matches dead letters whose task has exactly this name.
+	Name string `json:"name,omitzero"`
+	// Matches dead letters with this error text, ignoring the IDs and numbers in it, as
+	// DeadLetterGroup does.
 	Error string `json:"error,omitzero"`
 	// Maximum number of dead letters per page or request.
 	Limit int `json:"limit,omitzero"`
@@ -1058,18 +1146,19 @@ func (v *ListDeadLettersOptions) UnmarshalJSON(data []byte) error {
 
 // ListEventsOptions holds the optional parameters of [Client.ListEvents].
 type ListEventsOptions struct {
-	// Filter by event type; repeatable.
-	Event []EventKind `json:"event,omitzero"`
-	// Filter by client name, or by client number such as #17.
-	Client string `json:"client,omitzero"`
-	// Filter by task ID, or by @ followed by a schedule name.
-	Task string `json:"task,omitzero"`
-	// Filter by task label: key=value, or key=prefix*. Repeat to require several labels.
-	Label []string `json:"label,omitzero"`
-	// Page size. Default: 100.
-	Limit int `json:"limit,omitzero"`
 	// next from the previous page, or an event id.
 	Cursor string `json:"cursor,omitzero"`
+	// Page size, at most 1,000. Default: 100.
+	Limit int `json:"limit,omitzero"`
+	// Filter by event type; repeatable.
+	Event []EventKind `json:"event,omitzero"`
+	// Matches events of this client, given by name or by a number such as #17.
+	Client string `json:"client,omitzero"`
+	// Matches events of this task. @ followed by a name refers to a schedule.
+	Task string `json:"task,omitzero"`
+	// Matches events of tasks that have all of these labels. Each is key=value for an exact match,
+	// or key=prefix* for a prefix match.
+	Label []string `json:"label,omitzero"`
 }
 
 // ListJobAttemptsOptions holds the optional parameters of [Client.ListJobAttempts].
@@ -1079,34 +1168,36 @@ type ListJobAttemptsOptions struct {
 
 // ListJobsOptions holds the optional parameters of [Client.ListJobs].
 type ListJobsOptions struct {
+	Queue string   `json:"queue,omitzero"`
 	State JobState `json:"state,omitzero"`
-	// true selects items that have succeeded, failed or been cancelled, and false the others.
-	// Ignored if state is set.
-	Finished *bool `json:"finished,omitzero"`
-	// Filter by exact name.
-	Name string `json:"name,omitzero"`
-	// Filter by the start of the name.
-	NamePrefix string `json:"name_prefix,omitzero"`
-	// Filter by label: key=value, or key=prefix*. An item must have all of the labels.
-	Label []string `json:"label,omitzero"`
-	// Filter by application key.
-	Key string `json:"key,omitzero"`
-	// Filter by client name, or by client number such as #17.
+	// Matches jobs of this client, given by name or by a number such as #17.
 	Client string `json:"client,omitzero"`
-	Queue  string `json:"queue,omitzero"`
-	// Filter by the worker of the last attempt.
-	WorkerID       string `json:"worker_id,omitzero"`
+	// Matches jobs with exactly this name.
+	Name string `json:"name,omitzero"`
+	// Matches jobs that have all of these labels. Each is key=value for an exact match, or
+	// key=prefix* for a prefix match.
+	Label []string `json:"label,omitzero"`
+	// Matches the worker of the job's latest attempt.
+	WorkerID string `json:"worker_id,omitzero"`
+	// Looked up directly, so the cost does not depend on the number of jobs.
 	IdempotencyKey string `json:"idempotency_key,omitzero"`
 	CorrelationID  string `json:"correlation_id,omitzero"`
-	// Filter by the ID of the task that submitted the job.
+	// Matches jobs submitted by this task.
 	Task string `json:"task,omitzero"`
+	// Matches jobs whose name starts with this text.
+	NamePrefix string `json:"name_prefix,omitzero"`
+	// Matches jobs with this key. Uses an index.
+	Key string `json:"key,omitzero"`
+	// True matches only jobs that have succeeded, failed or been cancelled, and false only the
+	// others. Ignored if state is set.
+	Finished *bool `json:"finished,omitzero"`
 	// Page size. Default: 100.
 	Limit int `json:"limit,omitzero"`
 }
 
 // ListRunStepsOptions holds the optional parameters of [Client.ListRunSteps].
 type ListRunStepsOptions struct {
-	// Filter by step ID.
+	// If set, returns only this step.
 	Step  string    `json:"step,omitzero"`
 	State StepState `json:"state,omitzero"`
 	// Include each step's output.
@@ -1117,22 +1208,25 @@ type ListRunStepsOptions struct {
 
 // ListRunsOptions holds the optional parameters of [Client.ListRuns].
 type ListRunsOptions struct {
-	State RunState `json:"state,omitzero"`
-	// true selects items that have succeeded, failed or been cancelled, and false the others.
-	// Ignored if state is set.
-	Finished *bool `json:"finished,omitzero"`
-	// Filter by exact name.
+	// Matches runs of the workflow with this name.
+	Workflow string   `json:"workflow,omitzero"`
+	State    RunState `json:"state,omitzero"`
+	// Matches runs with exactly this name.
 	Name string `json:"name,omitzero"`
-	// Filter by the start of the name.
+	// Matches runs whose name starts with this text.
 	NamePrefix string `json:"name_prefix,omitzero"`
-	// Filter by label: key=value, or key=prefix*. An item must have all of the labels.
+	// Matches runs that have all of these labels. Each is key=value for an exact match, or
+	// key=prefix* for a prefix match.
 	Label []string `json:"label,omitzero"`
-	// Filter by application key.
+	// Matches runs with this key.
 	Key string `json:"key,omitzero"`
-	// Filter by client name, or by client number such as #17.
-	Client   string `json:"client,omitzero"`
-	Workflow string `json:"workflow,omitzero"`
-	// If true, select only runs with an approval step that is waiting for a decision.
+	// True matches only runs that have succeeded, failed or been cancelled, and false only the
+	// others. Ignored if state is set.
+	Finished *bool `json:"finished,omitzero"`
+	// Matches runs of this client, given by name or by a number such as #17. Default: all runs that
+	// the caller may see.
+	Client string `json:"client,omitzero"`
+	// Matches only runs with an approval step that is waiting for a decision.
 	AwaitingApproval *bool `json:"awaiting_approval,omitzero"`
 	// Page size. Default: 100.
 	Limit int `json:"limit,omitzero"`
@@ -1140,28 +1234,32 @@ type ListRunsOptions struct {
 
 // ListSchedulesOptions holds the optional parameters of [Client.ListSchedules].
 type ListSchedulesOptions struct {
-	State TaskState `json:"state,omitzero"`
-	// true selects items that have succeeded, failed or been cancelled, and false the others.
-	// Ignored if state is set.
-	Finished *bool `json:"finished,omitzero"`
-	// Filter by exact name.
-	Name string `json:"name,omitzero"`
-	// Filter by the start of the name.
-	NamePrefix string `json:"name_prefix,omitzero"`
-	// Filter by label: key=value, or key=prefix*. An item must have all of the labels.
-	Label []string `json:"label,omitzero"`
-	// Filter by application key.
-	Key string `json:"key,omitzero"`
-	// Filter by client name, or by client number such as #17.
+	// Matches tasks of this client, given by name or by a number such as #17. Default: all tasks
+	// that the caller may see.
 	Client string `json:"client,omitzero"`
-	// Filter by a substring of the name.
-	NamePart string `json:"name_part,omitzero"`
-	// true selects recurring tasks, false one-time tasks.
-	Recurring *bool     `json:"recurring,omitzero"`
-	DueAfter  time.Time `json:"due_after,omitzero"`
+	// Matches tasks due at or after this time.
+	DueAfter time.Time `json:"due_after,omitzero"`
+	// Matches tasks due before this time.
 	DueBefore time.Time `json:"due_before,omitzero"`
-	// Filter by callback URL prefix; passwords in the URL are ignored.
+	// True matches only recurring tasks, and false only one-time tasks.
+	Recurring *bool     `json:"recurring,omitzero"`
+	State     TaskState `json:"state,omitzero"`
+	// Matches tasks whose name starts with this text.
+	NamePrefix string `json:"name_prefix,omitzero"`
+	// Matches tasks that have all of these labels. Each is key=value for an exact match, or
+	// key=prefix* for a prefix match.
+	Label []string `json:"label,omitzero"`
+	// Matches tasks whose name contains this text.
+	NamePart string `json:"name_part,omitzero"`
+	// Matches tasks whose callback URL, with any credentials removed, starts with this text.
 	Callback string `json:"callback,omitzero"`
+	// Matches tasks with exactly this name.
+	Name string `json:"name,omitzero"`
+	// Matches tasks with this key.
+	Key string `json:"key,omitzero"`
+	// True matches only finished tasks, and false only unfinished ones. If absent, both match, but
+	// a list of schedules omits those that have ended. Ignored if state is set.
+	Finished *bool `json:"finished,omitzero"`
 	// Page size. Default: 100.
 	Limit int `json:"limit,omitzero"`
 	// Without cursor, start the page at this due time. Not supported when results are sorted by
@@ -1200,28 +1298,32 @@ func (v *ListSchedulesOptions) UnmarshalJSON(data []byte) error {
 
 // ListTasksOptions holds the optional parameters of [Client.ListTasks].
 type ListTasksOptions struct {
-	State TaskState `json:"state,omitzero"`
-	// true selects items that have succeeded, failed or been cancelled, and false the others.
-	// Ignored if state is set.
-	Finished *bool `json:"finished,omitzero"`
-	// Filter by exact name.
-	Name string `json:"name,omitzero"`
-	// Filter by the start of the name.
-	NamePrefix string `json:"name_prefix,omitzero"`
-	// Filter by label: key=value, or key=prefix*. An item must have all of the labels.
-	Label []string `json:"label,omitzero"`
-	// Filter by application key.
-	Key string `json:"key,omitzero"`
-	// Filter by client name, or by client number such as #17.
+	// Matches tasks of this client, given by name or by a number such as #17. Default: all tasks
+	// that the caller may see.
 	Client string `json:"client,omitzero"`
-	// Filter by a substring of the name.
-	NamePart string `json:"name_part,omitzero"`
-	// true selects recurring tasks, false one-time tasks.
-	Recurring *bool     `json:"recurring,omitzero"`
-	DueAfter  time.Time `json:"due_after,omitzero"`
+	// Matches tasks due at or after this time.
+	DueAfter time.Time `json:"due_after,omitzero"`
+	// Matches tasks due before this time.
 	DueBefore time.Time `json:"due_before,omitzero"`
-	// Filter by callback URL prefix; passwords in the URL are ignored.
+	// True matches only recurring tasks, and false only one-time tasks.
+	Recurring *bool     `json:"recurring,omitzero"`
+	State     TaskState `json:"state,omitzero"`
+	// Matches tasks whose name starts with this text.
+	NamePrefix string `json:"name_prefix,omitzero"`
+	// Matches tasks that have all of these labels. Each is key=value for an exact match, or
+	// key=prefix* for a prefix match.
+	Label []string `json:"label,omitzero"`
+	// Matches tasks whose name contains this text.
+	NamePart string `json:"name_part,omitzero"`
+	// Matches tasks whose callback URL, with any credentials removed, starts with this text.
 	Callback string `json:"callback,omitzero"`
+	// Matches tasks with exactly this name.
+	Name string `json:"name,omitzero"`
+	// Matches tasks with this key.
+	Key string `json:"key,omitzero"`
+	// True matches only finished tasks, and false only unfinished ones. If absent, both match, but
+	// a list of schedules omits those that have ended. Ignored if state is set.
+	Finished *bool `json:"finished,omitzero"`
 	// Page size. Default: 100.
 	Limit int `json:"limit,omitzero"`
 	// Without cursor, start the page at this due time. Not supported when results are sorted by
@@ -1302,8 +1404,12 @@ func (v *wireLogChunk) UnmarshalJSON(data []byte) error {
 	return err
 }
 
-// How to handle occurrences that could not start on time, because of an outage or because the
-// previous one was still in flight.
+// How to handle missed occurrences: those that could not start on time because the node was
+// down or the previous occurrence was still in flight.
+//
+// - once: Merge them into one occurrence and deliver it immediately.
+// - skip: Skip them.
+// - all: Deliver the latest missed_max of them, one at a time.
 type MissedPolicy string
 
 const (
@@ -1321,26 +1427,29 @@ type NewDestination struct {
 	URL string `json:"url"`
 	// HTTP only: the method for callbacks that set none. Default: POST.
 	Method string `json:"method,omitzero"`
-	// The timeout for callbacks that set none.
+	// The timeout for callbacks that set none. Default: the node's timeout.
 	Timeout time.Duration `json:"timeout,omitzero"`
-	// Standard Webhooks secrets. Each delivery carries one signature per secret, which allows
-	// rotation. Never returned. If omitted, the stored secrets are kept, which is rejected if the
-	// origin of url changes.
-	Secrets []string `json:"secrets,omitzero"`
-	// Additional headers of an HTTP request or a broker's message. Their values are never returned.
-	// If omitted, they are kept like secrets.
-	Headers     map[string]string  `json:"headers,omitzero"`
-	Credentials *BrokerCredentials `json:"credentials,omitzero"`
-	TLS         *BrokerTls         `json:"tls,omitzero"`
-	// Maximum number of attempts per rate_period. Default: 0, which means no limit.
+	// Maximum number of attempts per rate_period, evenly spaced. 0, the default, means no limit.
 	RateLimit int `json:"rate_limit,omitzero"`
-	// Period for rate_limit. Default: 1s.
+	// The period for rate_limit. Default: one second.
 	RatePeriod time.Duration `json:"rate_period,omitzero"`
-	// Maximum number of attempts in flight. Default: 0, which means no limit.
+	// Maximum number of attempts in flight. 0, the default, means no limit.
 	Concurrency int `json:"concurrency,omitzero"`
 	// The clients that may use the destination, or * for all clients of the namespace. A client
 	// that may change destinations can always use them.
 	AllowedClients []string `json:"allowed_clients,omitzero"`
+	// Standard Webhooks secrets. Each delivery carries one signature per secret, which allows
+	// rotation. Never returned. If absent, the stored secrets are kept. That is rejected if the
+	// URL's origin changes.
+	Secrets []string `json:"secrets,omitzero"`
+	// Additional headers of an HTTP request or a broker's message. Their values are never returned.
+	// If absent, they are kept like secrets.
+	Headers map[string]string `json:"headers,omitzero"`
+	// Never returned. If absent, the stored credentials are kept. That is rejected if the URL's
+	// scheme or servers change. Empty credentials ({}) remove the stored ones.
+	Credentials *BrokerCredentials `json:"credentials,omitzero"`
+	// Never returned. If absent, the stored settings are kept, like credentials.
+	TLS *BrokerTls `json:"tls,omitzero"`
 }
 
 func (v NewDestination) MarshalJSON() (data []byte, err error) {
@@ -1373,48 +1482,58 @@ type NewJob struct {
 	// Queue name; the queue is created on first use. Default: default. In a batch, set the batch's
 	// queue instead.
 	Queue string `json:"queue,omitzero"`
-	// Name for display and filtering; need not be unique.
-	Name    string            `json:"name,omitzero"`
-	Labels  map[string]string `json:"labels,omitzero"`
-	Command Command           `json:"command,omitzero"`
-	// Complete environment of the command; nothing is inherited from the worker.
-	Env        map[string]string `json:"env,omitzero"`
-	WorkingDir string            `json:"working_dir,omitzero"`
-	// Name or ID of the user to run the command as. Default: the worker's user.
-	User      string     `json:"user,omitzero"`
-	Container *Container `json:"container,omitzero"`
-	// Name of a handler function on the worker. Cannot be combined with command or container.
+	// Name for display and filtering. It need not be unique.
+	Name    string  `json:"name,omitzero"`
+	Command Command `json:"command,omitzero"`
+	// Name of a function registered with the worker. Cannot be combined with command or container.
 	Handler string `json:"handler,omitzero"`
 	// Input of the handler, or standard input of the command. Encoded like a task's payload. A
 	// []byte is sent as binary data.
-	Payload     any    `json:"payload,omitzero"`
-	ContentType string `json:"content_type,omitzero"`
-	// ID passed to the worker and included in the job's log and result. Default: the
-	// X-Correlation-Id header, else the job ID.
-	CorrelationID string `json:"correlation_id,omitzero"`
-	// Delay from now until the due time. Default: due immediately.
+	Payload any `json:"payload,omitzero"`
+	// The complete environment of the command. Nothing is inherited from the worker.
+	Env        map[string]string `json:"env,omitzero"`
+	WorkingDir string            `json:"working_dir,omitzero"`
+	// User name or numeric ID to run the command as. Default: the worker's user.
+	User      string     `json:"user,omitzero"`
+	Container *Container `json:"container,omitzero"`
+	// Key-value pairs for filtering jobs.
+	Labels map[string]string `json:"labels,omitzero"`
+	// Time from now until the job is due. Set at most one of delay and due. With neither, the job
+	// is due immediately.
 	Delay time.Duration `json:"delay,omitzero"`
-	// Absolute due time; alternative to delay.
+	// Absolute due time.
 	Due time.Time `json:"due,omitzero"`
 	// From 0 to the queue's priorities minus 1. Higher priorities run first.
-	Priority  int        `json:"priority,omitzero"`
+	Priority int `json:"priority,omitzero"`
+	// The resources that a worker must have free to run the job.
 	Resources *Resources `json:"resources,omitzero"`
 	// Default: the queue's retry policy.
 	Retry *RetryPolicy `json:"retry,omitzero"`
-	// How long a claim or heartbeat reserves the job. Default: the queue's lease.
+	// How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the queue's
+	// lease.
 	Lease time.Duration `json:"lease,omitzero"`
-	// Maximum duration of one attempt.
+	// Time limit for one attempt, at most one year. Default: no limit.
 	Timeout time.Duration `json:"timeout,omitzero"`
-	// Repeating the request with the same idempotency key returns the original job while the queue
-	// retains it. Equivalent to the Idempotency-Key header.
+	// Idempotency key, at most 256 bytes. While the queue retains a job with this key, even a
+	// finished one, submitting the key again returns that job. It is scoped by the job's key, or
+	// else by its concurrency_key: with a different one, the submission is a separate request. Over
+	// HTTP, the Idempotency-Key header is equivalent.
 	IdempotencyKey string `json:"idempotency_key,omitzero"`
-	// Your own name for the job, such as order-17. At most one unfinished job of the client in the
-	// queue has the key. Paths accept key:KEY in place of an ID.
-	Key        string     `json:"key,omitzero"`
-	OnConflict OnConflict `json:"on_conflict,omitzero"`
-	// Jobs with different concurrency keys are served round-robin. The queue's concurrency_per_key
-	// limits the running jobs per key.
+	// The application's own name for the job, such as order-17, at most 256 bytes. At most one
+	// unfinished job of the client in the queue holds the key. In a queue with several partitions,
+	// a job that also has a concurrency_key must use the same value for both. HTTP paths accept
+	// key:KEY in place of an ID.
+	Key string `json:"key,omitzero"`
+	// Groups jobs for fair queueing: different keys are served round-robin. The queue's
+	// concurrency_per_key limits how many jobs with the same key run at once. The key may be at
+	// most 256 bytes long.
 	ConcurrencyKey string `json:"concurrency_key,omitzero"`
+	// Media type of the payload, such as application/json.
+	ContentType string `json:"content_type,omitzero"`
+	// ID passed to the worker and included in the job's log and result. Default: the
+	// X-Correlation-Id header, else the job ID.
+	CorrelationID string     `json:"correlation_id,omitzero"`
+	OnConflict    OnConflict `json:"on_conflict,omitzero"`
 }
 
 func (v NewJob) MarshalJSON() (data []byte, err error) {
@@ -1464,23 +1583,26 @@ func (v *NewJob) UnmarshalJSON(data []byte) error {
 type NewRun struct {
 	// Name of the workflow.
 	Workflow string `json:"workflow"`
-	// Run input, up to 64 KiB. Default: {}.
-	Input any `json:"input,omitzero"`
 	// Workflow version. Omit it or pass 0 for the latest.
 	Version int `json:"version,omitzero"`
-	// Name for display and filtering; need not be unique.
-	Name string `json:"name,omitzero"`
-	// Key-value pairs for filtering.
-	Labels map[string]string `json:"labels,omitzero"`
-	// Delay from now until the due time. Default: due immediately.
-	Delay time.Duration `json:"delay,omitzero"`
-	// Absolute due time; alternative to delay.
-	Due time.Time `json:"due,omitzero"`
-	// Repeating the request with the same idempotency key returns the original run while it is
-	// retained. Equivalent to the Idempotency-Key header.
+	// Run input, up to 64 KiB. Default: {}.
+	Input any `json:"input,omitzero"`
+	// Idempotency key, at most 256 bytes. The same key returns the same run of this workflow for as
+	// long as that run is retained. Over HTTP, the Idempotency-Key header is equivalent.
 	IdempotencyKey string `json:"idempotency_key,omitzero"`
-	// Your own name for the run, such as order-17. At most one unfinished run of the client and the
-	// workflow has the key. Paths accept key:KEY in place of an ID.
+	// Name of the run, for display and filtering. It need not be unique.
+	Name string `json:"name,omitzero"`
+	// Key-value pairs for filtering runs.
+	Labels map[string]string `json:"labels,omitzero"`
+	// Time from now until the run is due. Set at most one of delay and due. With neither, the run
+	// is due immediately.
+	Delay time.Duration `json:"delay,omitzero"`
+	// Absolute due time.
+	Due time.Time `json:"due,omitzero"`
+	// The application's own name for the run, such as order-17, at most 256 bytes. At most one
+	// unfinished run of the client and the workflow holds the key. If the run has a concurrency
+	// key, this key must equal it, or start with it in braces: {customer-5}order-17. HTTP paths
+	// accept key:KEY in place of an ID.
 	Key        string     `json:"key,omitzero"`
 	OnConflict OnConflict `json:"on_conflict,omitzero"`
 }
@@ -1513,8 +1635,14 @@ func (v *NewRun) UnmarshalJSON(data []byte) error {
 // NewSchedule is a schedule's target and timing. Set exactly one of callback, job and workflow,
 // and at least one of cron, every and at.
 type NewSchedule struct {
+	// Key-value pairs for filtering tasks.
+	Labels map[string]string `json:"labels,omitzero"`
 	// Receiver to call at each due time.
 	Callback *Callback `json:"callback,omitzero"`
+	// Retry policy of each occurrence. The default depends on the kind of target.
+	Retry *RetryPolicy `json:"retry,omitzero"`
+	// URL that receives a copy of the dead letter if all attempts of an occurrence fail.
+	DeadLetters string `json:"dead_letters,omitzero"`
 	// With callback: the payload to deliver, encoded like a task's payload. A []byte is sent as
 	// binary data.
 	Payload any `json:"payload,omitzero"`
@@ -1526,12 +1654,6 @@ type NewSchedule struct {
 	Job *JobTemplate `json:"job,omitzero"`
 	// Workflow to run at each due time.
 	Workflow *WorkflowTarget `json:"workflow,omitzero"`
-	// Key-value pairs for filtering.
-	Labels map[string]string `json:"labels,omitzero"`
-	// Retry policy of each occurrence. The default depends on the kind of target.
-	Retry *RetryPolicy `json:"retry,omitzero"`
-	// URL that receives a copy of the dead letter if all attempts of an occurrence fail.
-	DeadLetters string `json:"dead_letters,omitzero"`
 	// Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
 	// with ;.
 	Cron string `json:"cron,omitzero"`
@@ -1540,35 +1662,41 @@ type NewSchedule struct {
 	// Offset of the due times from the multiples of every since the Unix epoch. By default,
 	// intervals count from start, or else from the creation of the schedule.
 	Phase time.Duration `json:"phase,omitzero"`
-	// Explicit due times.
+	// Explicit due times, at most 1,000.
 	At []time.Time `json:"at,omitzero"`
-	// Time zone, such as Europe/Berlin. Default: CRON_TZ= in cron, else UTC.
+	// IANA time zone, such as Europe/Berlin. Default: the CRON_TZ= prefix of a cron expression, or
+	// UTC if there is none.
 	Zone string `json:"zone,omitzero"`
-	// Earliest due time.
-	Start time.Time `json:"start,omitzero"`
-	// Latest due time.
-	Until time.Time `json:"until,omitzero"`
-	// Number of due times after which the schedule ends.
-	Count int64 `json:"count,omitzero"`
-	// Delays each occurrence by a deterministic offset below this duration. At most 1 day.
+	// Excludes the due times of other schedules of the same client, by name. At most 4. Their due
+	// times are computed without applying their own exclusions or count.
+	ExceptSchedules []string `json:"except_schedules,omitzero"`
+	// Excludes the local dates in these date lists of the namespace, by name. At most 4. See
+	// DateList.
+	ExceptDates []string   `json:"except_dates,omitzero"`
+	DSTGap      DstGap     `json:"dst_gap,omitzero"`
+	DSTOverlap  DstOverlap `json:"dst_overlap,omitzero"`
+	// Delays each occurrence by a deterministic offset below this value, to spread load. At most
+	// one day.
 	Spread time.Duration `json:"spread,omitzero"`
-	// How late an occurrence may start without counting as missed.
-	Grace  time.Duration `json:"grace,omitzero"`
-	Missed MissedPolicy  `json:"missed,omitzero"`
-	// If missed is all: how many of the latest missed occurrences to run. Default: 100.
-	MissedMax int           `json:"missed_max,omitzero"`
-	Overlap   OverlapPolicy `json:"overlap,omitzero"`
-	// If overlap is buffer_all: how many occurrences may wait. Default: 100.
-	BufferMax  int        `json:"buffer_max,omitzero"`
-	DSTGap     DstGap     `json:"dst_gap,omitzero"`
-	DSTOverlap DstOverlap `json:"dst_overlap,omitzero"`
+	// No occurrence is due before this time.
+	Start time.Time `json:"start,omitzero"`
+	// No occurrence is due after this time.
+	Until time.Time `json:"until,omitzero"`
+	// The task ends after this many occurrences, including skipped ones. Default: no limit.
+	Count int64 `json:"count,omitzero"`
+	// How to handle occurrences that could not start within grace.
+	Missed MissedPolicy `json:"missed,omitzero"`
+	// If missed is all: how many of the latest missed occurrences to deliver. Default: 100.
+	MissedMax int `json:"missed_max,omitzero"`
+	// How late an occurrence may start before it counts as missed. Default: the time until the next
+	// occurrence, up to one minute. The effective value is at least one second.
+	Grace   time.Duration `json:"grace,omitzero"`
+	Overlap OverlapPolicy `json:"overlap,omitzero"`
+	// If overlap is buffer_all: the maximum number of waiting occurrences. Default: 100.
+	BufferMax int `json:"buffer_max,omitzero"`
 	// Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up to
 	// 16 expressions with ;.
 	ExceptCron string `json:"except_cron,omitzero"`
-	// Names of other schedules of the same client. Their due times are excluded.
-	ExceptSchedules []string `json:"except_schedules,omitzero"`
-	// Names of date lists. Their dates are excluded, in the schedule's time zone.
-	ExceptDates []string `json:"except_dates,omitzero"`
 }
 
 func (v NewSchedule) MarshalJSON() (data []byte, err error) {
@@ -1579,9 +1707,9 @@ func (v NewSchedule) MarshalJSON() (data []byte, err error) {
 		PayloadBase64 []byte    `json:"payload_base64,omitzero"`
 		Every         duration  `json:"every,omitzero"`
 		Phase         duration  `json:"phase,omitzero"`
+		Spread        duration  `json:"spread,omitzero"`
 		Start         timestamp `json:"start,omitzero"`
 		Until         timestamp `json:"until,omitzero"`
-		Spread        duration  `json:"spread,omitzero"`
 		Grace         duration  `json:"grace,omitzero"`
 	}{plain: (*plain)(&v)}
 	if w.Payload, w.PayloadBase64, err = splitValue(v.Payload); err != nil {
@@ -1589,9 +1717,9 @@ func (v NewSchedule) MarshalJSON() (data []byte, err error) {
 	}
 	w.Every = duration(v.Every)
 	w.Phase = duration(v.Phase)
+	w.Spread = duration(v.Spread)
 	w.Start = timestamp(v.Start)
 	w.Until = timestamp(v.Until)
-	w.Spread = duration(v.Spread)
 	w.Grace = duration(v.Grace)
 	return marshal(w)
 }
@@ -1604,9 +1732,9 @@ func (v *NewSchedule) UnmarshalJSON(data []byte) error {
 		PayloadBase64 []byte    `json:"payload_base64,omitzero"`
 		Every         duration  `json:"every,omitzero"`
 		Phase         duration  `json:"phase,omitzero"`
+		Spread        duration  `json:"spread,omitzero"`
 		Start         timestamp `json:"start,omitzero"`
 		Until         timestamp `json:"until,omitzero"`
-		Spread        duration  `json:"spread,omitzero"`
 		Grace         duration  `json:"grace,omitzero"`
 	}{plain: (*plain)(v)}
 	err := json.Unmarshal(data, &w)
@@ -1615,9 +1743,9 @@ func (v *NewSchedule) UnmarshalJSON(data []byte) error {
 	}
 	v.Every = time.Duration(w.Every)
 	v.Phase = time.Duration(w.Phase)
+	v.Spread = time.Duration(w.Spread)
 	v.Start = time.Time(w.Start)
 	v.Until = time.Time(w.Until)
-	v.Spread = time.Duration(w.Spread)
 	v.Grace = time.Duration(w.Grace)
 	return err
 }
@@ -1627,48 +1755,48 @@ type NewTask struct {
 	// Payload to deliver. A string is sent as plain text, and any other value as JSON. If
 	// content_type is a JSON type, a string is also sent as JSON. A []byte is sent as binary data.
 	Payload any `json:"payload,omitzero"`
-	// Content type of the payload, sent to the receiver. Default: text/plain; charset=utf-8 for a
-	// string, application/json for other values, and application/octet-stream for payload_base64.
-	ContentType string `json:"content_type,omitzero"`
-	// Correlation ID of your choice, sent to the receiver.
-	CorrelationID string `json:"correlation_id,omitzero"`
-	// Delay from now until the due time. Default: due immediately.
+	// Receiver of the task. Default: the client's callback.
+	Callback *Callback `json:"callback,omitzero"`
+	// Time from now until the task is first due. Default: due immediately.
 	Delay time.Duration `json:"delay,omitzero"`
-	// Absolute due time; alternative to delay.
-	Due time.Time `json:"due,omitzero"`
 	// Repeat at this interval. The first occurrence is one interval from now unless delay or due is
 	// set. For cron expressions and other timing rules, create a schedule.
 	Every time.Duration `json:"every,omitzero"`
-	// How to handle occurrences that could not start on time. Default: once.
-	Missed MissedPolicy `json:"missed,omitzero"`
-	// If missed is all: how many of the latest missed occurrences to run. Default: 100.
-	MissedMax int `json:"missed_max,omitzero"`
-	// buffer_one (the default) or allow. The other values require a schedule.
-	Overlap OverlapPolicy `json:"overlap,omitzero"`
-	// Number of due times after which the task ends.
-	Count int64 `json:"count,omitzero"`
-	// Latest due time of a recurring task.
-	Until time.Time `json:"until,omitzero"`
-	// Receiver of the task. Default: the client's callback.
-	Callback *Callback `json:"callback,omitzero"`
+	// Absolute due time, as an alternative to delay.
+	Due time.Time `json:"due,omitzero"`
+	// Repeating the request with the same idempotency key returns the original task. Equivalent to
+	// the Idempotency-Key header.
+	IdempotencyKey string `json:"idempotency_key,omitzero"`
+	// How long the idempotency key is retained. Default: 24 hours.
+	IdempotencyTTL time.Duration `json:"idempotency_ttl,omitzero"`
+	// Name for display and filtering. It need not be unique.
+	Name string `json:"name,omitzero"`
+	// Key-value pairs for filtering tasks.
+	Labels map[string]string `json:"labels,omitzero"`
 	// Retry policy. Default: the client's policy, else the server's, which retries a callback for
 	// 24 hours (less for a recurring task).
 	Retry *RetryPolicy `json:"retry,omitzero"`
 	// URL that receives a copy of the dead letter if all attempts fail.
 	DeadLetters string `json:"dead_letters,omitzero"`
-	// Name for display and filtering; need not be unique.
-	Name string `json:"name,omitzero"`
-	// Key-value pairs for filtering.
-	Labels map[string]string `json:"labels,omitzero"`
-	// Repeating the request with the same idempotency key returns the original task. Equivalent to
-	// the Idempotency-Key header.
-	IdempotencyKey string `json:"idempotency_key,omitzero"`
-	// How long the idempotency key is retained. Default: 1 day.
-	IdempotencyTTL time.Duration `json:"idempotency_ttl,omitzero"`
+	// How to handle occurrences that could not start on time. Default: once.
+	Missed MissedPolicy `json:"missed,omitzero"`
+	// If missed is all: how many of the latest missed occurrences to deliver. Default: 100.
+	MissedMax int `json:"missed_max,omitzero"`
+	// The task ends after this many occurrences, including missed ones. Default: no limit.
+	Count int64 `json:"count,omitzero"`
+	// No occurrence is due after this time. Default: no limit.
+	Until time.Time `json:"until,omitzero"`
+	// Content type of the payload, sent to the receiver. Default: text/plain; charset=utf-8 for a
+	// string, application/json for other values, and application/octet-stream for payload_base64.
+	ContentType string `json:"content_type,omitzero"`
+	// Correlation ID of your choice, sent to the receiver.
+	CorrelationID string `json:"correlation_id,omitzero"`
 	// Your own name for the task, such as order-17. At most one unfinished task of the client has
 	// the key. Paths accept key:KEY in place of an ID.
 	Key        string     `json:"key,omitzero"`
 	OnConflict OnConflict `json:"on_conflict,omitzero"`
+	// buffer_one (the default) or allow. The other values require a schedule.
+	Overlap OverlapPolicy `json:"overlap,omitzero"`
 }
 
 func (v NewTask) MarshalJSON() (data []byte, err error) {
@@ -1678,19 +1806,19 @@ func (v NewTask) MarshalJSON() (data []byte, err error) {
 		Payload        Value     `json:"payload,omitzero"`
 		PayloadBase64  []byte    `json:"payload_base64,omitzero"`
 		Delay          duration  `json:"delay,omitzero"`
-		Due            timestamp `json:"due,omitzero"`
 		Every          duration  `json:"every,omitzero"`
-		Until          timestamp `json:"until,omitzero"`
+		Due            timestamp `json:"due,omitzero"`
 		IdempotencyTTL duration  `json:"idempotency_ttl,omitzero"`
+		Until          timestamp `json:"until,omitzero"`
 	}{plain: (*plain)(&v)}
 	if w.Payload, w.PayloadBase64, err = splitValue(v.Payload); err != nil {
 		return nil, err
 	}
 	w.Delay = duration(v.Delay)
-	w.Due = timestamp(v.Due)
 	w.Every = duration(v.Every)
-	w.Until = timestamp(v.Until)
+	w.Due = timestamp(v.Due)
 	w.IdempotencyTTL = duration(v.IdempotencyTTL)
+	w.Until = timestamp(v.Until)
 	return marshal(w)
 }
 
@@ -1701,58 +1829,61 @@ func (v *NewTask) UnmarshalJSON(data []byte) error {
 		Payload        Value     `json:"payload,omitzero"`
 		PayloadBase64  []byte    `json:"payload_base64,omitzero"`
 		Delay          duration  `json:"delay,omitzero"`
-		Due            timestamp `json:"due,omitzero"`
 		Every          duration  `json:"every,omitzero"`
-		Until          timestamp `json:"until,omitzero"`
+		Due            timestamp `json:"due,omitzero"`
 		IdempotencyTTL duration  `json:"idempotency_ttl,omitzero"`
+		Until          timestamp `json:"until,omitzero"`
 	}{plain: (*plain)(v)}
 	err := json.Unmarshal(data, &w)
 	if value := joinValue(w.Payload, w.PayloadBase64); !value.IsZero() {
 		v.Payload = value
 	}
 	v.Delay = time.Duration(w.Delay)
-	v.Due = time.Time(w.Due)
 	v.Every = time.Duration(w.Every)
-	v.Until = time.Time(w.Until)
+	v.Due = time.Time(w.Due)
 	v.IdempotencyTTL = time.Duration(w.IdempotencyTTL)
+	v.Until = time.Time(w.Until)
 	return err
 }
 
 // Upcoming due times of a task. For a task without a timetable, only times is set.
 type NextTimes struct {
-	// Currently known due times in ascending order, before the spread offset is added; empty while
-	// the task is paused.
-	Times []time.Time `json:"times"`
-	// Details of each time, even while the task is paused. Also lists times that the timetable
-	// excludes, at most as many as the requested number of due times.
+	// Details of each due time and each excluded time, even while the task is paused. There are at
+	// most as many excluded times as the requested number of due times.
 	Instants []PreviewedTime `json:"instants,omitzero"`
-	// Plain-English description of the timetable.
+	// Human-readable description of the timetable.
 	Explanation string `json:"explanation,omitzero"`
-	Zone        string `json:"zone,omitzero"`
-	// Version of the time zone data.
+	// The timetable's time zone.
+	Zone string `json:"zone,omitzero"`
+	// Version of the time zone data that was used.
 	ZonesVersion string `json:"zones_version,omitzero"`
+	// The due times in ascending order, before any spread is added. Empty while the task is paused.
+	Times []time.Time `json:"times"`
 }
 
-// Outcome of one occurrence, or of several consecutive ones.
+// Occurrence is a task history entry: the outcome of one occurrence, or of several consecutive
+// ones.
 type Occurrence struct {
 	// Occurrence number, starting at 0.
-	Occurrence int64 `json:"occurrence"`
-	// Number of consecutive occurrences that this entry covers, starting with occurrence.
-	Count   int64             `json:"count"`
-	Outcome OccurrenceOutcome `json:"outcome"`
-	Due     time.Time         `json:"due"`
-	// Due time of the last occurrence, if the entry covers several.
-	LastDue time.Time `json:"last_due,omitzero"`
-	// Offset after due at which the occurrence was scheduled to start.
+	Occurrence int64             `json:"occurrence"`
+	Outcome    OccurrenceOutcome `json:"outcome"`
+	Due        time.Time         `json:"due"`
+	// When the last attempt was dispatched. Unset if none was, or if the task was cancelled.
+	Dispatched time.Time       `json:"dispatched,omitzero"`
+	Ended      time.Time       `json:"ended"`
+	Attempts   int             `json:"attempts"`
+	Failure    *AttemptFailure `json:"failure,omitzero"`
+	// Number of consecutive occurrences that this entry covers, starting at occurrence.
+	Count  int64            `json:"count"`
+	Reason OccurrenceReason `json:"reason,omitzero"`
+	// With a timetable: how long the timetable's spread delayed this occurrence. due does not
+	// include this delay.
 	Spread time.Duration `json:"spread,omitzero"`
-	// When the first attempt was dispatched.
+	// When the first attempt was dispatched. Unset if none was, or if the time is unknown.
 	Fired time.Time `json:"fired,omitzero"`
-	// When the last attempt was dispatched.
-	Dispatched time.Time        `json:"dispatched,omitzero"`
-	Reason     OccurrenceReason `json:"reason,omitzero"`
-	Ended      time.Time        `json:"ended"`
-	Attempts   int              `json:"attempts"`
-	Failure    *AttemptFailure  `json:"failure,omitzero"`
+	// Due time of the last occurrence that this entry covers. Unset if it covers only one, or if
+	// the time is unknown.
+	LastDue time.Time `json:"last_due,omitzero"`
 }
 
 func (v Occurrence) MarshalJSON() (data []byte, err error) {
@@ -1776,7 +1907,15 @@ func (v *Occurrence) UnmarshalJSON(data []byte) error {
 	return err
 }
 
-// How an occurrence ended.
+// How the occurrence ended.
+//
+// - unknown: A gap in the history: these occurrences exceeded the history limit or are no
+// longer retained.
+// - succeeded: An attempt succeeded.
+// - failed: All attempts failed.
+// - skipped: Not delivered, for example because it was missed or the task was paused. See
+// reason.
+// - merged: Merged into the next occurrence.
 type OccurrenceOutcome string
 
 const (
@@ -1788,10 +1927,13 @@ const (
 	OccurrenceOutcomeMerged    OccurrenceOutcome = "merged"
 )
 
-// Why occurrences were skipped, merged or cancelled. missed: they could not start on time.
-// overlap: the previous occurrence was still in flight. paused: the task was paused. over_cap:
-// more were waiting than missed_max or buffer_max allows. superseded: a later occurrence
-// replaced them under cancel_previous.
+// Why occurrences were skipped, merged or cancelled.
+//
+// - missed: They could not start within the grace period.
+// - overlap: The previous occurrence was still in flight.
+// - paused: The task was paused.
+// - over_cap: More occurrences were waiting than missed_max or buffer_max allows.
+// - superseded: A later occurrence replaced this one under cancel_previous.
 type OccurrenceReason string
 
 const (
@@ -1802,9 +1944,13 @@ const (
 	OccurrenceReasonSuperseded OccurrenceReason = "superseded"
 )
 
-// What to do if an unfinished item already has the key. keep (the default) returns that item.
-// replace replaces its content and due time; if it has already started, it finishes, and a new
-// item follows it. reject fails with conflict.
+// What a create request does if an unfinished item already has its key. The default is to keep
+// that item.
+//
+// - keep: Returns the existing item and stores nothing.
+// - replace: Replaces the item's content and due time, and keeps its ID. If the item has
+// already started, it finishes, and a new item with a new ID follows it.
+// - reject: Fails with conflict.
 type OnConflict string
 
 const (
@@ -1814,7 +1960,13 @@ const (
 )
 
 // How to handle an occurrence that becomes due while the previous one is in flight or being
-// retried. Default: buffer_one, which lets one occurrence wait.
+// retried. The default lets one occurrence wait.
+//
+// - buffer_one: Keep one occurrence waiting, and merge any others into it.
+// - skip: Skip the new occurrence.
+// - buffer_all: Keep up to buffer_max occurrences waiting, and deliver them one at a time.
+// - allow: Deliver the new occurrence concurrently.
+// - cancel_previous: Cancel the previous occurrence and deliver the new one.
 type OverlapPolicy string
 
 const (
@@ -1827,9 +1979,9 @@ const (
 
 // Result of pausing or resuming a task.
 type PauseResult struct {
-	Paused bool `json:"paused"`
 	// Next due time; absent while paused.
-	Due time.Time `json:"due,omitzero"`
+	Due    time.Time `json:"due,omitzero"`
+	Paused bool      `json:"paused"`
 	// Number of an attempt that may be in flight despite the pause, starting at 1.
 	AttemptInFlight int `json:"attempt_in_flight,omitzero"`
 }
@@ -1848,14 +2000,14 @@ type PauseTaskOptions struct {
 
 // PreviewRequest is the timing fields of a schedule, to preview without storing anything.
 type PreviewRequest struct {
-	// Name that the schedule will have. It determines the values of H and ~ in cron expressions,
-	// and the offset chosen for spread.
+	// The name that the schedule will have. It seeds the offsets of spread and the pseudorandom
+	// values that H and ~ stand for in cron expressions.
 	Name string `json:"name,omitzero"`
-	// Return times strictly after this one. Default: now.
+	// Returns due times strictly after this time. Default: now.
 	From time.Time `json:"from,omitzero"`
 	// Number of due times to return. Default: 10.
 	Limit int `json:"limit,omitzero"`
-	// Additional time zone in which to format the times.
+	// An additional time zone in which to format the times.
 	ViewerZone string `json:"viewer_zone,omitzero"`
 	// Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
 	// with ;.
@@ -1865,35 +2017,41 @@ type PreviewRequest struct {
 	// Offset of the due times from the multiples of every since the Unix epoch. By default,
 	// intervals count from start, or else from the creation of the schedule.
 	Phase time.Duration `json:"phase,omitzero"`
-	// Explicit due times.
+	// Explicit due times, at most 1,000.
 	At []time.Time `json:"at,omitzero"`
-	// Time zone, such as Europe/Berlin. Default: CRON_TZ= in cron, else UTC.
+	// IANA time zone, such as Europe/Berlin. Default: the CRON_TZ= prefix of a cron expression, or
+	// UTC if there is none.
 	Zone string `json:"zone,omitzero"`
-	// Earliest due time.
-	Start time.Time `json:"start,omitzero"`
-	// Latest due time.
-	Until time.Time `json:"until,omitzero"`
-	// Number of due times after which the schedule ends.
-	Count int64 `json:"count,omitzero"`
-	// Delays each occurrence by a deterministic offset below this duration. At most 1 day.
+	// Excludes the due times of other schedules of the same client, by name. At most 4. Their due
+	// times are computed without applying their own exclusions or count.
+	ExceptSchedules []string `json:"except_schedules,omitzero"`
+	// Excludes the local dates in these date lists of the namespace, by name. At most 4. See
+	// DateList.
+	ExceptDates []string   `json:"except_dates,omitzero"`
+	DSTGap      DstGap     `json:"dst_gap,omitzero"`
+	DSTOverlap  DstOverlap `json:"dst_overlap,omitzero"`
+	// Delays each occurrence by a deterministic offset below this value, to spread load. At most
+	// one day.
 	Spread time.Duration `json:"spread,omitzero"`
-	// How late an occurrence may start without counting as missed.
-	Grace  time.Duration `json:"grace,omitzero"`
-	Missed MissedPolicy  `json:"missed,omitzero"`
-	// If missed is all: how many of the latest missed occurrences to run. Default: 100.
-	MissedMax int           `json:"missed_max,omitzero"`
-	Overlap   OverlapPolicy `json:"overlap,omitzero"`
-	// If overlap is buffer_all: how many occurrences may wait. Default: 100.
-	BufferMax  int        `json:"buffer_max,omitzero"`
-	DSTGap     DstGap     `json:"dst_gap,omitzero"`
-	DSTOverlap DstOverlap `json:"dst_overlap,omitzero"`
+	// No occurrence is due before this time.
+	Start time.Time `json:"start,omitzero"`
+	// No occurrence is due after this time.
+	Until time.Time `json:"until,omitzero"`
+	// The task ends after this many occurrences, including skipped ones. Default: no limit.
+	Count int64 `json:"count,omitzero"`
+	// How to handle occurrences that could not start within grace.
+	Missed MissedPolicy `json:"missed,omitzero"`
+	// If missed is all: how many of the latest missed occurrences to deliver. Default: 100.
+	MissedMax int `json:"missed_max,omitzero"`
+	// How late an occurrence may start before it counts as missed. Default: the time until the next
+	// occurrence, up to one minute. The effective value is at least one second.
+	Grace   time.Duration `json:"grace,omitzero"`
+	Overlap OverlapPolicy `json:"overlap,omitzero"`
+	// If overlap is buffer_all: the maximum number of waiting occurrences. Default: 100.
+	BufferMax int `json:"buffer_max,omitzero"`
 	// Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up to
 	// 16 expressions with ;.
 	ExceptCron string `json:"except_cron,omitzero"`
-	// Names of other schedules of the same client. Their due times are excluded.
-	ExceptSchedules []string `json:"except_schedules,omitzero"`
-	// Names of date lists. Their dates are excluded, in the schedule's time zone.
-	ExceptDates []string `json:"except_dates,omitzero"`
 }
 
 func (v PreviewRequest) MarshalJSON() (data []byte, err error) {
@@ -1903,17 +2061,17 @@ func (v PreviewRequest) MarshalJSON() (data []byte, err error) {
 		From   timestamp `json:"from,omitzero"`
 		Every  duration  `json:"every,omitzero"`
 		Phase  duration  `json:"phase,omitzero"`
+		Spread duration  `json:"spread,omitzero"`
 		Start  timestamp `json:"start,omitzero"`
 		Until  timestamp `json:"until,omitzero"`
-		Spread duration  `json:"spread,omitzero"`
 		Grace  duration  `json:"grace,omitzero"`
 	}{plain: (*plain)(&v)}
 	w.From = timestamp(v.From)
 	w.Every = duration(v.Every)
 	w.Phase = duration(v.Phase)
+	w.Spread = duration(v.Spread)
 	w.Start = timestamp(v.Start)
 	w.Until = timestamp(v.Until)
-	w.Spread = duration(v.Spread)
 	w.Grace = duration(v.Grace)
 	return marshal(w)
 }
@@ -1925,36 +2083,36 @@ func (v *PreviewRequest) UnmarshalJSON(data []byte) error {
 		From   timestamp `json:"from,omitzero"`
 		Every  duration  `json:"every,omitzero"`
 		Phase  duration  `json:"phase,omitzero"`
+		Spread duration  `json:"spread,omitzero"`
 		Start  timestamp `json:"start,omitzero"`
 		Until  timestamp `json:"until,omitzero"`
-		Spread duration  `json:"spread,omitzero"`
 		Grace  duration  `json:"grace,omitzero"`
 	}{plain: (*plain)(v)}
 	err := json.Unmarshal(data, &w)
 	v.From = time.Time(w.From)
 	v.Every = time.Duration(w.Every)
 	v.Phase = time.Duration(w.Phase)
+	v.Spread = time.Duration(w.Spread)
 	v.Start = time.Time(w.Start)
 	v.Until = time.Time(w.Until)
-	v.Spread = time.Duration(w.Spread)
 	v.Grace = time.Duration(w.Grace)
 	return err
 }
 
-// PreviewedTime is a time that a timetable produces.
+// PreviewedTime is one due time or excluded time in a preview.
 type PreviewedTime struct {
 	Due time.Time `json:"due"`
-	// The time in RFC 3339 format, with the offset of the timetable's zone.
+	// The time in the timetable's zone, in RFC 3339 format.
 	Local string `json:"local"`
-	// The time in RFC 3339 format, with the offset of viewer_zone.
+	// The time in viewer_zone, in RFC 3339 format. Unset if no such zone was requested.
 	ViewerLocal string `json:"viewer_local,omitzero"`
 	// Time zone abbreviation, such as CEST.
 	Abbreviation string    `json:"abbreviation"`
 	DST          DstEffect `json:"dst,omitzero"`
 	// The rule that excludes this time: cron:, schedule: or dates:, followed by the expression or
-	// name. Absent if the time is not excluded.
+	// name. Unset if the time is not excluded.
 	ExcludedBy string `json:"excluded_by,omitzero"`
-	// Offset after due at which the occurrence starts.
+	// The delay after due that the spread adds to this occurrence.
 	Spread time.Duration `json:"spread,omitzero"`
 }
 
@@ -2024,11 +2182,12 @@ type Queue struct {
 	Name     string        `json:"name"`
 	Settings QueueSettings `json:"settings"`
 	Counts   QueueCounts   `json:"counts"`
-	// When the oldest pending job was created; absent if no job is pending.
+	// When the oldest pending job was submitted. Absent if no job is pending.
 	Oldest time.Time `json:"oldest,omitzero"`
 }
 
-// Job counts by state. Finished jobs count only while they are retained.
+// QueueCounts is the number of jobs in each state. Finished jobs count only while they are
+// retained.
 type QueueCounts struct {
 	// Jobs that are scheduled, queued or retrying.
 	Pending   int64 `json:"pending"`
@@ -2038,31 +2197,37 @@ type QueueCounts struct {
 	Cancelled int64 `json:"cancelled"`
 }
 
-// Queue settings. Fields omitted from a request are unchanged; responses include all fields.
+// QueueSettings is the settings of a queue. In a request, absent fields are left unchanged. In
+// a response, all fields are set.
 type QueueSettings struct {
-	// Number of partitions, fixed at creation. Default: 1, which keeps the jobs in strict order.
+	// Number of partitions, from 1 to 64. Default: 1, which keeps the jobs in strict order. Cannot
+	// be changed after the queue is created.
 	Partitions int `json:"partitions,omitzero"`
-	// Number of priority levels. Default: 10.
+	// Number of priority levels, from 1 to 100. Default: 10.
 	Priorities int `json:"priorities,omitzero"`
-	// Lease duration, from 100ms to 1 day. Default: 30s. Changes apply only to new jobs.
+	// Lease duration for jobs that do not set one, from 100 ms to one day. Default: 30 seconds. A
+	// change affects only jobs submitted afterwards.
 	Lease time.Duration `json:"lease,omitzero"`
-	// Retry policy. Default: 3 attempts. Changes apply only to new jobs.
+	// Retry policy for jobs that do not set one. Default: three attempts, with backoff starting at
+	// one second. A change affects only jobs submitted afterwards.
 	Retry *RetryPolicy `json:"retry,omitzero"`
-	// Maximum number of jobs that workers may claim per rate_period; 0 means no limit.
+	// Maximum number of claims per rate_period. Claims are evenly spaced, and the limit is divided
+	// equally among the partitions. 0 means no limit.
 	RateLimit *int `json:"rate_limit,omitzero"`
-	// Period for rate_limit. Default: 1s.
+	// The period for rate_limit. Default: one second.
 	RatePeriod time.Duration `json:"rate_period,omitzero"`
-	// Maximum running jobs per concurrency key; 0 means no limit.
+	// Maximum number of running jobs per concurrency key. 0, the default, means no limit.
 	ConcurrencyPerKey *int `json:"concurrency_per_key,omitzero"`
-	// Maximum pending jobs; 0 means no limit.
+	// Maximum number of pending jobs, divided equally among the partitions. 0 means no limit.
 	MaxLength *int64 `json:"max_length,omitzero"`
 	// A paused queue accepts jobs but leases none to workers.
 	Paused *bool `json:"paused,omitzero"`
-	// Retention of finished jobs with their results and logs, at least 1 minute. Default: 1 day.
+	// How long finished jobs are retained with their results and logs. Default: one day. They are
+	// always retained for at least one minute.
 	Keep time.Duration `json:"keep,omitzero"`
-	// Size limit for finished jobs, above which the oldest are deleted early. Default: 256 MiB.
+	// Size limit for finished jobs, above which the oldest are removed early. Default: 256 MiB.
 	KeepBytes int64 `json:"keep_bytes,omitzero"`
-	// Size limit for the queue's logs on each node, above which the oldest are deleted early.
+	// Size limit for the queue's job logs on each node, above which the oldest are removed early.
 	// Default: 1 GiB.
 	LogBytes int64 `json:"log_bytes,omitzero"`
 }
@@ -2101,10 +2266,12 @@ type wireReplayResult struct {
 	Next     string               `json:"next,omitzero"`
 }
 
+// ReplayedDeadLetter is the result of replaying one dead letter.
 type ReplayedDeadLetter struct {
 	ID string `json:"id"`
-	// ID of the task that delivers the replay; absent in a dry run or if the dead letter no longer
-	// exists.
+	// ID of the task that delivers the occurrence again. Unset in a dry run, or if the dead letter
+	// no longer existed. A one-time task keeps its ID, unless another task now holds its key.
+	// Deliveries always carry the original task ID and occurrence number.
 	Task string `json:"task,omitzero"`
 }
 
@@ -2146,10 +2313,10 @@ type Rescheduled struct {
 	Due time.Time `json:"due"`
 }
 
-// Resources that a job requires or a worker offers. A job fits a worker that has at least as
-// much CPU and memory, and all of the job's labels.
+// Resources is the resources that a job needs or a worker offers. A job fits a worker that has
+// at least the required CPU and memory, and all of the required labels.
 type Resources struct {
-	// CPU in thousandths of a core.
+	// Thousandths of a CPU core.
 	CPUMillis   int               `json:"cpu_millis,omitzero"`
 	MemoryBytes int64             `json:"memory_bytes,omitzero"`
 	Labels      map[string]string `json:"labels,omitzero"`
@@ -2195,15 +2362,15 @@ func (v *RetryPolicy) UnmarshalJSON(data []byte) error {
 	return err
 }
 
-// Run is a workflow run and its current state.
+// Run is one execution of a workflow.
 type Run struct {
 	ID       string   `json:"id"`
 	Workflow string   `json:"workflow"`
 	Version  int64    `json:"version"`
 	State    RunState `json:"state"`
-	// Why the run failed or was cancelled; already set while the finally step runs.
+	// Why the run failed or was cancelled. Already set while finally is running.
 	Reason string `json:"reason,omitzero"`
-	// The client whose quota the run uses.
+	// The client that started the run, and whose quota it uses.
 	Client  string            `json:"client"`
 	Name    string            `json:"name,omitzero"`
 	Labels  map[string]string `json:"labels"`
@@ -2212,30 +2379,32 @@ type Run struct {
 	Due     time.Time         `json:"due"`
 	Started time.Time         `json:"started,omitzero"`
 	Ended   time.Time         `json:"ended,omitzero"`
-	// Omitted in lists.
+	// The run's input as JSON. Unset in lists.
 	Input Value `json:"input,omitzero"`
-	// Omitted in lists.
+	// The run's output as JSON. Unset in lists.
 	Output         Value  `json:"output,omitzero"`
 	ConcurrencyKey string `json:"concurrency_key,omitzero"`
-	// request, event:NAME, task:ID (a task or a schedule) or run:ID (the parent run).
+	// What started the run: request, event:NAME, task:ID (a task or schedule) or run:ID (the parent
+	// run).
 	StartedBy string     `json:"started_by"`
 	Steps     StepCounts `json:"steps"`
+	// Whether the caller has permission to cancel the run, regardless of its state.
+	MayCancel bool `json:"may_cancel"`
+	// Whether the caller has permission to signal the run, regardless of its state.
+	MaySignal bool `json:"may_signal"`
+	// Whether the caller has permission to pause, resume or retry the run, or to cancel a single
+	// step, regardless of the run's state.
+	MayControl bool `json:"may_control"`
 	// The first 16 steps that are waiting for a signal, a step token or an approval.
 	WaitingFor []WaitingStep `json:"waiting_for"`
-	// Whether the caller has permission to cancel the run, whatever its state.
-	MayCancel bool `json:"may_cancel"`
-	// Whether the caller has permission to send the run a signal.
-	MaySignal bool `json:"may_signal"`
-	// Whether the caller has permission to pause, resume or retry the run, or to cancel one step.
-	MayControl bool `json:"may_control"`
 }
 
 // Request to apply an action to all runs that match a filter.
 type RunBulkRequest struct {
 	Filter RunFilter `json:"filter,omitzero"`
-	// Allow an empty filter, which selects all runs that the caller may change.
+	// Allow an empty filter, which selects all items that the caller may change.
 	All bool `json:"all,omitzero"`
-	// Count the matching runs without changing them. The count is reported in found.
+	// Count the matching items without changing them. The count is reported in found.
 	DryRun bool `json:"dry_run,omitzero"`
 	// Return at once instead of waiting for the change to end. See [Client.GetBulkChange].
 	NoWait bool `json:"-"`
@@ -2243,73 +2412,80 @@ type RunBulkRequest struct {
 
 // Request to cancel a run or one of its steps.
 type RunCancellation struct {
-	// Cancel only this step and its child steps. Default: the whole run.
+	// Cancels only this step and its child steps. Default: the whole run.
 	Step string `json:"step,omitzero"`
-	// Reason for the cancellation, up to 1,024 bytes.
+	// Human-readable reason, at most 1,024 bytes.
 	Reason string `json:"reason,omitzero"`
 }
 
 // Result of cancelling a run or a step. The lists may be truncated, but the counts are
 // complete.
 type RunCancelled struct {
-	// The run's state, which is running until its compensations and finally step have finished.
+	// The run's state. It is running until the compensations and finally have finished.
 	State RunState `json:"state"`
 	// Whether a step may still be executing or may have been delivered.
 	InFlight bool `json:"in_flight"`
-	// Steps that were not dispatched and never will be.
+	// Steps that were not dispatched and never will be. The list may be truncated.
 	NotStarted []string `json:"not_started"`
-	// Steps that may be in flight: an attempt may have reached its receiver or worker.
-	PossiblyInFlight      []string `json:"possibly_in_flight"`
-	NotStartedCount       int      `json:"not_started_count"`
-	PossiblyInFlightCount int      `json:"possibly_in_flight_count"`
-	// True if the cancellation is durable but had not reached every step within five seconds. The
-	// lists and counts are then empty; repeat the request to get them.
+	// Steps that may be in flight: an attempt may have reached the receiver or worker. The list may
+	// be truncated.
+	PossiblyInFlight []string `json:"possibly_in_flight"`
+	// Length of not_started before truncation.
+	NotStartedCount int `json:"not_started_count"`
+	// Length of possibly_in_flight before truncation.
+	PossiblyInFlightCount int `json:"possibly_in_flight_count"`
+	// The cancellation is durable, but has not reached every step after five seconds. The lists and
+	// counts are empty. Repeat the request to get them.
 	InProgress bool `json:"in_progress,omitzero"`
 }
 
 // Result of creating a run, returned once a quorum of replicas has stored it.
 type RunCreated struct {
-	ID    string    `json:"id"`
+	ID string `json:"id"`
+	// The run's current state.
 	State RunState  `json:"state"`
 	Due   time.Time `json:"due,omitzero"`
-	// Nothing was stored, because this run already has the idempotency_key or key.
-	Duplicate bool `json:"duplicate"`
-	// The run replaced or follows another one with the same key.
-	Replaced bool `json:"replaced"`
 	// The workflow version that the run uses.
 	Version int64 `json:"version"`
+	// Nothing was stored, and id refers to the run with the idempotency key or the key.
+	Duplicate bool `json:"duplicate"`
+	// The run replaced or follows an existing one with the same key.
+	Replaced bool `json:"replaced"`
 }
 
 // Selects runs.
 type RunFilter struct {
-	State RunState `json:"state,omitzero"`
-	// true selects items that have succeeded, failed or been cancelled, and false the others.
-	// Ignored if state is set.
-	Finished *bool `json:"finished,omitzero"`
-	// Filter by exact name.
+	// Matches runs of the workflow with this name.
+	Workflow string   `json:"workflow,omitzero"`
+	State    RunState `json:"state,omitzero"`
+	// Matches runs with exactly this name.
 	Name string `json:"name,omitzero"`
-	// Filter by the start of the name.
+	// Matches runs whose name starts with this text.
 	NamePrefix string `json:"name_prefix,omitzero"`
-	// Filter by label: key=value, or key=prefix*. An item must have all of the labels.
+	// Matches runs that have all of these labels. Each is key=value for an exact match, or
+	// key=prefix* for a prefix match.
 	Label []string `json:"label,omitzero"`
-	// Filter by application key.
+	// Matches runs with this key.
 	Key string `json:"key,omitzero"`
-	// Filter by client name, or by client number such as #17.
-	Client   string `json:"client,omitzero"`
-	Workflow string `json:"workflow,omitzero"`
-	// If true, select only runs with an approval step that is waiting for a decision.
+	// True matches only runs that have succeeded, failed or been cancelled, and false only the
+	// others. Ignored if state is set.
+	Finished *bool `json:"finished,omitzero"`
+	// Matches runs of this client, given by name or by a number such as #17. Default: all runs that
+	// the caller may see.
+	Client string `json:"client,omitzero"`
+	// Matches only runs with an approval step that is waiting for a decision.
 	AwaitingApproval *bool `json:"awaiting_approval,omitzero"`
 }
 
-// RunHistoryEntry is an event in a run's history.
+// RunHistoryEntry is one state change or action.
 type RunHistoryEntry struct {
 	At time.Time `json:"at"`
-	// ID of the affected step; absent for events of the run itself.
+	// The affected step. Unset if the entry is about the run itself.
 	Step string `json:"step,omitzero"`
-	// The new state, or an action such as resumed, retried or signalled.
+	// The new state in lower case, or an action such as resumed, retried or signalled.
 	What   string `json:"what"`
 	Reason string `json:"reason,omitzero"`
-	// Client that caused the event, if any.
+	// The client that performed the action, if any.
 	Client string `json:"client,omitzero"`
 }
 
@@ -2321,7 +2497,7 @@ type RunRetried struct {
 
 // Request to retry a run.
 type RunRetry struct {
-	// Also rerun this step and all steps that depend on it, even if they succeeded.
+	// Also reruns this step and all steps that depend on it, even if they succeeded.
 	Step string `json:"step,omitzero"`
 }
 
@@ -2331,20 +2507,23 @@ type RunSignal struct {
 	Payload any `json:"payload,omitzero"`
 }
 
-// State of a workflow run. scheduled: not due yet. queued: due, but waiting for other runs with
-// the same key or concurrency key. waiting: every active step is waiting for a signal, a step
-// token or an approval.
+// RunState is the lifecycle state of a workflow run.
+//
+// - queued: Due, and waiting for other runs with the same concurrency key or for the previous
+// holder of its key.
+// - scheduled: Not due yet.
+// - waiting: Every active step is waiting for a signal, a step token or an approval.
 type RunState string
 
 const (
-	RunStateScheduled RunState = "scheduled"
 	RunStateQueued    RunState = "queued"
 	RunStateRunning   RunState = "running"
-	RunStateWaiting   RunState = "waiting"
 	RunStatePaused    RunState = "paused"
 	RunStateSucceeded RunState = "succeeded"
 	RunStateFailed    RunState = "failed"
 	RunStateCancelled RunState = "cancelled"
+	RunStateScheduled RunState = "scheduled"
+	RunStateWaiting   RunState = "waiting"
 )
 
 // Schedule is a schedule and its current state. It has exactly one of callback, job and
@@ -2358,35 +2537,41 @@ type Schedule struct {
 	// Offset of the due times from the multiples of every since the Unix epoch. By default,
 	// intervals count from start, or else from the creation of the schedule.
 	Phase time.Duration `json:"phase,omitzero"`
-	// Explicit due times.
+	// Explicit due times, at most 1,000.
 	At []time.Time `json:"at,omitzero"`
-	// Time zone, such as Europe/Berlin. Default: CRON_TZ= in cron, else UTC.
+	// IANA time zone, such as Europe/Berlin. Default: the CRON_TZ= prefix of a cron expression, or
+	// UTC if there is none.
 	Zone string `json:"zone,omitzero"`
-	// Earliest due time.
-	Start time.Time `json:"start,omitzero"`
-	// Latest due time.
-	Until time.Time `json:"until,omitzero"`
-	// Number of due times after which the schedule ends.
-	Count int64 `json:"count,omitzero"`
-	// Delays each occurrence by a deterministic offset below this duration. At most 1 day.
+	// Excludes the due times of other schedules of the same client, by name. At most 4. Their due
+	// times are computed without applying their own exclusions or count.
+	ExceptSchedules []string `json:"except_schedules,omitzero"`
+	// Excludes the local dates in these date lists of the namespace, by name. At most 4. See
+	// DateList.
+	ExceptDates []string   `json:"except_dates,omitzero"`
+	DSTGap      DstGap     `json:"dst_gap,omitzero"`
+	DSTOverlap  DstOverlap `json:"dst_overlap,omitzero"`
+	// Delays each occurrence by a deterministic offset below this value, to spread load. At most
+	// one day.
 	Spread time.Duration `json:"spread,omitzero"`
-	// How late an occurrence may start without counting as missed.
-	Grace  time.Duration `json:"grace,omitzero"`
-	Missed MissedPolicy  `json:"missed,omitzero"`
-	// If missed is all: how many of the latest missed occurrences to run. Default: 100.
-	MissedMax int           `json:"missed_max,omitzero"`
-	Overlap   OverlapPolicy `json:"overlap,omitzero"`
-	// If overlap is buffer_all: how many occurrences may wait. Default: 100.
-	BufferMax  int        `json:"buffer_max,omitzero"`
-	DSTGap     DstGap     `json:"dst_gap,omitzero"`
-	DSTOverlap DstOverlap `json:"dst_overlap,omitzero"`
+	// No occurrence is due before this time.
+	Start time.Time `json:"start,omitzero"`
+	// No occurrence is due after this time.
+	Until time.Time `json:"until,omitzero"`
+	// The task ends after this many occurrences, including skipped ones. Default: no limit.
+	Count int64 `json:"count,omitzero"`
+	// How to handle occurrences that could not start within grace.
+	Missed MissedPolicy `json:"missed,omitzero"`
+	// If missed is all: how many of the latest missed occurrences to deliver. Default: 100.
+	MissedMax int `json:"missed_max,omitzero"`
+	// How late an occurrence may start before it counts as missed. Default: the time until the next
+	// occurrence, up to one minute. The effective value is at least one second.
+	Grace   time.Duration `json:"grace,omitzero"`
+	Overlap OverlapPolicy `json:"overlap,omitzero"`
+	// If overlap is buffer_all: the maximum number of waiting occurrences. Default: 100.
+	BufferMax int `json:"buffer_max,omitzero"`
 	// Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up to
 	// 16 expressions with ;.
 	ExceptCron string `json:"except_cron,omitzero"`
-	// Names of other schedules of the same client. Their due times are excluded.
-	ExceptSchedules []string `json:"except_schedules,omitzero"`
-	// Names of date lists. Their dates are excluded, in the schedule's time zone.
-	ExceptDates []string `json:"except_dates,omitzero"`
 	// The payload.
 	Payload       Value  `json:"payload,omitzero"`
 	ContentType   string `json:"content_type,omitzero"`
@@ -2396,30 +2581,32 @@ type Schedule struct {
 	Name        string `json:"name"`
 	// ID of the task that stores the schedule. It changes when the schedule is replaced.
 	ID string `json:"id"`
-	// Owning client.
+	// The client that owns the task.
 	Client string `json:"client"`
-	// State of the current occurrence.
+	// For a recurring task, the state of the current occurrence.
 	State TaskState `json:"state"`
-	// Version of the task. Also returned in the ETag header.
+	// Increases each time a client changes the task. 0 once the task has finished. Over HTTP, it is
+	// also returned in the ETag header.
 	Version int64             `json:"version"`
 	Labels  map[string]string `json:"labels"`
 	Created time.Time         `json:"created"`
 	// Next due time; absent while paused.
-	Due   time.Time `json:"due,omitzero"`
-	Ended time.Time `json:"ended,omitzero"`
-	// Reason given when the schedule was paused.
-	PauseNote string `json:"pause_note,omitzero"`
-	// Number of the next occurrence, starting at 0.
+	Due time.Time `json:"due,omitzero"`
+	// When the task succeeded, failed or was cancelled. Unset until then.
+	Ended    time.Time        `json:"ended,omitzero"`
+	Job      *JobTemplate     `json:"job,omitzero"`
+	Workflow *WorkflowTarget  `json:"workflow,omitzero"`
+	Callback *CallbackDetails `json:"callback,omitzero"`
+	// Number of the current occurrence, starting at 0.
 	Occurrence int64 `json:"occurrence"`
-	// Number of the next or in-flight attempt, starting at 1.
-	Attempt     int              `json:"attempt"`
-	Callback    *CallbackDetails `json:"callback,omitzero"`
-	Job         *JobTemplate     `json:"job,omitzero"`
-	Workflow    *WorkflowTarget  `json:"workflow,omitzero"`
-	Retry       *RetryPolicy     `json:"retry,omitzero"`
-	DeadLetters string           `json:"dead_letters,omitzero"`
-	// Why the previous attempt failed; present while an occurrence is being retried.
+	// Number of the attempt that is in flight or comes next, starting at 1.
+	Attempt     int          `json:"attempt"`
+	Retry       *RetryPolicy `json:"retry,omitzero"`
+	DeadLetters string       `json:"dead_letters,omitzero"`
+	// Why the last attempt failed, if the task is being retried or has failed.
 	LastFailure *AttemptFailure `json:"last_failure,omitzero"`
+	// The reason given when the task was paused.
+	PauseNote string `json:"pause_note,omitzero"`
 }
 
 func (v Schedule) MarshalJSON() (data []byte, err error) {
@@ -2483,34 +2670,40 @@ type ScheduleStored struct {
 	Change ScheduleChange `json:"change"`
 }
 
-// Step is a step or child step of a run.
+// Step is a step of a workflow run and its current state.
 type Step struct {
-	// Step ID. A child step's ID includes its index, such as resize[3].
-	ID   string `json:"id"`
+	// The step's ID. A child step's ID includes its index, such as resize[3].
+	ID string `json:"id"`
+	// As in WorkflowNode.
 	Kind string `json:"kind"`
 	// IDs of the steps that this step depends on.
 	After []string `json:"after"`
 	// For a child step: the step that fanned out.
 	Parent string    `json:"parent,omitzero"`
 	State  StepState `json:"state"`
-	// Why the step ended as it did, or what it is waiting for. For a pending approval, the prompt.
+	// Why the step ended in its state, or what it is waiting for. For a pending approval, the
+	// prompt.
 	Reason   string    `json:"reason,omitzero"`
 	Started  time.Time `json:"started,omitzero"`
 	Ended    time.Time `json:"ended,omitzero"`
 	Attempts int       `json:"attempts"`
 	// Present only with outputs=true.
 	Output Value `json:"output,omitzero"`
-	// ID of the task that executes the step; /v1/jobs?task= lists its jobs.
-	Task     string `json:"task,omitzero"`
-	Job      string `json:"job,omitzero"`
+	// The internal task that executes the step. To list the step's jobs, filter the jobs by this
+	// task.
+	Task string `json:"task,omitzero"`
+	// The job that the step submitted, if any.
+	Job string `json:"job,omitzero"`
+	// The child run that the step started, if any.
 	ChildRun string `json:"child_run,omitzero"`
 	// Number of child steps.
-	Children int  `json:"children"`
-	Finally  bool `json:"finally"`
-	// If the step is a compensation: ID of the step that it undoes.
-	Compensates string `json:"compensates,omitzero"`
+	Children int `json:"children"`
+	// This is the workflow's finally step.
+	Finally bool `json:"finally"`
 	// Whether the step is a pending approval that the caller may approve or reject.
 	MayDecide bool `json:"may_decide"`
+	// If this step is a compensation: the ID of the step that it undoes.
+	Compensates string `json:"compensates,omitzero"`
 }
 
 // Request to complete a step that is waiting on a step token.
@@ -2520,11 +2713,11 @@ type StepCompletion struct {
 	Token string `json:"token"`
 	// Output of the step, up to 64 KiB.
 	Output any `json:"output,omitzero"`
-	// If set, the step fails with this reason. Up to 1,024 bytes.
+	// If set, fails the step with this reason. At most 1,024 bytes.
 	Error string `json:"error,omitzero"`
 }
 
-// Step counts by state, including child steps.
+// StepCounts is the number of a run's steps in each state, including child steps.
 type StepCounts struct {
 	// Steps that are pending or ready.
 	Pending int `json:"pending"`
@@ -2539,38 +2732,48 @@ type StepCounts struct {
 
 // Details of an approval or rejection. The deciding client is recorded automatically.
 type StepDecision struct {
-	// Comment stored with the decision, up to 1,024 bytes.
+	// Comment that is stored with the decision, at most 1,024 bytes.
 	Comment string `json:"comment,omitzero"`
 }
 
 // StepJob is the job that a workflow step submits, apart from its handler, payload and timeout.
 type StepJob struct {
 	// Default: default.
-	Queue      string            `json:"queue,omitzero"`
-	Command    Command           `json:"command,omitzero"`
+	Queue   string  `json:"queue,omitzero"`
+	Command Command `json:"command,omitzero"`
+	// The complete environment of the command. Nothing is inherited from the worker.
 	Env        map[string]string `json:"env,omitzero"`
 	WorkingDir string            `json:"working_dir,omitzero"`
-	User       string            `json:"user,omitzero"`
-	Container  *Container        `json:"container,omitzero"`
-	Priority   int               `json:"priority,omitzero"`
-	Resources  *Resources        `json:"resources,omitzero"`
+	// User name or numeric ID to run the command as. Default: the worker's user.
+	User      string     `json:"user,omitzero"`
+	Container *Container `json:"container,omitzero"`
+	// From 0 to the queue's priorities minus 1. Higher priorities run first.
+	Priority int `json:"priority,omitzero"`
+	// The resources that a worker must have free to run the job.
+	Resources *Resources `json:"resources,omitzero"`
 }
 
-// State of a step. pending: waiting for the steps that it depends on. ready: blocked by a pause
-// or a limit. waiting: waiting for a signal, a step token or an approval. skipped: its if
-// condition was false. omitted: its when rule was not met.
+// StepState is the lifecycle state of a step.
+//
+// - pending: Waiting for the steps that it depends on.
+// - ready: Ready to start, but blocked by a pause or a limit.
+// - running: Executing or sleeping.
+// - skipped: Not executed because its if condition was false.
+// - omitted: Not executed because its when condition was not met.
+// - waiting: Waiting for a signal, a step token or an approval. StepCounts counts it as
+// running.
 type StepState string
 
 const (
 	StepStatePending   StepState = "pending"
 	StepStateReady     StepState = "ready"
 	StepStateRunning   StepState = "running"
-	StepStateWaiting   StepState = "waiting"
 	StepStateSucceeded StepState = "succeeded"
 	StepStateFailed    StepState = "failed"
 	StepStateSkipped   StepState = "skipped"
 	StepStateOmitted   StepState = "omitted"
 	StepStateCancelled StepState = "cancelled"
+	StepStateWaiting   StepState = "waiting"
 )
 
 // Task is a task and its current state. A finished task has no payload.
@@ -2582,47 +2785,50 @@ type Task struct {
 	// W3C trace context of the request that created the task or job.
 	Traceparent string `json:"traceparent,omitzero"`
 	ID          string `json:"id"`
-	// Owning client.
-	Client string    `json:"client"`
-	State  TaskState `json:"state"`
-	// Increases each time a client changes the task. Also returned in the ETag header. 0 once the
-	// task has finished.
+	// The client that owns the task.
+	Client string `json:"client"`
+	// For a recurring task, the state of the current occurrence.
+	State TaskState `json:"state"`
+	// Increases each time a client changes the task. 0 once the task has finished. Over HTTP, it is
+	// also returned in the ETag header.
 	Version int64  `json:"version"`
 	Name    string `json:"name,omitzero"`
-	// Whether the task is a schedule, whose name is unique for its client.
+	// The task is a schedule, whose name is unique for its client.
 	Schedule bool              `json:"schedule,omitzero"`
 	Labels   map[string]string `json:"labels"`
 	Key      string            `json:"key,omitzero"`
 	Created  time.Time         `json:"created"`
 	// Next due time; absent while paused.
 	Due time.Time `json:"due,omitzero"`
-	// When the task succeeded, failed or was cancelled.
+	// When the task succeeded, failed or was cancelled. Unset until then.
 	Ended time.Time `json:"ended,omitzero"`
 	// Due time of the first occurrence. Equals due once the task has finished.
 	FirstDue time.Time `json:"first_due"`
 	// Interval of a recurring task.
 	Every  time.Duration `json:"every,omitzero"`
 	Missed MissedPolicy  `json:"missed,omitzero"`
-	// If missed is all: the maximum number of missed occurrences to run.
+	// If missed is all: how many of the latest missed occurrences to deliver. Default: 100.
 	MissedMax int           `json:"missed_max,omitzero"`
 	Overlap   OverlapPolicy `json:"overlap,omitzero"`
-	Count     int64         `json:"count,omitzero"`
-	Until     time.Time     `json:"until,omitzero"`
-	// Timing rules of a schedule.
+	// The task ends after this many occurrences, including missed ones. Default: no limit.
+	Count int64 `json:"count,omitzero"`
+	// No occurrence is due after this time. Default: no limit.
+	Until time.Time `json:"until,omitzero"`
+	// The timing rules of a schedule, as it was created.
 	Timetable *Timetable `json:"timetable,omitzero"`
-	// Reason given when the task was paused.
-	PauseNote string `json:"pause_note,omitzero"`
-	// Number of the next occurrence, starting at 0.
+	// Number of the current occurrence, starting at 0.
 	Occurrence int64 `json:"occurrence"`
-	// Number of the next or in-flight attempt, starting at 1.
-	Attempt  int              `json:"attempt"`
-	Callback *CallbackDetails `json:"callback,omitzero"`
-	// The job that the task submits, instead of a payload.
-	Job         *JobTemplate `json:"job,omitzero"`
-	Retry       *RetryPolicy `json:"retry,omitzero"`
-	DeadLetters string       `json:"dead_letters,omitzero"`
-	// Why the last attempt failed.
+	// Number of the attempt that is in flight or comes next, starting at 1.
+	Attempt     int              `json:"attempt"`
+	Callback    *CallbackDetails `json:"callback,omitzero"`
+	Retry       *RetryPolicy     `json:"retry,omitzero"`
+	DeadLetters string           `json:"dead_letters,omitzero"`
+	// Why the last attempt failed, if the task is being retried or has failed.
 	LastFailure *AttemptFailure `json:"last_failure,omitzero"`
+	// The reason given when the task was paused.
+	PauseNote string `json:"pause_note,omitzero"`
+	// The job that the task submits, instead of a payload.
+	Job *JobTemplate `json:"job,omitzero"`
 }
 
 func (v Task) MarshalJSON() (data []byte, err error) {
@@ -2664,24 +2870,26 @@ type TaskAttempt struct {
 	Attempt int `json:"attempt"`
 	// running, succeeded, failed, or cancelled if the task was cancelled during the attempt.
 	State TaskState `json:"state"`
-	// Absent if unknown.
+	// Unset if unknown.
 	Started time.Time `json:"started,omitzero"`
-	Ended   time.Time `json:"ended,omitzero"`
-	Error   string    `json:"error,omitzero"`
+	// Unset while the attempt is running.
+	Ended time.Time `json:"ended,omitzero"`
+	// Human-readable error message.
+	Error string `json:"error,omitzero"`
+	// The status code, if an HTTP receiver responded with an error.
+	HTTPStatus int `json:"http_status,omitzero"`
+	// The first 1,024 bytes of that response's body. Invalid UTF-8 is replaced.
+	ResponseBody string `json:"response_body,omitzero"`
 	// Failure class, such as refused, timeout or bad_status.
 	Class string `json:"class,omitzero"`
-	// Status code, if an HTTP receiver responded with an error.
-	HTTPStatus int `json:"http_status,omitzero"`
-	// The first 1,024 bytes of that response's body.
-	ResponseBody string `json:"response_body,omitzero"`
 }
 
 // Request to apply an action to all tasks that match a filter.
 type TaskBulkRequest struct {
 	Filter TaskFilter `json:"filter,omitzero"`
-	// Allow an empty filter, which selects all tasks that the caller may change.
+	// Allow an empty filter, which selects all items that the caller may change.
 	All bool `json:"all,omitzero"`
-	// Count the matching tasks without changing them. The count is reported in found.
+	// Count the matching items without changing them. The count is reported in found.
 	DryRun bool `json:"dry_run,omitzero"`
 	// Return at once instead of waiting for the change to end. See [Client.GetBulkChange].
 	NoWait bool `json:"-"`
@@ -2705,36 +2913,41 @@ type TaskCreated struct {
 	State TaskState `json:"state,omitzero"`
 	// Absent if the task is paused.
 	Due time.Time `json:"due,omitzero"`
-	// Nothing was stored, because this task already has the idempotency_key or key.
+	// Nothing was stored, and id refers to an existing task: the one with the idempotency key, the
+	// one that holds the key, or an identical schedule.
 	Duplicate bool `json:"duplicate"`
-	// The task replaced or follows another one with the same key.
+	// The task or schedule replaced or follows an existing one with the same key or name.
 	Replaced bool `json:"replaced"`
 }
 
 // Selects tasks.
 type TaskFilter struct {
-	State TaskState `json:"state,omitzero"`
-	// true selects items that have succeeded, failed or been cancelled, and false the others.
-	// Ignored if state is set.
-	Finished *bool `json:"finished,omitzero"`
-	// Filter by exact name.
-	Name string `json:"name,omitzero"`
-	// Filter by the start of the name.
-	NamePrefix string `json:"name_prefix,omitzero"`
-	// Filter by label: key=value, or key=prefix*. An item must have all of the labels.
-	Label []string `json:"label,omitzero"`
-	// Filter by application key.
-	Key string `json:"key,omitzero"`
-	// Filter by client name, or by client number such as #17.
+	// Matches tasks of this client, given by name or by a number such as #17. Default: all tasks
+	// that the caller may see.
 	Client string `json:"client,omitzero"`
-	// Filter by a substring of the name.
-	NamePart string `json:"name_part,omitzero"`
-	// true selects recurring tasks, false one-time tasks.
-	Recurring *bool     `json:"recurring,omitzero"`
-	DueAfter  time.Time `json:"due_after,omitzero"`
+	// Matches tasks due at or after this time.
+	DueAfter time.Time `json:"due_after,omitzero"`
+	// Matches tasks due before this time.
 	DueBefore time.Time `json:"due_before,omitzero"`
-	// Filter by callback URL prefix; passwords in the URL are ignored.
+	// True matches only recurring tasks, and false only one-time tasks.
+	Recurring *bool     `json:"recurring,omitzero"`
+	State     TaskState `json:"state,omitzero"`
+	// Matches tasks whose name starts with this text.
+	NamePrefix string `json:"name_prefix,omitzero"`
+	// Matches tasks that have all of these labels. Each is key=value for an exact match, or
+	// key=prefix* for a prefix match.
+	Label []string `json:"label,omitzero"`
+	// Matches tasks whose name contains this text.
+	NamePart string `json:"name_part,omitzero"`
+	// Matches tasks whose callback URL, with any credentials removed, starts with this text.
 	Callback string `json:"callback,omitzero"`
+	// Matches tasks with exactly this name.
+	Name string `json:"name,omitzero"`
+	// Matches tasks with this key.
+	Key string `json:"key,omitzero"`
+	// True matches only finished tasks, and false only unfinished ones. If absent, both match, but
+	// a list of schedules omits those that have ended. Ignored if state is set.
+	Finished *bool `json:"finished,omitzero"`
 }
 
 func (v TaskFilter) MarshalJSON() (data []byte, err error) {
@@ -2764,21 +2977,26 @@ func (v *TaskFilter) UnmarshalJSON(data []byte) error {
 
 // Result of retrying a task.
 type TaskRetried struct {
-	State TaskState `json:"state"`
 	Due   time.Time `json:"due"`
+	State TaskState `json:"state"`
 }
 
-// State of a task. scheduled: not due yet. queued: due, but waiting for a limit, a paused
-// destination or the previous holder of its key. running: an attempt is in flight. retrying:
-// waiting for the next attempt after a failure.
+// TaskState is the state of a task. For a recurring task that has not ended, the state of its
+// current occurrence.
+//
+// - scheduled: Not due yet.
+// - retrying: Waiting for the next attempt after a failure.
+// - running: An attempt is in flight.
+// - queued: Due, but the first attempt has not started: it waits for a limit, a paused
+// destination or the previous holder of its key.
 type TaskState string
 
 const (
 	TaskStateScheduled TaskState = "scheduled"
-	TaskStateQueued    TaskState = "queued"
-	TaskStateRunning   TaskState = "running"
 	TaskStateRetrying  TaskState = "retrying"
+	TaskStateRunning   TaskState = "running"
 	TaskStatePaused    TaskState = "paused"
+	TaskStateQueued    TaskState = "queued"
 	TaskStateSucceeded TaskState = "succeeded"
 	TaskStateFailed    TaskState = "failed"
 	TaskStateCancelled TaskState = "cancelled"
@@ -2786,18 +3004,19 @@ const (
 
 // Changes to a task. Omitted fields are unchanged.
 type TaskUpdate struct {
-	// Delay from now until the next occurrence. Later occurrences follow at the task's interval.
-	Delay *time.Duration `json:"delay,omitzero"`
-	// Absolute due time; alternative to delay.
+	// New due time of the next occurrence. Later occurrences follow it at the task's interval.
 	Due time.Time `json:"due,omitzero"`
+	// New due time relative to now, as an alternative to due.
+	Delay *time.Duration `json:"delay,omitzero"`
+	// Replaces the whole callback, including its secret.
+	Callback *Callback    `json:"callback,omitzero"`
+	Retry    *RetryPolicy `json:"retry,omitzero"`
+	// URL that receives copies of dead letters. An empty string disables copies.
+	DeadLetters *string `json:"dead_letters,omitzero"`
 	// New payload, encoded as in a new task. A []byte is sent as binary data.
 	Payload any `json:"payload,omitzero"`
 	// Content type of the new payload.
-	ContentType string       `json:"content_type,omitzero"`
-	Callback    *Callback    `json:"callback,omitzero"`
-	Retry       *RetryPolicy `json:"retry,omitzero"`
-	// URL that receives copies of dead letters. An empty string disables copies.
-	DeadLetters *string `json:"dead_letters,omitzero"`
+	ContentType string `json:"content_type,omitzero"`
 	// If not 0, fail with [ErrConflict] unless the task has this version.
 	ExpectedVersion int64 `json:"-"`
 }
@@ -2806,13 +3025,13 @@ func (v TaskUpdate) MarshalJSON() (data []byte, err error) {
 	type plain TaskUpdate
 	w := struct {
 		*plain
-		Delay         *duration `json:"delay,omitzero"`
 		Due           timestamp `json:"due,omitzero"`
+		Delay         *duration `json:"delay,omitzero"`
 		Payload       Value     `json:"payload,omitzero"`
 		PayloadBase64 []byte    `json:"payload_base64,omitzero"`
 	}{plain: (*plain)(&v)}
-	w.Delay = (*duration)(v.Delay)
 	w.Due = timestamp(v.Due)
+	w.Delay = (*duration)(v.Delay)
 	if w.Payload, w.PayloadBase64, err = splitValue(v.Payload); err != nil {
 		return nil, err
 	}
@@ -2823,14 +3042,14 @@ func (v *TaskUpdate) UnmarshalJSON(data []byte) error {
 	type plain TaskUpdate
 	w := struct {
 		*plain
-		Delay         *duration `json:"delay,omitzero"`
 		Due           timestamp `json:"due,omitzero"`
+		Delay         *duration `json:"delay,omitzero"`
 		Payload       Value     `json:"payload,omitzero"`
 		PayloadBase64 []byte    `json:"payload_base64,omitzero"`
 	}{plain: (*plain)(v)}
 	err := json.Unmarshal(data, &w)
-	v.Delay = (*time.Duration)(w.Delay)
 	v.Due = time.Time(w.Due)
+	v.Delay = (*time.Duration)(w.Delay)
 	if value := joinValue(w.Payload, w.PayloadBase64); !value.IsZero() {
 		v.Payload = value
 	}
@@ -2839,6 +3058,7 @@ func (v *TaskUpdate) UnmarshalJSON(data []byte) error {
 
 // Result of updating a task.
 type TaskUpdated struct {
+	// The task's new version.
 	Version int64 `json:"version"`
 	// Next due time; absent while paused.
 	Due time.Time `json:"due,omitzero"`
@@ -2855,35 +3075,41 @@ type Timetable struct {
 	// Offset of the due times from the multiples of every since the Unix epoch. By default,
 	// intervals count from start, or else from the creation of the schedule.
 	Phase time.Duration `json:"phase,omitzero"`
-	// Explicit due times.
+	// Explicit due times, at most 1,000.
 	At []time.Time `json:"at,omitzero"`
-	// Time zone, such as Europe/Berlin. Default: CRON_TZ= in cron, else UTC.
+	// IANA time zone, such as Europe/Berlin. Default: the CRON_TZ= prefix of a cron expression, or
+	// UTC if there is none.
 	Zone string `json:"zone,omitzero"`
-	// Earliest due time.
-	Start time.Time `json:"start,omitzero"`
-	// Latest due time.
-	Until time.Time `json:"until,omitzero"`
-	// Number of due times after which the schedule ends.
-	Count int64 `json:"count,omitzero"`
-	// Delays each occurrence by a deterministic offset below this duration. At most 1 day.
+	// Excludes the due times of other schedules of the same client, by name. At most 4. Their due
+	// times are computed without applying their own exclusions or count.
+	ExceptSchedules []string `json:"except_schedules,omitzero"`
+	// Excludes the local dates in these date lists of the namespace, by name. At most 4. See
+	// DateList.
+	ExceptDates []string   `json:"except_dates,omitzero"`
+	DSTGap      DstGap     `json:"dst_gap,omitzero"`
+	DSTOverlap  DstOverlap `json:"dst_overlap,omitzero"`
+	// Delays each occurrence by a deterministic offset below this value, to spread load. At most
+	// one day.
 	Spread time.Duration `json:"spread,omitzero"`
-	// How late an occurrence may start without counting as missed.
-	Grace  time.Duration `json:"grace,omitzero"`
-	Missed MissedPolicy  `json:"missed,omitzero"`
-	// If missed is all: how many of the latest missed occurrences to run. Default: 100.
-	MissedMax int           `json:"missed_max,omitzero"`
-	Overlap   OverlapPolicy `json:"overlap,omitzero"`
-	// If overlap is buffer_all: how many occurrences may wait. Default: 100.
-	BufferMax  int        `json:"buffer_max,omitzero"`
-	DSTGap     DstGap     `json:"dst_gap,omitzero"`
-	DSTOverlap DstOverlap `json:"dst_overlap,omitzero"`
+	// No occurrence is due before this time.
+	Start time.Time `json:"start,omitzero"`
+	// No occurrence is due after this time.
+	Until time.Time `json:"until,omitzero"`
+	// The task ends after this many occurrences, including skipped ones. Default: no limit.
+	Count int64 `json:"count,omitzero"`
+	// How to handle occurrences that could not start within grace.
+	Missed MissedPolicy `json:"missed,omitzero"`
+	// If missed is all: how many of the latest missed occurrences to deliver. Default: 100.
+	MissedMax int `json:"missed_max,omitzero"`
+	// How late an occurrence may start before it counts as missed. Default: the time until the next
+	// occurrence, up to one minute. The effective value is at least one second.
+	Grace   time.Duration `json:"grace,omitzero"`
+	Overlap OverlapPolicy `json:"overlap,omitzero"`
+	// If overlap is buffer_all: the maximum number of waiting occurrences. Default: 100.
+	BufferMax int `json:"buffer_max,omitzero"`
 	// Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up to
 	// 16 expressions with ;.
 	ExceptCron string `json:"except_cron,omitzero"`
-	// Names of other schedules of the same client. Their due times are excluded.
-	ExceptSchedules []string `json:"except_schedules,omitzero"`
-	// Names of date lists. Their dates are excluded, in the schedule's time zone.
-	ExceptDates []string `json:"except_dates,omitzero"`
 }
 
 func (v Timetable) MarshalJSON() (data []byte, err error) {
@@ -2929,12 +3155,12 @@ type TriggerResult struct {
 
 // WaitingStep is a step that is waiting for a client's request.
 type WaitingStep struct {
-	// Step ID.
+	// The step's ID.
 	Step string `json:"step"`
 	// signal, token or approval.
 	Kind  string    `json:"kind"`
 	Since time.Time `json:"since"`
-	// Whether the step is an approval that the caller may approve or reject.
+	// For an approval: whether the caller may approve or reject it.
 	MayDecide bool `json:"may_decide"`
 }
 
@@ -3018,17 +3244,19 @@ const (
 // Workflow is one version of a workflow.
 type Workflow struct {
 	Name string `json:"name"`
-	// Version number, starting at 1; 0 if the definition was only validated.
+	// Version number, starting at 1. 0 if the definition was only validated.
 	Version       int64  `json:"version"`
 	LatestVersion int64  `json:"latest_version"`
 	Description   string `json:"description"`
-	// Client that stored this version.
-	Client    string    `json:"client"`
-	Created   time.Time `json:"created,omitzero"`
-	StepCount int       `json:"step_count"`
-	// Events that start the workflow.
-	Events     []string `json:"events"`
-	Definition Value    `json:"definition,omitzero"`
+	// The client that stored this version.
+	Client  string    `json:"client"`
+	Created time.Time `json:"created,omitzero"`
+	// Number of steps, including finally but excluding child steps.
+	StepCount int `json:"step_count"`
+	// The events that start this workflow.
+	Events []string `json:"events"`
+	// Absent in lists.
+	Definition Value `json:"definition,omitzero"`
 	// The steps in dependency order. Present only when getting or validating a single workflow.
 	Graph []WorkflowNode `json:"graph,omitzero"`
 }
@@ -3042,26 +3270,33 @@ type WorkflowEvent struct {
 	IdempotencyKey string `json:"idempotency_key,omitzero"`
 }
 
+// WorkflowEventRun is the result for one subscribed workflow.
 type WorkflowEventRun struct {
 	Workflow string `json:"workflow"`
-	// Run ID; absent if error is set.
-	ID        string `json:"id,omitzero"`
-	Duplicate bool   `json:"duplicate"`
-	// Why the workflow rejected the input.
+	// Unset if the start was rejected, for example because the input is invalid for this workflow.
+	ID string `json:"id,omitzero"`
+	// The idempotency key was already used, and id refers to the existing run.
+	Duplicate bool `json:"duplicate"`
+	// Why the start was rejected.
 	Error string `json:"error,omitzero"`
 }
 
-// WorkflowNode is a step in a workflow definition.
+// WorkflowNode is a step in the graph of a workflow definition.
 type WorkflowNode struct {
 	ID string `json:"id"`
-	// callback, queue, command, container, workflow, sleep, signal, token, approval or children.
-	Kind    string   `json:"kind"`
-	After   []string `json:"after"`
-	When    string   `json:"when"`
-	FansOut bool     `json:"fans_out"`
-	Finally bool     `json:"finally"`
-	// If the step is a compensation: ID of the step that it undoes.
+	// One of callback, queue, command, container, workflow, sleep, signal, token, approval or
+	// children.
+	Kind string `json:"kind"`
+	// The step's when condition from the definition.
+	When string `json:"when"`
+	// The step creates child steps.
+	FansOut bool `json:"fans_out"`
+	// This is the workflow's finally step.
+	Finally bool `json:"finally"`
+	// If this step is a compensation: the ID of the step that it undoes.
 	Compensates string `json:"compensates,omitzero"`
+	// IDs of the steps that this step depends on.
+	After []string `json:"after"`
 }
 
 // WorkflowTarget is the workflow that a schedule runs.

@@ -5,61 +5,127 @@ import type { Duration, Instant } from "./times.js";
 export type Backoff = "fixed" | "exponential";
 
 /**
- * How daylight saving time affects a due time. `shifted`: the clock change skips the local
- * time, so the due time moved to the end of the gap. `first`, `second`: the local time occurs
- * twice, and this is its first or second instance. `offset_changed`: the UTC offset differs
- * from that of the previous due time.
+ * How a daylight saving change affects this time.
+ *
+ * - `shifted`: The local time was skipped, so the occurrence moved to the end of the gap.
+ * - `first`: The first instance of a repeated local time.
+ * - `second`: The second instance of a repeated local time.
+ * - `offset_changed`: The UTC offset differs from that of the previous time in the preview.
  */
 export type DstEffect = "shifted" | "first" | "second" | "offset_changed";
 
 /**
- * How to handle a fixed time of day that daylight saving time skips. Default: `shift`, which
- * moves it to the end of the gap.
+ * How to handle a fixed local time that a daylight saving change skips. The default is to shift
+ * it.
+ *
+ * - `shift`: Move the occurrence to the end of the gap. Skip it if the gap is longer than three
+ * hours.
+ * - `skip`: Skip the occurrence.
  */
 export type DstGap = "shift" | "skip";
 
-/** How to handle a fixed time of day that daylight saving time repeats. Default: `first`. */
+/**
+ * How to handle a fixed local time that a daylight saving change repeats. The default is the
+ * first instance.
+ *
+ * - `first`: The task is due only at the first of the two instances of that local time.
+ * - `both`: The task is due at both instances.
+ */
 export type DstOverlap = "first" | "both";
 
-/** Type of an event. */
-export type EventKind = "unknown" | "created" | "changed" | "paused" | "resumed" | "cancelled" | "dispatched" | "succeeded" | "retried" | "failed" | "missed" | "leadership_gained" | "leadership_lost" | "node_up" | "node_down" | "worker_up" | "worker_dead" | "run_started" | "run_changed" | "run_ended";
+/**
+ * The event type.
+ *
+ * - `dispatched`: An attempt was dispatched.
+ * - `succeeded`: An attempt succeeded.
+ * - `retried`: An attempt failed and will be retried.
+ * - `failed`: The last attempt failed.
+ * - `leadership_gained`: The node became the leader of a shard.
+ * - `leadership_lost`: The node stopped leading a shard.
+ * - `missed`: Occurrences that could not start on time were skipped or merged.
+ * - `node_up`: A node became reachable, for the first time or after being down.
+ * - `node_down`: A node has not responded for three seconds.
+ * - `worker_up`: A worker registered, or resumed its heartbeats after being declared dead.
+ * - `worker_dead`: A worker missed three heartbeats.
+ * - `run_started`: A workflow run started.
+ * - `run_changed`: A workflow run was paused, resumed, retried or cancelled, or some of its
+ * steps changed state.
+ * - `run_ended`: A workflow run finished. `failure` is empty if it succeeded.
+ */
+export type EventKind = "unknown" | "created" | "changed" | "paused" | "resumed" | "cancelled" | "dispatched" | "succeeded" | "retried" | "failed" | "leadership_gained" | "leadership_lost" | "missed" | "node_up" | "node_down" | "worker_up" | "worker_dead" | "run_started" | "run_changed" | "run_ended";
 
-/** State or outcome of a job's attempt. */
+/**
+ * The state or outcome of an attempt.
+ *
+ * - `released`: The worker returned the job to the queue.
+ * - `expired`: The lease expired.
+ * - `timed_out`: The attempt exceeded the job's `timeout`.
+ */
 export type JobAttemptState = "running" | "succeeded" | "failed" | "released" | "expired" | "timed_out" | "cancelled";
 
 /**
- * State of a job. `scheduled`: not due yet. `queued`: due, and waiting for a worker or for the
- * previous holder of its key. `retrying`: waiting for the next attempt after a failure.
+ * The lifecycle state of a job.
+ *
+ * - `queued`: Due, and waiting for a worker or for the previous holder of its key.
+ * - `scheduled`: Not due yet, and on its first attempt.
+ * - `retrying`: Waiting for the next attempt after a failure.
  */
-export type JobState = "scheduled" | "queued" | "running" | "retrying" | "succeeded" | "failed" | "cancelled";
+export type JobState = "queued" | "running" | "succeeded" | "failed" | "cancelled" | "scheduled" | "retrying";
 
 /**
- * How to handle occurrences that could not start on time, because of an outage or because the
- * previous one was still in flight.
+ * How to handle missed occurrences: those that could not start on time because the node was
+ * down or the previous occurrence was still in flight.
+ *
+ * - `once`: Merge them into one occurrence and deliver it immediately.
+ * - `skip`: Skip them.
+ * - `all`: Deliver the latest `missedMax` of them, one at a time.
  */
 export type Missed = "once" | "skip" | "all";
 
 /**
- * Why occurrences were skipped, merged or cancelled. `missed`: they could not start on time.
- * `overlap`: the previous occurrence was still in flight. `paused`: the task was paused.
- * `over_cap`: more were waiting than `missedMax` or `bufferMax` allows. `superseded`: a later
- * occurrence replaced them under `cancel_previous`.
+ * Why occurrences were skipped, merged or cancelled.
+ *
+ * - `missed`: They could not start within the grace period.
+ * - `overlap`: The previous occurrence was still in flight.
+ * - `paused`: The task was paused.
+ * - `over_cap`: More occurrences were waiting than `missedMax` or `bufferMax` allows.
+ * - `superseded`: A later occurrence replaced this one under `cancel_previous`.
  */
 export type OccurrenceReason = "missed" | "overlap" | "paused" | "over_cap" | "superseded";
 
 /**
- * What to do if an unfinished item already has the `key`. `keep` (the default) returns that
- * item. `replace` replaces its content and due time; if it has already started, it finishes,
- * and a new item follows it. `reject` fails with `conflict`.
+ * What a create request does if an unfinished item already has its key. The default is to keep
+ * that item.
+ *
+ * - `keep`: Returns the existing item and stores nothing.
+ * - `replace`: Replaces the item's content and due time, and keeps its ID. If the item has
+ * already started, it finishes, and a new item with a new ID follows it.
+ * - `reject`: Fails with `conflict`.
  */
 export type OnConflict = "keep" | "replace" | "reject";
 
-/** How an occurrence ended. */
+/**
+ * How the occurrence ended.
+ *
+ * - `unknown`: A gap in the history: these occurrences exceeded the history limit or are no
+ * longer retained.
+ * - `succeeded`: An attempt succeeded.
+ * - `failed`: All attempts failed.
+ * - `skipped`: Not delivered, for example because it was missed or the task was paused. See
+ * `reason`.
+ * - `merged`: Merged into the next occurrence.
+ */
 export type Outcome = "unknown" | "succeeded" | "failed" | "cancelled" | "skipped" | "merged";
 
 /**
  * How to handle an occurrence that becomes due while the previous one is in flight or being
- * retried. Default: `buffer_one`, which lets one occurrence wait.
+ * retried. The default lets one occurrence wait.
+ *
+ * - `buffer_one`: Keep one occurrence waiting, and merge any others into it.
+ * - `skip`: Skip the new occurrence.
+ * - `buffer_all`: Keep up to `bufferMax` occurrences waiting, and deliver them one at a time.
+ * - `allow`: Deliver the new occurrence concurrently.
+ * - `cancel_previous`: Cancel the previous occurrence and deliver the new one.
  */
 export type Overlap = "buffer_one" | "skip" | "buffer_all" | "allow" | "cancel_previous";
 
@@ -67,37 +133,47 @@ export type Overlap = "buffer_one" | "skip" | "buffer_all" | "allow" | "cancel_p
 export type PullPolicy = "if_missing" | "always" | "never";
 
 /**
- * State of a workflow run. `scheduled`: not due yet. `queued`: due, but waiting for other runs
- * with the same `key` or concurrency key. `waiting`: every active step is waiting for a signal,
- * a step token or an approval.
+ * The lifecycle state of a workflow run.
+ *
+ * - `queued`: Due, and waiting for other runs with the same concurrency key or for the previous
+ * holder of its key.
+ * - `scheduled`: Not due yet.
+ * - `waiting`: Every active step is waiting for a signal, a step token or an approval.
  */
-export type RunState = "scheduled" | "queued" | "running" | "waiting" | "paused" | "succeeded" | "failed" | "cancelled";
+export type RunState = "queued" | "running" | "paused" | "succeeded" | "failed" | "cancelled" | "scheduled" | "waiting";
 
 /** Effect of the request on the schedule. */
 export type ScheduleChange = "created" | "replaced" | "unchanged";
 
 /** The state of a task, job or run. */
-export type State = "scheduled" | "queued" | "running" | "retrying" | "paused" | "succeeded" | "failed" | "cancelled" | "waiting";
+export type State = "scheduled" | "retrying" | "running" | "paused" | "queued" | "succeeded" | "failed" | "cancelled" | "waiting";
 
 /**
- * State of a step. `pending`: waiting for the steps that it depends on. `ready`: blocked by a
- * pause or a limit. `waiting`: waiting for a signal, a step token or an approval. `skipped`:
- * its `if` condition was false. `omitted`: its `when` rule was not met.
+ * The lifecycle state of a step.
+ *
+ * - `pending`: Waiting for the steps that it depends on.
+ * - `ready`: Ready to start, but blocked by a pause or a limit.
+ * - `running`: Executing or sleeping.
+ * - `skipped`: Not executed because its `if` condition was false.
+ * - `omitted`: Not executed because its `when` condition was not met.
+ * - `waiting`: Waiting for a signal, a step token or an approval. `StepCounts` counts it as
+ * running.
  */
-export type StepState = "pending" | "ready" | "running" | "waiting" | "succeeded" | "failed" | "skipped" | "omitted" | "cancelled";
+export type StepState = "pending" | "ready" | "running" | "succeeded" | "failed" | "skipped" | "omitted" | "cancelled" | "waiting";
 
 /**
- * State of a task. `scheduled`: not due yet. `queued`: due, but waiting for a limit, a paused
- * destination or the previous holder of its key. `running`: an attempt is in flight.
- * `retrying`: waiting for the next attempt after a failure.
+ * The state of a task. For a recurring task that has not ended, the state of its current
+ * occurrence.
+ *
+ * - `scheduled`: Not due yet.
+ * - `retrying`: Waiting for the next attempt after a failure.
+ * - `running`: An attempt is in flight.
+ * - `queued`: Due, but the first attempt has not started: it waits for a limit, a paused
+ * destination or the previous holder of its key.
  */
-export type TaskState = "scheduled" | "queued" | "running" | "retrying" | "paused" | "succeeded" | "failed" | "cancelled";
+export type TaskState = "scheduled" | "retrying" | "running" | "paused" | "queued" | "succeeded" | "failed" | "cancelled";
 
-/**
- * How to authenticate to a broker: with `username` and `password`, `token` or `nkey`. Never
- * returned. If omitted, the stored credentials are kept, which is rejected if the scheme or the
- * servers of `url` change. `{}` removes them.
- */
+/** How to authenticate to a broker: with `username` and `password`, `token`, `nkey`, or nothing. */
 export interface BrokerCredentials {
   username?: string;
   password?: string;
@@ -109,7 +185,7 @@ export interface BrokerCredentials {
   nkey?: string;
 }
 
-/** PEM texts for the TLS connections to a broker. Never returned, and kept like `credentials`. */
+/** PEM texts for the TLS connections to a broker. */
 export interface BrokerTls {
   /** Root certificates that replace the system's. */
   ca?: string;
@@ -161,17 +237,27 @@ export interface CallbackDetails {
   destination?: string;
   /** Path that is appended to the destination's URL. */
   path?: string;
-  /** Absent for the default. */
-  method?: string;
-  /** Names of the additional request headers, in lowercase and sorted. */
-  headerNames?: readonly string[];
+  /** How long to wait for the receiver's response. Default: the node's timeout. */
   timeout?: Duration;
+  /**
+   * UDP only: waits for a response datagram. If false, an attempt succeeds as soon as it is
+   * sent.
+   */
   acknowledge?: boolean;
+  /**
+   * HTTP only: uses HTTP/2 with prior knowledge on connections without TLS. With TLS, the
+   * version is negotiated.
+   */
   http2?: boolean;
+  /** HTTP only: follows redirects. If false, a redirect fails the attempt. */
   followRedirects?: boolean;
+  /** HTTP only: `POST`, `PUT`, `PATCH`, `DELETE` or `GET`. Unset means `POST`. */
+  method?: string;
+  /** The names of the additional request headers, in lowercase and sorted. */
+  headerNames?: readonly string[];
 }
 
-/** The container that a job runs in. */
+/** A container for the worker to run. */
 export interface Container {
   image: string;
   /** When to pull the image. */
@@ -182,39 +268,54 @@ export interface Container {
 export interface CreateOptions {
   delay?: Duration;
   due?: Instant;
-  name?: string;
-  labels?: Record<string, string>;
   /**
    * Repeating a request with the same idempotency key returns the original item. Default: a new
    * random key for each call. Set your own to deduplicate across calls and processes.
    */
   idempotencyKey?: string;
+  name?: string;
+  labels?: Record<string, string>;
   key?: string;
   /**
-   * What to do if an unfinished item already has the `key`. `keep` (the default) returns that
-   * item. `replace` replaces its content and due time; if it has already started, it finishes,
-   * and a new item follows it. `reject` fails with `conflict`.
+   * What a create request does if an unfinished item already has its key. The default is to
+   * keep that item.
+   *
+   * - `keep`: Returns the existing item and stores nothing.
+   * - `replace`: Replaces the item's content and due time, and keeps its ID. If the item has
+   * already started, it finishes, and a new item with a new ID follows it.
+   * - `reject`: Fails with `conflict`.
    */
   onConflict?: OnConflict;
 }
 
 /** Selects the items that match all given fields. */
 export interface DeadLetterFilter {
-  /** Filter by client name, or by client number such as `#17`. */
+  /**
+   * Matches dead letters of this client, given by name or by a number such as `#17`. Selecting
+   * another client's dead letters requires a role that covers the whole namespace.
+   */
   client?: string;
-  /** Filter by task ID. */
-  task?: string;
+  /** Matches dead letters created at or after this time. */
   failedAfter?: Instant;
+  /** Matches dead letters created before this time. */
   failedBefore?: Instant;
+  /** Matches dead letters of this task. */
+  task?: string;
   /** Filter by the failure class of the last attempt, such as `refused` or `timeout`. */
   class?: string;
-  /** Filter by exact task name. */
-  name?: string;
-  /** Filter by the start of the task name. */
+  /** Matches dead letters whose task name starts with this text. */
   namePrefix?: string;
-  /** Filter by exact callback URL, as reported in a dead letter group. */
+  /**
+   * Matches dead letters with exactly this callback URL, as returned in
+   * `DeadLetterGroup.callback`.
+   */
   callback?: string;
-  /** Filter by the `error` of a dead letter group. Numbers and IDs in it match any others. */
+  /** Matches dead letters whose task has exactly this name. */
+  name?: string;
+  /**
+   * Matches dead letters with this error text, ignoring the IDs and numbers in it, as
+   * `DeadLetterGroup` does.
+   */
   error?: string;
 }
 
@@ -231,81 +332,90 @@ export interface DestinationSettings {
   url: string;
   /** HTTP only: the method for callbacks that set none. Default: `POST`. */
   method?: string;
-  /** The timeout for callbacks that set none. */
+  /** The timeout for callbacks that set none. Default: the node's timeout. */
   timeout?: Duration;
-  /**
-   * Standard Webhooks secrets. Each delivery carries one signature per secret, which allows
-   * rotation. Never returned. If omitted, the stored secrets are kept, which is rejected if the
-   * origin of `url` changes.
-   */
-  secrets?: readonly string[];
-  /**
-   * Additional headers of an HTTP request or a broker's message. Their values are never
-   * returned. If omitted, they are kept like `secrets`.
-   */
-  headers?: Record<string, string>;
-  /**
-   * How to authenticate to a broker: with `username` and `password`, `token` or `nkey`. Never
-   * returned. If omitted, the stored credentials are kept, which is rejected if the scheme or
-   * the servers of `url` change. `{}` removes them.
-   */
-  credentials?: BrokerCredentials;
-  /** PEM texts for the TLS connections to a broker. Never returned, and kept like `credentials`. */
-  tls?: BrokerTls;
-  /** Maximum number of attempts per `ratePeriod`. Default: 0, which means no limit. */
+  /** Maximum number of attempts per `ratePeriod`, evenly spaced. 0, the default, means no limit. */
   rateLimit?: number;
-  /** Period for `rateLimit`. Default: 1s. */
+  /** The period for `rateLimit`. Default: one second. */
   ratePeriod?: Duration;
-  /** Maximum number of attempts in flight. Default: 0, which means no limit. */
+  /** Maximum number of attempts in flight. 0, the default, means no limit. */
   concurrency?: number;
   /**
    * The clients that may use the destination, or `*` for all clients of the namespace. A client
    * that may change destinations can always use them.
    */
   allowedClients?: readonly string[];
+  /**
+   * Standard Webhooks secrets. Each delivery carries one signature per secret, which allows
+   * rotation. Never returned. If absent, the stored secrets are kept. That is rejected if the
+   * URL's origin changes.
+   */
+  secrets?: readonly string[];
+  /**
+   * Additional headers of an HTTP request or a broker's message. Their values are never
+   * returned. If absent, they are kept like `secrets`.
+   */
+  headers?: Record<string, string>;
+  /**
+   * Never returned. If absent, the stored credentials are kept. That is rejected if the URL's
+   * scheme or servers change. Empty credentials (`{}`) remove the stored ones.
+   */
+  credentials?: BrokerCredentials;
+  /** Never returned. If absent, the stored settings are kept, like `credentials`. */
+  tls?: BrokerTls;
 }
 
 /** Selects the items that match all given fields. */
 export interface EventFilter {
   /** Filter by event type; repeatable. */
   event?: EventKind | readonly EventKind[];
-  /** Filter by client name, or by client number such as `#17`. */
+  /** Matches events of this client, given by name or by a number such as `#17`. */
   client?: string;
-  /** Filter by task ID, or by `@` followed by a schedule name. */
+  /** Matches events of this task. `@` followed by a name refers to a schedule. */
   task?: string;
-  /** Filter by task label: `key=value`, or `key=prefix*`. Repeat to require several labels. */
+  /**
+   * Matches events of tasks that have all of these labels. Each is `key=value` for an exact
+   * match, or `key=prefix*` for a prefix match.
+   */
   label?: string | readonly string[];
 }
 
 /** Selects the items that match all given fields. */
 export interface JobFilter {
+  queue?: string;
   /**
-   * State of a job. `scheduled`: not due yet. `queued`: due, and waiting for a worker or for
-   * the previous holder of its key. `retrying`: waiting for the next attempt after a failure.
+   * The lifecycle state of a job.
+   *
+   * - `queued`: Due, and waiting for a worker or for the previous holder of its key.
+   * - `scheduled`: Not due yet, and on its first attempt.
+   * - `retrying`: Waiting for the next attempt after a failure.
    */
   state?: JobState;
-  /**
-   * `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
-   * Ignored if `state` is set.
-   */
-  finished?: boolean;
-  /** Filter by exact name. */
-  name?: string;
-  /** Filter by the start of the name. */
-  namePrefix?: string;
-  /** Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels. */
-  label?: string | readonly string[];
-  /** Filter by application key. */
-  key?: string;
-  /** Filter by client name, or by client number such as `#17`. */
+  /** Matches jobs of this client, given by name or by a number such as `#17`. */
   client?: string;
-  queue?: string;
-  /** Filter by the worker of the last attempt. */
+  /** Matches jobs with exactly this name. */
+  name?: string;
+  /**
+   * Matches jobs that have all of these labels. Each is `key=value` for an exact match, or
+   * `key=prefix*` for a prefix match.
+   */
+  label?: string | readonly string[];
+  /** Matches the worker of the job's latest attempt. */
   workerId?: string;
+  /** Looked up directly, so the cost does not depend on the number of jobs. */
   idempotencyKey?: string;
   correlationId?: string;
-  /** Filter by the ID of the task that submitted the job. */
+  /** Matches jobs submitted by this task. */
   task?: string;
+  /** Matches jobs whose name starts with this text. */
+  namePrefix?: string;
+  /** Matches jobs with this key. Uses an index. */
+  key?: string;
+  /**
+   * True matches only jobs that have succeeded, failed or been cancelled, and false only the
+   * others. Ignored if `state` is set.
+   */
+  finished?: boolean;
 }
 
 /**
@@ -317,92 +427,96 @@ export interface JobTemplate {
   queue?: string;
   /** Default: the schedule's name. */
   name?: string;
-  labels?: Record<string, string>;
-  /** Name of a handler function on the worker. Cannot be combined with `command` or `container`. */
-  handler?: string;
   /** A command for `sh -c`, or an array of a program and its arguments. */
   command?: string | readonly string[];
-  /** Complete environment of the command; nothing is inherited from the worker. */
-  env?: Record<string, string>;
-  workingDir?: string;
-  /** Name or ID of the user to run the command as. Default: the worker's user. */
-  user?: string;
-  /** The container that a job runs in. */
-  container?: Container;
+  /**
+   * Name of a function registered with the worker. Cannot be combined with `command` or
+   * `container`.
+   */
+  handler?: string;
   /**
    * Input of the handler, or standard input of the command. Encoded like a task's payload. A
    * string, bytes or any JSON value.
    */
   payload?: unknown;
-  contentType?: string;
-  /**
-   * ID passed to the worker and included in the job's log and result. Default: the
-   * `X-Correlation-Id` header, else the job ID.
-   */
-  correlationId?: string;
+  /** The complete environment of the command. Nothing is inherited from the worker. */
+  env?: Record<string, string>;
+  workingDir?: string;
+  /** User name or numeric ID to run the command as. Default: the worker's user. */
+  user?: string;
+  /** A container for the worker to run. */
+  container?: Container;
+  /** Key-value pairs for filtering jobs. */
+  labels?: Record<string, string>;
   /** From 0 to the queue's `priorities` minus 1. Higher priorities run first. */
   priority?: number;
-  /**
-   * Resources that a job requires or a worker offers. A job fits a worker that has at least as
-   * much CPU and memory, and all of the job's labels.
-   */
+  /** The resources that a worker must have free to run the job. */
   resources?: Resources;
-  /** How long a claim or heartbeat reserves the job. Default: the queue's `lease`. */
+  /**
+   * How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the
+   * queue's `lease`.
+   */
   lease?: Duration;
-  /** Maximum duration of one attempt. */
+  /** Time limit for one attempt, at most one year. Default: no limit. */
   timeout?: Duration;
   /**
-   * Jobs with different concurrency keys are served round-robin. The queue's
-   * `concurrencyPerKey` limits the running jobs per key.
+   * Groups jobs for fair queueing: different keys are served round-robin. The queue's
+   * `concurrencyPerKey` limits how many jobs with the same key run at once. The key may be at
+   * most 256 bytes long.
    */
   concurrencyKey?: string;
+  /** Media type of the payload, such as `application/json`. */
+  contentType?: string;
+  /** An ID of the client's choice that links the task to related work. */
+  correlationId?: string;
 }
 
 /** A job to create: a command, a container, a handler call, or only a payload. */
 export interface NewJob {
   /** Queue name; the queue is created on first use. Default: `default`. */
   queue?: string;
-  /** Name for display and filtering; need not be unique. */
+  /** Name for display and filtering. It need not be unique. */
   name?: string;
-  labels?: Record<string, string>;
   /** A command for `sh -c`, or an array of a program and its arguments. */
   command?: string | readonly string[];
-  /** Complete environment of the command; nothing is inherited from the worker. */
-  env?: Record<string, string>;
-  workingDir?: string;
-  /** Name or ID of the user to run the command as. Default: the worker's user. */
-  user?: string;
-  /** The container that a job runs in. */
-  container?: Container;
-  /** Name of a handler function on the worker. Cannot be combined with `command` or `container`. */
+  /**
+   * Name of a function registered with the worker. Cannot be combined with `command` or
+   * `container`.
+   */
   handler?: string;
   /**
    * Input of the handler, or standard input of the command. Encoded like a task's payload. A
    * string, bytes or any JSON value.
    */
   payload?: unknown;
-  contentType?: string;
+  /** The complete environment of the command. Nothing is inherited from the worker. */
+  env?: Record<string, string>;
+  workingDir?: string;
+  /** User name or numeric ID to run the command as. Default: the worker's user. */
+  user?: string;
+  /** A container for the worker to run. */
+  container?: Container;
+  /** Key-value pairs for filtering jobs. */
+  labels?: Record<string, string>;
   /**
-   * ID passed to the worker and included in the job's log and result. Default: the
-   * `X-Correlation-Id` header, else the job ID.
+   * Time from now until the job is due. Set at most one of `delay` and `due`. With neither, the
+   * job is due immediately.
    */
-  correlationId?: string;
-  /** Delay from now until the due time. Default: due immediately. */
   delay?: Duration;
-  /** Absolute due time; alternative to `delay`. */
+  /** Absolute due time. */
   due?: Instant;
   /** From 0 to the queue's `priorities` minus 1. Higher priorities run first. */
   priority?: number;
-  /**
-   * Resources that a job requires or a worker offers. A job fits a worker that has at least as
-   * much CPU and memory, and all of the job's labels.
-   */
+  /** The resources that a worker must have free to run the job. */
   resources?: Resources;
   /** Default: the queue's retry policy. */
   retry?: Retry;
-  /** How long a claim or heartbeat reserves the job. Default: the queue's `lease`. */
+  /**
+   * How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the
+   * queue's `lease`.
+   */
   lease?: Duration;
-  /** Maximum duration of one attempt. */
+  /** Time limit for one attempt, at most one year. Default: no limit. */
   timeout?: Duration;
   /**
    * Repeating a request with the same idempotency key returns the original item. Default: a new
@@ -410,21 +524,35 @@ export interface NewJob {
    */
   idempotencyKey?: string;
   /**
-   * Your own name for the job, such as `order-17`. At most one unfinished job of the client in
-   * the queue has the key. Paths accept `key:KEY` in place of an ID.
+   * The application's own name for the job, such as `order-17`, at most 256 bytes. At most one
+   * unfinished job of the client in the queue holds the key. In a queue with several
+   * partitions, a job that also has a `concurrencyKey` must use the same value for both. HTTP
+   * paths accept `key:KEY` in place of an ID.
    */
   key?: string;
   /**
-   * What to do if an unfinished item already has the `key`. `keep` (the default) returns that
-   * item. `replace` replaces its content and due time; if it has already started, it finishes,
-   * and a new item follows it. `reject` fails with `conflict`.
-   */
-  onConflict?: OnConflict;
-  /**
-   * Jobs with different concurrency keys are served round-robin. The queue's
-   * `concurrencyPerKey` limits the running jobs per key.
+   * Groups jobs for fair queueing: different keys are served round-robin. The queue's
+   * `concurrencyPerKey` limits how many jobs with the same key run at once. The key may be at
+   * most 256 bytes long.
    */
   concurrencyKey?: string;
+  /** Media type of the payload, such as `application/json`. */
+  contentType?: string;
+  /**
+   * ID passed to the worker and included in the job's log and result. Default: the
+   * `X-Correlation-Id` header, else the job ID.
+   */
+  correlationId?: string;
+  /**
+   * What a create request does if an unfinished item already has its key. The default is to
+   * keep that item.
+   *
+   * - `keep`: Returns the existing item and stores nothing.
+   * - `replace`: Replaces the item's content and due time, and keeps its ID. If the item has
+   * already started, it finishes, and a new item with a new ID follows it.
+   * - `reject`: Fails with `conflict`.
+   */
+  onConflict?: OnConflict;
   /** W3C Trace Context header of the trace that the job's attempts belong to. */
   traceparent?: string;
 }
@@ -433,32 +561,41 @@ export interface NewJob {
 export interface NewRun {
   /** Name of the workflow. */
   workflow: string;
-  /** Run input, up to 64 KiB. Default: `{}`. */
-  input?: unknown;
   /** Workflow version. Omit it or pass 0 for the latest. */
   version?: number;
-  /** Name for display and filtering; need not be unique. */
-  name?: string;
-  /** Key-value pairs for filtering. */
-  labels?: Record<string, string>;
-  /** Delay from now until the due time. Default: due immediately. */
-  delay?: Duration;
-  /** Absolute due time; alternative to `delay`. */
-  due?: Instant;
+  /** Run input, up to 64 KiB. Default: `{}`. */
+  input?: unknown;
   /**
    * Repeating a request with the same idempotency key returns the original item. Default: a new
    * random key for each call. Set your own to deduplicate across calls and processes.
    */
   idempotencyKey?: string;
+  /** Name of the run, for display and filtering. It need not be unique. */
+  name?: string;
+  /** Key-value pairs for filtering runs. */
+  labels?: Record<string, string>;
   /**
-   * Your own name for the run, such as `order-17`. At most one unfinished run of the client and
-   * the workflow has the key. Paths accept `key:KEY` in place of an ID.
+   * Time from now until the run is due. Set at most one of `delay` and `due`. With neither, the
+   * run is due immediately.
+   */
+  delay?: Duration;
+  /** Absolute due time. */
+  due?: Instant;
+  /**
+   * The application's own name for the run, such as `order-17`, at most 256 bytes. At most one
+   * unfinished run of the client and the workflow holds the key. If the run has a concurrency
+   * key, this key must equal it, or start with it in braces: `{customer-5}order-17`. HTTP paths
+   * accept `key:KEY` in place of an ID.
    */
   key?: string;
   /**
-   * What to do if an unfinished item already has the `key`. `keep` (the default) returns that
-   * item. `replace` replaces its content and due time; if it has already started, it finishes,
-   * and a new item follows it. `reject` fails with `conflict`.
+   * What a create request does if an unfinished item already has its key. The default is to
+   * keep that item.
+   *
+   * - `keep`: Returns the existing item and stores nothing.
+   * - `replace`: Replaces the item's content and due time, and keeps its ID. If the item has
+   * already started, it finishes, and a new item with a new ID follows it.
+   * - `reject`: Fails with `conflict`.
    */
   onConflict?: OnConflict;
 }
@@ -468,8 +605,14 @@ export interface NewRun {
  * least one of `cron`, `every` and `at`.
  */
 export interface NewSchedule {
+  /** Key-value pairs for filtering tasks. */
+  labels?: Record<string, string>;
   /** Receiver to call at each due time. */
   callback?: string | Callback;
+  /** Retry policy of each occurrence. The default depends on the kind of target. */
+  retry?: Retry;
+  /** URL that receives a copy of the dead letter if all attempts of an occurrence fail. */
+  deadLetters?: string;
   /**
    * With `callback`: the payload to deliver, encoded like a task's payload. A string, bytes or
    * any JSON value.
@@ -483,12 +626,6 @@ export interface NewSchedule {
   job?: JobTemplate;
   /** Workflow to run at each due time. */
   workflow?: WorkflowTarget;
-  /** Key-value pairs for filtering. */
-  labels?: Record<string, string>;
-  /** Retry policy of each occurrence. The default depends on the kind of target. */
-  retry?: Retry;
-  /** URL that receives a copy of the dead letter if all attempts of an occurrence fail. */
-  deadLetters?: string;
   /**
    * Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
    * with `;`.
@@ -501,50 +638,78 @@ export interface NewSchedule {
    * intervals count from `start`, or else from the creation of the schedule.
    */
   phase?: Duration;
-  /** Explicit due times. */
+  /** Explicit due times, at most 1,000. */
   at?: readonly Instant[];
-  /** Time zone, such as `Europe/Berlin`. Default: `CRON_TZ=` in `cron`, else UTC. */
+  /**
+   * IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron
+   * expression, or UTC if there is none.
+   */
   zone?: string;
-  /** Earliest due time. */
-  start?: Instant;
-  /** Latest due time. */
-  until?: Instant;
-  /** Number of due times after which the schedule ends. */
-  count?: number;
-  /** Delays each occurrence by a deterministic offset below this duration. At most 1 day. */
-  spread?: Duration;
-  /** How late an occurrence may start without counting as missed. */
-  grace?: Duration;
   /**
-   * How to handle occurrences that could not start on time, because of an outage or because the
-   * previous one was still in flight.
+   * Excludes the due times of other schedules of the same client, by name. At most 4. Their due
+   * times are computed without applying their own exclusions or `count`.
    */
-  missed?: Missed;
-  /** If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100. */
-  missedMax?: number;
+  exceptSchedules?: readonly string[];
   /**
-   * How to handle an occurrence that becomes due while the previous one is in flight or being
-   * retried. Default: `buffer_one`, which lets one occurrence wait.
+   * Excludes the local dates in these date lists of the namespace, by name. At most 4. See
+   * `DateList`.
    */
-  overlap?: Overlap;
-  /** If `overlap` is `buffer_all`: how many occurrences may wait. Default: 100. */
-  bufferMax?: number;
+  exceptDates?: readonly string[];
   /**
-   * How to handle a fixed time of day that daylight saving time skips. Default: `shift`, which
-   * moves it to the end of the gap.
+   * How to handle a fixed local time that a daylight saving change skips. The default is to
+   * shift it.
+   *
+   * - `shift`: Move the occurrence to the end of the gap. Skip it if the gap is longer than
+   * three hours.
+   * - `skip`: Skip the occurrence.
    */
   dstGap?: DstGap;
-  /** How to handle a fixed time of day that daylight saving time repeats. Default: `first`. */
+  /**
+   * How to handle a fixed local time that a daylight saving change repeats. The default is the
+   * first instance.
+   *
+   * - `first`: The task is due only at the first of the two instances of that local time.
+   * - `both`: The task is due at both instances.
+   */
   dstOverlap?: DstOverlap;
+  /**
+   * Delays each occurrence by a deterministic offset below this value, to spread load. At most
+   * one day.
+   */
+  spread?: Duration;
+  /** No occurrence is due before this time. */
+  start?: Instant;
+  /** No occurrence is due after this time. */
+  until?: Instant;
+  /** The task ends after this many occurrences, including skipped ones. Default: no limit. */
+  count?: number;
+  /** How to handle occurrences that could not start within `grace`. */
+  missed?: Missed;
+  /** If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100. */
+  missedMax?: number;
+  /**
+   * How late an occurrence may start before it counts as missed. Default: the time until the
+   * next occurrence, up to one minute. The effective value is at least one second.
+   */
+  grace?: Duration;
+  /**
+   * How to handle an occurrence that becomes due while the previous one is in flight or being
+   * retried. The default lets one occurrence wait.
+   *
+   * - `buffer_one`: Keep one occurrence waiting, and merge any others into it.
+   * - `skip`: Skip the new occurrence.
+   * - `buffer_all`: Keep up to `bufferMax` occurrences waiting, and deliver them one at a time.
+   * - `allow`: Deliver the new occurrence concurrently.
+   * - `cancel_previous`: Cancel the previous occurrence and deliver the new one.
+   */
+  overlap?: Overlap;
+  /** If `overlap` is `buffer_all`: the maximum number of waiting occurrences. Default: 100. */
+  bufferMax?: number;
   /**
    * Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up
    * to 16 expressions with `;`.
    */
   exceptCron?: string;
-  /** Names of other schedules of the same client. Their due times are excluded. */
-  exceptSchedules?: readonly string[];
-  /** Names of date lists. Their dates are excluded, in the schedule's time zone. */
-  exceptDates?: readonly string[];
 }
 
 /** A task to create: its payload, due time and receiver. */
@@ -555,6 +720,43 @@ export interface NewTask {
    * value.
    */
   payload?: unknown;
+  /** Receiver of the task. Default: the client's callback. */
+  callback?: string | Callback;
+  /** Time from now until the task is first due. Default: due immediately. */
+  delay?: Duration;
+  /**
+   * Repeat at this interval. The first occurrence is one interval from now unless `delay` or
+   * `due` is set. For cron expressions and other timing rules, create a schedule.
+   */
+  every?: Duration;
+  /** Absolute due time, as an alternative to `delay`. */
+  due?: Instant;
+  /**
+   * Repeating a request with the same idempotency key returns the original item. Default: a new
+   * random key for each call. Set your own to deduplicate across calls and processes.
+   */
+  idempotencyKey?: string;
+  /** How long the idempotency key is retained. Default: 24 hours. */
+  idempotencyTtl?: Duration;
+  /** Name for display and filtering. It need not be unique. */
+  name?: string;
+  /** Key-value pairs for filtering tasks. */
+  labels?: Record<string, string>;
+  /**
+   * Retry policy. Default: the client's policy, else the server's, which retries a callback for
+   * 24 hours (less for a recurring task).
+   */
+  retry?: Retry;
+  /** URL that receives a copy of the dead letter if all attempts fail. */
+  deadLetters?: string;
+  /** How to handle occurrences that could not start on time. Default: `once`. */
+  missed?: Missed;
+  /** If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100. */
+  missedMax?: number;
+  /** The task ends after this many occurrences, including missed ones. Default: no limit. */
+  count?: number;
+  /** No occurrence is due after this time. Default: no limit. */
+  until?: Instant;
   /**
    * Content type of the payload, sent to the receiver. Default: `text/plain; charset=utf-8` for
    * a string, `application/json` for other values, and `application/octet-stream` for
@@ -563,95 +765,80 @@ export interface NewTask {
   contentType?: string;
   /** Correlation ID of your choice, sent to the receiver. */
   correlationId?: string;
-  /** Delay from now until the due time. Default: due immediately. */
-  delay?: Duration;
-  /** Absolute due time; alternative to `delay`. */
-  due?: Instant;
-  /**
-   * Repeat at this interval. The first occurrence is one interval from now unless `delay` or
-   * `due` is set. For cron expressions and other timing rules, create a schedule.
-   */
-  every?: Duration;
-  /** How to handle occurrences that could not start on time. Default: `once`. */
-  missed?: Missed;
-  /** If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100. */
-  missedMax?: number;
-  /** `buffer_one` (the default) or `allow`. The other values require a schedule. */
-  overlap?: Overlap;
-  /** Number of due times after which the task ends. */
-  count?: number;
-  /** Latest due time of a recurring task. */
-  until?: Instant;
-  /** Receiver of the task. Default: the client's callback. */
-  callback?: string | Callback;
-  /**
-   * Retry policy. Default: the client's policy, else the server's, which retries a callback for
-   * 24 hours (less for a recurring task).
-   */
-  retry?: Retry;
-  /** URL that receives a copy of the dead letter if all attempts fail. */
-  deadLetters?: string;
-  /** Name for display and filtering; need not be unique. */
-  name?: string;
-  /** Key-value pairs for filtering. */
-  labels?: Record<string, string>;
-  /**
-   * Repeating a request with the same idempotency key returns the original item. Default: a new
-   * random key for each call. Set your own to deduplicate across calls and processes.
-   */
-  idempotencyKey?: string;
-  /** How long the idempotency key is retained. Default: 1 day. */
-  idempotencyTtl?: Duration;
   /**
    * Your own name for the task, such as `order-17`. At most one unfinished task of the client
    * has the key. Paths accept `key:KEY` in place of an ID.
    */
   key?: string;
   /**
-   * What to do if an unfinished item already has the `key`. `keep` (the default) returns that
-   * item. `replace` replaces its content and due time; if it has already started, it finishes,
-   * and a new item follows it. `reject` fails with `conflict`.
+   * What a create request does if an unfinished item already has its key. The default is to
+   * keep that item.
+   *
+   * - `keep`: Returns the existing item and stores nothing.
+   * - `replace`: Replaces the item's content and due time, and keeps its ID. If the item has
+   * already started, it finishes, and a new item with a new ID follows it.
+   * - `reject`: Fails with `conflict`.
    */
   onConflict?: OnConflict;
+  /** `buffer_one` (the default) or `allow`. The other values require a schedule. */
+  overlap?: Overlap;
 }
 
-/** Queue settings. Fields omitted from a request are unchanged; responses include all fields. */
+/**
+ * The settings of a queue. In a request, absent fields are left unchanged. In a response, all
+ * fields are set.
+ */
 export interface QueueSettings {
-  /** Number of partitions, fixed at creation. Default: 1, which keeps the jobs in strict order. */
+  /**
+   * Number of partitions, from 1 to 64. Default: 1, which keeps the jobs in strict order.
+   * Cannot be changed after the queue is created.
+   */
   partitions?: number;
-  /** Number of priority levels. Default: 10. */
+  /** Number of priority levels, from 1 to 100. Default: 10. */
   priorities?: number;
-  /** Lease duration, from 100ms to 1 day. Default: 30s. Changes apply only to new jobs. */
+  /**
+   * Lease duration for jobs that do not set one, from 100 ms to one day. Default: 30 seconds. A
+   * change affects only jobs submitted afterwards.
+   */
   lease?: Duration;
-  /** Retry policy. Default: 3 attempts. Changes apply only to new jobs. */
+  /**
+   * Retry policy for jobs that do not set one. Default: three attempts, with backoff starting
+   * at one second. A change affects only jobs submitted afterwards.
+   */
   retry?: Retry;
-  /** Maximum number of jobs that workers may claim per `ratePeriod`; 0 means no limit. */
+  /**
+   * Maximum number of claims per `ratePeriod`. Claims are evenly spaced, and the limit is
+   * divided equally among the partitions. 0 means no limit.
+   */
   rateLimit?: number;
-  /** Period for `rateLimit`. Default: 1s. */
+  /** The period for `rateLimit`. Default: one second. */
   ratePeriod?: Duration;
-  /** Maximum running jobs per concurrency key; 0 means no limit. */
+  /** Maximum number of running jobs per concurrency key. 0, the default, means no limit. */
   concurrencyPerKey?: number;
-  /** Maximum pending jobs; 0 means no limit. */
+  /** Maximum number of pending jobs, divided equally among the partitions. 0 means no limit. */
   maxLength?: number;
   /** A paused queue accepts jobs but leases none to workers. */
   paused?: boolean;
-  /** Retention of finished jobs with their results and logs, at least 1 minute. Default: 1 day. */
+  /**
+   * How long finished jobs are retained with their results and logs. Default: one day. They are
+   * always retained for at least one minute.
+   */
   keep?: Duration;
-  /** Size limit for finished jobs, above which the oldest are deleted early. Default: 256 MiB. */
+  /** Size limit for finished jobs, above which the oldest are removed early. Default: 256 MiB. */
   keepBytes?: number;
   /**
-   * Size limit for the queue's logs on each node, above which the oldest are deleted early.
+   * Size limit for the queue's job logs on each node, above which the oldest are removed early.
    * Default: 1 GiB.
    */
   logBytes?: number;
 }
 
 /**
- * Resources that a job requires or a worker offers. A job fits a worker that has at least as
- * much CPU and memory, and all of the job's labels.
+ * The resources that a job needs or a worker offers. A job fits a worker that has at least the
+ * required CPU and memory, and all of the required labels.
  */
 export interface Resources {
-  /** CPU in thousandths of a core. */
+  /** Thousandths of a CPU core. */
   cpuMillis?: number;
   memoryBytes?: number;
   labels?: Record<string, string>;
@@ -679,40 +866,56 @@ export interface Retry {
 
 /** Selects the items that match all given fields. */
 export interface RunFilter {
+  /** Matches runs of the workflow with this name. */
+  workflow?: string;
   /**
-   * State of a workflow run. `scheduled`: not due yet. `queued`: due, but waiting for other
-   * runs with the same `key` or concurrency key. `waiting`: every active step is waiting for a
-   * signal, a step token or an approval.
+   * The lifecycle state of a workflow run.
+   *
+   * - `queued`: Due, and waiting for other runs with the same concurrency key or for the
+   * previous holder of its key.
+   * - `scheduled`: Not due yet.
+   * - `waiting`: Every active step is waiting for a signal, a step token or an approval.
    */
   state?: RunState;
+  /** Matches runs with exactly this name. */
+  name?: string;
+  /** Matches runs whose name starts with this text. */
+  namePrefix?: string;
   /**
-   * `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
-   * Ignored if `state` is set.
+   * Matches runs that have all of these labels. Each is `key=value` for an exact match, or
+   * `key=prefix*` for a prefix match.
+   */
+  label?: string | readonly string[];
+  /** Matches runs with this key. */
+  key?: string;
+  /**
+   * True matches only runs that have succeeded, failed or been cancelled, and false only the
+   * others. Ignored if `state` is set.
    */
   finished?: boolean;
-  /** Filter by exact name. */
-  name?: string;
-  /** Filter by the start of the name. */
-  namePrefix?: string;
-  /** Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels. */
-  label?: string | readonly string[];
-  /** Filter by application key. */
-  key?: string;
-  /** Filter by client name, or by client number such as `#17`. */
+  /**
+   * Matches runs of this client, given by name or by a number such as `#17`. Default: all runs
+   * that the caller may see.
+   */
   client?: string;
-  workflow?: string;
-  /** If `true`, select only runs with an approval step that is waiting for a decision. */
+  /** Matches only runs with an approval step that is waiting for a decision. */
   awaitingApproval?: boolean;
 }
 
 /** Selects the items that match all given fields. */
 export interface StepFilter {
-  /** Filter by step ID. */
+  /** If set, returns only this step. */
   step?: string;
   /**
-   * State of a step. `pending`: waiting for the steps that it depends on. `ready`: blocked by a
-   * pause or a limit. `waiting`: waiting for a signal, a step token or an approval. `skipped`:
-   * its `if` condition was false. `omitted`: its `when` rule was not met.
+   * The lifecycle state of a step.
+   *
+   * - `pending`: Waiting for the steps that it depends on.
+   * - `ready`: Ready to start, but blocked by a pause or a limit.
+   * - `running`: Executing or sleeping.
+   * - `skipped`: Not executed because its `if` condition was false.
+   * - `omitted`: Not executed because its `when` condition was not met.
+   * - `waiting`: Waiting for a signal, a step token or an approval. `StepCounts` counts it as
+   * running.
    */
   state?: StepState;
   /** Include each step's output. */
@@ -725,53 +928,63 @@ export interface StepJob {
   queue?: string;
   /** A command for `sh -c`, or an array of a program and its arguments. */
   command?: string | readonly string[];
-  /** Complete environment of the command; nothing is inherited from the worker. */
+  /** The complete environment of the command. Nothing is inherited from the worker. */
   env?: Record<string, string>;
   workingDir?: string;
-  /** Name or ID of the user to run the command as. Default: the worker's user. */
+  /** User name or numeric ID to run the command as. Default: the worker's user. */
   user?: string;
-  /** The container that a job runs in. */
+  /** A container for the worker to run. */
   container?: Container;
   /** From 0 to the queue's `priorities` minus 1. Higher priorities run first. */
   priority?: number;
-  /**
-   * Resources that a job requires or a worker offers. A job fits a worker that has at least as
-   * much CPU and memory, and all of the job's labels.
-   */
+  /** The resources that a worker must have free to run the job. */
   resources?: Resources;
 }
 
 /** Selects the items that match all given fields. */
 export interface TaskFilter {
   /**
-   * State of a task. `scheduled`: not due yet. `queued`: due, but waiting for a limit, a paused
-   * destination or the previous holder of its key. `running`: an attempt is in flight.
-   * `retrying`: waiting for the next attempt after a failure.
+   * Matches tasks of this client, given by name or by a number such as `#17`. Default: all
+   * tasks that the caller may see.
+   */
+  client?: string;
+  /** Matches tasks due at or after this time. */
+  dueAfter?: Instant;
+  /** Matches tasks due before this time. */
+  dueBefore?: Instant;
+  /** True matches only recurring tasks, and false only one-time tasks. */
+  recurring?: boolean;
+  /**
+   * The state of a task. For a recurring task that has not ended, the state of its current
+   * occurrence.
+   *
+   * - `scheduled`: Not due yet.
+   * - `retrying`: Waiting for the next attempt after a failure.
+   * - `running`: An attempt is in flight.
+   * - `queued`: Due, but the first attempt has not started: it waits for a limit, a paused
+   * destination or the previous holder of its key.
    */
   state?: TaskState;
+  /** Matches tasks whose name starts with this text. */
+  namePrefix?: string;
   /**
-   * `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
-   * Ignored if `state` is set.
+   * Matches tasks that have all of these labels. Each is `key=value` for an exact match, or
+   * `key=prefix*` for a prefix match.
+   */
+  label?: string | readonly string[];
+  /** Matches tasks whose name contains this text. */
+  namePart?: string;
+  /** Matches tasks whose callback URL, with any credentials removed, starts with this text. */
+  callback?: string;
+  /** Matches tasks with exactly this name. */
+  name?: string;
+  /** Matches tasks with this key. */
+  key?: string;
+  /**
+   * True matches only finished tasks, and false only unfinished ones. If absent, both match,
+   * but a list of schedules omits those that have ended. Ignored if `state` is set.
    */
   finished?: boolean;
-  /** Filter by exact name. */
-  name?: string;
-  /** Filter by the start of the name. */
-  namePrefix?: string;
-  /** Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels. */
-  label?: string | readonly string[];
-  /** Filter by application key. */
-  key?: string;
-  /** Filter by client name, or by client number such as `#17`. */
-  client?: string;
-  /** Filter by a substring of the name. */
-  namePart?: string;
-  /** `true` selects recurring tasks, `false` one-time tasks. */
-  recurring?: boolean;
-  dueAfter?: Instant;
-  dueBefore?: Instant;
-  /** Filter by callback URL prefix; passwords in the URL are ignored. */
-  callback?: string;
   /**
    * Without `cursor`, start the page at this due time. Not supported when results are sorted by
    * name.
@@ -781,23 +994,20 @@ export interface TaskFilter {
 
 /** Changes to a task. Omitted fields are unchanged. */
 export interface TaskUpdate {
-  /** Delay from now until the next occurrence. Later occurrences follow at the task's interval. */
-  delay?: Duration;
-  /** Absolute due time; alternative to `delay`. */
+  /** New due time of the next occurrence. Later occurrences follow it at the task's interval. */
   due?: Instant;
-  /** New payload, encoded as in a new task. A string, bytes or any JSON value. */
-  payload?: unknown;
-  /** Content type of the new payload. */
-  contentType?: string;
-  /**
-   * Where and how a task is delivered. Set either `url` or `destination`. A URL string is
-   * accepted in place of this object.
-   */
+  /** New due time relative to now, as an alternative to `due`. */
+  delay?: Duration;
+  /** Replaces the whole callback, including its secret. */
   callback?: string | Callback;
   /** Retry policy. */
   retry?: Retry;
   /** URL that receives copies of dead letters. An empty string disables copies. */
   deadLetters?: string;
+  /** New payload, encoded as in a new task. A string, bytes or any JSON value. */
+  payload?: unknown;
+  /** Content type of the new payload. */
+  contentType?: string;
 }
 
 /**
@@ -817,50 +1027,78 @@ export interface Timetable {
    * intervals count from `start`, or else from the creation of the schedule.
    */
   phase?: Duration;
-  /** Explicit due times. */
+  /** Explicit due times, at most 1,000. */
   at?: readonly Instant[];
-  /** Time zone, such as `Europe/Berlin`. Default: `CRON_TZ=` in `cron`, else UTC. */
+  /**
+   * IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron
+   * expression, or UTC if there is none.
+   */
   zone?: string;
-  /** Earliest due time. */
-  start?: Instant;
-  /** Latest due time. */
-  until?: Instant;
-  /** Number of due times after which the schedule ends. */
-  count?: number;
-  /** Delays each occurrence by a deterministic offset below this duration. At most 1 day. */
-  spread?: Duration;
-  /** How late an occurrence may start without counting as missed. */
-  grace?: Duration;
   /**
-   * How to handle occurrences that could not start on time, because of an outage or because the
-   * previous one was still in flight.
+   * Excludes the due times of other schedules of the same client, by name. At most 4. Their due
+   * times are computed without applying their own exclusions or `count`.
    */
-  missed?: Missed;
-  /** If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100. */
-  missedMax?: number;
+  exceptSchedules?: readonly string[];
   /**
-   * How to handle an occurrence that becomes due while the previous one is in flight or being
-   * retried. Default: `buffer_one`, which lets one occurrence wait.
+   * Excludes the local dates in these date lists of the namespace, by name. At most 4. See
+   * `DateList`.
    */
-  overlap?: Overlap;
-  /** If `overlap` is `buffer_all`: how many occurrences may wait. Default: 100. */
-  bufferMax?: number;
+  exceptDates?: readonly string[];
   /**
-   * How to handle a fixed time of day that daylight saving time skips. Default: `shift`, which
-   * moves it to the end of the gap.
+   * How to handle a fixed local time that a daylight saving change skips. The default is to
+   * shift it.
+   *
+   * - `shift`: Move the occurrence to the end of the gap. Skip it if the gap is longer than
+   * three hours.
+   * - `skip`: Skip the occurrence.
    */
   dstGap?: DstGap;
-  /** How to handle a fixed time of day that daylight saving time repeats. Default: `first`. */
+  /**
+   * How to handle a fixed local time that a daylight saving change repeats. The default is the
+   * first instance.
+   *
+   * - `first`: The task is due only at the first of the two instances of that local time.
+   * - `both`: The task is due at both instances.
+   */
   dstOverlap?: DstOverlap;
+  /**
+   * Delays each occurrence by a deterministic offset below this value, to spread load. At most
+   * one day.
+   */
+  spread?: Duration;
+  /** No occurrence is due before this time. */
+  start?: Instant;
+  /** No occurrence is due after this time. */
+  until?: Instant;
+  /** The task ends after this many occurrences, including skipped ones. Default: no limit. */
+  count?: number;
+  /** How to handle occurrences that could not start within `grace`. */
+  missed?: Missed;
+  /** If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100. */
+  missedMax?: number;
+  /**
+   * How late an occurrence may start before it counts as missed. Default: the time until the
+   * next occurrence, up to one minute. The effective value is at least one second.
+   */
+  grace?: Duration;
+  /**
+   * How to handle an occurrence that becomes due while the previous one is in flight or being
+   * retried. The default lets one occurrence wait.
+   *
+   * - `buffer_one`: Keep one occurrence waiting, and merge any others into it.
+   * - `skip`: Skip the new occurrence.
+   * - `buffer_all`: Keep up to `bufferMax` occurrences waiting, and deliver them one at a time.
+   * - `allow`: Deliver the new occurrence concurrently.
+   * - `cancel_previous`: Cancel the previous occurrence and deliver the new one.
+   */
+  overlap?: Overlap;
+  /** If `overlap` is `buffer_all`: the maximum number of waiting occurrences. Default: 100. */
+  bufferMax?: number;
   /**
    * Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up
    * to 16 expressions with `;`.
    */
   exceptCron?: string;
-  /** Names of other schedules of the same client. Their due times are excluded. */
-  exceptSchedules?: readonly string[];
-  /** Names of date lists. Their dates are excluded, in the schedule's time zone. */
-  exceptDates?: readonly string[];
 }
 
 /** The workflow that a schedule runs. */
@@ -871,35 +1109,44 @@ export interface WorkflowTarget {
   input?: unknown;
 }
 
-/** An action applied to all tasks, jobs or runs that match a filter, and its progress. */
+/**
+ * An action applied to every task, job or workflow run that matches a filter. The cluster
+ * executes it in the background, so it continues even if the client or a node fails.
+ */
 export interface BulkChange {
   id: string;
-  /** The client that started it. */
+  /** The client that started the change. */
   client: string;
-  /** `tasks`, `jobs` or `runs`. */
+  /** One of `tasks`, `jobs`, `runs`. */
   resource: string;
-  /** `cancel`, `retry`, `pause`, `resume` or `trigger`. */
+  /** One of `cancel`, `pause`, `resume`, `trigger`, `retry`. */
   action: string;
   dryRun: boolean;
-  /** `running`, then one of `done`, `stopped` and `failed`. */
+  /**
+   * A change starts as `running`, and ends in any other state. One of `running`, `done`,
+   * `stopped`, `failed`.
+   */
   state: string;
   /**
-   * Matching items found so far that needed the action. Except in a dry run, this is the sum of
-   * `done`, `notFound`, `tooLate` and `rejected`.
+   * Number of items found so far that match the filter and are not already in the requested
+   * state. Except in a dry run, this is the sum of `done`, `notFound`, `tooLate` and
+   * `rejected`.
    */
   found: number;
-  /** Items that were changed. */
+  /** Number of items changed. */
   done: number;
-  /** Items that ended between being found and being changed. */
+  /** Number of items that ended after they were found but before they could be changed. */
   notFound: number;
-  /** Items that were not changed because an attempt may be in flight. */
+  /** Number of items not changed because an attempt may have been in flight. */
   tooLate: number;
-  /** Items that were not changed because of a quota or a conflict. */
-  rejected: number;
+  /** When the change was started. */
   started: Date;
+  /** When the change was last updated. */
   updated: Date;
-  /** Why the bulk change failed or is stalled. */
+  /** Why the change failed or is blocked. Unset otherwise. */
   error: string | undefined;
+  /** Number of items not changed because of a quota or a conflict. */
+  rejected: number;
 }
 
 /** The result of cancelling a task or job. */
@@ -925,7 +1172,7 @@ export interface Created {
   replaced: boolean;
 }
 
-/** An occurrence whose attempts have all failed. */
+/** An occurrence whose attempts all failed. */
 export interface DeadLetter {
   /** A string, bytes or any JSON value. */
   payload: any;
@@ -942,8 +1189,9 @@ export interface DeadLetter {
   /** Occurrence number, starting at 0. */
   occurrence: number;
   due: Date;
-  /** When the occurrence became a dead letter. */
+  /** When the occurrence was dead-lettered. */
   failed: Date;
+  /** Number of attempts made. */
   attempts: number;
   /** Why the last attempt failed. */
   failure: Failure | undefined;
@@ -952,110 +1200,156 @@ export interface DeadLetter {
    * `destination`.
    */
   callback: CallbackDetails | undefined;
-  /** The job that the task submits, instead of a payload. */
-  job: JobTemplate | undefined;
   /** Retry policy. */
   retry: Retry | undefined;
-  /** Destination for a copy of the dead letter. */
+  /** The task's destination for a copy of the dead letter. */
   destination: string | undefined;
-  /** Delivery status of the copy. */
+  /**
+   * Status of the copy sent to `destination`: unset if there is no copy, `in progress`
+   * (followed by the last error, if any) until it is delivered, `delivered`, or the error if it
+   * was given up.
+   */
   copy: string | undefined;
+  /** The job that the task submits, instead of a payload. */
+  job: JobTemplate | undefined;
 }
 
-/** A named endpoint, without its credentials. */
+/**
+ * A named endpoint of a namespace, without its credentials. Callbacks refer to it by name, so a
+ * change also applies to the tasks that already exist.
+ */
 export interface Destination {
   name: string;
+  /**
+   * An `http`, `https`, `grpc`, `tcp` or `udp` URL, or a broker: `nats://SERVERS/SUBJECT`,
+   * `kafka://SERVERS/TOPIC` or `amqp://SERVERS/VHOST?exchange=E&routing_key=K`. The schemes
+   * `nats+tls`, `kafka+tls` and `amqps` use TLS. It must not contain credentials.
+   */
   url: string;
-  /** Absent for the default, `POST`. */
+  /** HTTP only: the method for callbacks that set none. Default: `POST`. */
   method: string | undefined;
+  /** The timeout for callbacks that set none. Default: the node's timeout. */
   timeout: string | undefined;
-  /** Maximum number of attempts per `ratePeriod`; 0 means no limit. */
+  /** Maximum number of attempts per `ratePeriod`, evenly spaced. 0, the default, means no limit. */
   rateLimit: number;
+  /** The period for `rateLimit`. Default: one second. */
   ratePeriod: string;
-  /** Maximum number of attempts in flight; 0 means no limit. */
+  /** Maximum number of attempts in flight. 0, the default, means no limit. */
   concurrency: number;
+  /**
+   * The clients that may use the destination, or `*` for all clients of the namespace. A client
+   * that may change destinations can always use them.
+   */
   allowedClients: string[];
-  /** Names of the stored headers, in lowercase and sorted. */
+  /** The names of the stored headers, in lowercase and sorted. */
   headerNames: string[];
   /** Number of stored signing secrets. */
   secretCount: number;
-  /**
-   * Brokers only: which of `username`, `password`, `token`, `nkey`, `tls.ca`, `tls.cert` and
-   * `tls.key` are stored. Absent if none is.
-   */
-  credentialNames: string[];
-  /** Whether attempts wait until the destination is resumed. */
+  /** Attempts wait until the destination is resumed. */
   paused: boolean;
   updated: Date;
+  /**
+   * Brokers only: which of `username`, `password`, `token`, `nkey`, `tls.ca`, `tls.cert` and
+   * `tls.key` are stored.
+   */
+  credentialNames: string[];
 }
 
-/** A task, worker, workflow or cluster event. */
+/** An event concerning a task, job, workflow run, worker, shard or node. */
 export interface Event {
   /** Pass it as `after` to resume after this event. */
   id: string;
-  /** Type of an event. */
+  /**
+   * The event type.
+   *
+   * - `dispatched`: An attempt was dispatched.
+   * - `succeeded`: An attempt succeeded.
+   * - `retried`: An attempt failed and will be retried.
+   * - `failed`: The last attempt failed.
+   * - `leadership_gained`: The node became the leader of a shard.
+   * - `leadership_lost`: The node stopped leading a shard.
+   * - `missed`: Occurrences that could not start on time were skipped or merged.
+   * - `node_up`: A node became reachable, for the first time or after being down.
+   * - `node_down`: A node has not responded for three seconds.
+   * - `worker_up`: A worker registered, or resumed its heartbeats after being declared dead.
+   * - `worker_dead`: A worker missed three heartbeats.
+   * - `run_started`: A workflow run started.
+   * - `run_changed`: A workflow run was paused, resumed, retried or cancelled, or some of its
+   * steps changed state.
+   * - `run_ended`: A workflow run finished. `failure` is empty if it succeeded.
+   */
   kind: EventKind;
   at: Date;
-  /** Node that reported the event. */
+  /** The node that reported the event. */
   node: number;
   /**
-   * Normally 1. An event about a client without a `task` or `worker` is a summary: it stands
-   * for `count` events of this type that were not reported individually, all within one second.
+   * Normally 1. When a client causes too many events to report individually, the excess of each
+   * type is reported as one summary event per second. This is the number of events that the
+   * summary stands for. A summary is about a client, and has no `task` or `worker`.
    */
   count: number;
+  /** ID of the task, job or workflow run. In the events of a run, `name` is the workflow's name. */
   task: string | undefined;
   client: string | undefined;
   name: string | undefined;
   labels: Record<string, string>;
-  /** Occurrence number, starting at 0. */
-  occurrence: number | undefined;
-  /** Attempt number, starting at 1. */
+  /** Attempt number, starting at 1. Unset if the event is not about an attempt. */
   attempt: number | undefined;
   due: Date | undefined;
-  /** Why an attempt failed. */
+  /** Why the attempt failed. */
   failure: string | undefined;
-  /** Correlation ID of the affected job. */
-  correlationId: string | undefined;
   /** Shard whose leadership changed; absent for the system shard. */
   shard: number | undefined;
-  /** Node that went up or down. */
+  /** For `node_up` and `node_down`: the affected node. */
   aboutNode: number | undefined;
-  /** Worker that came up or was marked dead. */
+  /** For `worker_up` and `worker_dead`: the affected worker. */
   worker: string | undefined;
+  /** For job events: the job's correlation ID. */
+  correlationId: string | undefined;
+  /** Occurrence number, starting at 0. */
+  occurrence: number | undefined;
 }
 
 /** A page of events. */
 export interface EventPage {
-  /** Events in chronological order. */
+  /** In chronological order. */
   events: Event[];
   /** Pass it as `after` to get the next page. */
   next: string;
 }
 
+/** The result for one subscribed workflow. */
 export interface EventRun {
   workflow: string;
-  /** Run ID; absent if `error` is set. */
+  /**
+   * Unset if the start was rejected, for example because the input is invalid for this
+   * workflow.
+   */
   id: string | undefined;
+  /** The idempotency key was already used, and `id` refers to the existing run. */
   duplicate: boolean;
-  /** Why the workflow rejected the input. */
+  /** Why the start was rejected. */
   error: string | undefined;
 }
 
-/** Why an attempt failed. */
+/** The reason that an attempt failed. */
 export interface Failure {
-  /** Failure class, such as `refused`, `timeout` or `bad_status`. */
+  /**
+   * The failure class. One of `refused`, `timeout`, `bad_status`, `bad_response`, `broken`,
+   * `unreachable`, `too_large`, `circuit_open`, `forbidden`, `overdue`.
+   */
   class: string;
   /** Human-readable error message. */
   error: string;
   /** When the attempt ended. */
   at: Date | undefined;
-  /** Status code, if an HTTP receiver responded. */
+  /** The status code, if an HTTP receiver responded with an error. */
   httpStatus: number | undefined;
-  /** The first 1,024 bytes of that response's body. */
+  /** The first 1,024 bytes of that response's body. Invalid UTF-8 is replaced. */
   responseBody: string | undefined;
 }
 
-/** A job and its current state. */
+/** A stored job and its current state. */
 export interface Job {
   /** A string, bytes or any JSON value. */
   payload: any;
@@ -1064,41 +1358,50 @@ export interface Job {
   traceparent: string | undefined;
   id: string;
   queue: string;
+  /** The queue partition that stores the job. */
   partition: number;
-  /** Owning client. */
+  /** The client that owns the job. */
   client: string;
   /**
-   * State of a job. `scheduled`: not due yet. `queued`: due, and waiting for a worker or for
-   * the previous holder of its key. `retrying`: waiting for the next attempt after a failure.
+   * The lifecycle state of a job.
+   *
+   * - `queued`: Due, and waiting for a worker or for the previous holder of its key.
+   * - `scheduled`: Not due yet, and on its first attempt.
+   * - `retrying`: Waiting for the next attempt after a failure.
    */
   state: JobState;
-  /** Whether the job was cancelled while running and its worker has not stopped it yet. */
+  /** The job was cancelled while running, and its worker has not stopped yet. */
   cancelling: boolean;
-  /**
-   * Whether the caller has permission to cancel or retry the job, whatever its state. Always
-   * `false` when the job is returned as part of a lease.
-   */
-  mayControl: boolean;
   name: string | undefined;
   labels: Record<string, string>;
   /** A command for `sh -c`, or an array of a program and its arguments. */
   command: string | string[] | undefined;
+  /**
+   * Name of a function registered with the worker. Cannot be combined with `command` or
+   * `container`.
+   */
+  handler: string | undefined;
+  /** The complete environment of the command. Nothing is inherited from the worker. */
   env: Record<string, string>;
   workingDir: string | undefined;
+  /** User name or numeric ID to run the command as. Default: the worker's user. */
   user: string | undefined;
-  /** The container that a job runs in. */
+  /** A container for the worker to run. */
   container: Container | undefined;
-  handler: string | undefined;
   priority: number;
   /**
-   * Resources that a job requires or a worker offers. A job fits a worker that has at least as
-   * much CPU and memory, and all of the job's labels.
+   * The resources that a job needs or a worker offers. A job fits a worker that has at least
+   * the required CPU and memory, and all of the required labels.
    */
   resources: Resources | undefined;
   created: Date;
   due: Date | undefined;
+  /** Unset until the job has finished. */
   ended: Date | undefined;
-  /** Number of the next, current or final attempt, starting at 1. */
+  /**
+   * Number of the upcoming, current or final attempt, starting at 1. It does not increase if a
+   * worker releases the job back to the queue.
+   */
   attempt: number;
   attemptsMax: number;
   lease: string;
@@ -1106,9 +1409,14 @@ export interface Job {
   idempotencyKey: string | undefined;
   key: string | undefined;
   concurrencyKey: string | undefined;
-  /** ID of the task that submitted the job. */
+  /** The task that submitted the job, if any. */
   task: string | undefined;
-  /** ID of the workflow run whose step submitted the job. Retry that run instead of the job. */
+  /**
+   * Whether the caller has permission to cancel or retry the job, regardless of its state.
+   * Always false in a `Lease`.
+   */
+  mayControl: boolean;
+  /** The workflow run whose step submitted the job, if any. Retry the run instead of the job. */
   run: string | undefined;
   /**
    * Most recent progress reported by a heartbeat of any attempt. A string, bytes or any JSON
@@ -1141,56 +1449,87 @@ export interface JobAttempt {
    * attempt number.
    */
   attempt: number;
-  /** Counts the job's claims, starting at 1, and identifies the log. */
+  /**
+   * Counts the job's claims, starting at 1, and identifies the log. It differs from `attempt`
+   * once a worker has released the job or a client has retried it.
+   */
   claim: number;
-  /** State or outcome of a job's attempt. */
+  /**
+   * The state or outcome of an attempt.
+   *
+   * - `released`: The worker returned the job to the queue.
+   * - `expired`: The lease expired.
+   * - `timed_out`: The attempt exceeded the job's `timeout`.
+   */
   state: JobAttemptState;
   workerId: string;
   /**
-   * Lease token: the Raft term and log index, as `<term>.<index>`. It also serves as a fencing
-   * token. Only the client that claimed the job can use it.
+   * The lease token: the Raft term and log index, in the form `term.index` with two decimal
+   * numbers. It is also a fencing token: compared as a pair of numbers, it is larger than the
+   * token of every earlier attempt of the job. It is not a secret, because only the client that
+   * claimed the job can use it.
    */
   token: string;
   started: Date;
+  /** The replicated expiry time of the lease, by the shard's clock. */
   leaseUntil: Date | undefined;
   ended: Date | undefined;
 }
 
-/** Outcome of one occurrence, or of several consecutive ones. */
+/** A task history entry: the outcome of one occurrence, or of several consecutive ones. */
 export interface Occurrence {
   /** Occurrence number, starting at 0. */
   occurrence: number;
-  /** Number of consecutive occurrences that this entry covers, starting with `occurrence`. */
-  count: number;
-  /** How an occurrence ended. */
+  /**
+   * How the occurrence ended.
+   *
+   * - `unknown`: A gap in the history: these occurrences exceeded the history limit or are no
+   * longer retained.
+   * - `succeeded`: An attempt succeeded.
+   * - `failed`: All attempts failed.
+   * - `skipped`: Not delivered, for example because it was missed or the task was paused. See
+   * `reason`.
+   * - `merged`: Merged into the next occurrence.
+   */
   outcome: Outcome;
   due: Date;
-  /** Due time of the last occurrence, if the entry covers several. */
-  lastDue: Date | undefined;
-  /** Offset after `due` at which the occurrence was scheduled to start. */
-  spread: string | undefined;
-  /** When the first attempt was dispatched. */
-  fired: Date | undefined;
-  /** When the last attempt was dispatched. */
+  /** When the last attempt was dispatched. Unset if none was, or if the task was cancelled. */
   dispatched: Date | undefined;
-  /**
-   * Why occurrences were skipped, merged or cancelled. `missed`: they could not start on time.
-   * `overlap`: the previous occurrence was still in flight. `paused`: the task was paused.
-   * `over_cap`: more were waiting than `missedMax` or `bufferMax` allows. `superseded`: a later
-   * occurrence replaced them under `cancel_previous`.
-   */
-  reason: OccurrenceReason | undefined;
   ended: Date;
   attempts: number;
-  /** Why an attempt failed. */
+  /** The reason that an attempt failed. */
   failure: Failure | undefined;
+  /** Number of consecutive occurrences that this entry covers, starting at `occurrence`. */
+  count: number;
+  /**
+   * Why occurrences were skipped, merged or cancelled.
+   *
+   * - `missed`: They could not start within the grace period.
+   * - `overlap`: The previous occurrence was still in flight.
+   * - `paused`: The task was paused.
+   * - `over_cap`: More occurrences were waiting than `missedMax` or `bufferMax` allows.
+   * - `superseded`: A later occurrence replaced this one under `cancel_previous`.
+   */
+  reason: OccurrenceReason | undefined;
+  /**
+   * With a timetable: how long the timetable's `spread` delayed this occurrence. `due` does not
+   * include this delay.
+   */
+  spread: string | undefined;
+  /** When the first attempt was dispatched. Unset if none was, or if the time is unknown. */
+  fired: Date | undefined;
+  /**
+   * Due time of the last occurrence that this entry covers. Unset if it covers only one, or if
+   * the time is unknown.
+   */
+  lastDue: Date | undefined;
 }
 
 /** Result of pausing or resuming a task. */
 export interface Paused {
-  paused: boolean;
   /** Next due time; absent while paused. */
   due: Date | undefined;
+  paused: boolean;
   /** Number of an attempt that may be in flight despite the pause, starting at 1. */
   attemptInFlight: number | undefined;
 }
@@ -1198,59 +1537,65 @@ export interface Paused {
 /** Upcoming due times of a task. For a task without a timetable, only `times` is set. */
 export interface Preview {
   /**
-   * Currently known due times in ascending order, before the `spread` offset is added; empty
-   * while the task is paused.
-   */
-  times: Date[];
-  /**
-   * Details of each time, even while the task is paused. Also lists times that the timetable
-   * excludes, at most as many as the requested number of due times.
+   * Details of each due time and each excluded time, even while the task is paused. There are
+   * at most as many excluded times as the requested number of due times.
    */
   instants: PreviewedTime[];
-  /** Plain-English description of the timetable. */
+  /** Human-readable description of the timetable. */
   explanation: string | undefined;
+  /** The timetable's time zone. */
   zone: string | undefined;
-  /** Version of the time zone data. */
+  /** Version of the time zone data that was used. */
   zonesVersion: string | undefined;
+  /**
+   * The due times in ascending order, before any spread is added. Empty while the task is
+   * paused.
+   */
+  times: Date[];
 }
 
-/** A time that a timetable produces. */
+/** One due time or excluded time in a preview. */
 export interface PreviewedTime {
   due: Date;
-  /** The time in RFC 3339 format, with the offset of the timetable's zone. */
+  /** The time in the timetable's zone, in RFC 3339 format. */
   local: string;
-  /** The time in RFC 3339 format, with the offset of `viewer_zone`. */
+  /** The time in `viewer_zone`, in RFC 3339 format. Unset if no such zone was requested. */
   viewerLocal: string | undefined;
   /** Time zone abbreviation, such as `CEST`. */
   abbreviation: string;
   /**
-   * How daylight saving time affects a due time. `shifted`: the clock change skips the local
-   * time, so the due time moved to the end of the gap. `first`, `second`: the local time occurs
-   * twice, and this is its first or second instance. `offset_changed`: the UTC offset differs
-   * from that of the previous due time.
+   * How a daylight saving change affects this time.
+   *
+   * - `shifted`: The local time was skipped, so the occurrence moved to the end of the gap.
+   * - `first`: The first instance of a repeated local time.
+   * - `second`: The second instance of a repeated local time.
+   * - `offset_changed`: The UTC offset differs from that of the previous time in the preview.
    */
   dst: DstEffect | undefined;
   /**
    * The rule that excludes this time: `cron:`, `schedule:` or `dates:`, followed by the
-   * expression or name. Absent if the time is not excluded.
+   * expression or name. Unset if the time is not excluded.
    */
   excludedBy: string | undefined;
-  /** Offset after `due` at which the occurrence starts. */
+  /** The delay after `due` that the spread adds to this occurrence. */
   spread: string | undefined;
 }
 
 /** A queue with its settings and job counts. */
 export interface Queue {
   name: string;
-  /** Queue settings. Fields omitted from a request are unchanged; responses include all fields. */
+  /**
+   * The settings of a queue. In a request, absent fields are left unchanged. In a response, all
+   * fields are set.
+   */
   settings: QueueSettings;
-  /** Job counts by state. Finished jobs count only while they are retained. */
+  /** The number of jobs in each state. Finished jobs count only while they are retained. */
   counts: QueueCounts;
-  /** When the oldest pending job was created; absent if no job is pending. */
+  /** When the oldest pending job was submitted. Absent if no job is pending. */
   oldest: Date | undefined;
 }
 
-/** Job counts by state. Finished jobs count only while they are retained. */
+/** The number of jobs in each state. Finished jobs count only while they are retained. */
 export interface QueueCounts {
   /** Jobs that are scheduled, queued or retrying. */
   pending: number;
@@ -1260,11 +1605,13 @@ export interface QueueCounts {
   cancelled: number;
 }
 
+/** The result of replaying one dead letter. */
 export interface Replayed {
   id: string;
   /**
-   * ID of the task that delivers the replay; absent in a dry run or if the dead letter no
-   * longer exists.
+   * ID of the task that delivers the occurrence again. Unset in a dry run, or if the dead
+   * letter no longer existed. A one-time task keeps its ID, unless another task now holds its
+   * key. Deliveries always carry the original task ID and occurrence number.
    */
   task: string | undefined;
 }
@@ -1276,24 +1623,27 @@ export interface Rescheduled {
 
 /** The result of retrying a task, job or run. */
 export interface Retried {
-  state: State;
   due: Date;
+  state: State;
 }
 
-/** A workflow run and its current state. */
+/** One execution of a workflow. */
 export interface Run {
   id: string;
   workflow: string;
   version: number;
   /**
-   * State of a workflow run. `scheduled`: not due yet. `queued`: due, but waiting for other
-   * runs with the same `key` or concurrency key. `waiting`: every active step is waiting for a
-   * signal, a step token or an approval.
+   * The lifecycle state of a workflow run.
+   *
+   * - `queued`: Due, and waiting for other runs with the same concurrency key or for the
+   * previous holder of its key.
+   * - `scheduled`: Not due yet.
+   * - `waiting`: Every active step is waiting for a signal, a step token or an approval.
    */
   state: RunState;
-  /** Why the run failed or was cancelled; already set while the `finally` step runs. */
+  /** Why the run failed or was cancelled. Already set while `finally` is running. */
   reason: string | undefined;
-  /** The client whose quota the run uses. */
+  /** The client that started the run, and whose quota it uses. */
   client: string;
   name: string | undefined;
   labels: Record<string, string>;
@@ -1302,23 +1652,29 @@ export interface Run {
   due: Date;
   started: Date | undefined;
   ended: Date | undefined;
-  /** Omitted in lists. */
+  /** The run's input as JSON. Unset in lists. */
   input: any;
-  /** Omitted in lists. */
+  /** The run's output as JSON. Unset in lists. */
   output: any;
   concurrencyKey: string | undefined;
-  /** `request`, `event:NAME`, `task:ID` (a task or a schedule) or `run:ID` (the parent run). */
+  /**
+   * What started the run: `request`, `event:NAME`, `task:ID` (a task or schedule) or `run:ID`
+   * (the parent run).
+   */
   startedBy: string;
-  /** Step counts by state, including child steps. */
+  /** The number of a run's steps in each state, including child steps. */
   steps: StepCounts;
+  /** Whether the caller has permission to cancel the run, regardless of its state. */
+  mayCancel: boolean;
+  /** Whether the caller has permission to signal the run, regardless of its state. */
+  maySignal: boolean;
+  /**
+   * Whether the caller has permission to pause, resume or retry the run, or to cancel a single
+   * step, regardless of the run's state.
+   */
+  mayControl: boolean;
   /** The first 16 steps that are waiting for a signal, a step token or an approval. */
   waitingFor: WaitingStep[];
-  /** Whether the caller has permission to cancel the run, whatever its state. */
-  mayCancel: boolean;
-  /** Whether the caller has permission to send the run a signal. */
-  maySignal: boolean;
-  /** Whether the caller has permission to pause, resume or retry the run, or to cancel one step. */
-  mayControl: boolean;
 }
 
 /**
@@ -1326,22 +1682,24 @@ export interface Run {
  * complete.
  */
 export interface RunCancelled {
-  /**
-   * The run's state, which is `running` until its compensations and `finally` step have
-   * finished.
-   */
+  /** The run's state. It is `running` until the compensations and `finally` have finished. */
   state: RunState;
   /** Whether a step may still be executing or may have been delivered. */
   inFlight: boolean;
-  /** Steps that were not dispatched and never will be. */
+  /** Steps that were not dispatched and never will be. The list may be truncated. */
   notStarted: string[];
-  /** Steps that may be in flight: an attempt may have reached its receiver or worker. */
+  /**
+   * Steps that may be in flight: an attempt may have reached the receiver or worker. The list
+   * may be truncated.
+   */
   possiblyInFlight: string[];
+  /** Length of `notStarted` before truncation. */
   notStartedCount: number;
+  /** Length of `possiblyInFlight` before truncation. */
   possiblyInFlightCount: number;
   /**
-   * True if the cancellation is durable but had not reached every step within five seconds. The
-   * lists and counts are then empty; repeat the request to get them.
+   * The cancellation is durable, but has not reached every step after five seconds. The lists
+   * and counts are empty. Repeat the request to get them.
    */
   inProgress: boolean;
 }
@@ -1349,50 +1707,53 @@ export interface RunCancelled {
 /** Result of creating a run, returned once a quorum of replicas has stored it. */
 export interface RunCreated {
   id: string;
-  /**
-   * State of a workflow run. `scheduled`: not due yet. `queued`: due, but waiting for other
-   * runs with the same `key` or concurrency key. `waiting`: every active step is waiting for a
-   * signal, a step token or an approval.
-   */
+  /** The run's current state. */
   state: RunState;
   due: Date | undefined;
-  /** Nothing was stored, because this run already has the `idempotencyKey` or `key`. */
-  duplicate: boolean;
-  /** The run replaced or follows another one with the same `key`. */
-  replaced: boolean;
   /** The workflow version that the run uses. */
   version: number;
+  /** Nothing was stored, and `id` refers to the run with the idempotency key or the key. */
+  duplicate: boolean;
+  /** The run replaced or follows an existing one with the same key. */
+  replaced: boolean;
 }
 
-/** An event in a run's history. */
+/** One state change or action. */
 export interface RunHistoryEntry {
   at: Date;
-  /** ID of the affected step; absent for events of the run itself. */
+  /** The affected step. Unset if the entry is about the run itself. */
   step: string | undefined;
-  /** The new state, or an action such as `resumed`, `retried` or `signalled`. */
+  /** The new state in lower case, or an action such as `resumed`, `retried` or `signalled`. */
   what: string;
   reason: string | undefined;
-  /** Client that caused the event, if any. */
+  /** The client that performed the action, if any. */
   client: string | undefined;
 }
 
-/** A step or child step of a run. */
+/** A step of a workflow run and its current state. */
 export interface RunStep {
-  /** Step ID. A child step's ID includes its index, such as `resize[3]`. */
+  /** The step's ID. A child step's ID includes its index, such as `resize[3]`. */
   id: string;
+  /** As in `WorkflowNode`. */
   kind: string;
   /** IDs of the steps that this step depends on. */
   after: string[];
   /** For a child step: the step that fanned out. */
   parent: string | undefined;
   /**
-   * State of a step. `pending`: waiting for the steps that it depends on. `ready`: blocked by a
-   * pause or a limit. `waiting`: waiting for a signal, a step token or an approval. `skipped`:
-   * its `if` condition was false. `omitted`: its `when` rule was not met.
+   * The lifecycle state of a step.
+   *
+   * - `pending`: Waiting for the steps that it depends on.
+   * - `ready`: Ready to start, but blocked by a pause or a limit.
+   * - `running`: Executing or sleeping.
+   * - `skipped`: Not executed because its `if` condition was false.
+   * - `omitted`: Not executed because its `when` condition was not met.
+   * - `waiting`: Waiting for a signal, a step token or an approval. `StepCounts` counts it as
+   * running.
    */
   state: StepState;
   /**
-   * Why the step ended as it did, or what it is waiting for. For a pending approval, the
+   * Why the step ended in its state, or what it is waiting for. For a pending approval, the
    * prompt.
    */
   reason: string | undefined;
@@ -1401,17 +1762,23 @@ export interface RunStep {
   attempts: number;
   /** Present only with `outputs=true`. */
   output: any;
-  /** ID of the task that executes the step; `/v1/jobs?task=` lists its jobs. */
+  /**
+   * The internal task that executes the step. To list the step's jobs, filter the jobs by this
+   * task.
+   */
   task: string | undefined;
+  /** The job that the step submitted, if any. */
   job: string | undefined;
+  /** The child run that the step started, if any. */
   childRun: string | undefined;
   /** Number of child steps. */
   children: number;
+  /** This is the workflow's `finally` step. */
   finally: boolean;
-  /** If the step is a compensation: ID of the step that it undoes. */
-  compensates: string | undefined;
   /** Whether the step is a pending approval that the caller may approve or reject. */
   mayDecide: boolean;
+  /** If this step is a compensation: the ID of the step that it undoes. */
+  compensates: string | undefined;
 }
 
 /** A schedule and its current state. It has exactly one of `callback`, `job` and `workflow`. */
@@ -1425,28 +1792,21 @@ export interface Schedule {
   name: string;
   /** ID of the task that stores the schedule. It changes when the schedule is replaced. */
   id: string;
-  /** Owning client. */
+  /** The client that owns the task. */
   client: string;
-  /** State of the current occurrence. */
+  /** For a recurring task, the state of the current occurrence. */
   state: TaskState;
-  /** Version of the task. Also returned in the `ETag` header. */
+  /**
+   * Increases each time a client changes the task. 0 once the task has finished. Over HTTP, it
+   * is also returned in the `ETag` header.
+   */
   version: number;
   labels: Record<string, string>;
   created: Date;
   /** Next due time; absent while paused. */
   due: Date | undefined;
+  /** When the task succeeded, failed or was cancelled. Unset until then. */
   ended: Date | undefined;
-  /** Reason given when the schedule was paused. */
-  pauseNote: string | undefined;
-  /** Number of the next occurrence, starting at 0. */
-  occurrence: number;
-  /** Number of the next or in-flight attempt, starting at 1. */
-  attempt: number;
-  /**
-   * A stored callback, without its secret and header values. It has either `url` or
-   * `destination`.
-   */
-  callback: CallbackDetails | undefined;
   /**
    * The job that a schedule submits at each due time. The fields work as in a new job. The job
    * gets the schedule's labels and retry policy.
@@ -1454,11 +1814,22 @@ export interface Schedule {
   job: JobTemplate | undefined;
   /** The workflow that a schedule runs. */
   workflow: WorkflowTarget | undefined;
+  /**
+   * A stored callback, without its secret and header values. It has either `url` or
+   * `destination`.
+   */
+  callback: CallbackDetails | undefined;
+  /** Number of the current occurrence, starting at 0. */
+  occurrence: number;
+  /** Number of the attempt that is in flight or comes next, starting at 1. */
+  attempt: number;
   /** Retry policy. */
   retry: Retry | undefined;
   deadLetters: string | undefined;
-  /** Why the previous attempt failed; present while an occurrence is being retried. */
+  /** Why the last attempt failed, if the task is being retried or has failed. */
   lastFailure: Failure | undefined;
+  /** The reason given when the task was paused. */
+  pauseNote: string | undefined;
   /** Can be passed on to store or preview a schedule. */
   timetable: Timetable;
 }
@@ -1473,7 +1844,7 @@ export interface ScheduleStored {
   change: ScheduleChange;
 }
 
-/** Step counts by state, including child steps. */
+/** The number of a run's steps in each state, including child steps. */
 export interface StepCounts {
   /** Steps that are `pending` or `ready`. */
   pending: number;
@@ -1489,16 +1860,18 @@ export interface StepCounts {
 /** One version of a workflow. */
 export interface StoredWorkflow {
   name: string;
-  /** Version number, starting at 1; 0 if the definition was only validated. */
+  /** Version number, starting at 1. 0 if the definition was only validated. */
   version: number;
   latestVersion: number;
   description: string;
-  /** Client that stored this version. */
+  /** The client that stored this version. */
   client: string;
   created: Date | undefined;
+  /** Number of steps, including `finally` but excluding child steps. */
   stepCount: number;
-  /** Events that start the workflow. */
+  /** The events that start this workflow. */
   events: string[];
+  /** Absent in lists. */
   definition: any;
   /** The steps in dependency order. Present only when getting or validating a single workflow. */
   graph: WorkflowNode[];
@@ -1513,67 +1886,75 @@ export interface Task {
   /** W3C trace context of the request that created the task or job. */
   traceparent: string | undefined;
   id: string;
-  /** Owning client. */
+  /** The client that owns the task. */
   client: string;
-  /**
-   * State of a task. `scheduled`: not due yet. `queued`: due, but waiting for a limit, a paused
-   * destination or the previous holder of its key. `running`: an attempt is in flight.
-   * `retrying`: waiting for the next attempt after a failure.
-   */
+  /** For a recurring task, the state of the current occurrence. */
   state: TaskState;
   /**
-   * Increases each time a client changes the task. Also returned in the `ETag` header. 0 once
-   * the task has finished.
+   * Increases each time a client changes the task. 0 once the task has finished. Over HTTP, it
+   * is also returned in the `ETag` header.
    */
   version: number;
   name: string | undefined;
-  /** Whether the task is a schedule, whose `name` is unique for its client. */
+  /** The task is a schedule, whose `name` is unique for its client. */
   schedule: boolean;
   labels: Record<string, string>;
   key: string | undefined;
   created: Date;
   /** Next due time; absent while paused. */
   due: Date | undefined;
-  /** When the task succeeded, failed or was cancelled. */
+  /** When the task succeeded, failed or was cancelled. Unset until then. */
   ended: Date | undefined;
   /** Due time of the first occurrence. Equals `due` once the task has finished. */
   firstDue: Date;
   /** Interval of a recurring task. */
   every: string | undefined;
   /**
-   * How to handle occurrences that could not start on time, because of an outage or because the
-   * previous one was still in flight.
+   * How to handle missed occurrences: those that could not start on time because the node was
+   * down or the previous occurrence was still in flight.
+   *
+   * - `once`: Merge them into one occurrence and deliver it immediately.
+   * - `skip`: Skip them.
+   * - `all`: Deliver the latest `missedMax` of them, one at a time.
    */
   missed: Missed | undefined;
-  /** If `missed` is `all`: the maximum number of missed occurrences to run. */
+  /** If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100. */
   missedMax: number | undefined;
   /**
    * How to handle an occurrence that becomes due while the previous one is in flight or being
-   * retried. Default: `buffer_one`, which lets one occurrence wait.
+   * retried. The default lets one occurrence wait.
+   *
+   * - `buffer_one`: Keep one occurrence waiting, and merge any others into it.
+   * - `skip`: Skip the new occurrence.
+   * - `buffer_all`: Keep up to `bufferMax` occurrences waiting, and deliver them one at a time.
+   * - `allow`: Deliver the new occurrence concurrently.
+   * - `cancel_previous`: Cancel the previous occurrence and deliver the new one.
    */
   overlap: Overlap | undefined;
+  /** The task ends after this many occurrences, including missed ones. Default: no limit. */
   count: number | undefined;
+  /** No occurrence is due after this time. Default: no limit. */
   until: Date | undefined;
-  /** Timing rules of a schedule. */
+  /** The timing rules of a schedule, as it was created. */
   timetable: Timetable | undefined;
-  /** Reason given when the task was paused. */
-  pauseNote: string | undefined;
-  /** Number of the next occurrence, starting at 0. */
+  /** Number of the current occurrence, starting at 0. */
   occurrence: number;
-  /** Number of the next or in-flight attempt, starting at 1. */
+  /** Number of the attempt that is in flight or comes next, starting at 1. */
   attempt: number;
   /**
    * A stored callback, without its secret and header values. It has either `url` or
    * `destination`.
    */
   callback: CallbackDetails | undefined;
-  /** The job that the task submits, instead of a payload. */
-  job: JobTemplate | undefined;
   /** Retry policy. */
   retry: Retry | undefined;
   deadLetters: string | undefined;
-  /** Why the last attempt failed. */
+  /** Why the last attempt failed, if the task is being retried or has failed. */
   lastFailure: Failure | undefined;
+  /** The reason given when the task was paused. */
+  pauseNote: string | undefined;
+  /** The job that the task submits, instead of a payload. */
+  job: JobTemplate | undefined;
 }
 
 /** One try to deliver an occurrence. */
@@ -1587,16 +1968,18 @@ export interface TaskAttempt {
    * attempt.
    */
   state: TaskState;
-  /** Absent if unknown. */
+  /** Unset if unknown. */
   started: Date | undefined;
+  /** Unset while the attempt is running. */
   ended: Date | undefined;
+  /** Human-readable error message. */
   error: string | undefined;
+  /** The status code, if an HTTP receiver responded with an error. */
+  httpStatus: number | undefined;
+  /** The first 1,024 bytes of that response's body. Invalid UTF-8 is replaced. */
+  responseBody: string | undefined;
   /** Failure class, such as `refused`, `timeout` or `bad_status`. */
   class: string | undefined;
-  /** Status code, if an HTTP receiver responded with an error. */
-  httpStatus: number | undefined;
-  /** The first 1,024 bytes of that response's body. */
-  responseBody: string | undefined;
 }
 
 /** The task that a trigger made due. */
@@ -1611,6 +1994,7 @@ export interface Triggered {
 
 /** Result of updating a task. */
 export interface Updated {
+  /** The task's new version. */
   version: number;
   /** Next due time; absent while paused. */
   due: Date | undefined;
@@ -1618,27 +2002,31 @@ export interface Updated {
 
 /** A step that is waiting for a client's request. */
 export interface WaitingStep {
-  /** Step ID. */
+  /** The step's ID. */
   step: string;
   /** `signal`, `token` or `approval`. */
   kind: string;
   since: Date;
-  /** Whether the step is an approval that the caller may approve or reject. */
+  /** For an approval: whether the caller may approve or reject it. */
   mayDecide: boolean;
 }
 
-/** A step in a workflow definition. */
+/** A step in the graph of a workflow definition. */
 export interface WorkflowNode {
   id: string;
   /**
-   * `callback`, `queue`, `command`, `container`, `workflow`, `sleep`, `signal`, `token`,
+   * One of `callback`, `queue`, `command`, `container`, `workflow`, `sleep`, `signal`, `token`,
    * `approval` or `children`.
    */
   kind: string;
-  after: string[];
+  /** The step's `when` condition from the definition. */
   when: string;
+  /** The step creates child steps. */
   fansOut: boolean;
+  /** This is the workflow's `finally` step. */
   finally: boolean;
-  /** If the step is a compensation: ID of the step that it undoes. */
+  /** If this step is a compensation: the ID of the step that it undoes. */
   compensates: string | undefined;
+  /** IDs of the steps that this step depends on. */
+  after: string[];
 }

@@ -15,12 +15,12 @@ export function parseCallbackDetails(wire: Wire["CallbackDetails"]): models.Call
   if (wire.url != null) parsed.url = wire.url;
   if (wire.destination != null) parsed.destination = wire.destination;
   if (wire.path != null) parsed.path = wire.path;
-  if (wire.method != null) parsed.method = wire.method;
-  if (wire.header_names != null) parsed.headerNames = wire.header_names;
   if (wire.timeout != null) parsed.timeout = wire.timeout;
   if (wire.acknowledge != null) parsed.acknowledge = wire.acknowledge;
   if (wire.http2 != null) parsed.http2 = wire.http2;
   if (wire.follow_redirects != null) parsed.followRedirects = wire.follow_redirects;
+  if (wire.method != null) parsed.method = wire.method;
+  if (wire.header_names != null) parsed.headerNames = wire.header_names;
   return parsed;
 }
 
@@ -34,21 +34,21 @@ export function parseJobTemplate(wire: Wire["JobTemplate"]): models.JobTemplate 
   const parsed: models.JobTemplate = {};
   if (wire.queue != null) parsed.queue = wire.queue;
   if (wire.name != null) parsed.name = wire.name;
-  if (wire.labels != null) parsed.labels = wire.labels;
-  if (wire.handler != null) parsed.handler = wire.handler;
   if (wire.command != null) parsed.command = wire.command;
+  if (wire.handler != null) parsed.handler = wire.handler;
+  if (wire.payload !== undefined || wire.payload_base64 != null) parsed.payload = binaryOr(wire.payload_base64, wire.payload);
   if (wire.env != null) parsed.env = wire.env;
   if (wire.working_dir != null) parsed.workingDir = wire.working_dir;
   if (wire.user != null) parsed.user = wire.user;
   if (wire.container != null) parsed.container = parseContainer(wire.container);
-  if (wire.payload !== undefined || wire.payload_base64 != null) parsed.payload = binaryOr(wire.payload_base64, wire.payload);
-  if (wire.content_type != null) parsed.contentType = wire.content_type;
-  if (wire.correlation_id != null) parsed.correlationId = wire.correlation_id;
+  if (wire.labels != null) parsed.labels = wire.labels;
   if (wire.priority != null) parsed.priority = wire.priority;
   if (wire.resources != null) parsed.resources = parseResources(wire.resources);
   if (wire.lease != null) parsed.lease = wire.lease;
   if (wire.timeout != null) parsed.timeout = wire.timeout;
   if (wire.concurrency_key != null) parsed.concurrencyKey = wire.concurrency_key;
+  if (wire.content_type != null) parsed.contentType = wire.content_type;
+  if (wire.correlation_id != null) parsed.correlationId = wire.correlation_id;
   return parsed;
 }
 
@@ -93,20 +93,20 @@ export function parseTimetable(wire: Wire["Timetable"]): models.Timetable {
   if (wire.phase != null) parsed.phase = wire.phase;
   if (wire.at != null) parsed.at = wire.at;
   if (wire.zone != null) parsed.zone = wire.zone;
+  if (wire.except_schedules != null) parsed.exceptSchedules = wire.except_schedules;
+  if (wire.except_dates != null) parsed.exceptDates = wire.except_dates;
+  if (wire.dst_gap != null) parsed.dstGap = wire.dst_gap;
+  if (wire.dst_overlap != null) parsed.dstOverlap = wire.dst_overlap;
+  if (wire.spread != null) parsed.spread = wire.spread;
   if (wire.start != null) parsed.start = wire.start;
   if (wire.until != null) parsed.until = wire.until;
   if (wire.count != null) parsed.count = wire.count;
-  if (wire.spread != null) parsed.spread = wire.spread;
-  if (wire.grace != null) parsed.grace = wire.grace;
   if (wire.missed != null) parsed.missed = wire.missed;
   if (wire.missed_max != null) parsed.missedMax = wire.missed_max;
+  if (wire.grace != null) parsed.grace = wire.grace;
   if (wire.overlap != null) parsed.overlap = wire.overlap;
   if (wire.buffer_max != null) parsed.bufferMax = wire.buffer_max;
-  if (wire.dst_gap != null) parsed.dstGap = wire.dst_gap;
-  if (wire.dst_overlap != null) parsed.dstOverlap = wire.dst_overlap;
   if (wire.except_cron != null) parsed.exceptCron = wire.except_cron;
-  if (wire.except_schedules != null) parsed.exceptSchedules = wire.except_schedules;
-  if (wire.except_dates != null) parsed.exceptDates = wire.except_dates;
   return parsed;
 }
 
@@ -128,10 +128,10 @@ export function parseBulkChange(wire: Wire["BulkChange"]): models.BulkChange {
     done: wire.done,
     notFound: wire.not_found,
     tooLate: wire.too_late,
-    rejected: wire.rejected,
     started: parseTime(wire.started),
     updated: parseTime(wire.updated),
     error: wire.error ?? undefined,
+    rejected: wire.rejected,
   };
 }
 
@@ -169,10 +169,10 @@ export function parseDeadLetter(wire: Wire["DeadLetter"]): models.DeadLetter {
     attempts: wire.attempts,
     failure: wire.failure == null ? undefined : parseFailure(wire.failure),
     callback: wire.callback == null ? undefined : parseCallbackDetails(wire.callback),
-    job: wire.job == null ? undefined : parseJobTemplate(wire.job),
     retry: wire.retry == null ? undefined : parseRetry(wire.retry),
     destination: wire.destination ?? undefined,
     copy: wire.copy ?? undefined,
+    job: wire.job == null ? undefined : parseJobTemplate(wire.job),
   };
 }
 
@@ -188,9 +188,9 @@ export function parseDestination(wire: Wire["Destination"]): models.Destination 
     allowedClients: wire.allowed_clients,
     headerNames: wire.header_names,
     secretCount: wire.secret_count,
-    credentialNames: wire.credential_names ?? [],
     paused: wire.paused,
     updated: parseTime(wire.updated),
+    credentialNames: wire.credential_names ?? [],
   };
 }
 
@@ -205,14 +205,14 @@ export function parseEvent(wire: Wire["Event"]): models.Event {
     client: wire.client ?? undefined,
     name: wire.name ?? undefined,
     labels: wire.labels ?? {},
-    occurrence: wire.occurrence ?? undefined,
     attempt: wire.attempt ?? undefined,
     due: wire.due == null ? undefined : parseTime(wire.due),
     failure: wire.failure ?? undefined,
-    correlationId: wire.correlation_id ?? undefined,
     shard: wire.shard ?? undefined,
     aboutNode: wire.about_node ?? undefined,
     worker: wire.worker ?? undefined,
+    correlationId: wire.correlation_id ?? undefined,
+    occurrence: wire.occurrence ?? undefined,
   };
 }
 
@@ -253,15 +253,14 @@ export function parseJob(wire: Wire["Job"]): models.Job {
     client: wire.client,
     state: wire.state,
     cancelling: wire.cancelling,
-    mayControl: wire.may_control,
     name: wire.name ?? undefined,
     labels: wire.labels,
     command: wire.command ?? undefined,
+    handler: wire.handler ?? undefined,
     env: wire.env ?? {},
     workingDir: wire.working_dir ?? undefined,
     user: wire.user ?? undefined,
     container: wire.container == null ? undefined : parseContainer(wire.container),
-    handler: wire.handler ?? undefined,
     priority: wire.priority,
     resources: wire.resources == null ? undefined : parseResources(wire.resources),
     created: parseTime(wire.created),
@@ -275,6 +274,7 @@ export function parseJob(wire: Wire["Job"]): models.Job {
     key: wire.key ?? undefined,
     concurrencyKey: wire.concurrency_key ?? undefined,
     task: wire.task ?? undefined,
+    mayControl: wire.may_control,
     run: wire.run ?? undefined,
     progress: binaryOr(wire.progress_base64, wire.progress),
     lastAttempt: wire.last_attempt == null ? undefined : parseJobAttempt(wire.last_attempt),
@@ -304,35 +304,35 @@ export function parseJobAttempt(wire: Wire["JobAttempt"]): models.JobAttempt {
 export function parseOccurrence(wire: Wire["Occurrence"]): models.Occurrence {
   return {
     occurrence: wire.occurrence,
-    count: wire.count,
     outcome: wire.outcome,
     due: parseTime(wire.due),
-    lastDue: wire.last_due == null ? undefined : parseTime(wire.last_due),
-    spread: wire.spread ?? undefined,
-    fired: wire.fired == null ? undefined : parseTime(wire.fired),
     dispatched: wire.dispatched == null ? undefined : parseTime(wire.dispatched),
-    reason: wire.reason ?? undefined,
     ended: parseTime(wire.ended),
     attempts: wire.attempts,
     failure: wire.failure == null ? undefined : parseFailure(wire.failure),
+    count: wire.count,
+    reason: wire.reason ?? undefined,
+    spread: wire.spread ?? undefined,
+    fired: wire.fired == null ? undefined : parseTime(wire.fired),
+    lastDue: wire.last_due == null ? undefined : parseTime(wire.last_due),
   };
 }
 
 export function parsePaused(wire: Wire["PauseResult"]): models.Paused {
   return {
-    paused: wire.paused,
     due: wire.due == null ? undefined : parseTime(wire.due),
+    paused: wire.paused,
     attemptInFlight: wire.attempt_in_flight ?? undefined,
   };
 }
 
 export function parsePreview(wire: Wire["NextTimes"]): models.Preview {
   return {
-    times: wire.times.map((item) => parseTime(item)),
     instants: wire.instants == null ? [] : wire.instants.map((item) => parsePreviewedTime(item)),
     explanation: wire.explanation ?? undefined,
     zone: wire.zone ?? undefined,
     zonesVersion: wire.zones_version ?? undefined,
+    times: wire.times.map((item) => parseTime(item)),
   };
 }
 
@@ -382,8 +382,8 @@ export function parseRescheduled(wire: Wire["Rescheduled"]): models.Rescheduled 
 
 export function parseRetried(wire: Wire["TaskRetried" | "JobRetried" | "RunRetried"]): models.Retried {
   return {
-    state: wire.state,
     due: parseTime(wire.due),
+    state: wire.state,
   };
 }
 
@@ -407,10 +407,10 @@ export function parseRun(wire: Wire["Run"]): models.Run {
     concurrencyKey: wire.concurrency_key ?? undefined,
     startedBy: wire.started_by,
     steps: parseStepCounts(wire.steps),
-    waitingFor: wire.waiting_for.map((item) => parseWaitingStep(item)),
     mayCancel: wire.may_cancel,
     maySignal: wire.may_signal,
     mayControl: wire.may_control,
+    waitingFor: wire.waiting_for.map((item) => parseWaitingStep(item)),
   };
 }
 
@@ -431,9 +431,9 @@ export function parseRunCreated(wire: Wire["RunCreated"]): models.RunCreated {
     id: wire.id,
     state: wire.state,
     due: wire.due == null ? undefined : parseTime(wire.due),
+    version: wire.version,
     duplicate: wire.duplicate,
     replaced: wire.replaced,
-    version: wire.version,
   };
 }
 
@@ -464,8 +464,8 @@ export function parseRunStep(wire: Wire["Step"]): models.RunStep {
     childRun: wire.child_run ?? undefined,
     children: wire.children,
     finally: wire.finally,
-    compensates: wire.compensates ?? undefined,
     mayDecide: wire.may_decide,
+    compensates: wire.compensates ?? undefined,
   };
 }
 
@@ -484,15 +484,15 @@ export function parseSchedule(wire: Wire["Schedule"]): models.Schedule {
     created: parseTime(wire.created),
     due: wire.due == null ? undefined : parseTime(wire.due),
     ended: wire.ended == null ? undefined : parseTime(wire.ended),
-    pauseNote: wire.pause_note ?? undefined,
-    occurrence: wire.occurrence,
-    attempt: wire.attempt,
-    callback: wire.callback == null ? undefined : parseCallbackDetails(wire.callback),
     job: wire.job == null ? undefined : parseJobTemplate(wire.job),
     workflow: wire.workflow == null ? undefined : parseWorkflowTarget(wire.workflow),
+    callback: wire.callback == null ? undefined : parseCallbackDetails(wire.callback),
+    occurrence: wire.occurrence,
+    attempt: wire.attempt,
     retry: wire.retry == null ? undefined : parseRetry(wire.retry),
     deadLetters: wire.dead_letters ?? undefined,
     lastFailure: wire.last_failure == null ? undefined : parseFailure(wire.last_failure),
+    pauseNote: wire.pause_note ?? undefined,
     timetable: parseTimetable(wire),
   };
 }
@@ -557,14 +557,14 @@ export function parseTask(wire: Wire["Task"]): models.Task {
     count: wire.count ?? undefined,
     until: wire.until == null ? undefined : parseTime(wire.until),
     timetable: wire.timetable == null ? undefined : parseTimetable(wire.timetable),
-    pauseNote: wire.pause_note ?? undefined,
     occurrence: wire.occurrence,
     attempt: wire.attempt,
     callback: wire.callback == null ? undefined : parseCallbackDetails(wire.callback),
-    job: wire.job == null ? undefined : parseJobTemplate(wire.job),
     retry: wire.retry == null ? undefined : parseRetry(wire.retry),
     deadLetters: wire.dead_letters ?? undefined,
     lastFailure: wire.last_failure == null ? undefined : parseFailure(wire.last_failure),
+    pauseNote: wire.pause_note ?? undefined,
+    job: wire.job == null ? undefined : parseJobTemplate(wire.job),
   };
 }
 
@@ -576,9 +576,9 @@ export function parseTaskAttempt(wire: Wire["TaskAttempt"]): models.TaskAttempt 
     started: wire.started == null ? undefined : parseTime(wire.started),
     ended: wire.ended == null ? undefined : parseTime(wire.ended),
     error: wire.error ?? undefined,
-    class: wire.class ?? undefined,
     httpStatus: wire.http_status ?? undefined,
     responseBody: wire.response_body ?? undefined,
+    class: wire.class ?? undefined,
   };
 }
 
@@ -609,10 +609,10 @@ export function parseWorkflowNode(wire: Wire["WorkflowNode"]): models.WorkflowNo
   return {
     id: wire.id,
     kind: wire.kind,
-    after: wire.after,
     when: wire.when,
     fansOut: wire.fans_out,
     finally: wire.finally,
     compensates: wire.compensates ?? undefined,
+    after: wire.after,
   };
 }

@@ -190,6 +190,13 @@ impl From<proto::timetable::Overlap> for OverlapPolicy {
 /// A stored callback, without its secret and header values. It has either `url` or `destination`.
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct CallbackDetails {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub url: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub destination: Option<String>,
+    /// Path that is appended to the destination's URL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
     /// How long to wait for the receiver's response. Default: the node's timeout.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Span>,
@@ -210,27 +217,20 @@ pub struct CallbackDetails {
     /// The names of the additional request headers, in lowercase and sorted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub header_names: Vec<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub url: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub destination: Option<String>,
-    /// Path that is appended to the destination's URL.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub path: Option<String>,
 }
 
 impl CallbackDetails {
     pub(crate) fn copy_from(message: proto::CallbackConfig) -> Self {
         Self {
+            url: Default::default(),
+            destination: Default::default(),
+            path: Default::default(),
             timeout: Span::unless_zero(message.timeout_ms),
             acknowledge: message.acknowledge,
             http2: message.http2,
             follow_redirects: message.follow_redirects,
             method: convert::non_empty(message.method),
             header_names: message.header_names,
-            url: Default::default(),
-            destination: Default::default(),
-            path: Default::default(),
         }
     }
 }

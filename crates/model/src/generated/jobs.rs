@@ -40,9 +40,21 @@ impl QueryParams for JobQuery {
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"handler": "send", "payload": {"order": 7}, "queue": "mail"}))]
 pub struct NewJob {
+    /// Queue name; the queue is created on first use. Default: `default`. In a batch, set the
+    /// batch's `queue` instead.
+    pub queue: Option<String>,
+    /// Name for display and filtering. It need not be unique.
+    pub name: Option<String>,
+    pub command: Option<JobCommand>,
     /// Name of a function registered with the worker. Cannot be combined with `command` or
     /// `container`.
     pub handler: Option<String>,
+    /// Input of the handler, or standard input of the command. Encoded like a task's payload.
+    #[serde(default, deserialize_with = "keep_null")]
+    #[schema(value_type = Option<Value>)]
+    pub payload: Option<Box<RawValue>>,
+    #[schema(content_encoding = "base64")]
+    pub payload_base64: Option<String>,
     /// The complete environment of the command. Nothing is inherited from the worker.
     #[serde(default)]
     pub env: BTreeMap<String, String>,
@@ -51,8 +63,6 @@ pub struct NewJob {
     pub user: Option<String>,
     #[serde(default, deserialize_with = "optional_object")]
     pub container: Option<Container>,
-    /// Name for display and filtering. It need not be unique.
-    pub name: Option<String>,
     /// Key-value pairs for filtering jobs.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
@@ -95,16 +105,6 @@ pub struct NewJob {
     /// `X-Correlation-Id` header, else the job ID.
     pub correlation_id: Option<String>,
     pub on_conflict: Option<OnConflict>,
-    /// Queue name; the queue is created on first use. Default: `default`. In a batch, set the
-    /// batch's `queue` instead.
-    pub queue: Option<String>,
-    pub command: Option<JobCommand>,
-    /// Input of the handler, or standard input of the command. Encoded like a task's payload.
-    #[serde(default, deserialize_with = "keep_null")]
-    #[schema(value_type = Option<Value>)]
-    pub payload: Option<Box<RawValue>>,
-    #[schema(content_encoding = "base64")]
-    pub payload_base64: Option<String>,
 }
 
 impl NewJob {
@@ -148,10 +148,24 @@ impl NewJob {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct JobTemplate {
+    /// Default: `default`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub queue: Option<String>,
+    /// Default: the schedule's name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub command: Option<JobCommand>,
     /// Name of a function registered with the worker. Cannot be combined with `command` or
     /// `container`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub handler: Option<String>,
+    #[serde(default, deserialize_with = "keep_null", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Value>)]
+    pub payload: Option<Box<RawValue>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(content_encoding = "base64")]
+    pub payload_base64: Option<String>,
     /// The complete environment of the command. Nothing is inherited from the worker.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, String>,
@@ -166,9 +180,6 @@ pub struct JobTemplate {
         skip_serializing_if = "Option::is_none"
     )]
     pub container: Option<Container>,
-    /// Default: the schedule's name.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub name: Option<String>,
     /// Key-value pairs for filtering jobs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
@@ -201,17 +212,6 @@ pub struct JobTemplate {
     /// An ID of the client's choice that links the task to related work.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub correlation_id: Option<String>,
-    /// Default: `default`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub queue: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub command: Option<JobCommand>,
-    #[serde(default, deserialize_with = "keep_null", skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Value>)]
-    pub payload: Option<Box<RawValue>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(content_encoding = "base64")]
-    pub payload_base64: Option<String>,
 }
 
 impl JobTemplate {
@@ -220,12 +220,16 @@ impl JobTemplate {
         let command = input.command.unwrap_or_default();
         let headers = message.headers.unwrap_or_default();
         Self {
+            queue: Default::default(),
+            name: convert::non_empty(message.name),
+            command: Default::default(),
             handler: convert::non_empty(input.handler),
+            payload: Default::default(),
+            payload_base64: Default::default(),
             env: command.env.into_iter().collect(),
             working_dir: convert::non_empty(command.working_dir),
             user: convert::non_empty(command.user),
             container: input.container.map(Container::from),
-            name: convert::non_empty(message.name),
             labels: message.labels.into_iter().collect(),
             priority: (message.priority > 0).then_some(message.priority),
             resources: message.resources.map(Resources::from),
@@ -234,10 +238,6 @@ impl JobTemplate {
             concurrency_key: convert::non_empty(message.concurrency_key),
             content_type: convert::non_empty(headers.content_type),
             correlation_id: convert::non_empty(headers.correlation_id),
-            queue: Default::default(),
-            command: Default::default(),
-            payload: Default::default(),
-            payload_base64: Default::default(),
         }
     }
 }
@@ -245,12 +245,16 @@ impl JobTemplate {
 impl From<JobTemplate> for NewJob {
     fn from(value: JobTemplate) -> Self {
         Self {
+            queue: value.queue,
+            name: value.name,
+            command: value.command,
             handler: value.handler,
+            payload: value.payload,
+            payload_base64: value.payload_base64,
             env: value.env,
             working_dir: value.working_dir,
             user: value.user,
             container: value.container,
-            name: value.name,
             labels: value.labels,
             priority: value.priority,
             resources: value.resources,
@@ -259,10 +263,6 @@ impl From<JobTemplate> for NewJob {
             concurrency_key: value.concurrency_key,
             content_type: value.content_type,
             correlation_id: value.correlation_id,
-            queue: value.queue,
-            command: value.command,
-            payload: value.payload,
-            payload_base64: value.payload_base64,
             ..Self::default()
         }
     }
@@ -368,6 +368,8 @@ impl Resources {
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct JobCreated {
     pub id: String,
+    /// The job's current state.
+    pub state: JobState,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<Instant>,
     /// Nothing was stored, because an existing job holds the idempotency key or key. `id` refers to
@@ -375,18 +377,16 @@ pub struct JobCreated {
     pub duplicate: bool,
     /// The job replaced or follows an existing one with the same key.
     pub replaced: bool,
-    /// The job's current state.
-    pub state: JobState,
 }
 
 impl From<proto::JobCreated> for JobCreated {
     fn from(message: proto::JobCreated) -> Self {
         Self {
             id: message.job_id,
+            state: JobState::from_number(message.state).unwrap_or_default(),
             due: Instant::unless_zero(message.due_ms),
             duplicate: message.duplicate,
             replaced: message.replaced,
-            state: JobState::from_number(message.state).unwrap_or_default(),
         }
     }
 }
@@ -401,9 +401,27 @@ pub struct Job {
     /// The client that owns the job.
     pub client: String,
     pub state: JobState,
+    /// The job was cancelled while running, and its worker has not stopped yet.
+    pub cancelling: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
     pub labels: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub command: Option<JobCommand>,
+    /// Name of a function registered with the worker. Cannot be combined with `command` or
+    /// `container`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub handler: String,
+    /// The complete environment of the command. Nothing is inherited from the worker.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub env: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub working_dir: String,
+    /// User name or numeric ID to run the command as. Default: the worker's user.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub user: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub container: Option<Container>,
     pub priority: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resources: Option<Resources>,
@@ -426,22 +444,6 @@ pub struct Job {
     pub key: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub concurrency_key: String,
-    /// Name of a function registered with the worker. Cannot be combined with `command` or
-    /// `container`.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub handler: String,
-    /// The complete environment of the command. Nothing is inherited from the worker.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub env: BTreeMap<String, String>,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub working_dir: String,
-    /// User name or numeric ID to run the command as. Default: the worker's user.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub user: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub container: Option<Container>,
-    /// The job was cancelled while running, and its worker has not stopped yet.
-    pub cancelling: bool,
     /// The task that submitted the job, if any.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub task: String,
@@ -451,8 +453,6 @@ pub struct Job {
     /// The workflow run whose step submitted the job, if any. Retry the run instead of the job.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub run: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub command: Option<JobCommand>,
     /// Most recent progress reported by a heartbeat of any attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Value>)]
@@ -477,8 +477,15 @@ impl Job {
             partition: message.partition,
             client: message.client_id,
             state: JobState::from_number(message.state).unwrap_or_default(),
+            cancelling: message.cancelling,
             name: message.name,
             labels: message.labels.into_iter().collect(),
+            command: Default::default(),
+            handler: input.handler,
+            env: command.env.into_iter().collect(),
+            working_dir: command.working_dir,
+            user: command.user,
+            container: input.container.map(Container::from),
             priority: message.priority,
             resources: message.resources.map(Resources::from),
             created: Instant(message.created_ms),
@@ -491,16 +498,9 @@ impl Job {
             idempotency_key: message.idempotency_key,
             key: message.key,
             concurrency_key: message.concurrency_key,
-            handler: input.handler,
-            env: command.env.into_iter().collect(),
-            working_dir: command.working_dir,
-            user: command.user,
-            container: input.container.map(Container::from),
-            cancelling: message.cancelling,
             task: message.task_id,
             may_control: message.may_control,
             run: message.run_id,
-            command: Default::default(),
             progress: Default::default(),
             progress_base64: Default::default(),
             last_attempt: Default::default(),
@@ -565,12 +565,12 @@ impl From<proto::job::State> for JobState {
 /// One worker's try to execute a job, from the claim until the lease ends.
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct JobAttempt {
-    /// Counts the job's claims, starting at 1, and identifies the log. It differs from `attempt`
-    /// once a worker has released the job or a client has retried it.
-    pub claim: u32,
     /// Attempt number, starting at 1. If the worker releases the job, the next claim has the same
     /// attempt number.
     pub attempt: u32,
+    /// Counts the job's claims, starting at 1, and identifies the log. It differs from `attempt`
+    /// once a worker has released the job or a client has retried it.
+    pub claim: u32,
     pub state: JobAttemptState,
     pub worker_id: String,
     /// The lease token: the Raft term and log index, in the form `term.index` with two decimal
@@ -591,8 +591,8 @@ pub struct JobAttempt {
 impl JobAttempt {
     pub(crate) fn copy_from(message: proto::JobAttempt) -> Self {
         Self {
-            claim: message.claim,
             attempt: message.attempt,
+            claim: message.claim,
             state: JobAttemptState::from_number(message.state).unwrap_or_default(),
             worker_id: message.worker_id,
             token: message.token,

@@ -21,8 +21,11 @@ pub struct SchedulePath {
 /// Rules for a schedule's due times: every time that matches `cron`, `every` or `at` and is not
 /// excluded.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
 pub struct Timetable {
+    /// Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
+    /// with `;`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cron: Option<String>,
     /// Fixed interval between due times.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub every: Option<Span>,
@@ -34,6 +37,11 @@ pub struct Timetable {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 1000)]
     pub at: Vec<Instant>,
+    /// IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron
+    /// expression, or UTC if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(max_length = 64)]
+    pub zone: Option<String>,
     /// Excludes the due times of other schedules of the same client, by name. At most 4. Their due
     /// times are computed without applying their own exclusions or `count`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -44,11 +52,6 @@ pub struct Timetable {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 4)]
     pub except_dates: Vec<String>,
-    /// IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron
-    /// expression, or UTC if there is none.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(max_length = 64)]
-    pub zone: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dst_gap: Option<DstGap>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -84,10 +87,6 @@ pub struct Timetable {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 10000)]
     pub buffer_max: Option<u32>,
-    /// Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
-    /// with `;`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub cron: Option<String>,
     /// Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up
     /// to 16 expressions with `;`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -98,12 +97,13 @@ impl Timetable {
     pub(crate) fn copy_from(message: proto::Timetable) -> Self {
         let every = message.every.unwrap_or_default();
         Self {
+            cron: Default::default(),
             every: Span::unless_zero(every.interval_ms),
             phase: every.phase_ms.map(Span),
             at: message.at_ms.into_iter().map(Instant).collect(),
+            zone: convert::non_empty(message.zone),
             except_schedules: message.except_schedules,
             except_dates: message.except_dates,
-            zone: convert::non_empty(message.zone),
             dst_gap: DstGap::from_number(message.dst_gap),
             dst_overlap: DstOverlap::from_number(message.dst_overlap),
             spread: Span::unless_zero(message.spread_ms),
@@ -115,7 +115,6 @@ impl Timetable {
             grace: Span::unless_zero(message.grace_ms),
             overlap: OverlapPolicy::from_number(message.overlap),
             buffer_max: (message.buffer_max > 0).then_some(message.buffer_max),
-            cron: Default::default(),
             except_cron: Default::default(),
         }
     }
@@ -258,6 +257,9 @@ pub struct NewSchedule {
     pub job: Option<JobTemplate>,
     /// Workflow to run at each due time.
     pub workflow: Option<WorkflowTarget>,
+    /// Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
+    /// with `;`.
+    pub cron: Option<String>,
     /// Fixed interval between due times.
     pub every: Option<Span>,
     /// Offset of the due times from the multiples of `every` since the Unix epoch. By default,
@@ -267,6 +269,10 @@ pub struct NewSchedule {
     #[serde(default)]
     #[schema(max_items = 1000)]
     pub at: Vec<Instant>,
+    /// IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron
+    /// expression, or UTC if there is none.
+    #[schema(max_length = 64)]
+    pub zone: Option<String>,
     /// Excludes the due times of other schedules of the same client, by name. At most 4. Their due
     /// times are computed without applying their own exclusions or `count`.
     #[serde(default)]
@@ -277,10 +283,6 @@ pub struct NewSchedule {
     #[serde(default)]
     #[schema(max_items = 4)]
     pub except_dates: Vec<String>,
-    /// IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron
-    /// expression, or UTC if there is none.
-    #[schema(max_length = 64)]
-    pub zone: Option<String>,
     pub dst_gap: Option<DstGap>,
     pub dst_overlap: Option<DstOverlap>,
     /// Delays each occurrence by a deterministic offset below this value, to spread load. At most
@@ -305,9 +307,6 @@ pub struct NewSchedule {
     /// If `overlap` is `buffer_all`: the maximum number of waiting occurrences. Default: 100.
     #[schema(minimum = 1, maximum = 10000)]
     pub buffer_max: Option<u32>,
-    /// Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
-    /// with `;`.
-    pub cron: Option<String>,
     /// Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up
     /// to 16 expressions with `;`.
     pub except_cron: Option<String>,
@@ -326,12 +325,13 @@ impl NewSchedule {
 
     pub fn take_timetable(&mut self) -> Timetable {
         Timetable {
+            cron: std::mem::take(&mut self.cron),
             every: std::mem::take(&mut self.every),
             phase: std::mem::take(&mut self.phase),
             at: std::mem::take(&mut self.at),
+            zone: std::mem::take(&mut self.zone),
             except_schedules: std::mem::take(&mut self.except_schedules),
             except_dates: std::mem::take(&mut self.except_dates),
-            zone: std::mem::take(&mut self.zone),
             dst_gap: std::mem::take(&mut self.dst_gap),
             dst_overlap: std::mem::take(&mut self.dst_overlap),
             spread: std::mem::take(&mut self.spread),
@@ -343,7 +343,6 @@ impl NewSchedule {
             grace: std::mem::take(&mut self.grace),
             overlap: std::mem::take(&mut self.overlap),
             buffer_max: std::mem::take(&mut self.buffer_max),
-            cron: std::mem::take(&mut self.cron),
             except_cron: std::mem::take(&mut self.except_cron),
         }
     }
@@ -352,26 +351,36 @@ impl NewSchedule {
 /// A schedule and its current state. It has exactly one of `callback`, `job` and `workflow`.
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct Schedule {
+    pub name: String,
     /// ID of the task that stores the schedule. It changes when the schedule is replaced.
     pub id: String,
     /// The client that owns the task.
     pub client: String,
-    /// Next due time; absent while paused.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub due: Option<Instant>,
-    /// Number of the current occurrence, starting at 0.
-    pub occurrence: u64,
-    /// Number of the attempt that is in flight or comes next, starting at 1.
-    pub attempt: u32,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub callback: Option<CallbackDetails>,
     /// For a recurring task, the state of the current occurrence.
     pub state: TaskState,
     /// Increases each time a client changes the task. 0 once the task has finished. Over HTTP, it
     /// is also returned in the `ETag` header.
     pub version: u64,
-    pub name: String,
     pub labels: BTreeMap<String, String>,
+    pub created: Instant,
+    /// Next due time; absent while paused.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub due: Option<Instant>,
+    /// When the task succeeded, failed or was cancelled. Unset until then.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ended: Option<Instant>,
+    #[serde(flatten)]
+    pub timetable: Timetable,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job: Option<JobTemplate>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub workflow: Option<WorkflowTarget>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub callback: Option<CallbackDetails>,
+    /// Number of the current occurrence, starting at 0.
+    pub occurrence: u64,
+    /// Number of the attempt that is in flight or comes next, starting at 1.
+    pub attempt: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry: Option<RetryPolicy>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -382,16 +391,6 @@ pub struct Schedule {
     /// The reason given when the task was paused.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub pause_note: String,
-    pub created: Instant,
-    /// When the task succeeded, failed or was cancelled. Unset until then.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ended: Option<Instant>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub job: Option<JobTemplate>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub workflow: Option<WorkflowTarget>,
-    #[serde(flatten)]
-    pub timetable: Timetable,
     #[serde(flatten)]
     pub payload: Payload,
 }
@@ -399,25 +398,25 @@ pub struct Schedule {
 impl Schedule {
     pub(crate) fn copy_from(message: proto::TaskDetails) -> Self {
         Self {
+            name: message.name,
             id: message.task_id,
             client: message.client_id,
-            due: Instant::unless_zero(message.expiration_ms),
-            occurrence: message.occurrence,
-            attempt: message.attempt,
-            callback: message.callback.map(CallbackDetails::from),
             state: TaskState::from_number(message.state).unwrap_or_default(),
             version: message.version,
-            name: message.name,
             labels: message.labels.into_iter().collect(),
+            created: Instant(message.created_ms),
+            due: Instant::unless_zero(message.expiration_ms),
+            ended: Instant::unless_zero(message.ended_ms),
+            timetable: Default::default(),
+            job: Default::default(),
+            workflow: Default::default(),
+            callback: message.callback.map(CallbackDetails::from),
+            occurrence: message.occurrence,
+            attempt: message.attempt,
             retry: message.retry.map(RetryPolicy::from),
             dead_letters: convert::dlq_destination(message.dlq),
             last_failure: message.last_failure.map(AttemptFailure::from),
             pause_note: message.pause_note,
-            created: Instant(message.created_ms),
-            ended: Instant::unless_zero(message.ended_ms),
-            job: Default::default(),
-            workflow: Default::default(),
-            timetable: Default::default(),
             payload: Default::default(),
         }
     }
@@ -461,6 +460,9 @@ pub struct PreviewRequest {
     pub limit: Option<u32>,
     /// An additional time zone in which to format the times.
     pub viewer_zone: Option<String>,
+    /// Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
+    /// with `;`.
+    pub cron: Option<String>,
     /// Fixed interval between due times.
     pub every: Option<Span>,
     /// Offset of the due times from the multiples of `every` since the Unix epoch. By default,
@@ -470,6 +472,10 @@ pub struct PreviewRequest {
     #[serde(default)]
     #[schema(max_items = 1000)]
     pub at: Vec<Instant>,
+    /// IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron
+    /// expression, or UTC if there is none.
+    #[schema(max_length = 64)]
+    pub zone: Option<String>,
     /// Excludes the due times of other schedules of the same client, by name. At most 4. Their due
     /// times are computed without applying their own exclusions or `count`.
     #[serde(default)]
@@ -480,10 +486,6 @@ pub struct PreviewRequest {
     #[serde(default)]
     #[schema(max_items = 4)]
     pub except_dates: Vec<String>,
-    /// IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron
-    /// expression, or UTC if there is none.
-    #[schema(max_length = 64)]
-    pub zone: Option<String>,
     pub dst_gap: Option<DstGap>,
     pub dst_overlap: Option<DstOverlap>,
     /// Delays each occurrence by a deterministic offset below this value, to spread load. At most
@@ -508,9 +510,6 @@ pub struct PreviewRequest {
     /// If `overlap` is `buffer_all`: the maximum number of waiting occurrences. Default: 100.
     #[schema(minimum = 1, maximum = 10000)]
     pub buffer_max: Option<u32>,
-    /// Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
-    /// with `;`.
-    pub cron: Option<String>,
     /// Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up
     /// to 16 expressions with `;`.
     pub except_cron: Option<String>,
@@ -529,12 +528,13 @@ impl PreviewRequest {
 
     pub fn take_timetable(&mut self) -> Timetable {
         Timetable {
+            cron: std::mem::take(&mut self.cron),
             every: std::mem::take(&mut self.every),
             phase: std::mem::take(&mut self.phase),
             at: std::mem::take(&mut self.at),
+            zone: std::mem::take(&mut self.zone),
             except_schedules: std::mem::take(&mut self.except_schedules),
             except_dates: std::mem::take(&mut self.except_dates),
-            zone: std::mem::take(&mut self.zone),
             dst_gap: std::mem::take(&mut self.dst_gap),
             dst_overlap: std::mem::take(&mut self.dst_overlap),
             spread: std::mem::take(&mut self.spread),
@@ -546,7 +546,6 @@ impl PreviewRequest {
             grace: std::mem::take(&mut self.grace),
             overlap: std::mem::take(&mut self.overlap),
             buffer_max: std::mem::take(&mut self.buffer_max),
-            cron: std::mem::take(&mut self.cron),
             except_cron: std::mem::take(&mut self.except_cron),
         }
     }

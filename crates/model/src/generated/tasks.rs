@@ -27,6 +27,16 @@ pub struct TaskPath {
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"callback": {"secret": "whsec_c2VjcmV0IG9mIHRoZSBzaG9w", "url": "http://127.0.0.1:9000/due"}, "delay": "1s", "payload": {"order": 7}}))]
 pub struct NewTask {
+    /// Payload to deliver. A string is sent as plain text, and any other value as JSON. If
+    /// `content_type` is a JSON type, a string is also sent as JSON.
+    #[serde(default, deserialize_with = "keep_null")]
+    #[schema(value_type = Option<Value>)]
+    pub payload: Option<Box<RawValue>>,
+    /// Base64 alternative to `payload`, for binary data.
+    #[schema(content_encoding = "base64")]
+    pub payload_base64: Option<String>,
+    /// Receiver of the task. Default: the client's callback.
+    pub callback: Option<Callback>,
     /// Time from now until the task is first due. Default: due immediately.
     pub delay: Option<Span>,
     /// Repeat at this interval. The first occurrence is one interval from now unless `delay` or
@@ -46,8 +56,6 @@ pub struct NewTask {
     /// Key-value pairs for filtering tasks.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// Receiver of the task. Default: the client's callback.
-    pub callback: Option<Callback>,
     /// Retry policy. Default: the client's policy, else the server's, which retries a callback for
     /// 24 hours (less for a recurring task).
     pub retry: Option<RetryPolicy>,
@@ -76,14 +84,6 @@ pub struct NewTask {
     #[schema(min_length = 1, max_length = 256)]
     pub key: Option<String>,
     pub on_conflict: Option<OnConflict>,
-    /// Payload to deliver. A string is sent as plain text, and any other value as JSON. If
-    /// `content_type` is a JSON type, a string is also sent as JSON.
-    #[serde(default, deserialize_with = "keep_null")]
-    #[schema(value_type = Option<Value>)]
-    pub payload: Option<Box<RawValue>>,
-    /// Base64 alternative to `payload`, for binary data.
-    #[schema(content_encoding = "base64")]
-    pub payload_base64: Option<String>,
     /// `buffer_one` (the default) or `allow`. The other values require a schedule.
     pub overlap: Option<OverlapPolicy>,
 }
@@ -124,6 +124,9 @@ impl NewTask {
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct TaskCreated {
     pub id: String,
+    /// Absent if the request repeats one whose task is no longer retained.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state: Option<TaskState>,
     /// Absent if the task is paused.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<Instant>,
@@ -132,19 +135,16 @@ pub struct TaskCreated {
     pub duplicate: bool,
     /// The task or schedule replaced or follows an existing one with the same key or name.
     pub replaced: bool,
-    /// Absent if the request repeats one whose task is no longer retained.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub state: Option<TaskState>,
 }
 
 impl From<proto::RegistrationResponse> for TaskCreated {
     fn from(message: proto::RegistrationResponse) -> Self {
         Self {
             id: message.task_id,
+            state: TaskState::from_number(message.state),
             due: Instant::unless_zero(message.scheduled_time_ms),
             duplicate: message.duplicate,
             replaced: message.replaced,
-            state: TaskState::from_number(message.state),
         }
     }
 }
@@ -155,20 +155,6 @@ pub struct Task {
     pub id: String,
     /// The client that owns the task.
     pub client: String,
-    /// Next due time; absent while paused.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub due: Option<Instant>,
-    /// Interval of a recurring task.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub every: Option<Span>,
-    /// Due time of the first occurrence. Equals `due` once the task has finished.
-    pub first_due: Instant,
-    /// Number of the current occurrence, starting at 0.
-    pub occurrence: u64,
-    /// Number of the attempt that is in flight or comes next, starting at 1.
-    pub attempt: u32,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub callback: Option<CallbackDetails>,
     /// For a recurring task, the state of the current occurrence.
     pub state: TaskState,
     /// Increases each time a client changes the task. 0 once the task has finished. Over HTTP, it
@@ -176,16 +162,46 @@ pub struct Task {
     pub version: u64,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
+    /// The task is a schedule, whose `name` is unique for its client.
+    #[serde(skip_serializing_if = "is_false")]
+    pub schedule: bool,
     pub labels: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub key: String,
+    pub created: Instant,
+    /// Next due time; absent while paused.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub due: Option<Instant>,
+    /// When the task succeeded, failed or was cancelled. Unset until then.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ended: Option<Instant>,
+    /// Due time of the first occurrence. Equals `due` once the task has finished.
+    pub first_due: Instant,
+    /// Interval of a recurring task.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub every: Option<Span>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missed: Option<MissedPolicy>,
     /// If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missed_max: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub overlap: Option<OverlapPolicy>,
     /// The task ends after this many occurrences, including missed ones. Default: no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
     /// No occurrence is due after this time. Default: no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub until: Option<Instant>,
+    /// The timing rules of a schedule, as it was created.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timetable: Option<Timetable>,
+    /// Number of the current occurrence, starting at 0.
+    pub occurrence: u64,
+    /// Number of the attempt that is in flight or comes next, starting at 1.
+    pub attempt: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub callback: Option<CallbackDetails>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry: Option<RetryPolicy>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -193,25 +209,9 @@ pub struct Task {
     /// Why the last attempt failed, if the task is being retried or has failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<AttemptFailure>,
-    /// The task is a schedule, whose `name` is unique for its client.
-    #[serde(skip_serializing_if = "is_false")]
-    pub schedule: bool,
-    /// The timing rules of a schedule, as it was created.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub timetable: Option<Timetable>,
     /// The reason given when the task was paused.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub pause_note: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub key: String,
-    pub created: Instant,
-    /// When the task succeeded, failed or was cancelled. Unset until then.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ended: Option<Instant>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub missed: Option<MissedPolicy>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub overlap: Option<OverlapPolicy>,
     /// The job that the task submits, instead of a payload.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job: Option<JobTemplate>,
@@ -225,30 +225,30 @@ impl Task {
         Self {
             id: message.task_id,
             client: message.client_id,
-            due: Instant::unless_zero(message.expiration_ms),
-            every: Span::unless_zero(message.repeat_interval_ms),
-            first_due: Instant(message.first_due_ms),
-            occurrence: message.occurrence,
-            attempt: message.attempt,
-            callback: message.callback.map(CallbackDetails::from),
             state: TaskState::from_number(message.state).unwrap_or_default(),
             version: message.version,
             name: message.name,
+            schedule: message.schedule,
             labels: message.labels.into_iter().collect(),
+            key: message.key,
+            created: Instant(message.created_ms),
+            due: Instant::unless_zero(message.expiration_ms),
+            ended: Instant::unless_zero(message.ended_ms),
+            first_due: Instant(message.first_due_ms),
+            every: Span::unless_zero(message.repeat_interval_ms),
+            missed: Default::default(),
             missed_max: (recurrence.missed_max > 0).then_some(recurrence.missed_max),
+            overlap: Default::default(),
             count: (recurrence.count > 0).then_some(recurrence.count),
             until: Instant::unless_zero(recurrence.until_ms),
+            timetable: message.timetable.map(Timetable::from),
+            occurrence: message.occurrence,
+            attempt: message.attempt,
+            callback: message.callback.map(CallbackDetails::from),
             retry: message.retry.map(RetryPolicy::from),
             dead_letters: convert::dlq_destination(message.dlq),
             last_failure: message.last_failure.map(AttemptFailure::from),
-            schedule: message.schedule,
-            timetable: message.timetable.map(Timetable::from),
             pause_note: message.pause_note,
-            key: message.key,
-            created: Instant(message.created_ms),
-            ended: Instant::unless_zero(message.ended_ms),
-            missed: Default::default(),
-            overlap: Default::default(),
             job: Default::default(),
             payload: Default::default(),
         }
@@ -1199,6 +1199,8 @@ pub struct BulkChange {
     pub id: String,
     /// The client that started the change.
     pub client: String,
+    /// One of `tasks`, `jobs`, `runs`.
+    pub resource: String,
     /// One of `cancel`, `pause`, `resume`, `trigger`, `retry`.
     pub action: String,
     pub dry_run: bool,
@@ -1224,8 +1226,6 @@ pub struct BulkChange {
     pub error: Option<String>,
     /// Number of items not changed because of a quota or a conflict.
     pub rejected: u64,
-    /// One of `tasks`, `jobs`, `runs`.
-    pub resource: String,
 }
 
 impl From<proto::BulkChange> for BulkChange {
@@ -1233,6 +1233,10 @@ impl From<proto::BulkChange> for BulkChange {
         Self {
             id: message.id,
             client: message.client_id,
+            resource: proto::bulk_change::Resource::try_from(message.resource)
+                .unwrap_or_default()
+                .as_str_name()
+                .to_lowercase(),
             action: proto::bulk_change::Action::try_from(message.action)
                 .unwrap_or_default()
                 .as_str_name()
@@ -1250,10 +1254,6 @@ impl From<proto::BulkChange> for BulkChange {
             updated: Instant(message.updated_ms),
             error: convert::non_empty(message.error),
             rejected: message.rejected,
-            resource: proto::bulk_change::Resource::try_from(message.resource)
-                .unwrap_or_default()
-                .as_str_name()
-                .to_lowercase(),
         }
     }
 }
@@ -1276,6 +1276,9 @@ pub struct DeadLetter {
     /// ID of the task that the occurrence belongs to.
     pub task: String,
     pub client: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    pub labels: BTreeMap<String, String>,
     /// Occurrence number, starting at 0.
     pub occurrence: u64,
     pub due: Instant,
@@ -1298,9 +1301,6 @@ pub struct DeadLetter {
     /// up.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub copy: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub name: String,
-    pub labels: BTreeMap<String, String>,
     /// The job that the task submits, instead of a payload.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job: Option<JobTemplate>,
@@ -1314,6 +1314,8 @@ impl DeadLetter {
             id: message.dead_letter_id,
             task: message.task_id,
             client: message.client_id,
+            name: message.name,
+            labels: message.labels.into_iter().collect(),
             occurrence: message.occurrence,
             due: Instant(message.due_ms),
             failed: Instant(message.died_ms),
@@ -1323,8 +1325,6 @@ impl DeadLetter {
             retry: message.retry.map(RetryPolicy::from),
             destination: message.destination,
             copy: message.copy,
-            name: message.name,
-            labels: message.labels.into_iter().collect(),
             job: Default::default(),
             payload: Default::default(),
         }
@@ -1611,10 +1611,10 @@ impl From<proto::ListEventsResponse> for Events {
 /// An event concerning a task, job, workflow run, worker, shard or node.
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct Event {
-    pub event: EventKind,
-    pub at: Instant,
     /// Event ID. Pass it as a cursor to resume a list or stream after this event.
     pub id: String,
+    pub event: EventKind,
+    pub at: Instant,
     /// The node that reported the event.
     pub node: u64,
     /// Normally 1. When a client causes too many events to report individually, the excess of each
@@ -1658,9 +1658,9 @@ pub struct Event {
 impl Event {
     pub(crate) fn copy_from(message: proto::Event) -> Self {
         Self {
+            id: message.token,
             event: EventKind::from_number(message.kind).unwrap_or_default(),
             at: Instant(message.at_ms),
-            id: message.token,
             node: message.node_id,
             count: message.count,
             task: message.task_id,

@@ -309,27 +309,27 @@ impl NewRun {
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct RunCreated {
     pub id: String,
+    /// The run's current state.
+    pub state: RunState,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub due: Option<Instant>,
     /// The workflow version that the run uses.
     pub version: u64,
     /// Nothing was stored, and `id` refers to the run with the idempotency key or the key.
     pub duplicate: bool,
     /// The run replaced or follows an existing one with the same key.
     pub replaced: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub due: Option<Instant>,
-    /// The run's current state.
-    pub state: RunState,
 }
 
 impl From<proto::CreateRunResponse> for RunCreated {
     fn from(message: proto::CreateRunResponse) -> Self {
         Self {
             id: message.run_id,
+            state: RunState::from_number(message.state).unwrap_or_default(),
+            due: Instant::unless_zero(message.due_ms),
             version: message.version,
             duplicate: message.duplicate,
             replaced: message.replaced,
-            due: Instant::unless_zero(message.due_ms),
-            state: RunState::from_number(message.state).unwrap_or_default(),
         }
     }
 }
@@ -346,7 +346,13 @@ pub struct Run {
     pub reason: String,
     /// The client that started the run, and whose quota it uses.
     pub client: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    pub labels: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub key: String,
     pub created: Instant,
+    pub due: Instant,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub started: Option<Instant>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -372,12 +378,6 @@ pub struct Run {
     /// Whether the caller has permission to pause, resume or retry the run, or to cancel a single
     /// step, regardless of the run's state.
     pub may_control: bool,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub name: String,
-    pub labels: BTreeMap<String, String>,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub key: String,
-    pub due: Instant,
     /// The first 16 steps that are waiting for a signal, a step token or an approval.
     pub waiting_for: Vec<WaitingStep>,
 }
@@ -391,7 +391,11 @@ impl Run {
             state: RunState::from_number(message.state).unwrap_or_default(),
             reason: message.reason,
             client: message.client_id,
+            name: message.name,
+            labels: message.labels.into_iter().collect(),
+            key: message.key,
             created: Instant(message.created_ms),
+            due: Instant(message.due_ms),
             started: Instant::unless_zero(message.started_ms),
             ended: Instant::unless_zero(message.ended_ms),
             input: convert::parse_json(message.input),
@@ -402,10 +406,6 @@ impl Run {
             may_cancel: message.may_cancel,
             may_signal: message.may_signal,
             may_control: message.may_control,
-            name: message.name,
-            labels: message.labels.into_iter().collect(),
-            key: message.key,
-            due: Instant(message.due_ms),
             waiting_for: message.waiting_for.into_iter().map(WaitingStep::from).collect(),
         }
     }
@@ -865,6 +865,10 @@ impl RunCancellation {
 /// Result of cancelling a run or a step. The lists may be truncated, but the counts are complete.
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct RunCancelled {
+    /// The run's state. It is `running` until the compensations and `finally` have finished.
+    pub state: RunState,
+    /// Whether a step may still be executing or may have been delivered.
+    pub in_flight: bool,
     /// Steps that were not dispatched and never will be. The list may be truncated.
     pub not_started: Vec<String>,
     /// Steps that may be in flight: an attempt may have reached the receiver or worker. The list
@@ -878,22 +882,18 @@ pub struct RunCancelled {
     /// and counts are empty. Repeat the request to get them.
     #[serde(skip_serializing_if = "is_false")]
     pub in_progress: bool,
-    /// The run's state. It is `running` until the compensations and `finally` have finished.
-    pub state: RunState,
-    /// Whether a step may still be executing or may have been delivered.
-    pub in_flight: bool,
 }
 
 impl From<proto::CancelRunResponse> for RunCancelled {
     fn from(message: proto::CancelRunResponse) -> Self {
         Self {
+            state: RunState::from_number(message.state).unwrap_or_default(),
+            in_flight: message.in_flight,
             not_started: message.not_started,
             possibly_in_flight: message.possibly_in_flight,
             not_started_count: message.not_started_count,
             possibly_in_flight_count: message.possibly_in_flight_count,
             in_progress: message.in_progress,
-            state: RunState::from_number(message.state).unwrap_or_default(),
-            in_flight: message.in_flight,
         }
     }
 }

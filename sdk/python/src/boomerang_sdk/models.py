@@ -114,89 +114,164 @@ Backoff = Literal["fixed", "exponential"]
 """How the delay between attempts grows."""
 
 DstEffect = Literal["shifted", "first", "second", "offset_changed"]
-"""How daylight saving time affects a due time. `shifted`: the clock change skips the local time,
-so the due time moved to the end of the gap. `first`, `second`: the local time occurs twice,
-and this is its first or second instance. `offset_changed`: the UTC offset differs from that
-of the previous due time.
+"""How a daylight saving change affects this time.
+
+- `shifted`: The local time was skipped, so the occurrence moved to the end of the gap.
+- `first`: The first instance of a repeated local time.
+- `second`: The second instance of a repeated local time.
+- `offset_changed`: The UTC offset differs from that of the previous time in the preview.
 """
 
 DstGap = Literal["shift", "skip"]
-"""How to handle a fixed time of day that daylight saving time skips. Default: `shift`, which
-moves it to the end of the gap.
+"""How to handle a fixed local time that a daylight saving change skips. The default is to shift
+it.
+
+- `shift`: Move the occurrence to the end of the gap. Skip it if the gap is longer than three
+hours.
+- `skip`: Skip the occurrence.
 """
 
 DstOverlap = Literal["first", "both"]
-"""How to handle a fixed time of day that daylight saving time repeats. Default: `first`."""
+"""How to handle a fixed local time that a daylight saving change repeats. The default is the
+first instance.
 
-EventKind = Literal["unknown", "created", "changed", "paused", "resumed", "cancelled", "dispatched", "succeeded", "retried", "failed", "missed", "leadership_gained", "leadership_lost", "node_up", "node_down", "worker_up", "worker_dead", "run_started", "run_changed", "run_ended"]
-"""Type of an event."""
+- `first`: The task is due only at the first of the two instances of that local time.
+- `both`: The task is due at both instances.
+"""
+
+EventKind = Literal["unknown", "created", "changed", "paused", "resumed", "cancelled", "dispatched", "succeeded", "retried", "failed", "leadership_gained", "leadership_lost", "missed", "node_up", "node_down", "worker_up", "worker_dead", "run_started", "run_changed", "run_ended"]
+"""The event type.
+
+- `dispatched`: An attempt was dispatched.
+- `succeeded`: An attempt succeeded.
+- `retried`: An attempt failed and will be retried.
+- `failed`: The last attempt failed.
+- `leadership_gained`: The node became the leader of a shard.
+- `leadership_lost`: The node stopped leading a shard.
+- `missed`: Occurrences that could not start on time were skipped or merged.
+- `node_up`: A node became reachable, for the first time or after being down.
+- `node_down`: A node has not responded for three seconds.
+- `worker_up`: A worker registered, or resumed its heartbeats after being declared dead.
+- `worker_dead`: A worker missed three heartbeats.
+- `run_started`: A workflow run started.
+- `run_changed`: A workflow run was paused, resumed, retried or cancelled, or some of its
+steps changed state.
+- `run_ended`: A workflow run finished. `failure` is empty if it succeeded.
+"""
 
 JobAttemptState = Literal["running", "succeeded", "failed", "released", "expired", "timed_out", "cancelled"]
-"""State or outcome of a job's attempt."""
+"""The state or outcome of an attempt.
 
-JobState = Literal["scheduled", "queued", "running", "retrying", "succeeded", "failed", "cancelled"]
-"""State of a job. `scheduled`: not due yet. `queued`: due, and waiting for a worker or for the
-previous holder of its key. `retrying`: waiting for the next attempt after a failure.
+- `released`: The worker returned the job to the queue.
+- `expired`: The lease expired.
+- `timed_out`: The attempt exceeded the job's `timeout`.
+"""
+
+JobState = Literal["queued", "running", "succeeded", "failed", "cancelled", "scheduled", "retrying"]
+"""The lifecycle state of a job.
+
+- `queued`: Due, and waiting for a worker or for the previous holder of its key.
+- `scheduled`: Not due yet, and on its first attempt.
+- `retrying`: Waiting for the next attempt after a failure.
 """
 
 Missed = Literal["once", "skip", "all"]
-"""How to handle occurrences that could not start on time, because of an outage or because the
-previous one was still in flight.
+"""How to handle missed occurrences: those that could not start on time because the node was down
+or the previous occurrence was still in flight.
+
+- `once`: Merge them into one occurrence and deliver it immediately.
+- `skip`: Skip them.
+- `all`: Deliver the latest `missed_max` of them, one at a time.
 """
 
 OccurrenceReason = Literal["missed", "overlap", "paused", "over_cap", "superseded"]
-"""Why occurrences were skipped, merged or cancelled. `missed`: they could not start on time.
-`overlap`: the previous occurrence was still in flight. `paused`: the task was paused.
-`over_cap`: more were waiting than `missed_max` or `buffer_max` allows. `superseded`: a later
-occurrence replaced them under `cancel_previous`.
+"""Why occurrences were skipped, merged or cancelled.
+
+- `missed`: They could not start within the grace period.
+- `overlap`: The previous occurrence was still in flight.
+- `paused`: The task was paused.
+- `over_cap`: More occurrences were waiting than `missed_max` or `buffer_max` allows.
+- `superseded`: A later occurrence replaced this one under `cancel_previous`.
 """
 
 OnConflict = Literal["keep", "replace", "reject"]
-"""What to do if an unfinished item already has the `key`. `keep` (the default) returns that
-item. `replace` replaces its content and due time; if it has already started, it finishes, and
-a new item follows it. `reject` fails with `conflict`.
+"""What a create request does if an unfinished item already has its key. The default is to keep
+that item.
+
+- `keep`: Returns the existing item and stores nothing.
+- `replace`: Replaces the item's content and due time, and keeps its ID. If the item has
+already started, it finishes, and a new item with a new ID follows it.
+- `reject`: Fails with `conflict`.
 """
 
 Outcome = Literal["unknown", "succeeded", "failed", "cancelled", "skipped", "merged"]
-"""How an occurrence ended."""
+"""How the occurrence ended.
+
+- `unknown`: A gap in the history: these occurrences exceeded the history limit or are no
+longer retained.
+- `succeeded`: An attempt succeeded.
+- `failed`: All attempts failed.
+- `skipped`: Not delivered, for example because it was missed or the task was paused. See
+`reason`.
+- `merged`: Merged into the next occurrence.
+"""
 
 Overlap = Literal["buffer_one", "skip", "buffer_all", "allow", "cancel_previous"]
 """How to handle an occurrence that becomes due while the previous one is in flight or being
-retried. Default: `buffer_one`, which lets one occurrence wait.
+retried. The default lets one occurrence wait.
+
+- `buffer_one`: Keep one occurrence waiting, and merge any others into it.
+- `skip`: Skip the new occurrence.
+- `buffer_all`: Keep up to `buffer_max` occurrences waiting, and deliver them one at a time.
+- `allow`: Deliver the new occurrence concurrently.
+- `cancel_previous`: Cancel the previous occurrence and deliver the new one.
 """
 
 PullPolicy = Literal["if_missing", "always", "never"]
 """When to pull the image."""
 
-RunState = Literal["scheduled", "queued", "running", "waiting", "paused", "succeeded", "failed", "cancelled"]
-"""State of a workflow run. `scheduled`: not due yet. `queued`: due, but waiting for other runs
-with the same `key` or concurrency key. `waiting`: every active step is waiting for a signal,
-a step token or an approval.
+RunState = Literal["queued", "running", "paused", "succeeded", "failed", "cancelled", "scheduled", "waiting"]
+"""The lifecycle state of a workflow run.
+
+- `queued`: Due, and waiting for other runs with the same concurrency key or for the previous
+holder of its key.
+- `scheduled`: Not due yet.
+- `waiting`: Every active step is waiting for a signal, a step token or an approval.
 """
 
 ScheduleChange = Literal["created", "replaced", "unchanged"]
 """Effect of the request on the schedule."""
 
-State = Literal["scheduled", "queued", "running", "retrying", "paused", "succeeded", "failed", "cancelled", "waiting"]
+State = Literal["scheduled", "retrying", "running", "paused", "queued", "succeeded", "failed", "cancelled", "waiting"]
 """The state of a task, job or run."""
 
-StepState = Literal["pending", "ready", "running", "waiting", "succeeded", "failed", "skipped", "omitted", "cancelled"]
-"""State of a step. `pending`: waiting for the steps that it depends on. `ready`: blocked by a
-pause or a limit. `waiting`: waiting for a signal, a step token or an approval. `skipped`: its
-`if` condition was false. `omitted`: its `when` rule was not met.
+StepState = Literal["pending", "ready", "running", "succeeded", "failed", "skipped", "omitted", "cancelled", "waiting"]
+"""The lifecycle state of a step.
+
+- `pending`: Waiting for the steps that it depends on.
+- `ready`: Ready to start, but blocked by a pause or a limit.
+- `running`: Executing or sleeping.
+- `skipped`: Not executed because its `if` condition was false.
+- `omitted`: Not executed because its `when` condition was not met.
+- `waiting`: Waiting for a signal, a step token or an approval. `StepCounts` counts it as
+running.
 """
 
-TaskState = Literal["scheduled", "queued", "running", "retrying", "paused", "succeeded", "failed", "cancelled"]
-"""State of a task. `scheduled`: not due yet. `queued`: due, but waiting for a limit, a paused
-destination or the previous holder of its key. `running`: an attempt is in flight. `retrying`:
-waiting for the next attempt after a failure.
+TaskState = Literal["scheduled", "retrying", "running", "paused", "queued", "succeeded", "failed", "cancelled"]
+"""The state of a task. For a recurring task that has not ended, the state of its current
+occurrence.
+
+- `scheduled`: Not due yet.
+- `retrying`: Waiting for the next attempt after a failure.
+- `running`: An attempt is in flight.
+- `queued`: Due, but the first attempt has not started: it waits for a limit, a paused
+destination or the previous holder of its key.
 """
 
 
 class BrokerCredentials(TypedDict, total=False):
-    """How to authenticate to a broker: with `username` and `password`, `token` or `nkey`. Never
-    returned. If omitted, the stored credentials are kept, which is rejected if the scheme or
-    the servers of `url` change. `{}` removes them.
+    """How to authenticate to a broker: with `username` and `password`, `token`, `nkey`, or
+    nothing.
     """
 
     username: Optional[str]
@@ -210,9 +285,7 @@ class BrokerCredentials(TypedDict, total=False):
 
 
 class BrokerTls(TypedDict, total=False):
-    """PEM texts for the TLS connections to a broker. Never returned, and kept like
-    `credentials`.
-    """
+    """PEM texts for the TLS connections to a broker."""
 
     ca: Optional[str]
     """Root certificates that replace the system's."""
@@ -262,14 +335,22 @@ class CallbackDetails(TypedDict, total=False):
     destination: str
     path: str
     """Path that is appended to the destination's URL."""
-    method: str
-    """Absent for the default."""
-    header_names: Sequence[str]
-    """Names of the additional request headers, in lowercase and sorted."""
     timeout: Duration
+    """How long to wait for the receiver's response. Default: the node's timeout."""
     acknowledge: bool
+    """UDP only: waits for a response datagram. If false, an attempt succeeds as soon as it is
+    sent.
+    """
     http2: bool
+    """HTTP only: uses HTTP/2 with prior knowledge on connections without TLS. With TLS, the
+    version is negotiated.
+    """
     follow_redirects: bool
+    """HTTP only: follows redirects. If false, a redirect fails the attempt."""
+    method: str
+    """HTTP only: `POST`, `PUT`, `PATCH`, `DELETE` or `GET`. Unset means `POST`."""
+    header_names: Sequence[str]
+    """The names of the additional request headers, in lowercase and sorted."""
 
 
 class _ContainerRequired(TypedDict):
@@ -277,7 +358,7 @@ class _ContainerRequired(TypedDict):
 
 
 class Container(_ContainerRequired, total=False):
-    """The container that a job runs in."""
+    """A container for the worker to run."""
 
     pull: PullPolicy
     """When to pull the image."""
@@ -288,38 +369,47 @@ class CreateOptions(TypedDict, total=False):
 
     delay: Optional[Duration]
     due: Optional[Instant]
-    name: Optional[str]
-    labels: Optional[Mapping[str, str]]
     idempotency_key: Optional[str]
     """Repeating a request with the same idempotency key returns the original item. Default: a
     new random key for each call. Set your own to deduplicate across calls and processes.
     """
+    name: Optional[str]
+    labels: Optional[Mapping[str, str]]
     key: Optional[str]
     on_conflict: Optional[OnConflict]
-    """What to do if an unfinished item already has the `key`. `keep` (the default) returns that
-    item. `replace` replaces its content and due time; if it has already started, it finishes,
-    and a new item follows it. `reject` fails with `conflict`.
+    """What a create request does if an unfinished item already has its key. The default is to
+    keep that item.
+
+    - `keep`: Returns the existing item and stores nothing.
+    - `replace`: Replaces the item's content and due time, and keeps its ID. If the item has
+    already started, it finishes, and a new item with a new ID follows it.
+    - `reject`: Fails with `conflict`.
     """
 
 
 DeadLetterFilter = TypedDict(
     "DeadLetterFilter",
     {
-        # Filter by client name, or by client number such as `#17`.
+        # Matches dead letters of this client, given by name or by a number such as `#17`. Selecting
+        # another client's dead letters requires a role that covers the whole namespace.
         "client": str,
-        # Filter by task ID.
-        "task": str,
+        # Matches dead letters created at or after this time.
         "failed_after": Instant,
+        # Matches dead letters created before this time.
         "failed_before": Instant,
+        # Matches dead letters of this task.
+        "task": str,
         # Filter by the failure class of the last attempt, such as `refused` or `timeout`.
         "class": str,
-        # Filter by exact task name.
-        "name": str,
-        # Filter by the start of the task name.
+        # Matches dead letters whose task name starts with this text.
         "name_prefix": str,
-        # Filter by exact callback URL, as reported in a dead letter group.
+        # Matches dead letters with exactly this callback URL, as returned in
+        # `DeadLetterGroup.callback`.
         "callback": str,
-        # Filter by the `error` of a dead letter group. Numbers and IDs in it match any others.
+        # Matches dead letters whose task has exactly this name.
+        "name": str,
+        # Matches dead letters with this error text, ignoring the IDs and numbers in it, as
+        # `DeadLetterGroup` does.
         "error": str,
     },
     total=False,
@@ -343,35 +433,34 @@ class DestinationSettings(_DestinationSettingsRequired, total=False):
     method: Optional[str]
     """HTTP only: the method for callbacks that set none. Default: `POST`."""
     timeout: Optional[Duration]
-    """The timeout for callbacks that set none."""
-    secrets: Optional[Sequence[str]]
-    """Standard Webhooks secrets. Each delivery carries one signature per secret, which allows
-    rotation. Never returned. If omitted, the stored secrets are kept, which is rejected if
-    the origin of `url` changes.
-    """
-    headers: Optional[Mapping[str, str]]
-    """Additional headers of an HTTP request or a broker's message. Their values are never
-    returned. If omitted, they are kept like `secrets`.
-    """
-    credentials: Optional[BrokerCredentials]
-    """How to authenticate to a broker: with `username` and `password`, `token` or `nkey`. Never
-    returned. If omitted, the stored credentials are kept, which is rejected if the scheme or
-    the servers of `url` change. `{}` removes them.
-    """
-    tls: Optional[BrokerTls]
-    """PEM texts for the TLS connections to a broker. Never returned, and kept like
-    `credentials`.
-    """
+    """The timeout for callbacks that set none. Default: the node's timeout."""
     rate_limit: Optional[int]
-    """Maximum number of attempts per `rate_period`. Default: 0, which means no limit."""
+    """Maximum number of attempts per `rate_period`, evenly spaced. 0, the default, means no
+    limit.
+    """
     rate_period: Optional[Duration]
-    """Period for `rate_limit`. Default: 1s."""
+    """The period for `rate_limit`. Default: one second."""
     concurrency: Optional[int]
-    """Maximum number of attempts in flight. Default: 0, which means no limit."""
+    """Maximum number of attempts in flight. 0, the default, means no limit."""
     allowed_clients: Optional[Sequence[str]]
     """The clients that may use the destination, or `*` for all clients of the namespace. A
     client that may change destinations can always use them.
     """
+    secrets: Optional[Sequence[str]]
+    """Standard Webhooks secrets. Each delivery carries one signature per secret, which allows
+    rotation. Never returned. If absent, the stored secrets are kept. That is rejected if the
+    URL's origin changes.
+    """
+    headers: Optional[Mapping[str, str]]
+    """Additional headers of an HTTP request or a broker's message. Their values are never
+    returned. If absent, they are kept like `secrets`.
+    """
+    credentials: Optional[BrokerCredentials]
+    """Never returned. If absent, the stored credentials are kept. That is rejected if the URL's
+    scheme or servers change. Empty credentials (`{}`) remove the stored ones.
+    """
+    tls: Optional[BrokerTls]
+    """Never returned. If absent, the stored settings are kept, like `credentials`."""
 
 
 class EventFilter(TypedDict, total=False):
@@ -380,41 +469,49 @@ class EventFilter(TypedDict, total=False):
     event: Union[EventKind, Sequence[EventKind]]
     """Filter by event type; repeatable."""
     client: str
-    """Filter by client name, or by client number such as `#17`."""
+    """Matches events of this client, given by name or by a number such as `#17`."""
     task: str
-    """Filter by task ID, or by `@` followed by a schedule name."""
+    """Matches events of this task. `@` followed by a name refers to a schedule."""
     label: Union[str, Sequence[str]]
-    """Filter by task label: `key=value`, or `key=prefix*`. Repeat to require several labels."""
+    """Matches events of tasks that have all of these labels. Each is `key=value` for an exact
+    match, or `key=prefix*` for a prefix match.
+    """
 
 
 class JobFilter(TypedDict, total=False):
     """Selects the items that match all given fields."""
 
-    state: JobState
-    """State of a job. `scheduled`: not due yet. `queued`: due, and waiting for a worker or for
-    the previous holder of its key. `retrying`: waiting for the next attempt after a failure.
-    """
-    finished: bool
-    """`true` selects items that have succeeded, failed or been cancelled, and `false` the
-    others. Ignored if `state` is set.
-    """
-    name: str
-    """Filter by exact name."""
-    name_prefix: str
-    """Filter by the start of the name."""
-    label: Union[str, Sequence[str]]
-    """Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels."""
-    key: str
-    """Filter by application key."""
-    client: str
-    """Filter by client name, or by client number such as `#17`."""
     queue: str
+    state: JobState
+    """The lifecycle state of a job.
+
+    - `queued`: Due, and waiting for a worker or for the previous holder of its key.
+    - `scheduled`: Not due yet, and on its first attempt.
+    - `retrying`: Waiting for the next attempt after a failure.
+    """
+    client: str
+    """Matches jobs of this client, given by name or by a number such as `#17`."""
+    name: str
+    """Matches jobs with exactly this name."""
+    label: Union[str, Sequence[str]]
+    """Matches jobs that have all of these labels. Each is `key=value` for an exact match, or
+    `key=prefix*` for a prefix match.
+    """
     worker_id: str
-    """Filter by the worker of the last attempt."""
+    """Matches the worker of the job's latest attempt."""
     idempotency_key: str
+    """Looked up directly, so the cost does not depend on the number of jobs."""
     correlation_id: str
     task: str
-    """Filter by the ID of the task that submitted the job."""
+    """Matches jobs submitted by this task."""
+    name_prefix: str
+    """Matches jobs whose name starts with this text."""
+    key: str
+    """Matches jobs with this key. Uses an index."""
+    finished: bool
+    """True matches only jobs that have succeeded, failed or been cancelled, and false only the
+    others. Ignored if `state` is set.
+    """
 
 
 class JobTemplate(TypedDict, total=False):
@@ -426,43 +523,44 @@ class JobTemplate(TypedDict, total=False):
     """Default: `default`."""
     name: str
     """Default: the schedule's name."""
-    labels: Mapping[str, str]
-    handler: str
-    """Name of a handler function on the worker. Cannot be combined with `command` or
-    `container`.
-    """
     command: Union[str, Sequence[str]]
     """A command for `sh -c`, or an array of a program and its arguments."""
-    env: Mapping[str, str]
-    """Complete environment of the command; nothing is inherited from the worker."""
-    working_dir: str
-    user: str
-    """Name or ID of the user to run the command as. Default: the worker's user."""
-    container: Container
-    """The container that a job runs in."""
+    handler: str
+    """Name of a function registered with the worker. Cannot be combined with `command` or
+    `container`.
+    """
     payload: Any
     """Input of the handler, or standard input of the command. Encoded like a task's payload. A
     string, bytes or any JSON value.
     """
-    content_type: str
-    correlation_id: str
-    """ID passed to the worker and included in the job's log and result. Default: the
-    `X-Correlation-Id` header, else the job ID.
-    """
+    env: Mapping[str, str]
+    """The complete environment of the command. Nothing is inherited from the worker."""
+    working_dir: str
+    user: str
+    """User name or numeric ID to run the command as. Default: the worker's user."""
+    container: Container
+    """A container for the worker to run."""
+    labels: Mapping[str, str]
+    """Key-value pairs for filtering jobs."""
     priority: int
     """From 0 to the queue's `priorities` minus 1. Higher priorities run first."""
     resources: Resources
-    """Resources that a job requires or a worker offers. A job fits a worker that has at least as
-    much CPU and memory, and all of the job's labels.
-    """
+    """The resources that a worker must have free to run the job."""
     lease: Duration
-    """How long a claim or heartbeat reserves the job. Default: the queue's `lease`."""
-    timeout: Duration
-    """Maximum duration of one attempt."""
-    concurrency_key: str
-    """Jobs with different concurrency keys are served round-robin. The queue's
-    `concurrency_per_key` limits the running jobs per key.
+    """How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the
+    queue's `lease`.
     """
+    timeout: Duration
+    """Time limit for one attempt, at most one year. Default: no limit."""
+    concurrency_key: str
+    """Groups jobs for fair queueing: different keys are served round-robin. The queue's
+    `concurrency_per_key` limits how many jobs with the same key run at once. The key may be
+    at most 256 bytes long.
+    """
+    content_type: str
+    """Media type of the payload, such as `application/json`."""
+    correlation_id: str
+    """An ID of the client's choice that links the task to related work."""
 
 
 class NewJob(TypedDict, total=False):
@@ -471,62 +569,73 @@ class NewJob(TypedDict, total=False):
     queue: Optional[str]
     """Queue name; the queue is created on first use. Default: `default`."""
     name: Optional[str]
-    """Name for display and filtering; need not be unique."""
-    labels: Optional[Mapping[str, str]]
+    """Name for display and filtering. It need not be unique."""
     command: Optional[Union[str, Sequence[str]]]
     """A command for `sh -c`, or an array of a program and its arguments."""
-    env: Optional[Mapping[str, str]]
-    """Complete environment of the command; nothing is inherited from the worker."""
-    working_dir: Optional[str]
-    user: Optional[str]
-    """Name or ID of the user to run the command as. Default: the worker's user."""
-    container: Optional[Container]
-    """The container that a job runs in."""
     handler: Optional[str]
-    """Name of a handler function on the worker. Cannot be combined with `command` or
+    """Name of a function registered with the worker. Cannot be combined with `command` or
     `container`.
     """
     payload: Any
     """Input of the handler, or standard input of the command. Encoded like a task's payload. A
     string, bytes or any JSON value.
     """
-    content_type: Optional[str]
-    correlation_id: Optional[str]
-    """ID passed to the worker and included in the job's log and result. Default: the
-    `X-Correlation-Id` header, else the job ID.
-    """
+    env: Optional[Mapping[str, str]]
+    """The complete environment of the command. Nothing is inherited from the worker."""
+    working_dir: Optional[str]
+    user: Optional[str]
+    """User name or numeric ID to run the command as. Default: the worker's user."""
+    container: Optional[Container]
+    """A container for the worker to run."""
+    labels: Optional[Mapping[str, str]]
+    """Key-value pairs for filtering jobs."""
     delay: Optional[Duration]
-    """Delay from now until the due time. Default: due immediately."""
+    """Time from now until the job is due. Set at most one of `delay` and `due`. With neither,
+    the job is due immediately.
+    """
     due: Optional[Instant]
-    """Absolute due time; alternative to `delay`."""
+    """Absolute due time."""
     priority: Optional[int]
     """From 0 to the queue's `priorities` minus 1. Higher priorities run first."""
     resources: Optional[Resources]
-    """Resources that a job requires or a worker offers. A job fits a worker that has at least as
-    much CPU and memory, and all of the job's labels.
-    """
+    """The resources that a worker must have free to run the job."""
     retry: Optional[Retry]
     """Default: the queue's retry policy."""
     lease: Optional[Duration]
-    """How long a claim or heartbeat reserves the job. Default: the queue's `lease`."""
+    """How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the
+    queue's `lease`.
+    """
     timeout: Optional[Duration]
-    """Maximum duration of one attempt."""
+    """Time limit for one attempt, at most one year. Default: no limit."""
     idempotency_key: Optional[str]
     """Repeating a request with the same idempotency key returns the original item. Default: a
     new random key for each call. Set your own to deduplicate across calls and processes.
     """
     key: Optional[str]
-    """Your own name for the job, such as `order-17`. At most one unfinished job of the client in
-    the queue has the key. Paths accept `key:KEY` in place of an ID.
-    """
-    on_conflict: Optional[OnConflict]
-    """What to do if an unfinished item already has the `key`. `keep` (the default) returns that
-    item. `replace` replaces its content and due time; if it has already started, it finishes,
-    and a new item follows it. `reject` fails with `conflict`.
+    """The application's own name for the job, such as `order-17`, at most 256 bytes. At most one
+    unfinished job of the client in the queue holds the key. In a queue with several
+    partitions, a job that also has a `concurrency_key` must use the same value for both. HTTP
+    paths accept `key:KEY` in place of an ID.
     """
     concurrency_key: Optional[str]
-    """Jobs with different concurrency keys are served round-robin. The queue's
-    `concurrency_per_key` limits the running jobs per key.
+    """Groups jobs for fair queueing: different keys are served round-robin. The queue's
+    `concurrency_per_key` limits how many jobs with the same key run at once. The key may be
+    at most 256 bytes long.
+    """
+    content_type: Optional[str]
+    """Media type of the payload, such as `application/json`."""
+    correlation_id: Optional[str]
+    """ID passed to the worker and included in the job's log and result. Default: the
+    `X-Correlation-Id` header, else the job ID.
+    """
+    on_conflict: Optional[OnConflict]
+    """What a create request does if an unfinished item already has its key. The default is to
+    keep that item.
+
+    - `keep`: Returns the existing item and stores nothing.
+    - `replace`: Replaces the item's content and due time, and keeps its ID. If the item has
+    already started, it finishes, and a new item with a new ID follows it.
+    - `reject`: Fails with `conflict`.
     """
 
 
@@ -538,30 +647,38 @@ class _NewRunRequired(TypedDict):
 class NewRun(_NewRunRequired, total=False):
     """A run to create."""
 
-    input: Any
-    """Run input, up to 64 KiB. Default: `{}`."""
     version: Optional[int]
     """Workflow version. Omit it or pass 0 for the latest."""
-    name: Optional[str]
-    """Name for display and filtering; need not be unique."""
-    labels: Optional[Mapping[str, str]]
-    """Key-value pairs for filtering."""
-    delay: Optional[Duration]
-    """Delay from now until the due time. Default: due immediately."""
-    due: Optional[Instant]
-    """Absolute due time; alternative to `delay`."""
+    input: Any
+    """Run input, up to 64 KiB. Default: `{}`."""
     idempotency_key: Optional[str]
     """Repeating a request with the same idempotency key returns the original item. Default: a
     new random key for each call. Set your own to deduplicate across calls and processes.
     """
+    name: Optional[str]
+    """Name of the run, for display and filtering. It need not be unique."""
+    labels: Optional[Mapping[str, str]]
+    """Key-value pairs for filtering runs."""
+    delay: Optional[Duration]
+    """Time from now until the run is due. Set at most one of `delay` and `due`. With neither,
+    the run is due immediately.
+    """
+    due: Optional[Instant]
+    """Absolute due time."""
     key: Optional[str]
-    """Your own name for the run, such as `order-17`. At most one unfinished run of the client
-    and the workflow has the key. Paths accept `key:KEY` in place of an ID.
+    """The application's own name for the run, such as `order-17`, at most 256 bytes. At most one
+    unfinished run of the client and the workflow holds the key. If the run has a concurrency
+    key, this key must equal it, or start with it in braces: `{customer-5}order-17`. HTTP
+    paths accept `key:KEY` in place of an ID.
     """
     on_conflict: Optional[OnConflict]
-    """What to do if an unfinished item already has the `key`. `keep` (the default) returns that
-    item. `replace` replaces its content and due time; if it has already started, it finishes,
-    and a new item follows it. `reject` fails with `conflict`.
+    """What a create request does if an unfinished item already has its key. The default is to
+    keep that item.
+
+    - `keep`: Returns the existing item and stores nothing.
+    - `replace`: Replaces the item's content and due time, and keeps its ID. If the item has
+    already started, it finishes, and a new item with a new ID follows it.
+    - `reject`: Fails with `conflict`.
     """
 
 
@@ -570,8 +687,14 @@ class NewSchedule(TypedDict, total=False):
     at least one of `cron`, `every` and `at`.
     """
 
+    labels: Optional[Mapping[str, str]]
+    """Key-value pairs for filtering tasks."""
     callback: Optional[Union[str, Callback]]
     """Receiver to call at each due time."""
+    retry: Optional[Retry]
+    """Retry policy of each occurrence. The default depends on the kind of target."""
+    dead_letters: Optional[str]
+    """URL that receives a copy of the dead letter if all attempts of an occurrence fail."""
     payload: Any
     """With `callback`: the payload to deliver, encoded like a task's payload. A string, bytes or
     any JSON value.
@@ -584,12 +707,6 @@ class NewSchedule(TypedDict, total=False):
     """Job to submit at each due time."""
     workflow: Optional[WorkflowTarget]
     """Workflow to run at each due time."""
-    labels: Optional[Mapping[str, str]]
-    """Key-value pairs for filtering."""
-    retry: Optional[Retry]
-    """Retry policy of each occurrence. The default depends on the kind of target."""
-    dead_letters: Optional[str]
-    """URL that receives a copy of the dead letter if all attempts of an occurrence fail."""
     cron: Optional[str]
     """Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
     with `;`.
@@ -601,45 +718,69 @@ class NewSchedule(TypedDict, total=False):
     intervals count from `start`, or else from the creation of the schedule.
     """
     at: Optional[Sequence[Instant]]
-    """Explicit due times."""
+    """Explicit due times, at most 1,000."""
     zone: Optional[str]
-    """Time zone, such as `Europe/Berlin`. Default: `CRON_TZ=` in `cron`, else UTC."""
-    start: Optional[Instant]
-    """Earliest due time."""
-    until: Optional[Instant]
-    """Latest due time."""
-    count: Optional[int]
-    """Number of due times after which the schedule ends."""
-    spread: Optional[Duration]
-    """Delays each occurrence by a deterministic offset below this duration. At most 1 day."""
-    grace: Optional[Duration]
-    """How late an occurrence may start without counting as missed."""
-    missed: Optional[Missed]
-    """How to handle occurrences that could not start on time, because of an outage or because
-    the previous one was still in flight.
+    """IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron
+    expression, or UTC if there is none.
     """
-    missed_max: Optional[int]
-    """If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100."""
-    overlap: Optional[Overlap]
-    """How to handle an occurrence that becomes due while the previous one is in flight or being
-    retried. Default: `buffer_one`, which lets one occurrence wait.
+    except_schedules: Optional[Sequence[str]]
+    """Excludes the due times of other schedules of the same client, by name. At most 4. Their
+    due times are computed without applying their own exclusions or `count`.
     """
-    buffer_max: Optional[int]
-    """If `overlap` is `buffer_all`: how many occurrences may wait. Default: 100."""
+    except_dates: Optional[Sequence[str]]
+    """Excludes the local dates in these date lists of the namespace, by name. At most 4. See
+    `DateList`.
+    """
     dst_gap: Optional[DstGap]
-    """How to handle a fixed time of day that daylight saving time skips. Default: `shift`, which
-    moves it to the end of the gap.
+    """How to handle a fixed local time that a daylight saving change skips. The default is to
+    shift it.
+
+    - `shift`: Move the occurrence to the end of the gap. Skip it if the gap is longer than
+    three hours.
+    - `skip`: Skip the occurrence.
     """
     dst_overlap: Optional[DstOverlap]
-    """How to handle a fixed time of day that daylight saving time repeats. Default: `first`."""
+    """How to handle a fixed local time that a daylight saving change repeats. The default is the
+    first instance.
+
+    - `first`: The task is due only at the first of the two instances of that local time.
+    - `both`: The task is due at both instances.
+    """
+    spread: Optional[Duration]
+    """Delays each occurrence by a deterministic offset below this value, to spread load. At most
+    one day.
+    """
+    start: Optional[Instant]
+    """No occurrence is due before this time."""
+    until: Optional[Instant]
+    """No occurrence is due after this time."""
+    count: Optional[int]
+    """The task ends after this many occurrences, including skipped ones. Default: no limit."""
+    missed: Optional[Missed]
+    """How to handle occurrences that could not start within `grace`."""
+    missed_max: Optional[int]
+    """If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100."""
+    grace: Optional[Duration]
+    """How late an occurrence may start before it counts as missed. Default: the time until the
+    next occurrence, up to one minute. The effective value is at least one second.
+    """
+    overlap: Optional[Overlap]
+    """How to handle an occurrence that becomes due while the previous one is in flight or being
+    retried. The default lets one occurrence wait.
+
+    - `buffer_one`: Keep one occurrence waiting, and merge any others into it.
+    - `skip`: Skip the new occurrence.
+    - `buffer_all`: Keep up to `buffer_max` occurrences waiting, and deliver them one at a
+    time.
+    - `allow`: Deliver the new occurrence concurrently.
+    - `cancel_previous`: Cancel the previous occurrence and deliver the new one.
+    """
+    buffer_max: Optional[int]
+    """If `overlap` is `buffer_all`: the maximum number of waiting occurrences. Default: 100."""
     except_cron: Optional[str]
     """Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up
     to 16 expressions with `;`.
     """
-    except_schedules: Optional[Sequence[str]]
-    """Names of other schedules of the same client. Their due times are excluded."""
-    except_dates: Optional[Sequence[str]]
-    """Names of date lists. Their dates are excluded, in the schedule's time zone."""
 
 
 class NewTask(TypedDict, total=False):
@@ -650,6 +791,40 @@ class NewTask(TypedDict, total=False):
     `content_type` is a JSON type, a string is also sent as JSON. A string, bytes or any JSON
     value.
     """
+    callback: Optional[Union[str, Callback]]
+    """Receiver of the task. Default: the client's callback."""
+    delay: Optional[Duration]
+    """Time from now until the task is first due. Default: due immediately."""
+    every: Optional[Duration]
+    """Repeat at this interval. The first occurrence is one interval from now unless `delay` or
+    `due` is set. For cron expressions and other timing rules, create a schedule.
+    """
+    due: Optional[Instant]
+    """Absolute due time, as an alternative to `delay`."""
+    idempotency_key: Optional[str]
+    """Repeating a request with the same idempotency key returns the original item. Default: a
+    new random key for each call. Set your own to deduplicate across calls and processes.
+    """
+    idempotency_ttl: Optional[Duration]
+    """How long the idempotency key is retained. Default: 24 hours."""
+    name: Optional[str]
+    """Name for display and filtering. It need not be unique."""
+    labels: Optional[Mapping[str, str]]
+    """Key-value pairs for filtering tasks."""
+    retry: Optional[Retry]
+    """Retry policy. Default: the client's policy, else the server's, which retries a callback
+    for 24 hours (less for a recurring task).
+    """
+    dead_letters: Optional[str]
+    """URL that receives a copy of the dead letter if all attempts fail."""
+    missed: Optional[Missed]
+    """How to handle occurrences that could not start on time. Default: `once`."""
+    missed_max: Optional[int]
+    """If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100."""
+    count: Optional[int]
+    """The task ends after this many occurrences, including missed ones. Default: no limit."""
+    until: Optional[Instant]
+    """No occurrence is due after this time. Default: no limit."""
     content_type: Optional[str]
     """Content type of the payload, sent to the receiver. Default: `text/plain; charset=utf-8`
     for a string, `application/json` for other values, and `application/octet-stream` for
@@ -657,91 +832,73 @@ class NewTask(TypedDict, total=False):
     """
     correlation_id: Optional[str]
     """Correlation ID of your choice, sent to the receiver."""
-    delay: Optional[Duration]
-    """Delay from now until the due time. Default: due immediately."""
-    due: Optional[Instant]
-    """Absolute due time; alternative to `delay`."""
-    every: Optional[Duration]
-    """Repeat at this interval. The first occurrence is one interval from now unless `delay` or
-    `due` is set. For cron expressions and other timing rules, create a schedule.
-    """
-    missed: Optional[Missed]
-    """How to handle occurrences that could not start on time. Default: `once`."""
-    missed_max: Optional[int]
-    """If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100."""
-    overlap: Optional[Overlap]
-    """`buffer_one` (the default) or `allow`. The other values require a schedule."""
-    count: Optional[int]
-    """Number of due times after which the task ends."""
-    until: Optional[Instant]
-    """Latest due time of a recurring task."""
-    callback: Optional[Union[str, Callback]]
-    """Receiver of the task. Default: the client's callback."""
-    retry: Optional[Retry]
-    """Retry policy. Default: the client's policy, else the server's, which retries a callback
-    for 24 hours (less for a recurring task).
-    """
-    dead_letters: Optional[str]
-    """URL that receives a copy of the dead letter if all attempts fail."""
-    name: Optional[str]
-    """Name for display and filtering; need not be unique."""
-    labels: Optional[Mapping[str, str]]
-    """Key-value pairs for filtering."""
-    idempotency_key: Optional[str]
-    """Repeating a request with the same idempotency key returns the original item. Default: a
-    new random key for each call. Set your own to deduplicate across calls and processes.
-    """
-    idempotency_ttl: Optional[Duration]
-    """How long the idempotency key is retained. Default: 1 day."""
     key: Optional[str]
     """Your own name for the task, such as `order-17`. At most one unfinished task of the client
     has the key. Paths accept `key:KEY` in place of an ID.
     """
     on_conflict: Optional[OnConflict]
-    """What to do if an unfinished item already has the `key`. `keep` (the default) returns that
-    item. `replace` replaces its content and due time; if it has already started, it finishes,
-    and a new item follows it. `reject` fails with `conflict`.
+    """What a create request does if an unfinished item already has its key. The default is to
+    keep that item.
+
+    - `keep`: Returns the existing item and stores nothing.
+    - `replace`: Replaces the item's content and due time, and keeps its ID. If the item has
+    already started, it finishes, and a new item with a new ID follows it.
+    - `reject`: Fails with `conflict`.
     """
+    overlap: Optional[Overlap]
+    """`buffer_one` (the default) or `allow`. The other values require a schedule."""
 
 
 class QueueSettings(TypedDict, total=False):
-    """Queue settings. Fields omitted from a request are unchanged; responses include all fields."""
+    """The settings of a queue. In a request, absent fields are left unchanged. In a response,
+    all fields are set.
+    """
 
     partitions: int
-    """Number of partitions, fixed at creation. Default: 1, which keeps the jobs in strict order."""
+    """Number of partitions, from 1 to 64. Default: 1, which keeps the jobs in strict order.
+    Cannot be changed after the queue is created.
+    """
     priorities: int
-    """Number of priority levels. Default: 10."""
+    """Number of priority levels, from 1 to 100. Default: 10."""
     lease: Duration
-    """Lease duration, from 100ms to 1 day. Default: 30s. Changes apply only to new jobs."""
+    """Lease duration for jobs that do not set one, from 100 ms to one day. Default: 30 seconds.
+    A change affects only jobs submitted afterwards.
+    """
     retry: Retry
-    """Retry policy. Default: 3 attempts. Changes apply only to new jobs."""
+    """Retry policy for jobs that do not set one. Default: three attempts, with backoff starting
+    at one second. A change affects only jobs submitted afterwards.
+    """
     rate_limit: int
-    """Maximum number of jobs that workers may claim per `rate_period`; 0 means no limit."""
+    """Maximum number of claims per `rate_period`. Claims are evenly spaced, and the limit is
+    divided equally among the partitions. 0 means no limit.
+    """
     rate_period: Duration
-    """Period for `rate_limit`. Default: 1s."""
+    """The period for `rate_limit`. Default: one second."""
     concurrency_per_key: int
-    """Maximum running jobs per concurrency key; 0 means no limit."""
+    """Maximum number of running jobs per concurrency key. 0, the default, means no limit."""
     max_length: int
-    """Maximum pending jobs; 0 means no limit."""
+    """Maximum number of pending jobs, divided equally among the partitions. 0 means no limit."""
     paused: bool
     """A paused queue accepts jobs but leases none to workers."""
     keep: Duration
-    """Retention of finished jobs with their results and logs, at least 1 minute. Default: 1 day."""
+    """How long finished jobs are retained with their results and logs. Default: one day. They
+    are always retained for at least one minute.
+    """
     keep_bytes: int
-    """Size limit for finished jobs, above which the oldest are deleted early. Default: 256 MiB."""
+    """Size limit for finished jobs, above which the oldest are removed early. Default: 256 MiB."""
     log_bytes: int
-    """Size limit for the queue's logs on each node, above which the oldest are deleted early.
-    Default: 1 GiB.
+    """Size limit for the queue's job logs on each node, above which the oldest are removed
+    early. Default: 1 GiB.
     """
 
 
 class Resources(TypedDict, total=False):
-    """Resources that a job requires or a worker offers. A job fits a worker that has at least as
-    much CPU and memory, and all of the job's labels.
+    """The resources that a job needs or a worker offers. A job fits a worker that has at least
+    the required CPU and memory, and all of the required labels.
     """
 
     cpu_millis: int
-    """CPU in thousandths of a core."""
+    """Thousandths of a CPU core."""
     memory_bytes: int
     labels: Mapping[str, str]
 
@@ -771,39 +928,53 @@ class Retry(_RetryRequired, total=False):
 class RunFilter(TypedDict, total=False):
     """Selects the items that match all given fields."""
 
+    workflow: str
+    """Matches runs of the workflow with this name."""
     state: RunState
-    """State of a workflow run. `scheduled`: not due yet. `queued`: due, but waiting for other
-    runs with the same `key` or concurrency key. `waiting`: every active step is waiting for a
-    signal, a step token or an approval.
-    """
-    finished: bool
-    """`true` selects items that have succeeded, failed or been cancelled, and `false` the
-    others. Ignored if `state` is set.
+    """The lifecycle state of a workflow run.
+
+    - `queued`: Due, and waiting for other runs with the same concurrency key or for the
+    previous holder of its key.
+    - `scheduled`: Not due yet.
+    - `waiting`: Every active step is waiting for a signal, a step token or an approval.
     """
     name: str
-    """Filter by exact name."""
+    """Matches runs with exactly this name."""
     name_prefix: str
-    """Filter by the start of the name."""
+    """Matches runs whose name starts with this text."""
     label: Union[str, Sequence[str]]
-    """Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels."""
+    """Matches runs that have all of these labels. Each is `key=value` for an exact match, or
+    `key=prefix*` for a prefix match.
+    """
     key: str
-    """Filter by application key."""
+    """Matches runs with this key."""
+    finished: bool
+    """True matches only runs that have succeeded, failed or been cancelled, and false only the
+    others. Ignored if `state` is set.
+    """
     client: str
-    """Filter by client name, or by client number such as `#17`."""
-    workflow: str
+    """Matches runs of this client, given by name or by a number such as `#17`. Default: all runs
+    that the caller may see.
+    """
     awaiting_approval: bool
-    """If `true`, select only runs with an approval step that is waiting for a decision."""
+    """Matches only runs with an approval step that is waiting for a decision."""
 
 
 class StepFilter(TypedDict, total=False):
     """Selects the items that match all given fields."""
 
     step: str
-    """Filter by step ID."""
+    """If set, returns only this step."""
     state: StepState
-    """State of a step. `pending`: waiting for the steps that it depends on. `ready`: blocked by
-    a pause or a limit. `waiting`: waiting for a signal, a step token or an approval.
-    `skipped`: its `if` condition was false. `omitted`: its `when` rule was not met.
+    """The lifecycle state of a step.
+
+    - `pending`: Waiting for the steps that it depends on.
+    - `ready`: Ready to start, but blocked by a pause or a limit.
+    - `running`: Executing or sleeping.
+    - `skipped`: Not executed because its `if` condition was false.
+    - `omitted`: Not executed because its `when` condition was not met.
+    - `waiting`: Waiting for a signal, a step token or an approval. `StepCounts` counts it as
+    running.
     """
     outputs: bool
     """Include each step's output."""
@@ -817,50 +988,59 @@ class StepJob(TypedDict, total=False):
     command: Optional[Union[str, Sequence[str]]]
     """A command for `sh -c`, or an array of a program and its arguments."""
     env: Optional[Mapping[str, str]]
-    """Complete environment of the command; nothing is inherited from the worker."""
+    """The complete environment of the command. Nothing is inherited from the worker."""
     working_dir: Optional[str]
     user: Optional[str]
-    """Name or ID of the user to run the command as. Default: the worker's user."""
+    """User name or numeric ID to run the command as. Default: the worker's user."""
     container: Optional[Container]
-    """The container that a job runs in."""
+    """A container for the worker to run."""
     priority: Optional[int]
     """From 0 to the queue's `priorities` minus 1. Higher priorities run first."""
     resources: Optional[Resources]
-    """Resources that a job requires or a worker offers. A job fits a worker that has at least as
-    much CPU and memory, and all of the job's labels.
-    """
+    """The resources that a worker must have free to run the job."""
 
 
 class TaskFilter(TypedDict, total=False):
     """Selects the items that match all given fields."""
 
-    state: TaskState
-    """State of a task. `scheduled`: not due yet. `queued`: due, but waiting for a limit, a
-    paused destination or the previous holder of its key. `running`: an attempt is in flight.
-    `retrying`: waiting for the next attempt after a failure.
-    """
-    finished: bool
-    """`true` selects items that have succeeded, failed or been cancelled, and `false` the
-    others. Ignored if `state` is set.
-    """
-    name: str
-    """Filter by exact name."""
-    name_prefix: str
-    """Filter by the start of the name."""
-    label: Union[str, Sequence[str]]
-    """Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels."""
-    key: str
-    """Filter by application key."""
     client: str
-    """Filter by client name, or by client number such as `#17`."""
-    name_part: str
-    """Filter by a substring of the name."""
-    recurring: bool
-    """`true` selects recurring tasks, `false` one-time tasks."""
+    """Matches tasks of this client, given by name or by a number such as `#17`. Default: all
+    tasks that the caller may see.
+    """
     due_after: Instant
+    """Matches tasks due at or after this time."""
     due_before: Instant
+    """Matches tasks due before this time."""
+    recurring: bool
+    """True matches only recurring tasks, and false only one-time tasks."""
+    state: TaskState
+    """The state of a task. For a recurring task that has not ended, the state of its current
+    occurrence.
+
+    - `scheduled`: Not due yet.
+    - `retrying`: Waiting for the next attempt after a failure.
+    - `running`: An attempt is in flight.
+    - `queued`: Due, but the first attempt has not started: it waits for a limit, a paused
+    destination or the previous holder of its key.
+    """
+    name_prefix: str
+    """Matches tasks whose name starts with this text."""
+    label: Union[str, Sequence[str]]
+    """Matches tasks that have all of these labels. Each is `key=value` for an exact match, or
+    `key=prefix*` for a prefix match.
+    """
+    name_part: str
+    """Matches tasks whose name contains this text."""
     callback: str
-    """Filter by callback URL prefix; passwords in the URL are ignored."""
+    """Matches tasks whose callback URL, with any credentials removed, starts with this text."""
+    name: str
+    """Matches tasks with exactly this name."""
+    key: str
+    """Matches tasks with this key."""
+    finished: bool
+    """True matches only finished tasks, and false only unfinished ones. If absent, both match,
+    but a list of schedules omits those that have ended. Ignored if `state` is set.
+    """
     at: Instant
     """Without `cursor`, start the page at this due time. Not supported when results are sorted
     by name.
@@ -870,22 +1050,20 @@ class TaskFilter(TypedDict, total=False):
 class TaskUpdate(TypedDict, total=False):
     """Changes to a task. Omitted fields are unchanged."""
 
-    delay: Optional[Duration]
-    """Delay from now until the next occurrence. Later occurrences follow at the task's interval."""
     due: Optional[Instant]
-    """Absolute due time; alternative to `delay`."""
-    payload: Any
-    """New payload, encoded as in a new task. A string, bytes or any JSON value."""
-    content_type: Optional[str]
-    """Content type of the new payload."""
+    """New due time of the next occurrence. Later occurrences follow it at the task's interval."""
+    delay: Optional[Duration]
+    """New due time relative to now, as an alternative to `due`."""
     callback: Optional[Union[str, Callback]]
-    """Where and how a task is delivered. Set either `url` or `destination`. A URL string is
-    accepted in place of this object.
-    """
+    """Replaces the whole callback, including its secret."""
     retry: Optional[Retry]
     """Retry policy."""
     dead_letters: Optional[str]
     """URL that receives copies of dead letters. An empty string disables copies."""
+    payload: Any
+    """New payload, encoded as in a new task. A string, bytes or any JSON value."""
+    content_type: Optional[str]
+    """Content type of the new payload."""
 
 
 class Timetable(TypedDict, total=False):
@@ -904,45 +1082,69 @@ class Timetable(TypedDict, total=False):
     intervals count from `start`, or else from the creation of the schedule.
     """
     at: Sequence[Instant]
-    """Explicit due times."""
+    """Explicit due times, at most 1,000."""
     zone: str
-    """Time zone, such as `Europe/Berlin`. Default: `CRON_TZ=` in `cron`, else UTC."""
-    start: Instant
-    """Earliest due time."""
-    until: Instant
-    """Latest due time."""
-    count: int
-    """Number of due times after which the schedule ends."""
-    spread: Duration
-    """Delays each occurrence by a deterministic offset below this duration. At most 1 day."""
-    grace: Duration
-    """How late an occurrence may start without counting as missed."""
-    missed: Missed
-    """How to handle occurrences that could not start on time, because of an outage or because
-    the previous one was still in flight.
+    """IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron
+    expression, or UTC if there is none.
     """
-    missed_max: int
-    """If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100."""
-    overlap: Overlap
-    """How to handle an occurrence that becomes due while the previous one is in flight or being
-    retried. Default: `buffer_one`, which lets one occurrence wait.
+    except_schedules: Sequence[str]
+    """Excludes the due times of other schedules of the same client, by name. At most 4. Their
+    due times are computed without applying their own exclusions or `count`.
     """
-    buffer_max: int
-    """If `overlap` is `buffer_all`: how many occurrences may wait. Default: 100."""
+    except_dates: Sequence[str]
+    """Excludes the local dates in these date lists of the namespace, by name. At most 4. See
+    `DateList`.
+    """
     dst_gap: DstGap
-    """How to handle a fixed time of day that daylight saving time skips. Default: `shift`, which
-    moves it to the end of the gap.
+    """How to handle a fixed local time that a daylight saving change skips. The default is to
+    shift it.
+
+    - `shift`: Move the occurrence to the end of the gap. Skip it if the gap is longer than
+    three hours.
+    - `skip`: Skip the occurrence.
     """
     dst_overlap: DstOverlap
-    """How to handle a fixed time of day that daylight saving time repeats. Default: `first`."""
+    """How to handle a fixed local time that a daylight saving change repeats. The default is the
+    first instance.
+
+    - `first`: The task is due only at the first of the two instances of that local time.
+    - `both`: The task is due at both instances.
+    """
+    spread: Duration
+    """Delays each occurrence by a deterministic offset below this value, to spread load. At most
+    one day.
+    """
+    start: Instant
+    """No occurrence is due before this time."""
+    until: Instant
+    """No occurrence is due after this time."""
+    count: int
+    """The task ends after this many occurrences, including skipped ones. Default: no limit."""
+    missed: Missed
+    """How to handle occurrences that could not start within `grace`."""
+    missed_max: int
+    """If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100."""
+    grace: Duration
+    """How late an occurrence may start before it counts as missed. Default: the time until the
+    next occurrence, up to one minute. The effective value is at least one second.
+    """
+    overlap: Overlap
+    """How to handle an occurrence that becomes due while the previous one is in flight or being
+    retried. The default lets one occurrence wait.
+
+    - `buffer_one`: Keep one occurrence waiting, and merge any others into it.
+    - `skip`: Skip the new occurrence.
+    - `buffer_all`: Keep up to `buffer_max` occurrences waiting, and deliver them one at a
+    time.
+    - `allow`: Deliver the new occurrence concurrently.
+    - `cancel_previous`: Cancel the previous occurrence and deliver the new one.
+    """
+    buffer_max: int
+    """If `overlap` is `buffer_all`: the maximum number of waiting occurrences. Default: 100."""
     except_cron: str
     """Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up
     to 16 expressions with `;`.
     """
-    except_schedules: Sequence[str]
-    """Names of other schedules of the same client. Their due times are excluded."""
-    except_dates: Sequence[str]
-    """Names of date lists. Their dates are excluded, in the schedule's time zone."""
 
 
 class _WorkflowTargetRequired(TypedDict):
@@ -960,6 +1162,40 @@ class WorkflowTarget(_WorkflowTargetRequired, total=False):
 class TaskOptions(TypedDict, total=False):
     """A task to create: its payload, due time and receiver."""
 
+    callback: Optional[Union[str, Callback]]
+    """Receiver of the task. Default: the client's callback."""
+    delay: Optional[Duration]
+    """Time from now until the task is first due. Default: due immediately."""
+    every: Optional[Duration]
+    """Repeat at this interval. The first occurrence is one interval from now unless `delay` or
+    `due` is set. For cron expressions and other timing rules, create a schedule.
+    """
+    due: Optional[Instant]
+    """Absolute due time, as an alternative to `delay`."""
+    idempotency_key: Optional[str]
+    """Repeating a request with the same idempotency key returns the original item. Default: a
+    new random key for each call. Set your own to deduplicate across calls and processes.
+    """
+    idempotency_ttl: Optional[Duration]
+    """How long the idempotency key is retained. Default: 24 hours."""
+    name: Optional[str]
+    """Name for display and filtering. It need not be unique."""
+    labels: Optional[Mapping[str, str]]
+    """Key-value pairs for filtering tasks."""
+    retry: Optional[Retry]
+    """Retry policy. Default: the client's policy, else the server's, which retries a callback
+    for 24 hours (less for a recurring task).
+    """
+    dead_letters: Optional[str]
+    """URL that receives a copy of the dead letter if all attempts fail."""
+    missed: Optional[Missed]
+    """How to handle occurrences that could not start on time. Default: `once`."""
+    missed_max: Optional[int]
+    """If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100."""
+    count: Optional[int]
+    """The task ends after this many occurrences, including missed ones. Default: no limit."""
+    until: Optional[Instant]
+    """No occurrence is due after this time. Default: no limit."""
     content_type: Optional[str]
     """Content type of the payload, sent to the receiver. Default: `text/plain; charset=utf-8`
     for a string, `application/json` for other values, and `application/octet-stream` for
@@ -967,51 +1203,21 @@ class TaskOptions(TypedDict, total=False):
     """
     correlation_id: Optional[str]
     """Correlation ID of your choice, sent to the receiver."""
-    delay: Optional[Duration]
-    """Delay from now until the due time. Default: due immediately."""
-    due: Optional[Instant]
-    """Absolute due time; alternative to `delay`."""
-    every: Optional[Duration]
-    """Repeat at this interval. The first occurrence is one interval from now unless `delay` or
-    `due` is set. For cron expressions and other timing rules, create a schedule.
-    """
-    missed: Optional[Missed]
-    """How to handle occurrences that could not start on time. Default: `once`."""
-    missed_max: Optional[int]
-    """If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100."""
-    overlap: Optional[Overlap]
-    """`buffer_one` (the default) or `allow`. The other values require a schedule."""
-    count: Optional[int]
-    """Number of due times after which the task ends."""
-    until: Optional[Instant]
-    """Latest due time of a recurring task."""
-    callback: Optional[Union[str, Callback]]
-    """Receiver of the task. Default: the client's callback."""
-    retry: Optional[Retry]
-    """Retry policy. Default: the client's policy, else the server's, which retries a callback
-    for 24 hours (less for a recurring task).
-    """
-    dead_letters: Optional[str]
-    """URL that receives a copy of the dead letter if all attempts fail."""
-    name: Optional[str]
-    """Name for display and filtering; need not be unique."""
-    labels: Optional[Mapping[str, str]]
-    """Key-value pairs for filtering."""
-    idempotency_key: Optional[str]
-    """Repeating a request with the same idempotency key returns the original item. Default: a
-    new random key for each call. Set your own to deduplicate across calls and processes.
-    """
-    idempotency_ttl: Optional[Duration]
-    """How long the idempotency key is retained. Default: 1 day."""
     key: Optional[str]
     """Your own name for the task, such as `order-17`. At most one unfinished task of the client
     has the key. Paths accept `key:KEY` in place of an ID.
     """
     on_conflict: Optional[OnConflict]
-    """What to do if an unfinished item already has the `key`. `keep` (the default) returns that
-    item. `replace` replaces its content and due time; if it has already started, it finishes,
-    and a new item follows it. `reject` fails with `conflict`.
+    """What a create request does if an unfinished item already has its key. The default is to
+    keep that item.
+
+    - `keep`: Returns the existing item and stores nothing.
+    - `replace`: Replaces the item's content and due time, and keeps its ID. If the item has
+    already started, it finishes, and a new item with a new ID follows it.
+    - `reject`: Fails with `conflict`.
     """
+    overlap: Optional[Overlap]
+    """`buffer_one` (the default) or `allow`. The other values require a schedule."""
 
 
 class JobOptions(TypedDict, total=False):
@@ -1020,58 +1226,69 @@ class JobOptions(TypedDict, total=False):
     queue: Optional[str]
     """Queue name; the queue is created on first use. Default: `default`."""
     name: Optional[str]
-    """Name for display and filtering; need not be unique."""
-    labels: Optional[Mapping[str, str]]
+    """Name for display and filtering. It need not be unique."""
     command: Optional[Union[str, Sequence[str]]]
     """A command for `sh -c`, or an array of a program and its arguments."""
-    env: Optional[Mapping[str, str]]
-    """Complete environment of the command; nothing is inherited from the worker."""
-    working_dir: Optional[str]
-    user: Optional[str]
-    """Name or ID of the user to run the command as. Default: the worker's user."""
-    container: Optional[Container]
-    """The container that a job runs in."""
     handler: Optional[str]
-    """Name of a handler function on the worker. Cannot be combined with `command` or
+    """Name of a function registered with the worker. Cannot be combined with `command` or
     `container`.
     """
-    content_type: Optional[str]
-    correlation_id: Optional[str]
-    """ID passed to the worker and included in the job's log and result. Default: the
-    `X-Correlation-Id` header, else the job ID.
-    """
+    env: Optional[Mapping[str, str]]
+    """The complete environment of the command. Nothing is inherited from the worker."""
+    working_dir: Optional[str]
+    user: Optional[str]
+    """User name or numeric ID to run the command as. Default: the worker's user."""
+    container: Optional[Container]
+    """A container for the worker to run."""
+    labels: Optional[Mapping[str, str]]
+    """Key-value pairs for filtering jobs."""
     delay: Optional[Duration]
-    """Delay from now until the due time. Default: due immediately."""
+    """Time from now until the job is due. Set at most one of `delay` and `due`. With neither,
+    the job is due immediately.
+    """
     due: Optional[Instant]
-    """Absolute due time; alternative to `delay`."""
+    """Absolute due time."""
     priority: Optional[int]
     """From 0 to the queue's `priorities` minus 1. Higher priorities run first."""
     resources: Optional[Resources]
-    """Resources that a job requires or a worker offers. A job fits a worker that has at least as
-    much CPU and memory, and all of the job's labels.
-    """
+    """The resources that a worker must have free to run the job."""
     retry: Optional[Retry]
     """Default: the queue's retry policy."""
     lease: Optional[Duration]
-    """How long a claim or heartbeat reserves the job. Default: the queue's `lease`."""
+    """How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the
+    queue's `lease`.
+    """
     timeout: Optional[Duration]
-    """Maximum duration of one attempt."""
+    """Time limit for one attempt, at most one year. Default: no limit."""
     idempotency_key: Optional[str]
     """Repeating a request with the same idempotency key returns the original item. Default: a
     new random key for each call. Set your own to deduplicate across calls and processes.
     """
     key: Optional[str]
-    """Your own name for the job, such as `order-17`. At most one unfinished job of the client in
-    the queue has the key. Paths accept `key:KEY` in place of an ID.
-    """
-    on_conflict: Optional[OnConflict]
-    """What to do if an unfinished item already has the `key`. `keep` (the default) returns that
-    item. `replace` replaces its content and due time; if it has already started, it finishes,
-    and a new item follows it. `reject` fails with `conflict`.
+    """The application's own name for the job, such as `order-17`, at most 256 bytes. At most one
+    unfinished job of the client in the queue holds the key. In a queue with several
+    partitions, a job that also has a `concurrency_key` must use the same value for both. HTTP
+    paths accept `key:KEY` in place of an ID.
     """
     concurrency_key: Optional[str]
-    """Jobs with different concurrency keys are served round-robin. The queue's
-    `concurrency_per_key` limits the running jobs per key.
+    """Groups jobs for fair queueing: different keys are served round-robin. The queue's
+    `concurrency_per_key` limits how many jobs with the same key run at once. The key may be
+    at most 256 bytes long.
+    """
+    content_type: Optional[str]
+    """Media type of the payload, such as `application/json`."""
+    correlation_id: Optional[str]
+    """ID passed to the worker and included in the job's log and result. Default: the
+    `X-Correlation-Id` header, else the job ID.
+    """
+    on_conflict: Optional[OnConflict]
+    """What a create request does if an unfinished item already has its key. The default is to
+    keep that item.
+
+    - `keep`: Returns the existing item and stores nothing.
+    - `replace`: Replaces the item's content and due time, and keeps its ID. If the item has
+    already started, it finishes, and a new item with a new ID follows it.
+    - `reject`: Fails with `conflict`.
     """
 
 
@@ -1080,26 +1297,34 @@ class RunOptions(TypedDict, total=False):
 
     version: Optional[int]
     """Workflow version. Omit it or pass 0 for the latest."""
-    name: Optional[str]
-    """Name for display and filtering; need not be unique."""
-    labels: Optional[Mapping[str, str]]
-    """Key-value pairs for filtering."""
-    delay: Optional[Duration]
-    """Delay from now until the due time. Default: due immediately."""
-    due: Optional[Instant]
-    """Absolute due time; alternative to `delay`."""
     idempotency_key: Optional[str]
     """Repeating a request with the same idempotency key returns the original item. Default: a
     new random key for each call. Set your own to deduplicate across calls and processes.
     """
+    name: Optional[str]
+    """Name of the run, for display and filtering. It need not be unique."""
+    labels: Optional[Mapping[str, str]]
+    """Key-value pairs for filtering runs."""
+    delay: Optional[Duration]
+    """Time from now until the run is due. Set at most one of `delay` and `due`. With neither,
+    the run is due immediately.
+    """
+    due: Optional[Instant]
+    """Absolute due time."""
     key: Optional[str]
-    """Your own name for the run, such as `order-17`. At most one unfinished run of the client
-    and the workflow has the key. Paths accept `key:KEY` in place of an ID.
+    """The application's own name for the run, such as `order-17`, at most 256 bytes. At most one
+    unfinished run of the client and the workflow holds the key. If the run has a concurrency
+    key, this key must equal it, or start with it in braces: `{customer-5}order-17`. HTTP
+    paths accept `key:KEY` in place of an ID.
     """
     on_conflict: Optional[OnConflict]
-    """What to do if an unfinished item already has the `key`. `keep` (the default) returns that
-    item. `replace` replaces its content and due time; if it has already started, it finishes,
-    and a new item follows it. `reject` fails with `conflict`.
+    """What a create request does if an unfinished item already has its key. The default is to
+    keep that item.
+
+    - `keep`: Returns the existing item and stores nothing.
+    - `replace`: Replaces the item's content and due time, and keeps its ID. If the item has
+    already started, it finishes, and a new item with a new ID follows it.
+    - `reject`: Fails with `conflict`.
     """
 
 
@@ -1108,8 +1333,14 @@ class ScheduleOptions(TypedDict, total=False):
     at least one of `cron`, `every` and `at`.
     """
 
+    labels: Optional[Mapping[str, str]]
+    """Key-value pairs for filtering tasks."""
     callback: Optional[Union[str, Callback]]
     """Receiver to call at each due time."""
+    retry: Optional[Retry]
+    """Retry policy of each occurrence. The default depends on the kind of target."""
+    dead_letters: Optional[str]
+    """URL that receives a copy of the dead letter if all attempts of an occurrence fail."""
     payload: Any
     """With `callback`: the payload to deliver, encoded like a task's payload. A string, bytes or
     any JSON value.
@@ -1122,12 +1353,6 @@ class ScheduleOptions(TypedDict, total=False):
     """Job to submit at each due time."""
     workflow: Optional[WorkflowTarget]
     """Workflow to run at each due time."""
-    labels: Optional[Mapping[str, str]]
-    """Key-value pairs for filtering."""
-    retry: Optional[Retry]
-    """Retry policy of each occurrence. The default depends on the kind of target."""
-    dead_letters: Optional[str]
-    """URL that receives a copy of the dead letter if all attempts of an occurrence fail."""
     cron: Optional[str]
     """Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
     with `;`.
@@ -1139,77 +1364,108 @@ class ScheduleOptions(TypedDict, total=False):
     intervals count from `start`, or else from the creation of the schedule.
     """
     at: Optional[Sequence[Instant]]
-    """Explicit due times."""
+    """Explicit due times, at most 1,000."""
     zone: Optional[str]
-    """Time zone, such as `Europe/Berlin`. Default: `CRON_TZ=` in `cron`, else UTC."""
-    start: Optional[Instant]
-    """Earliest due time."""
-    until: Optional[Instant]
-    """Latest due time."""
-    count: Optional[int]
-    """Number of due times after which the schedule ends."""
-    spread: Optional[Duration]
-    """Delays each occurrence by a deterministic offset below this duration. At most 1 day."""
-    grace: Optional[Duration]
-    """How late an occurrence may start without counting as missed."""
-    missed: Optional[Missed]
-    """How to handle occurrences that could not start on time, because of an outage or because
-    the previous one was still in flight.
+    """IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron
+    expression, or UTC if there is none.
     """
-    missed_max: Optional[int]
-    """If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100."""
-    overlap: Optional[Overlap]
-    """How to handle an occurrence that becomes due while the previous one is in flight or being
-    retried. Default: `buffer_one`, which lets one occurrence wait.
+    except_schedules: Optional[Sequence[str]]
+    """Excludes the due times of other schedules of the same client, by name. At most 4. Their
+    due times are computed without applying their own exclusions or `count`.
     """
-    buffer_max: Optional[int]
-    """If `overlap` is `buffer_all`: how many occurrences may wait. Default: 100."""
+    except_dates: Optional[Sequence[str]]
+    """Excludes the local dates in these date lists of the namespace, by name. At most 4. See
+    `DateList`.
+    """
     dst_gap: Optional[DstGap]
-    """How to handle a fixed time of day that daylight saving time skips. Default: `shift`, which
-    moves it to the end of the gap.
+    """How to handle a fixed local time that a daylight saving change skips. The default is to
+    shift it.
+
+    - `shift`: Move the occurrence to the end of the gap. Skip it if the gap is longer than
+    three hours.
+    - `skip`: Skip the occurrence.
     """
     dst_overlap: Optional[DstOverlap]
-    """How to handle a fixed time of day that daylight saving time repeats. Default: `first`."""
+    """How to handle a fixed local time that a daylight saving change repeats. The default is the
+    first instance.
+
+    - `first`: The task is due only at the first of the two instances of that local time.
+    - `both`: The task is due at both instances.
+    """
+    spread: Optional[Duration]
+    """Delays each occurrence by a deterministic offset below this value, to spread load. At most
+    one day.
+    """
+    start: Optional[Instant]
+    """No occurrence is due before this time."""
+    until: Optional[Instant]
+    """No occurrence is due after this time."""
+    count: Optional[int]
+    """The task ends after this many occurrences, including skipped ones. Default: no limit."""
+    missed: Optional[Missed]
+    """How to handle occurrences that could not start within `grace`."""
+    missed_max: Optional[int]
+    """If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100."""
+    grace: Optional[Duration]
+    """How late an occurrence may start before it counts as missed. Default: the time until the
+    next occurrence, up to one minute. The effective value is at least one second.
+    """
+    overlap: Optional[Overlap]
+    """How to handle an occurrence that becomes due while the previous one is in flight or being
+    retried. The default lets one occurrence wait.
+
+    - `buffer_one`: Keep one occurrence waiting, and merge any others into it.
+    - `skip`: Skip the new occurrence.
+    - `buffer_all`: Keep up to `buffer_max` occurrences waiting, and deliver them one at a
+    time.
+    - `allow`: Deliver the new occurrence concurrently.
+    - `cancel_previous`: Cancel the previous occurrence and deliver the new one.
+    """
+    buffer_max: Optional[int]
+    """If `overlap` is `buffer_all`: the maximum number of waiting occurrences. Default: 100."""
     except_cron: Optional[str]
     """Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up
     to 16 expressions with `;`.
     """
-    except_schedules: Optional[Sequence[str]]
-    """Names of other schedules of the same client. Their due times are excluded."""
-    except_dates: Optional[Sequence[str]]
-    """Names of date lists. Their dates are excluded, in the schedule's time zone."""
 
 
 @dataclass(frozen=True)
 class BulkChange:
-    """An action applied to all tasks, jobs or runs that match a filter, and its progress."""
+    """An action applied to every task, job or workflow run that matches a filter. The cluster
+    executes it in the background, so it continues even if the client or a node fails.
+    """
 
     id: str
     client: str
-    """The client that started it."""
+    """The client that started the change."""
     resource: str
-    """`tasks`, `jobs` or `runs`."""
+    """One of `tasks`, `jobs`, `runs`."""
     action: str
-    """`cancel`, `retry`, `pause`, `resume` or `trigger`."""
+    """One of `cancel`, `pause`, `resume`, `trigger`, `retry`."""
     dry_run: bool
     state: str
-    """`running`, then one of `done`, `stopped` and `failed`."""
+    """A change starts as `running`, and ends in any other state. One of `running`, `done`,
+    `stopped`, `failed`.
+    """
     found: int
-    """Matching items found so far that needed the action. Except in a dry run, this is the sum
-    of `done`, `not_found`, `too_late` and `rejected`.
+    """Number of items found so far that match the filter and are not already in the requested
+    state. Except in a dry run, this is the sum of `done`, `not_found`, `too_late` and
+    `rejected`.
     """
     done: int
-    """Items that were changed."""
+    """Number of items changed."""
     not_found: int
-    """Items that ended between being found and being changed."""
+    """Number of items that ended after they were found but before they could be changed."""
     too_late: int
-    """Items that were not changed because an attempt may be in flight."""
-    rejected: int
-    """Items that were not changed because of a quota or a conflict."""
+    """Number of items not changed because an attempt may have been in flight."""
     started: datetime
+    """When the change was started."""
     updated: datetime
+    """When the change was last updated."""
     error: Optional[str]
-    """Why the bulk change failed or is stalled."""
+    """Why the change failed or is blocked. Unset otherwise."""
+    rejected: int
+    """Number of items not changed because of a quota or a conflict."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> BulkChange:
@@ -1224,10 +1480,10 @@ class BulkChange:
             "done": wire["done"],
             "not_found": wire["not_found"],
             "too_late": wire["too_late"],
-            "rejected": wire["rejected"],
             "started": parse_timestamp(wire["started"]),
             "updated": parse_timestamp(wire["updated"]),
             "error": wire.get("error"),
+            "rejected": wire["rejected"],
         })
 
 
@@ -1276,7 +1532,7 @@ class Created:
 
 @dataclass(frozen=True)
 class DeadLetter:
-    """An occurrence whose attempts have all failed."""
+    """An occurrence whose attempts all failed."""
 
     payload: Any
     """A string, bytes or any JSON value."""
@@ -1294,22 +1550,26 @@ class DeadLetter:
     """Occurrence number, starting at 0."""
     due: datetime
     failed: datetime
-    """When the occurrence became a dead letter."""
+    """When the occurrence was dead-lettered."""
     attempts: int
+    """Number of attempts made."""
     failure: Optional[Failure]
     """Why the last attempt failed."""
     callback: Optional[CallbackDetails]
     """A stored callback, without its secret and header values. It has either `url` or
     `destination`.
     """
-    job: Optional[JobTemplate]
-    """The job that the task submits, instead of a payload."""
     retry: Optional[Retry]
     """Retry policy."""
     destination: Optional[str]
-    """Destination for a copy of the dead letter."""
+    """The task's destination for a copy of the dead letter."""
     copy: Optional[str]
-    """Delivery status of the copy."""
+    """Status of the copy sent to `destination`: unset if there is no copy, `in progress`
+    (followed by the last error, if any) until it is delivered, `delivered`, or the error if
+    it was given up.
+    """
+    job: Optional[JobTemplate]
+    """The job that the task submits, instead of a payload."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> DeadLetter:
@@ -1329,39 +1589,52 @@ class DeadLetter:
             "attempts": wire["attempts"],
             "failure": None if wire.get("failure") is None else Failure.of(wire["failure"]),
             "callback": None if wire.get("callback") is None else _parse_CallbackDetails(wire["callback"]),
-            "job": None if wire.get("job") is None else _parse_JobTemplate(wire["job"]),
             "retry": None if wire.get("retry") is None else _parse_Retry(wire["retry"]),
             "destination": wire.get("destination"),
             "copy": wire.get("copy"),
+            "job": None if wire.get("job") is None else _parse_JobTemplate(wire["job"]),
         })
 
 
 @dataclass(frozen=True)
 class Destination:
-    """A named endpoint, without its credentials."""
+    """A named endpoint of a namespace, without its credentials. Callbacks refer to it by name,
+    so a change also applies to the tasks that already exist.
+    """
 
     name: str
     url: str
+    """An `http`, `https`, `grpc`, `tcp` or `udp` URL, or a broker: `nats://SERVERS/SUBJECT`,
+    `kafka://SERVERS/TOPIC` or `amqp://SERVERS/VHOST?exchange=E&routing_key=K`. The schemes
+    `nats+tls`, `kafka+tls` and `amqps` use TLS. It must not contain credentials.
+    """
     method: Optional[str]
-    """Absent for the default, `POST`."""
+    """HTTP only: the method for callbacks that set none. Default: `POST`."""
     timeout: Optional[timedelta]
+    """The timeout for callbacks that set none. Default: the node's timeout."""
     rate_limit: int
-    """Maximum number of attempts per `rate_period`; 0 means no limit."""
+    """Maximum number of attempts per `rate_period`, evenly spaced. 0, the default, means no
+    limit.
+    """
     rate_period: timedelta
+    """The period for `rate_limit`. Default: one second."""
     concurrency: int
-    """Maximum number of attempts in flight; 0 means no limit."""
+    """Maximum number of attempts in flight. 0, the default, means no limit."""
     allowed_clients: list[str]
+    """The clients that may use the destination, or `*` for all clients of the namespace. A
+    client that may change destinations can always use them.
+    """
     header_names: list[str]
-    """Names of the stored headers, in lowercase and sorted."""
+    """The names of the stored headers, in lowercase and sorted."""
     secret_count: int
     """Number of stored signing secrets."""
+    paused: bool
+    """Attempts wait until the destination is resumed."""
+    updated: datetime
     credential_names: list[str]
     """Brokers only: which of `username`, `password`, `token`, `nkey`, `tls.ca`, `tls.cert` and
-    `tls.key` are stored. Absent if none is.
+    `tls.key` are stored.
     """
-    paused: bool
-    """Whether attempts wait until the destination is resumed."""
-    updated: datetime
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Destination:
@@ -1376,47 +1649,67 @@ class Destination:
             "allowed_clients": wire["allowed_clients"],
             "header_names": wire["header_names"],
             "secret_count": wire["secret_count"],
-            "credential_names": wire.get("credential_names") or [],
             "paused": wire["paused"],
             "updated": parse_timestamp(wire["updated"]),
+            "credential_names": wire.get("credential_names") or [],
         })
 
 
 @dataclass(frozen=True)
 class Event:
-    """A task, worker, workflow or cluster event."""
+    """An event concerning a task, job, workflow run, worker, shard or node."""
 
     id: str
     """Pass it as `after` to resume after this event."""
     kind: EventKind
-    """Type of an event."""
+    """The event type.
+
+    - `dispatched`: An attempt was dispatched.
+    - `succeeded`: An attempt succeeded.
+    - `retried`: An attempt failed and will be retried.
+    - `failed`: The last attempt failed.
+    - `leadership_gained`: The node became the leader of a shard.
+    - `leadership_lost`: The node stopped leading a shard.
+    - `missed`: Occurrences that could not start on time were skipped or merged.
+    - `node_up`: A node became reachable, for the first time or after being down.
+    - `node_down`: A node has not responded for three seconds.
+    - `worker_up`: A worker registered, or resumed its heartbeats after being declared dead.
+    - `worker_dead`: A worker missed three heartbeats.
+    - `run_started`: A workflow run started.
+    - `run_changed`: A workflow run was paused, resumed, retried or cancelled, or some of its
+    steps changed state.
+    - `run_ended`: A workflow run finished. `failure` is empty if it succeeded.
+    """
     at: datetime
     node: int
-    """Node that reported the event."""
+    """The node that reported the event."""
     count: int
-    """Normally 1. An event about a client without a `task` or `worker` is a summary: it stands
-    for `count` events of this type that were not reported individually, all within one
-    second.
+    """Normally 1. When a client causes too many events to report individually, the excess of
+    each type is reported as one summary event per second. This is the number of events that
+    the summary stands for. A summary is about a client, and has no `task` or `worker`.
     """
     task: Optional[str]
+    """ID of the task, job or workflow run. In the events of a run, `name` is the workflow's
+    name.
+    """
     client: Optional[str]
     name: Optional[str]
     labels: dict[str, str]
-    occurrence: Optional[int]
-    """Occurrence number, starting at 0."""
     attempt: Optional[int]
-    """Attempt number, starting at 1."""
+    """Attempt number, starting at 1. Unset if the event is not about an attempt."""
     due: Optional[datetime]
     failure: Optional[str]
-    """Why an attempt failed."""
-    correlation_id: Optional[str]
-    """Correlation ID of the affected job."""
+    """Why the attempt failed."""
     shard: Optional[int]
     """Shard whose leadership changed; absent for the system shard."""
     about_node: Optional[int]
-    """Node that went up or down."""
+    """For `node_up` and `node_down`: the affected node."""
     worker: Optional[str]
-    """Worker that came up or was marked dead."""
+    """For `worker_up` and `worker_dead`: the affected worker."""
+    correlation_id: Optional[str]
+    """For job events: the job's correlation ID."""
+    occurrence: Optional[int]
+    """Occurrence number, starting at 0."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Event:
@@ -1430,14 +1723,14 @@ class Event:
             "client": wire.get("client"),
             "name": wire.get("name"),
             "labels": wire.get("labels") or {},
-            "occurrence": wire.get("occurrence"),
             "attempt": wire.get("attempt"),
             "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
             "failure": wire.get("failure"),
-            "correlation_id": wire.get("correlation_id"),
             "shard": wire.get("shard"),
             "about_node": wire.get("about_node"),
             "worker": wire.get("worker"),
+            "correlation_id": wire.get("correlation_id"),
+            "occurrence": wire.get("occurrence"),
         })
 
 
@@ -1446,7 +1739,7 @@ class EventPage:
     """A page of events."""
 
     events: list[Event]
-    """Events in chronological order."""
+    """In chronological order."""
     next: str
     """Pass it as `after` to get the next page."""
 
@@ -1460,13 +1753,17 @@ class EventPage:
 
 @dataclass(frozen=True)
 class EventRun:
+    """The result for one subscribed workflow."""
 
     workflow: str
     id: Optional[str]
-    """Run ID; absent if `error` is set."""
+    """Unset if the start was rejected, for example because the input is invalid for this
+    workflow.
+    """
     duplicate: bool
+    """The idempotency key was already used, and `id` refers to the existing run."""
     error: Optional[str]
-    """Why the workflow rejected the input."""
+    """Why the start was rejected."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> EventRun:
@@ -1480,18 +1777,20 @@ class EventRun:
 
 @dataclass(frozen=True)
 class Failure:
-    """Why an attempt failed."""
+    """The reason that an attempt failed."""
 
     kind: str
-    """Failure class, such as `refused`, `timeout` or `bad_status`."""
+    """The failure class. One of `refused`, `timeout`, `bad_status`, `bad_response`, `broken`,
+    `unreachable`, `too_large`, `circuit_open`, `forbidden`, `overdue`.
+    """
     error: str
     """Human-readable error message."""
     at: Optional[datetime]
     """When the attempt ended."""
     http_status: Optional[int]
-    """Status code, if an HTTP receiver responded."""
+    """The status code, if an HTTP receiver responded with an error."""
     response_body: Optional[str]
-    """The first 1,024 bytes of that response's body."""
+    """The first 1,024 bytes of that response's body. Invalid UTF-8 is replaced."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Failure:
@@ -1506,7 +1805,7 @@ class Failure:
 
 @dataclass(frozen=True)
 class Job:
-    """A job and its current state."""
+    """A stored job and its current state."""
 
     payload: Any
     """A string, bytes or any JSON value."""
@@ -1516,38 +1815,46 @@ class Job:
     id: str
     queue: str
     partition: int
+    """The queue partition that stores the job."""
     client: str
-    """Owning client."""
+    """The client that owns the job."""
     state: JobState
-    """State of a job. `scheduled`: not due yet. `queued`: due, and waiting for a worker or for
-    the previous holder of its key. `retrying`: waiting for the next attempt after a failure.
+    """The lifecycle state of a job.
+
+    - `queued`: Due, and waiting for a worker or for the previous holder of its key.
+    - `scheduled`: Not due yet, and on its first attempt.
+    - `retrying`: Waiting for the next attempt after a failure.
     """
     cancelling: bool
-    """Whether the job was cancelled while running and its worker has not stopped it yet."""
-    may_control: bool
-    """Whether the caller has permission to cancel or retry the job, whatever its state. Always
-    `false` when the job is returned as part of a lease.
-    """
+    """The job was cancelled while running, and its worker has not stopped yet."""
     name: Optional[str]
     labels: dict[str, str]
     command: Optional[Union[str, list[str]]]
     """A command for `sh -c`, or an array of a program and its arguments."""
+    handler: Optional[str]
+    """Name of a function registered with the worker. Cannot be combined with `command` or
+    `container`.
+    """
     env: dict[str, str]
+    """The complete environment of the command. Nothing is inherited from the worker."""
     working_dir: Optional[str]
     user: Optional[str]
+    """User name or numeric ID to run the command as. Default: the worker's user."""
     container: Optional[Container]
-    """The container that a job runs in."""
-    handler: Optional[str]
+    """A container for the worker to run."""
     priority: int
     resources: Optional[Resources]
-    """Resources that a job requires or a worker offers. A job fits a worker that has at least as
-    much CPU and memory, and all of the job's labels.
+    """The resources that a job needs or a worker offers. A job fits a worker that has at least
+    the required CPU and memory, and all of the required labels.
     """
     created: datetime
     due: Optional[datetime]
     ended: Optional[datetime]
+    """Unset until the job has finished."""
     attempt: int
-    """Number of the next, current or final attempt, starting at 1."""
+    """Number of the upcoming, current or final attempt, starting at 1. It does not increase if a
+    worker releases the job back to the queue.
+    """
     attempts_max: int
     lease: timedelta
     timeout: Optional[timedelta]
@@ -1555,9 +1862,13 @@ class Job:
     key: Optional[str]
     concurrency_key: Optional[str]
     task: Optional[str]
-    """ID of the task that submitted the job."""
+    """The task that submitted the job, if any."""
+    may_control: bool
+    """Whether the caller has permission to cancel or retry the job, regardless of its state.
+    Always false in a `Lease`.
+    """
     run: Optional[str]
-    """ID of the workflow run whose step submitted the job. Retry that run instead of the job."""
+    """The workflow run whose step submitted the job, if any. Retry the run instead of the job."""
     progress: Any
     """Most recent progress reported by a heartbeat of any attempt. A string, bytes or any JSON
     value.
@@ -1583,15 +1894,14 @@ class Job:
             "client": wire["client"],
             "state": wire["state"],
             "cancelling": wire["cancelling"],
-            "may_control": wire["may_control"],
             "name": wire.get("name"),
             "labels": wire["labels"],
             "command": wire.get("command"),
+            "handler": wire.get("handler"),
             "env": wire.get("env") or {},
             "working_dir": wire.get("working_dir"),
             "user": wire.get("user"),
             "container": None if wire.get("container") is None else _parse_Container(wire["container"]),
-            "handler": wire.get("handler"),
             "priority": wire["priority"],
             "resources": None if wire.get("resources") is None else _parse_Resources(wire["resources"]),
             "created": parse_timestamp(wire["created"]),
@@ -1605,6 +1915,7 @@ class Job:
             "key": wire.get("key"),
             "concurrency_key": wire.get("concurrency_key"),
             "task": wire.get("task"),
+            "may_control": wire["may_control"],
             "run": wire.get("run"),
             "progress": decode_field(wire, "progress"),
             "last_attempt": None if wire.get("last_attempt") is None else JobAttempt.of(wire["last_attempt"]),
@@ -1630,16 +1941,26 @@ class JobAttempt:
     attempt number.
     """
     claim: int
-    """Counts the job's claims, starting at 1, and identifies the log."""
+    """Counts the job's claims, starting at 1, and identifies the log. It differs from `attempt`
+    once a worker has released the job or a client has retried it.
+    """
     state: JobAttemptState
-    """State or outcome of a job's attempt."""
+    """The state or outcome of an attempt.
+
+    - `released`: The worker returned the job to the queue.
+    - `expired`: The lease expired.
+    - `timed_out`: The attempt exceeded the job's `timeout`.
+    """
     worker_id: str
     token: str
-    """Lease token: the Raft term and log index, as `<term>.<index>`. It also serves as a fencing
-    token. Only the client that claimed the job can use it.
+    """The lease token: the Raft term and log index, in the form `term.index` with two decimal
+    numbers. It is also a fencing token: compared as a pair of numbers, it is larger than the
+    token of every earlier attempt of the job. It is not a secret, because only the client
+    that claimed the job can use it.
     """
     started: datetime
     lease_until: Optional[datetime]
+    """The replicated expiry time of the lease, by the shard's clock."""
     ended: Optional[datetime]
 
     @classmethod
@@ -1663,49 +1984,65 @@ class JobAttempt:
 
 @dataclass(frozen=True)
 class Occurrence:
-    """Outcome of one occurrence, or of several consecutive ones."""
+    """A task history entry: the outcome of one occurrence, or of several consecutive ones."""
 
     occurrence: int
     """Occurrence number, starting at 0."""
-    count: int
-    """Number of consecutive occurrences that this entry covers, starting with `occurrence`."""
     outcome: Outcome
-    """How an occurrence ended."""
-    due: datetime
-    last_due: Optional[datetime]
-    """Due time of the last occurrence, if the entry covers several."""
-    spread: Optional[timedelta]
-    """Offset after `due` at which the occurrence was scheduled to start."""
-    fired: Optional[datetime]
-    """When the first attempt was dispatched."""
-    dispatched: Optional[datetime]
-    """When the last attempt was dispatched."""
-    reason: Optional[OccurrenceReason]
-    """Why occurrences were skipped, merged or cancelled. `missed`: they could not start on time.
-    `overlap`: the previous occurrence was still in flight. `paused`: the task was paused.
-    `over_cap`: more were waiting than `missed_max` or `buffer_max` allows. `superseded`: a
-    later occurrence replaced them under `cancel_previous`.
+    """How the occurrence ended.
+
+    - `unknown`: A gap in the history: these occurrences exceeded the history limit or are no
+    longer retained.
+    - `succeeded`: An attempt succeeded.
+    - `failed`: All attempts failed.
+    - `skipped`: Not delivered, for example because it was missed or the task was paused. See
+    `reason`.
+    - `merged`: Merged into the next occurrence.
     """
+    due: datetime
+    dispatched: Optional[datetime]
+    """When the last attempt was dispatched. Unset if none was, or if the task was cancelled."""
     ended: datetime
     attempts: int
     failure: Optional[Failure]
-    """Why an attempt failed."""
+    """The reason that an attempt failed."""
+    count: int
+    """Number of consecutive occurrences that this entry covers, starting at `occurrence`."""
+    reason: Optional[OccurrenceReason]
+    """Why occurrences were skipped, merged or cancelled.
+
+    - `missed`: They could not start within the grace period.
+    - `overlap`: The previous occurrence was still in flight.
+    - `paused`: The task was paused.
+    - `over_cap`: More occurrences were waiting than `missed_max` or `buffer_max` allows.
+    - `superseded`: A later occurrence replaced this one under `cancel_previous`.
+    """
+    spread: Optional[timedelta]
+    """With a timetable: how long the timetable's `spread` delayed this occurrence. `due` does
+    not include this delay.
+    """
+    fired: Optional[datetime]
+    """When the first attempt was dispatched. Unset if none was, or if the time is unknown."""
+    last_due: Optional[datetime]
+    """Due time of the last occurrence that this entry covers. Unset if it covers only one, or if
+    the time is unknown.
+    """
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Occurrence:
         return _construct(cls, {
             "occurrence": wire["occurrence"],
-            "count": wire["count"],
             "outcome": wire["outcome"],
             "due": parse_timestamp(wire["due"]),
-            "last_due": None if wire.get("last_due") is None else parse_timestamp(wire["last_due"]),
-            "spread": None if wire.get("spread") is None else parse_duration(wire["spread"]),
-            "fired": None if wire.get("fired") is None else parse_timestamp(wire["fired"]),
             "dispatched": None if wire.get("dispatched") is None else parse_timestamp(wire["dispatched"]),
-            "reason": wire.get("reason"),
             "ended": parse_timestamp(wire["ended"]),
             "attempts": wire["attempts"],
             "failure": None if wire.get("failure") is None else Failure.of(wire["failure"]),
+            "count": wire["count"],
+            "reason": wire.get("reason"),
+            "spread": None if wire.get("spread") is None else parse_duration(wire["spread"]),
+            "fired": None if wire.get("fired") is None else parse_timestamp(wire["fired"]),
+            "last_due": None if wire.get("last_due") is None else parse_timestamp(wire["last_due"]),
         })
 
 
@@ -1713,17 +2050,17 @@ class Occurrence:
 class Paused:
     """Result of pausing or resuming a task."""
 
-    paused: bool
     due: Optional[datetime]
     """Next due time; absent while paused."""
+    paused: bool
     attempt_in_flight: Optional[int]
     """Number of an attempt that may be in flight despite the pause, starting at 1."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Paused:
         return _construct(cls, {
-            "paused": wire["paused"],
             "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
+            "paused": wire["paused"],
             "attempt_in_flight": wire.get("attempt_in_flight"),
         })
 
@@ -1732,54 +2069,57 @@ class Paused:
 class Preview:
     """Upcoming due times of a task. For a task without a timetable, only `times` is set."""
 
-    times: list[datetime]
-    """Currently known due times in ascending order, before the `spread` offset is added; empty
-    while the task is paused.
-    """
     instants: list[PreviewedTime]
-    """Details of each time, even while the task is paused. Also lists times that the timetable
-    excludes, at most as many as the requested number of due times.
+    """Details of each due time and each excluded time, even while the task is paused. There are
+    at most as many excluded times as the requested number of due times.
     """
     explanation: Optional[str]
-    """Plain-English description of the timetable."""
+    """Human-readable description of the timetable."""
     zone: Optional[str]
+    """The timetable's time zone."""
     zones_version: Optional[str]
-    """Version of the time zone data."""
+    """Version of the time zone data that was used."""
+    times: list[datetime]
+    """The due times in ascending order, before any spread is added. Empty while the task is
+    paused.
+    """
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Preview:
         return _construct(cls, {
-            "times": [parse_timestamp(item) for item in wire["times"]],
             "instants": [] if wire.get("instants") is None else [PreviewedTime.of(item) for item in wire["instants"]],
             "explanation": wire.get("explanation"),
             "zone": wire.get("zone"),
             "zones_version": wire.get("zones_version"),
+            "times": [parse_timestamp(item) for item in wire["times"]],
         })
 
 
 @dataclass(frozen=True)
 class PreviewedTime:
-    """A time that a timetable produces."""
+    """One due time or excluded time in a preview."""
 
     due: datetime
     local: str
-    """The time in RFC 3339 format, with the offset of the timetable's zone."""
+    """The time in the timetable's zone, in RFC 3339 format."""
     viewer_local: Optional[str]
-    """The time in RFC 3339 format, with the offset of `viewer_zone`."""
+    """The time in `viewer_zone`, in RFC 3339 format. Unset if no such zone was requested."""
     abbreviation: str
     """Time zone abbreviation, such as `CEST`."""
     dst: Optional[DstEffect]
-    """How daylight saving time affects a due time. `shifted`: the clock change skips the local
-    time, so the due time moved to the end of the gap. `first`, `second`: the local time
-    occurs twice, and this is its first or second instance. `offset_changed`: the UTC offset
-    differs from that of the previous due time.
+    """How a daylight saving change affects this time.
+
+    - `shifted`: The local time was skipped, so the occurrence moved to the end of the gap.
+    - `first`: The first instance of a repeated local time.
+    - `second`: The second instance of a repeated local time.
+    - `offset_changed`: The UTC offset differs from that of the previous time in the preview.
     """
     excluded_by: Optional[str]
     """The rule that excludes this time: `cron:`, `schedule:` or `dates:`, followed by the
-    expression or name. Absent if the time is not excluded.
+    expression or name. Unset if the time is not excluded.
     """
     spread: Optional[timedelta]
-    """Offset after `due` at which the occurrence starts."""
+    """The delay after `due` that the spread adds to this occurrence."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> PreviewedTime:
@@ -1800,11 +2140,13 @@ class Queue:
 
     name: str
     settings: QueueSettings
-    """Queue settings. Fields omitted from a request are unchanged; responses include all fields."""
+    """The settings of a queue. In a request, absent fields are left unchanged. In a response,
+    all fields are set.
+    """
     counts: QueueCounts
-    """Job counts by state. Finished jobs count only while they are retained."""
+    """The number of jobs in each state. Finished jobs count only while they are retained."""
     oldest: Optional[datetime]
-    """When the oldest pending job was created; absent if no job is pending."""
+    """When the oldest pending job was submitted. Absent if no job is pending."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Queue:
@@ -1818,7 +2160,7 @@ class Queue:
 
 @dataclass(frozen=True)
 class QueueCounts:
-    """Job counts by state. Finished jobs count only while they are retained."""
+    """The number of jobs in each state. Finished jobs count only while they are retained."""
 
     pending: int
     """Jobs that are scheduled, queued or retrying."""
@@ -1840,11 +2182,13 @@ class QueueCounts:
 
 @dataclass(frozen=True)
 class Replayed:
+    """The result of replaying one dead letter."""
 
     id: str
     task: Optional[str]
-    """ID of the task that delivers the replay; absent in a dry run or if the dead letter no
-    longer exists.
+    """ID of the task that delivers the occurrence again. Unset in a dry run, or if the dead
+    letter no longer existed. A one-time task keeps its ID, unless another task now holds its
+    key. Deliveries always carry the original task ID and occurrence number.
     """
 
     @classmethod
@@ -1872,33 +2216,36 @@ class Rescheduled:
 class Retried:
     """The result of retrying a task, job or run."""
 
-    state: State
     due: datetime
+    state: State
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Retried:
         return _construct(cls, {
-            "state": wire["state"],
             "due": parse_timestamp(wire["due"]),
+            "state": wire["state"],
         })
 
 
 @dataclass(frozen=True)
 class Run:
-    """A workflow run and its current state."""
+    """One execution of a workflow."""
 
     id: str
     workflow: str
     version: int
     state: RunState
-    """State of a workflow run. `scheduled`: not due yet. `queued`: due, but waiting for other
-    runs with the same `key` or concurrency key. `waiting`: every active step is waiting for a
-    signal, a step token or an approval.
+    """The lifecycle state of a workflow run.
+
+    - `queued`: Due, and waiting for other runs with the same concurrency key or for the
+    previous holder of its key.
+    - `scheduled`: Not due yet.
+    - `waiting`: Every active step is waiting for a signal, a step token or an approval.
     """
     reason: Optional[str]
-    """Why the run failed or was cancelled; already set while the `finally` step runs."""
+    """Why the run failed or was cancelled. Already set while `finally` is running."""
     client: str
-    """The client whose quota the run uses."""
+    """The client that started the run, and whose quota it uses."""
     name: Optional[str]
     labels: dict[str, str]
     key: Optional[str]
@@ -1907,24 +2254,26 @@ class Run:
     started: Optional[datetime]
     ended: Optional[datetime]
     input: Any
-    """Omitted in lists."""
+    """The run's input as JSON. Unset in lists."""
     output: Any
-    """Omitted in lists."""
+    """The run's output as JSON. Unset in lists."""
     concurrency_key: Optional[str]
     started_by: str
-    """`request`, `event:NAME`, `task:ID` (a task or a schedule) or `run:ID` (the parent run)."""
+    """What started the run: `request`, `event:NAME`, `task:ID` (a task or schedule) or `run:ID`
+    (the parent run).
+    """
     steps: StepCounts
-    """Step counts by state, including child steps."""
+    """The number of a run's steps in each state, including child steps."""
+    may_cancel: bool
+    """Whether the caller has permission to cancel the run, regardless of its state."""
+    may_signal: bool
+    """Whether the caller has permission to signal the run, regardless of its state."""
+    may_control: bool
+    """Whether the caller has permission to pause, resume or retry the run, or to cancel a single
+    step, regardless of the run's state.
+    """
     waiting_for: list[WaitingStep]
     """The first 16 steps that are waiting for a signal, a step token or an approval."""
-    may_cancel: bool
-    """Whether the caller has permission to cancel the run, whatever its state."""
-    may_signal: bool
-    """Whether the caller has permission to send the run a signal."""
-    may_control: bool
-    """Whether the caller has permission to pause, resume or retry the run, or to cancel one
-    step.
-    """
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Run:
@@ -1947,10 +2296,10 @@ class Run:
             "concurrency_key": wire.get("concurrency_key"),
             "started_by": wire["started_by"],
             "steps": StepCounts.of(wire["steps"]),
-            "waiting_for": [WaitingStep.of(item) for item in wire["waiting_for"]],
             "may_cancel": wire["may_cancel"],
             "may_signal": wire["may_signal"],
             "may_control": wire["may_control"],
+            "waiting_for": [WaitingStep.of(item) for item in wire["waiting_for"]],
         })
 
 
@@ -1961,20 +2310,22 @@ class RunCancelled:
     """
 
     state: RunState
-    """The run's state, which is `running` until its compensations and `finally` step have
-    finished.
-    """
+    """The run's state. It is `running` until the compensations and `finally` have finished."""
     in_flight: bool
     """Whether a step may still be executing or may have been delivered."""
     not_started: list[str]
-    """Steps that were not dispatched and never will be."""
+    """Steps that were not dispatched and never will be. The list may be truncated."""
     possibly_in_flight: list[str]
-    """Steps that may be in flight: an attempt may have reached its receiver or worker."""
+    """Steps that may be in flight: an attempt may have reached the receiver or worker. The list
+    may be truncated.
+    """
     not_started_count: int
+    """Length of `not_started` before truncation."""
     possibly_in_flight_count: int
+    """Length of `possibly_in_flight` before truncation."""
     in_progress: bool
-    """True if the cancellation is durable but had not reached every step within five seconds.
-    The lists and counts are then empty; repeat the request to get them.
+    """The cancellation is durable, but has not reached every step after five seconds. The lists
+    and counts are empty. Repeat the request to get them.
     """
 
     @classmethod
@@ -1996,17 +2347,14 @@ class RunCreated:
 
     id: str
     state: RunState
-    """State of a workflow run. `scheduled`: not due yet. `queued`: due, but waiting for other
-    runs with the same `key` or concurrency key. `waiting`: every active step is waiting for a
-    signal, a step token or an approval.
-    """
+    """The run's current state."""
     due: Optional[datetime]
-    duplicate: bool
-    """Nothing was stored, because this run already has the `idempotency_key` or `key`."""
-    replaced: bool
-    """The run replaced or follows another one with the same `key`."""
     version: int
     """The workflow version that the run uses."""
+    duplicate: bool
+    """Nothing was stored, and `id` refers to the run with the idempotency key or the key."""
+    replaced: bool
+    """The run replaced or follows an existing one with the same key."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> RunCreated:
@@ -2014,24 +2362,24 @@ class RunCreated:
             "id": wire["id"],
             "state": wire["state"],
             "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
+            "version": wire["version"],
             "duplicate": wire["duplicate"],
             "replaced": wire["replaced"],
-            "version": wire["version"],
         })
 
 
 @dataclass(frozen=True)
 class RunHistoryEntry:
-    """An event in a run's history."""
+    """One state change or action."""
 
     at: datetime
     step: Optional[str]
-    """ID of the affected step; absent for events of the run itself."""
+    """The affected step. Unset if the entry is about the run itself."""
     what: str
-    """The new state, or an action such as `resumed`, `retried` or `signalled`."""
+    """The new state in lower case, or an action such as `resumed`, `retried` or `signalled`."""
     reason: Optional[str]
     client: Optional[str]
-    """Client that caused the event, if any."""
+    """The client that performed the action, if any."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> RunHistoryEntry:
@@ -2046,22 +2394,29 @@ class RunHistoryEntry:
 
 @dataclass(frozen=True)
 class RunStep:
-    """A step or child step of a run."""
+    """A step of a workflow run and its current state."""
 
     id: str
-    """Step ID. A child step's ID includes its index, such as `resize[3]`."""
+    """The step's ID. A child step's ID includes its index, such as `resize[3]`."""
     kind: str
+    """As in `WorkflowNode`."""
     after: list[str]
     """IDs of the steps that this step depends on."""
     parent: Optional[str]
     """For a child step: the step that fanned out."""
     state: StepState
-    """State of a step. `pending`: waiting for the steps that it depends on. `ready`: blocked by
-    a pause or a limit. `waiting`: waiting for a signal, a step token or an approval.
-    `skipped`: its `if` condition was false. `omitted`: its `when` rule was not met.
+    """The lifecycle state of a step.
+
+    - `pending`: Waiting for the steps that it depends on.
+    - `ready`: Ready to start, but blocked by a pause or a limit.
+    - `running`: Executing or sleeping.
+    - `skipped`: Not executed because its `if` condition was false.
+    - `omitted`: Not executed because its `when` condition was not met.
+    - `waiting`: Waiting for a signal, a step token or an approval. `StepCounts` counts it as
+    running.
     """
     reason: Optional[str]
-    """Why the step ended as it did, or what it is waiting for. For a pending approval, the
+    """Why the step ended in its state, or what it is waiting for. For a pending approval, the
     prompt.
     """
     started: Optional[datetime]
@@ -2070,16 +2425,21 @@ class RunStep:
     output: Any
     """Present only with `outputs=true`."""
     task: Optional[str]
-    """ID of the task that executes the step; `/v1/jobs?task=` lists its jobs."""
+    """The internal task that executes the step. To list the step's jobs, filter the jobs by this
+    task.
+    """
     job: Optional[str]
+    """The job that the step submitted, if any."""
     child_run: Optional[str]
+    """The child run that the step started, if any."""
     children: int
     """Number of child steps."""
     finally_: bool
-    compensates: Optional[str]
-    """If the step is a compensation: ID of the step that it undoes."""
+    """This is the workflow's `finally` step."""
     may_decide: bool
     """Whether the step is a pending approval that the caller may approve or reject."""
+    compensates: Optional[str]
+    """If this step is a compensation: the ID of the step that it undoes."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> RunStep:
@@ -2099,8 +2459,8 @@ class RunStep:
             "child_run": wire.get("child_run"),
             "children": wire["children"],
             "finally_": wire["finally"],
-            "compensates": wire.get("compensates"),
             "may_decide": wire["may_decide"],
+            "compensates": wire.get("compensates"),
         })
 
 
@@ -2118,37 +2478,40 @@ class Schedule:
     id: str
     """ID of the task that stores the schedule. It changes when the schedule is replaced."""
     client: str
-    """Owning client."""
+    """The client that owns the task."""
     state: TaskState
-    """State of the current occurrence."""
+    """For a recurring task, the state of the current occurrence."""
     version: int
-    """Version of the task. Also returned in the `ETag` header."""
+    """Increases each time a client changes the task. 0 once the task has finished. Over HTTP, it
+    is also returned in the `ETag` header.
+    """
     labels: dict[str, str]
     created: datetime
     due: Optional[datetime]
     """Next due time; absent while paused."""
     ended: Optional[datetime]
-    pause_note: Optional[str]
-    """Reason given when the schedule was paused."""
-    occurrence: int
-    """Number of the next occurrence, starting at 0."""
-    attempt: int
-    """Number of the next or in-flight attempt, starting at 1."""
-    callback: Optional[CallbackDetails]
-    """A stored callback, without its secret and header values. It has either `url` or
-    `destination`.
-    """
+    """When the task succeeded, failed or was cancelled. Unset until then."""
     job: Optional[JobTemplate]
     """The job that a schedule submits at each due time. The fields work as in a new job. The job
     gets the schedule's labels and retry policy.
     """
     workflow: Optional[WorkflowTarget]
     """The workflow that a schedule runs."""
+    callback: Optional[CallbackDetails]
+    """A stored callback, without its secret and header values. It has either `url` or
+    `destination`.
+    """
+    occurrence: int
+    """Number of the current occurrence, starting at 0."""
+    attempt: int
+    """Number of the attempt that is in flight or comes next, starting at 1."""
     retry: Optional[Retry]
     """Retry policy."""
     dead_letters: Optional[str]
     last_failure: Optional[Failure]
-    """Why the previous attempt failed; present while an occurrence is being retried."""
+    """Why the last attempt failed, if the task is being retried or has failed."""
+    pause_note: Optional[str]
+    """The reason given when the task was paused."""
     timetable: Timetable
     """Can be passed on to store or preview a schedule."""
 
@@ -2168,15 +2531,15 @@ class Schedule:
             "created": parse_timestamp(wire["created"]),
             "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
             "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
-            "pause_note": wire.get("pause_note"),
-            "occurrence": wire["occurrence"],
-            "attempt": wire["attempt"],
-            "callback": None if wire.get("callback") is None else _parse_CallbackDetails(wire["callback"]),
             "job": None if wire.get("job") is None else _parse_JobTemplate(wire["job"]),
             "workflow": None if wire.get("workflow") is None else _parse_WorkflowTarget(wire["workflow"]),
+            "callback": None if wire.get("callback") is None else _parse_CallbackDetails(wire["callback"]),
+            "occurrence": wire["occurrence"],
+            "attempt": wire["attempt"],
             "retry": None if wire.get("retry") is None else _parse_Retry(wire["retry"]),
             "dead_letters": wire.get("dead_letters"),
             "last_failure": None if wire.get("last_failure") is None else Failure.of(wire["last_failure"]),
+            "pause_note": wire.get("pause_note"),
             "timetable": _parse_Timetable(wire),
         })
 
@@ -2205,7 +2568,7 @@ class ScheduleStored:
 
 @dataclass(frozen=True)
 class StepCounts:
-    """Step counts by state, including child steps."""
+    """The number of a run's steps in each state, including child steps."""
 
     pending: int
     """Steps that are `pending` or `ready`."""
@@ -2236,16 +2599,18 @@ class StoredWorkflow:
 
     name: str
     version: int
-    """Version number, starting at 1; 0 if the definition was only validated."""
+    """Version number, starting at 1. 0 if the definition was only validated."""
     latest_version: int
     description: str
     client: str
-    """Client that stored this version."""
+    """The client that stored this version."""
     created: Optional[datetime]
     step_count: int
+    """Number of steps, including `finally` but excluding child steps."""
     events: list[str]
-    """Events that start the workflow."""
+    """The events that start this workflow."""
     definition: Any
+    """Absent in lists."""
     graph: list[WorkflowNode]
     """The steps in dependency order. Present only when getting or validating a single workflow."""
 
@@ -2277,61 +2642,71 @@ class Task:
     """W3C trace context of the request that created the task or job."""
     id: str
     client: str
-    """Owning client."""
+    """The client that owns the task."""
     state: TaskState
-    """State of a task. `scheduled`: not due yet. `queued`: due, but waiting for a limit, a
-    paused destination or the previous holder of its key. `running`: an attempt is in flight.
-    `retrying`: waiting for the next attempt after a failure.
-    """
+    """For a recurring task, the state of the current occurrence."""
     version: int
-    """Increases each time a client changes the task. Also returned in the `ETag` header. 0 once
-    the task has finished.
+    """Increases each time a client changes the task. 0 once the task has finished. Over HTTP, it
+    is also returned in the `ETag` header.
     """
     name: Optional[str]
     schedule: bool
-    """Whether the task is a schedule, whose `name` is unique for its client."""
+    """The task is a schedule, whose `name` is unique for its client."""
     labels: dict[str, str]
     key: Optional[str]
     created: datetime
     due: Optional[datetime]
     """Next due time; absent while paused."""
     ended: Optional[datetime]
-    """When the task succeeded, failed or was cancelled."""
+    """When the task succeeded, failed or was cancelled. Unset until then."""
     first_due: datetime
     """Due time of the first occurrence. Equals `due` once the task has finished."""
     every: Optional[timedelta]
     """Interval of a recurring task."""
     missed: Optional[Missed]
-    """How to handle occurrences that could not start on time, because of an outage or because
-    the previous one was still in flight.
+    """How to handle missed occurrences: those that could not start on time because the node was
+    down or the previous occurrence was still in flight.
+
+    - `once`: Merge them into one occurrence and deliver it immediately.
+    - `skip`: Skip them.
+    - `all`: Deliver the latest `missed_max` of them, one at a time.
     """
     missed_max: Optional[int]
-    """If `missed` is `all`: the maximum number of missed occurrences to run."""
+    """If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100."""
     overlap: Optional[Overlap]
     """How to handle an occurrence that becomes due while the previous one is in flight or being
-    retried. Default: `buffer_one`, which lets one occurrence wait.
+    retried. The default lets one occurrence wait.
+
+    - `buffer_one`: Keep one occurrence waiting, and merge any others into it.
+    - `skip`: Skip the new occurrence.
+    - `buffer_all`: Keep up to `buffer_max` occurrences waiting, and deliver them one at a
+    time.
+    - `allow`: Deliver the new occurrence concurrently.
+    - `cancel_previous`: Cancel the previous occurrence and deliver the new one.
     """
     count: Optional[int]
+    """The task ends after this many occurrences, including missed ones. Default: no limit."""
     until: Optional[datetime]
+    """No occurrence is due after this time. Default: no limit."""
     timetable: Optional[Timetable]
-    """Timing rules of a schedule."""
-    pause_note: Optional[str]
-    """Reason given when the task was paused."""
+    """The timing rules of a schedule, as it was created."""
     occurrence: int
-    """Number of the next occurrence, starting at 0."""
+    """Number of the current occurrence, starting at 0."""
     attempt: int
-    """Number of the next or in-flight attempt, starting at 1."""
+    """Number of the attempt that is in flight or comes next, starting at 1."""
     callback: Optional[CallbackDetails]
     """A stored callback, without its secret and header values. It has either `url` or
     `destination`.
     """
-    job: Optional[JobTemplate]
-    """The job that the task submits, instead of a payload."""
     retry: Optional[Retry]
     """Retry policy."""
     dead_letters: Optional[str]
     last_failure: Optional[Failure]
-    """Why the last attempt failed."""
+    """Why the last attempt failed, if the task is being retried or has failed."""
+    pause_note: Optional[str]
+    """The reason given when the task was paused."""
+    job: Optional[JobTemplate]
+    """The job that the task submits, instead of a payload."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Task:
@@ -2359,14 +2734,14 @@ class Task:
             "count": wire.get("count"),
             "until": None if wire.get("until") is None else parse_timestamp(wire["until"]),
             "timetable": None if wire.get("timetable") is None else _parse_Timetable(wire["timetable"]),
-            "pause_note": wire.get("pause_note"),
             "occurrence": wire["occurrence"],
             "attempt": wire["attempt"],
             "callback": None if wire.get("callback") is None else _parse_CallbackDetails(wire["callback"]),
-            "job": None if wire.get("job") is None else _parse_JobTemplate(wire["job"]),
             "retry": None if wire.get("retry") is None else _parse_Retry(wire["retry"]),
             "dead_letters": wire.get("dead_letters"),
             "last_failure": None if wire.get("last_failure") is None else Failure.of(wire["last_failure"]),
+            "pause_note": wire.get("pause_note"),
+            "job": None if wire.get("job") is None else _parse_JobTemplate(wire["job"]),
         })
 
 
@@ -2383,15 +2758,17 @@ class TaskAttempt:
     attempt.
     """
     started: Optional[datetime]
-    """Absent if unknown."""
+    """Unset if unknown."""
     ended: Optional[datetime]
+    """Unset while the attempt is running."""
     error: Optional[str]
+    """Human-readable error message."""
+    http_status: Optional[int]
+    """The status code, if an HTTP receiver responded with an error."""
+    response_body: Optional[str]
+    """The first 1,024 bytes of that response's body. Invalid UTF-8 is replaced."""
     kind: Optional[str]
     """Failure class, such as `refused`, `timeout` or `bad_status`."""
-    http_status: Optional[int]
-    """Status code, if an HTTP receiver responded with an error."""
-    response_body: Optional[str]
-    """The first 1,024 bytes of that response's body."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> TaskAttempt:
@@ -2402,9 +2779,9 @@ class TaskAttempt:
             "started": None if wire.get("started") is None else parse_timestamp(wire["started"]),
             "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
             "error": wire.get("error"),
-            "kind": wire.get("class"),
             "http_status": wire.get("http_status"),
             "response_body": wire.get("response_body"),
+            "kind": wire.get("class"),
         })
 
 
@@ -2431,6 +2808,7 @@ class Updated:
     """Result of updating a task."""
 
     version: int
+    """The task's new version."""
     due: Optional[datetime]
     """Next due time; absent while paused."""
 
@@ -2447,12 +2825,12 @@ class WaitingStep:
     """A step that is waiting for a client's request."""
 
     step: str
-    """Step ID."""
+    """The step's ID."""
     kind: str
     """`signal`, `token` or `approval`."""
     since: datetime
     may_decide: bool
-    """Whether the step is an approval that the caller may approve or reject."""
+    """For an approval: whether the caller may approve or reject it."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> WaitingStep:
@@ -2466,30 +2844,34 @@ class WaitingStep:
 
 @dataclass(frozen=True)
 class WorkflowNode:
-    """A step in a workflow definition."""
+    """A step in the graph of a workflow definition."""
 
     id: str
     kind: str
-    """`callback`, `queue`, `command`, `container`, `workflow`, `sleep`, `signal`, `token`,
-    `approval` or `children`.
+    """One of `callback`, `queue`, `command`, `container`, `workflow`, `sleep`, `signal`,
+    `token`, `approval` or `children`.
     """
-    after: list[str]
     when: str
+    """The step's `when` condition from the definition."""
     fans_out: bool
+    """The step creates child steps."""
     finally_: bool
+    """This is the workflow's `finally` step."""
     compensates: Optional[str]
-    """If the step is a compensation: ID of the step that it undoes."""
+    """If this step is a compensation: the ID of the step that it undoes."""
+    after: list[str]
+    """IDs of the steps that this step depends on."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> WorkflowNode:
         return _construct(cls, {
             "id": wire["id"],
             "kind": wire["kind"],
-            "after": wire["after"],
             "when": wire["when"],
             "fans_out": wire["fans_out"],
             "finally_": wire["finally"],
             "compensates": wire.get("compensates"),
+            "after": wire["after"],
         })
 
 
@@ -2501,10 +2883,6 @@ def _parse_CallbackDetails(wire: Mapping[str, Any]) -> CallbackDetails:
         parsed["destination"] = wire["destination"]
     if wire.get("path") is not None:
         parsed["path"] = wire["path"]
-    if wire.get("method") is not None:
-        parsed["method"] = wire["method"]
-    if wire.get("header_names") is not None:
-        parsed["header_names"] = wire["header_names"]
     if wire.get("timeout") is not None:
         parsed["timeout"] = wire["timeout"]
     if wire.get("acknowledge") is not None:
@@ -2513,6 +2891,10 @@ def _parse_CallbackDetails(wire: Mapping[str, Any]) -> CallbackDetails:
         parsed["http2"] = wire["http2"]
     if wire.get("follow_redirects") is not None:
         parsed["follow_redirects"] = wire["follow_redirects"]
+    if wire.get("method") is not None:
+        parsed["method"] = wire["method"]
+    if wire.get("header_names") is not None:
+        parsed["header_names"] = wire["header_names"]
     return parsed
 
 
@@ -2529,12 +2911,12 @@ def _parse_JobTemplate(wire: Mapping[str, Any]) -> JobTemplate:
         parsed["queue"] = wire["queue"]
     if wire.get("name") is not None:
         parsed["name"] = wire["name"]
-    if wire.get("labels") is not None:
-        parsed["labels"] = wire["labels"]
-    if wire.get("handler") is not None:
-        parsed["handler"] = wire["handler"]
     if wire.get("command") is not None:
         parsed["command"] = wire["command"]
+    if wire.get("handler") is not None:
+        parsed["handler"] = wire["handler"]
+    if "payload" in wire or "payload_base64" in wire:
+        parsed["payload"] = decode_field(wire, "payload")
     if wire.get("env") is not None:
         parsed["env"] = wire["env"]
     if wire.get("working_dir") is not None:
@@ -2543,12 +2925,8 @@ def _parse_JobTemplate(wire: Mapping[str, Any]) -> JobTemplate:
         parsed["user"] = wire["user"]
     if wire.get("container") is not None:
         parsed["container"] = _parse_Container(wire["container"])
-    if "payload" in wire or "payload_base64" in wire:
-        parsed["payload"] = decode_field(wire, "payload")
-    if wire.get("content_type") is not None:
-        parsed["content_type"] = wire["content_type"]
-    if wire.get("correlation_id") is not None:
-        parsed["correlation_id"] = wire["correlation_id"]
+    if wire.get("labels") is not None:
+        parsed["labels"] = wire["labels"]
     if wire.get("priority") is not None:
         parsed["priority"] = wire["priority"]
     if wire.get("resources") is not None:
@@ -2559,6 +2937,10 @@ def _parse_JobTemplate(wire: Mapping[str, Any]) -> JobTemplate:
         parsed["timeout"] = wire["timeout"]
     if wire.get("concurrency_key") is not None:
         parsed["concurrency_key"] = wire["concurrency_key"]
+    if wire.get("content_type") is not None:
+        parsed["content_type"] = wire["content_type"]
+    if wire.get("correlation_id") is not None:
+        parsed["correlation_id"] = wire["correlation_id"]
     return parsed
 
 
@@ -2627,34 +3009,34 @@ def _parse_Timetable(wire: Mapping[str, Any]) -> Timetable:
         parsed["at"] = wire["at"]
     if wire.get("zone") is not None:
         parsed["zone"] = wire["zone"]
+    if wire.get("except_schedules") is not None:
+        parsed["except_schedules"] = wire["except_schedules"]
+    if wire.get("except_dates") is not None:
+        parsed["except_dates"] = wire["except_dates"]
+    if wire.get("dst_gap") is not None:
+        parsed["dst_gap"] = wire["dst_gap"]
+    if wire.get("dst_overlap") is not None:
+        parsed["dst_overlap"] = wire["dst_overlap"]
+    if wire.get("spread") is not None:
+        parsed["spread"] = wire["spread"]
     if wire.get("start") is not None:
         parsed["start"] = wire["start"]
     if wire.get("until") is not None:
         parsed["until"] = wire["until"]
     if wire.get("count") is not None:
         parsed["count"] = wire["count"]
-    if wire.get("spread") is not None:
-        parsed["spread"] = wire["spread"]
-    if wire.get("grace") is not None:
-        parsed["grace"] = wire["grace"]
     if wire.get("missed") is not None:
         parsed["missed"] = wire["missed"]
     if wire.get("missed_max") is not None:
         parsed["missed_max"] = wire["missed_max"]
+    if wire.get("grace") is not None:
+        parsed["grace"] = wire["grace"]
     if wire.get("overlap") is not None:
         parsed["overlap"] = wire["overlap"]
     if wire.get("buffer_max") is not None:
         parsed["buffer_max"] = wire["buffer_max"]
-    if wire.get("dst_gap") is not None:
-        parsed["dst_gap"] = wire["dst_gap"]
-    if wire.get("dst_overlap") is not None:
-        parsed["dst_overlap"] = wire["dst_overlap"]
     if wire.get("except_cron") is not None:
         parsed["except_cron"] = wire["except_cron"]
-    if wire.get("except_schedules") is not None:
-        parsed["except_schedules"] = wire["except_schedules"]
-    if wire.get("except_dates") is not None:
-        parsed["except_dates"] = wire["except_dates"]
     return parsed
 
 

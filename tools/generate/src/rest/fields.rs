@@ -63,7 +63,7 @@ pub struct Field {
 }
 
 impl Api {
-    /// The inherited fields in the order of the protobuf message, and then the others.
+    /// Returns the fields of the type, in the order of its JSON.
     pub fn fields(&self, owner: &RestType) -> Vec<Field> {
         if owner.options.has("hand_written") {
             return Vec::new();
@@ -84,9 +84,12 @@ impl Api {
             assert!(!lacks_source, "{}.{}: `from` names no field", owner.name(), field.name);
             fields.push(field);
         }
-        for option in ["required", "omit_empty", "nonzero"] {
+        for option in ["required", "omit_empty", "nonzero", "first"] {
             check_names(owner, option, fields.iter().map(|field| &*field.name).collect());
         }
+        let first = owner.options.list("first");
+        let rank = |field: &Field| first.iter().position(|name| *name == field.name);
+        fields.sort_by_key(|field| rank(field).unwrap_or(first.len()));
         docs::translate_names(&self.pool, &mut fields);
         if let Some(included) = owner.options.text("include") {
             let included = self.fields(self.type_named(&included));

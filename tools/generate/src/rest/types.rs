@@ -86,7 +86,10 @@ fn structure(api: &Api, owner: &RestType) -> String {
     let derives: String = derives.iter().filter(|it| it.0).map(|it| it.1).collect();
     let mut code = doc_comment(&type_doc(api, owner), 0);
     code += &format!("#[derive(Debug, Clone, Default{derives})]\n");
-    if owner.is_request() && owner.location != Location::Path {
+    // An included type is also flattened into responses, where its schema must allow other fields.
+    let is_included =
+        api.types.iter().any(|it| it.options.text("include").as_deref() == Some(name));
+    if owner.is_request() && owner.location != Location::Path && !is_included {
         code += "#[serde(deny_unknown_fields)]\n";
     }
     if is_parameter {
