@@ -519,7 +519,7 @@ mod tests {
         };
         let writes = [
             Key::dead_letter(group, id).put(Format::NEWEST, &row),
-            (Key::client_dead_letter(group, owner, id).into(), Write::Put(Vec::new())),
+            Key::client_dead_letter(group, owner, id).put(Format::NEWEST, &()),
         ];
         store.write_state(writes).unwrap();
     }

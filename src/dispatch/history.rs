@@ -7,9 +7,8 @@ use std::sync::Arc;
 
 use boomerang_base::blocking;
 use boomerang_core::{GroupId, InstantMs, Owner};
-use boomerang_schema::keys::history_hour;
-
 use boomerang_schema::StoreError;
+use boomerang_schema::keys::history_hour;
 use boomerang_schema::table;
 use boomerang_store::Store;
 

@@ -15,7 +15,6 @@ use boomerang_base::flags::{InvalidFlag, invalid_flag};
 use boomerang_base::threads::lower_priority;
 use boomerang_cli::HelpFiles;
 use boomerang_log::{LogFormat, Logger, exit_with_usage};
-
 use boomerang_server::rest::panel::flags::EmbeddedFiles;
 use boomerang_store::data_dir::Identity;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -26,7 +25,6 @@ use tracing_subscriber::EnvFilter;
 
 use crate::config_check::{self, ConfigCommand};
 use crate::doctor::{self, DoctorOptions};
-
 use crate::inspect::{InspectOptions, inspect};
 use crate::log_writer::LogWriter;
 use crate::lost_quorum::{self, RecoverOptions};

@@ -18,7 +18,6 @@ use boomerang_core::time_format::format_instant;
 use boomerang_raft::Groups;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-
 use boomerang_store::Store;
 use serde::{Deserialize, Serialize};
 

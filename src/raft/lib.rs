@@ -29,7 +29,6 @@ pub mod gate;
 pub mod groups;
 mod heartbeats;
 pub mod identity;
-
 mod leadership_gate;
 mod leadership_log;
 mod lease;

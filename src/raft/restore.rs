@@ -51,7 +51,6 @@ pub fn adopt_groups(
         let members = BTreeMap::from([(replica, Member { node_id })]);
         let membership = Membership::new(vec![BTreeSet::from([replica])], members)
             .expect("the only voter is a member");
-
         store.write_state([
             Key::applied(group).put(format, &applied),
             put_membership(group, format, from_row(applied), &membership),

@@ -126,9 +126,8 @@ mod tests {
 
     use boomerang_core::Slot;
     use boomerang_schema::codec;
-    use boomerang_schema::overlay::MemoryRows;
-
     use boomerang_schema::format::Format;
+    use boomerang_schema::overlay::MemoryRows;
 
     use super::*;
 

@@ -431,7 +431,6 @@ fn row((key, value): (&Vec<u8>, &Bytes)) -> Row {
 
 #[cfg(test)]
 mod tests {
-
     use boomerang_schema::format::Format;
     use boomerang_schema::rows::Applied;
 

@@ -8,7 +8,7 @@
 //!
 //! A row with a `slot` migrates with that slot. The first entry generates:
 //!
-//! - `Key::cursor(group, id)`, a [`RowKey`](crate::keys::RowKey) that reads and writes `CursorRow`s.
+//! - `Key::cursor(group, id)`, a [`RowKey`](crate::keys::RowKey) whose value is a `CursorRow`.
 //! - `Cursor { id }`, the parsed key, and its variant `StateKey::Cursor`.
 //! - `Cursor::range(group)`, a [`KeyRange`](crate::keys::KeyRange) with a method for each field,
 //!   such as `.id(id)`, that narrows it. Call these in the order of the fields.

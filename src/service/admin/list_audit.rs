@@ -51,7 +51,6 @@ fn read_page(
                     ..Default::default()
                 });
             }
-
             if admin_namespace.is_none() || row.namespace == admin_namespace {
                 entries.push(to_proto(number, row));
             }

@@ -68,7 +68,6 @@ fn read(
         now_ms: node.clock.now_ms(),
         rollback_ms: meta.rollback_ms,
     };
-
     let page = feed::read(&FeedRows { group, namespace, rows: store }, query)?;
     let shard = group.shard().map_or(0, |shard| u32::from(shard.0));
     let records = page

@@ -104,7 +104,6 @@ fn partitions(
     groups: &[GroupId],
 ) -> Result<Partitions, Problem> {
     let queue: Option<QueueName> = (!queue.is_empty()).then(|| queue.parse()).transpose()?;
-
     let mut found = Partitions::new();
     for &group in groups {
         let owned_slots = node.proposer.slots().owned(group)?;

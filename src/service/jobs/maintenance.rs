@@ -115,7 +115,6 @@ async fn expire_leases_in_range(
                 is_complete = true;
                 break;
             }
-
             if owned_slots.contains(id.slot()) {
                 expirations.push(async move {
                     (at_ms, id, propose_and_wait(node, group, JobRequest::Deadline(id)).await)

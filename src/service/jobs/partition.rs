@@ -178,7 +178,6 @@ async fn purge(
             if purged > 0 && started.elapsed() > PURGE_TIME_LIMIT {
                 return Ok((purged, true));
             }
-
             let request =
                 JobRequest::Purge(partition, state, rows.iter().map(|(key, ())| key.id).collect());
             let page = Box::pin(propose_and_wait(node, group, request));

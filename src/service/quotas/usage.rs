@@ -6,9 +6,8 @@ use std::time::Duration;
 use boomerang_base::blocking;
 use boomerang_core::{GroupId, Owner};
 use boomerang_faults::Fault;
-use boomerang_schema::keys::{Key, RowKey};
-
 use boomerang_schema::StoreError;
+use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::UsageRow;
 use boomerang_wire::peer;
 use futures::future::join_all;

@@ -80,7 +80,9 @@ impl TestShard {
     pub(super) fn rows(&self) -> impl Iterator<Item = (StateKey, &[u8])> {
         self.rows.0.iter().filter_map(|(key, value)| {
             let (_, key) = StateKey::parse(key.as_ref()).expect("valid state key");
-            (!matches!(key, StateKey::Usage(_))).then_some((key, &value[..]))
+            let is_other =
+                matches!(key, StateKey::Usage(_) | StateKey::AccessMeta(_) | StateKey::Audit(_));
+            (!is_other).then_some((key, &value[..]))
         })
     }
 

@@ -1,5 +1,5 @@
-//! Workflow definitions and runs in the replicated state machine. Rows used: those in
-//! [`boomerang_schema::keys::workflows`], and the rows of the tasks that runs create.
+//! Workflow definitions and runs in the replicated state machine. Rows used: the workflow rows of
+//! [`boomerang_schema::table`], and the rows of the tasks that runs create.
 //!
 //! A command changes one or two rows and adds the affected steps to the run's *worklist*. The
 //! [`driver`] then evaluates steps until the worklist is empty or the command's work budget is

@@ -244,7 +244,6 @@ fn inspect_shows_stopped_node_without_modifying_it() {
     let report = inspect_json(&dir, &[]);
     let to_apply: u64 = report.groups().map(|group| number(&group["to_apply"])).sum();
     assert!(to_apply > 0 && number(&report.0["tasks"]) < 2, "{:?}", report.0);
-
     assert_eq!(contents(&dir), before);
 
     node.restart();
@@ -352,7 +351,6 @@ fn inspect_errors_explain_cause_and_fix() {
         path
     };
     let identity = std::fs::read_to_string(dir.join("boomerang.json")).unwrap();
-
     let thesis = create_dir_with("thesis", &[("thesis.tex", "years of work")]);
     let before = contents(temp.path());
     let suggestion = format!("did you mean {}?", dir.display());
