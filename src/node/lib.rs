@@ -13,7 +13,6 @@ mod config_check;
 mod doctor;
 pub mod file_limits;
 mod health_check;
-
 mod inspect;
 mod internal_addresses;
 mod last_run;

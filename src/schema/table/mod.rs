@@ -72,6 +72,7 @@ rows! {
 
     Task [1]: task(id: TaskId) -> TaskRow, POINT | WRITE_ONCE, slot = id.slot();
     Cursor [3]: cursor(id: TaskId) -> CursorRow, POINT, slot = id.slot();
+    /// Lists the task's child tasks.
     ChildTasks [14]: child_tasks(id: TaskId) -> ChildTasksRow, POINT, slot = id.slot();
     Policy [4]: policy(id: PolicyId) -> PolicyRow, POINT;
     Payload [19]: payload(id: PayloadId) -> PayloadRow,
@@ -131,7 +132,7 @@ rows! {
     FinishedTaskKey [81]: finished_task_key(hour: Hour, key: IdempotencyHash) -> TaskKeyRow,
         POINT, slot = key.slot();
 
-    // The history feed.
+    // The history feed. None of these rows belongs to a slot, so they never migrate.
 
     /// The system shard's row is the original. Every other shard stores a copy.
     FeedSettings [110]: feed_settings() -> FeedSettingsRow, POINT;
@@ -141,6 +142,7 @@ rows! {
 
     // Clients and namespaces.
 
+    /// The system shard's counters and the cluster's shared secrets.
     AccessMeta [8, 4] in SYSTEM: access_meta() -> AccessMetaRow, POINT;
     Client [9] in SYSTEM: client(name: String) -> ClientRow, POINT;
     ApiKey [10] in SYSTEM: api_key(id: String) -> ApiKeyRow, POINT;
