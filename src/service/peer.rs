@@ -6,12 +6,12 @@
 use std::sync::Arc;
 
 use boomerang_base::blocking;
-use boomerang_core::{GroupId, Invalid, Owner};
+use boomerang_core::{GroupId, Invalid, NamespaceId, Owner, Partition, QueueName, SLOTS, Slot};
 use boomerang_schema::{StoreError, codec};
 use boomerang_wire::operations::{is_not_leader, target};
 use boomerang_wire::peer::{
     forward_request, forward_response, grant_quota_response, identify_request, identify_response,
-    list_partial_response, log_response, poll_ends_response,
+    list_partial_response, log_response, partition_request, place_run_request, poll_ends_response,
 };
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::responses::ResponseMessage;
@@ -47,6 +47,24 @@ fn decode_payload(envelope: Bytes) -> Result<Payload, Status> {
 
 fn decode_group(group: u32) -> Result<GroupId, Status> {
     u16::try_from(group).map(GroupId).map_err(|_| Status::invalid_argument("group: out of range"))
+}
+
+/// The slot that a request between nodes acts on, if it has one.
+fn slot_of(request: &forward_request::Request, namespace: NamespaceId) -> Option<Slot> {
+    use forward_request::Request;
+    use partition_request::Action::{LookUp, Put, Renew};
+    match request {
+        Request::Partition(request)
+            if !matches!(request.action, Some(Put(_) | LookUp(_) | Renew(_))) =>
+        {
+            let queue: QueueName = request.queue.parse().ok()?;
+            Some(Partition::new(namespace, &queue, u8::try_from(request.partition).ok()?).slot)
+        }
+        Request::PlaceRun(request) if request.action() != place_run_request::Action::Catalog => {
+            u16::try_from(request.slot).ok().filter(|slot| *slot < SLOTS).map(Slot)
+        }
+        _ => None,
+    }
 }
 
 pub struct PeerHandler {
@@ -95,23 +113,28 @@ impl PeerHandler {
         use forward_request::Request;
         use forward_response::Result as Response;
         let session = &decode_session(&request.caller)?;
-        let group = decode_group(request.group)?;
         let service = &self.service;
-        let work = match request.request {
-            None => return Err(Status::invalid_argument("request: is missing")),
-            Some(Request::Envelope(bytes)) => {
+        let senders_group = decode_group(request.group)?;
+        let request =
+            request.request.ok_or_else(|| Status::invalid_argument("request: is missing"))?;
+        // The handler finds the shard in this node's slot map, which can differ from the sender's
+        // during a migration. Check that shard, so that the sender retries if it is led elsewhere.
+        let group = slot_of(&request, session.caller.owner.namespace)
+            .map_or(senders_group, |slot| service.node.slots().group_of(slot));
+        let work = match request {
+            Request::Envelope(bytes) => {
                 return self
                     .forward_envelope(session.clone(), decode_payload(bytes)?)
                     .boxed()
                     .await;
             }
-            Some(Request::Partition(request)) => {
+            Request::Partition(request) => {
                 request.execute(service, session).map_ok(Response::Partition).boxed()
             }
-            Some(Request::PlaceRun(request)) => {
+            Request::PlaceRun(request) => {
                 request.execute(service, session).map_ok(Response::PlaceRun).boxed()
             }
-            Some(Request::ShardFeed(request)) => {
+            Request::ShardFeed(request) => {
                 request.execute(service, session).map_ok(Response::ShardFeed).boxed()
             }
         };

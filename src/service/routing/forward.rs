@@ -339,6 +339,8 @@ mod tests {
     use boomerang_schema::codec::assert_fields_are;
 
     use super::*;
+    use crate::peer::PeerHandler;
+    use crate::test_util::{LOCAL_SHARD, REMOTE_SHARD, TestNode};
 
     /// The encoded fields of a caller with a policy.
     const FIELDS: &str = "0473686f7007021000000a00000101000d31302e302e302e323a393030300000000000\
@@ -360,5 +362,23 @@ mod tests {
         };
         let limits = ClientLimits { payload_bytes_max: Some(4_096), ..ClientLimits::default() };
         assert_fields_are(&CallerRow { caller, policy: Some(policy), limits }, FIELDS);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn partition_request_is_retried_if_the_slot_maps_differ() {
+        let fixture = TestNode::start().await;
+        let count = peer::PartitionRequest {
+            queue: fixture.queue_in(REMOTE_SHARD),
+            action: Some(peer::partition_request::Action::Count(true)),
+            ..Default::default()
+        };
+        let request = peer::ForwardRequest {
+            caller: encode_caller(&fixture.node, &fixture.client()),
+            request: Some(count.to_message()),
+            group: GroupId::of_shard(LOCAL_SHARD).0.into(),
+        };
+        let handler = PeerHandler::new(fixture.service.clone());
+        let result = Box::pin(handler.forward(request)).await.unwrap();
+        assert!(matches!(result, forward_response::Result::NotLeader(_)), "{result:?}");
     }
 }

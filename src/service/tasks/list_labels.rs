@@ -32,7 +32,8 @@ pub(crate) async fn list(
     session: &Arc<Session>,
     request: ListLabelsRequest,
 ) -> Result<ListLabelsResponse, Problem> {
-    // Each partial result is already bounded, and the page is cut only after equal labels are summed.
+    // Unlimited: each partial result is already bounded, and the page is cut only after equal
+    // labels are summed.
     let part = collect(&service.node, session, &request, read_part, PageBudget::UNLIMITED).await?;
     Ok(to_response(&request, page_bytes(&service.node), part))
 }
