@@ -51,6 +51,7 @@ const FIELD_NAMES: &[(&str, &str)] = &[
     ("callback.timeout_ms", "callback.timeout"),
     ("dlq.destination", "dead_letters"),
     ("retry.max_attempts", "retry.attempts"),
+    ("max_interval_ms", "interval_max"),
     ("valid_for_ms", "valid_for"),
     ("overlap_ms", "overlap"),
     ("delay_ms", "delay"),
@@ -76,8 +77,11 @@ fn rest_message(text: String) -> String {
     if text.starts_with("callback: workflow '") {
         return text["callback: ".len()..].to_owned();
     }
-    // REST names have no unit, so a field needs no entry in `FIELD_NAMES` for that alone.
-    if let Some(path) = field_path(&text).and_then(|path| path.strip_suffix("_ms")) {
+    // REST names have no unit, so a field needs no entry in `FIELD_NAMES` for that alone. An
+    // unknown field keeps the name that the request gave it.
+    if let Some(path) = field_path(&text).and_then(|path| path.strip_suffix("_ms"))
+        && !text.contains("unknown field")
+    {
         return rest_message(text.replacen(&format!("{path}_ms"), path, 1));
     }
     if let Some(reason) = text.strip_prefix("timetable: ") {
@@ -290,5 +294,18 @@ impl IntoResponse for Failure {
             response.headers_mut().insert(WWW_AUTHENTICATE, challenge);
         }
         response
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_names_the_field_as_the_request_did() {
+        let field = |failure: Failure| ProblemDetails::from(failure).field.unwrap();
+        assert_eq!(field(Failure::invalid("pause_ms: is too long")), "pause");
+        assert_eq!(field(Failure::invalid("retry.max_interval_ms: is 0")), "retry.interval_max");
+        assert_eq!(field(Failure::invalid_body("delay_ms: unknown field".into())), "delay_ms");
     }
 }

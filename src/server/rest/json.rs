@@ -153,7 +153,7 @@ impl QueryString {
     /// Parses the parameters of `T`, and leaves the others.
     pub fn take<T: QueryParams>(&mut self) -> Result<T, Failure> {
         self.taken.extend(T::NAMES);
-        self.parse_where(|name| T::NAMES.contains(&name)).map_err(Failure::invalid)
+        self.parse_where(|name| T::NAMES.contains(&name)).map_err(Failure::invalid_body)
     }
 
     /// Parses all remaining parameters.
@@ -163,7 +163,7 @@ impl QueryString {
             if text.contains("unknown field") {
                 text = format!("{text}, `{}`", self.taken.join("`, `"));
             }
-            Failure::invalid(text)
+            Failure::invalid_body(text)
         })
     }
 

@@ -256,6 +256,7 @@ pub struct NewSchedule {
     #[serde(default, deserialize_with = "optional_object")]
     pub job: Option<JobTemplate>,
     /// Workflow to run at each due time.
+    #[serde(default, deserialize_with = "optional_object")]
     pub workflow: Option<WorkflowTarget>,
     /// Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
     /// with `;`.

@@ -693,7 +693,7 @@ pub struct ForwardRequest {
     /// The encoded caller, as authenticated by the sender. See `service::routing::forward`.
     #[prost(bytes = "bytes", tag = "2")]
     pub caller: ::prost::bytes::Bytes,
-    /// The group that the receiver must lead. Ignored for an `envelope`, which has its own target.
+    /// The group that the receiver must lead. Ignored if the request itself names a slot.
     #[prost(uint32, tag = "7")]
     pub group: u32,
     /// Only nodes can send the requests other than `envelope`, so the receiver trusts their fields.

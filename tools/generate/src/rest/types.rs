@@ -3,7 +3,7 @@
 use heck::ToSnakeCase;
 use prost_reflect::EnumDescriptor;
 
-use super::declarations::{Api, Location, RestType, prost_path, variant_name};
+use super::declarations::{Api, Location, Options, RestType, prost_path, variant_name};
 use super::docs::{doc_comment, enum_doc, type_doc};
 use super::fields::{Field, Kind, Presence, Shape};
 use super::{FEATURES, conversions};
@@ -86,10 +86,7 @@ fn structure(api: &Api, owner: &RestType) -> String {
     let derives: String = derives.iter().filter(|it| it.0).map(|it| it.1).collect();
     let mut code = doc_comment(&type_doc(api, owner), 0);
     code += &format!("#[derive(Debug, Clone, Default{derives})]\n");
-    // An included type is also flattened into responses, where its schema must allow other fields.
-    let is_included =
-        api.types.iter().any(|it| it.options.text("include").as_deref() == Some(name));
-    if owner.is_request() && owner.location != Location::Path && !is_included {
+    if owner.is_request() && owner.location != Location::Path && !is_flattened(api, owner) {
         code += "#[serde(deny_unknown_fields)]\n";
     }
     if is_parameter {
@@ -131,6 +128,15 @@ fn structure(api: &Api, owner: &RestType) -> String {
             &format!("impl QueryParams for {name} {{ const NAMES: &[&str] = &{names:?}; }}\n\n");
     }
     code
+}
+
+/// Whether another type has this one as a `flatten` field. Its schema must then allow unknown
+/// properties, or the OpenAPI document would forbid the fields of that other type.
+fn is_flattened(api: &Api, rest_type: &RestType) -> bool {
+    api.types.iter().flat_map(|other| other.declaration.fields()).any(|field| {
+        field.kind().as_message() == Some(&rest_type.declaration)
+            && Options::new(field.options(), "rest.field").has("flatten")
+    })
 }
 
 fn methods(api: &Api, owner: &RestType, fields: &[Field]) -> String {
@@ -194,8 +200,7 @@ fn serde_options(api: &Api, owner: &RestType, field: &Field) -> Vec<String> {
     if owner.is_request() {
         let deserializer = match &field.kind {
             Kind::Json => Some("keep_null"),
-            // A hand-written type decides for itself which JSON values it accepts.
-            Kind::Object(name) if api.type_named(name).options.has("hand_written") => None,
+            Kind::Object(name) if api.type_named(name).options.has("custom_deserialize") => None,
             Kind::Object(_) if is_optional => Some("optional_object"),
             Kind::Object(_) if field.shape == Shape::Single => Some("object"),
             _ => None,
