@@ -59,7 +59,7 @@ fix: setup-run ## Apply clippy's suggestions and format the code
 	cargo clippy --all-targets --fix --allow-dirty --allow-staged
 	cargo fmt --all
 
-generate: setup-run ## Update the generated files: protobuf and REST code, golden files, OpenAPI and SDK types
+generate: setup ## Update the generated files: protobuf and REST code, golden files, OpenAPI and SDK types
 	cargo run -p boomerang-generate
 	UPDATE_FORMATS=1 UPDATE_OPENAPI=1 cargo test --lib -- golden committed_openapi_document
 	python3 sdk/generate

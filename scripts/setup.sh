@@ -1,6 +1,6 @@
 #!/bin/sh
-# Installs missing system packages with apt, dnf, pacman or Homebrew. Prints nothing if all are
-# present. Lists what it cannot install, and fails. SKIP_SETUP=1 skips it.
+# Installs missing system packages with apt, dnf, pacman or Homebrew, and rustfmt with rustup. Prints
+# nothing if all are present. Lists what it cannot install, and fails. SKIP_SETUP=1 skips it.
 #
 #     scripts/setup.sh [run|test|dist|ci]
 #
@@ -25,6 +25,7 @@ test  | etcd           | has etcd              | etcd-server          | etcd    
 test  | curl           | has curl              | curl                 | curl              | curl      | curl
 test  | ip             | is_macos || has ip    | iproute2             | iproute           | iproute2  | -
 test  | ps             | has ps                | procps               | procps-ng         | procps-ng | -
+test  | rustfmt        | has_rustfmt           | rustfmt              | rustfmt           | -         | -
 dist  | dpkg-shlibdeps | has dpkg-shlibdeps    | dpkg-dev             | dpkg-dev          | dpkg      | -
 dist  | python3        | has python3           | python3              | python3           | python    | python
 ci    | venv           | has_python_venv       | python3-venv
@@ -53,6 +54,7 @@ hint() { # hint <requirement>
     *:protoc) echo "get it from https://github.com/protocolbuffers/protobuf/releases, or set PROTOC" ;;
     *:protobuf*) echo "set PROTOC_INCLUDE to the directory with google/protobuf/descriptor.proto" ;;
     *:etcd) echo "get it from https://github.com/etcd-io/etcd/releases, and add it to PATH" ;;
+    *:rustfmt) echo "install the one that belongs to your Rust toolchain, and add it to PATH" ;;
     *) echo "install it, and add it to PATH" ;;
     esac
 }
@@ -70,6 +72,9 @@ has_python_venv() { python3 -c 'import ensurepip, venv'; }
 has_certificates() { any_exists /etc/ssl/certs/ca-certificates.crt; }
 has_chromium() { has "${CHROMIUM:-chromium}"; }
 has_inter_font() { any_exists /usr/share/fonts/*/inter*; }
+
+# For tools/generate. Runs it, because rustup installs a proxy even if the component is missing.
+has_rustfmt() { rustfmt --edition 2024 </dev/null; }
 
 any_exists() {
     for path; do [ ! -e "$path" ] || return 0; done
@@ -194,6 +199,15 @@ install_packages() { # install_packages <package...>
     eval "$(echo "$commands" | sed "s/.*/$sudo & || return 0/")"
 }
 
+# rustup's minimal profile has no rustfmt, and rustup's proxy would hide the system's package.
+add_rustfmt_component() {
+    if has_rustfmt >/dev/null 2>&1 || ! has rustup; then return; fi
+    echo "Installing rustfmt takes this command:"
+    echo "    rustup component add rustfmt"
+    rustup component add rustfmt ||
+        fail "rustup cannot install rustfmt; install it and run this again, or set SKIP_SETUP=1"
+}
+
 # ---- Main
 
 level=${1:-test}
@@ -210,6 +224,7 @@ manager=$(find_manager)
     fail "the CI suites need Debian; on this system, use 'make test'"
 # `rust-version` in Cargo.toml. `make dist` needs LLD, which is the default linker since 1.90.
 case $groups in *dist*) check_rust 90 ;; *) check_rust 89 ;; esac
+case $groups in *test*) add_rustfmt_component ;; esac
 
 missing=$(find_missing)
 packages=$(echo "$missing" | sed -e 's/.*|//' -e '/^-$/d' | sort -u)

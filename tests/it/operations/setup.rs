@@ -27,6 +27,7 @@ impl Machine {
         for program in ["c++", "cargo", "curl", "ip", "libclang.so", "make", "protoc", "ps"] {
             machine.add(program, "");
         }
+        machine.add("rustfmt", "");
         machine.add("id", &format!("echo {uid}"));
         machine.add("uname", "echo Linux");
         machine.add("rustc", concat!("echo rustc ", env!("CARGO_PKG_RUST_VERSION"), ".0"));
@@ -106,6 +107,31 @@ fn commands_are_printed_before_they_run() {
         assert_eq!(ran.starts_with("sudo"), manager != "brew", "{text}");
         assert_eq!(machine.setup("test", &[]), (true, String::new()));
     }
+}
+
+#[test]
+fn rustfmt_comes_from_rustup_or_else_from_a_package() {
+    let machine = Machine::new(0);
+    machine.add("etcd", "");
+    // Like rustup's proxy for a missing component.
+    machine.add("rustfmt", "exit 1");
+    assert_eq!(machine.setup("run", &[]), (true, String::new()));
+    machine.assert_fails("test", &[], "missing:\n    rustfmt: install");
+
+    let install = "echo ran \"$@\"; : >\"$PATH/rustfmt.sh\"";
+    for (program, expected) in
+        [("dnf", "ran install -y rustfmt\n"), ("rustup", "ran component add rustfmt\n")]
+    {
+        machine.add("rustfmt", "exit 1");
+        machine.add(program, install);
+        let (succeeded, text) = machine.setup("test", &[]);
+        assert!(succeeded && text.ends_with(expected), "{text}");
+        assert_eq!(machine.setup("test", &[]), (true, String::new()));
+    }
+
+    machine.add("rustfmt", "exit 1");
+    machine.add("rustup", "exit 1");
+    machine.assert_fails("test", &[], "rustup cannot install rustfmt");
 }
 
 #[test]
