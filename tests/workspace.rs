@@ -30,7 +30,7 @@ const RULES: &[(&str, &str, &str)] = &[
     (
         "-p boomerang-testkit",
         TRANSITIVE,
-        "boomerang-core boomerang-wheel boomerang-faults boomerang-rocksdb-build",
+        "boomerang-core boomerang-wheel boomerang-faults boomerang-rocksdb-build boomerang-cli",
     ),
     (
         "-p boomerang-shard -p boomerang-schema -p boomerang-workflow",

@@ -18,7 +18,7 @@ use crate::common::node::{
 use crate::common::{TIMEOUT, eventually};
 
 /// Components that run on every node.
-const ALWAYS: [&str; 26] = [
+const ALWAYS: [&str; 25] = [
     "last run recorder",
     "dispatcher",
     "shard leadership watcher",
@@ -40,7 +40,6 @@ const ALWAYS: [&str; 26] = [
     "removal auditing",
     "audit reporting",
     "job log rotation",
-    "alerting",
     "bulk runner",
     "node liveness",
     "disk monitor",
