@@ -92,268 +92,6 @@ export interface paths {
         patch: operations["update_task"];
         trace?: never;
     };
-    "/v1/tasks/{id}/cancel": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /**
-         * Cancel a task
-         * @description No attempt starts afterwards, but `in_flight` reports one that may still be delivered. Succeeds
-         *     if the task is already cancelled, and fails with `too_late` if it has succeeded or failed.
-         */
-        post: operations["cancel_task"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/tasks/{id}/retry": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /**
-         * Retry a task
-         * @description The task keeps its ID, is due immediately and has its full number of attempts. Fails with
-         *     `conflict` unless the task has failed and its dead letter is still stored.
-         */
-        post: operations["retry_task"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/tasks/{id}/attempts": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /** List the attempts of a task */
-        get: operations["list_task_attempts"];
-        put?: never;
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/labels": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /**
-         * List labels with their task counts
-         * @description The cost does not depend on the number of tasks.
-         */
-        get: operations["list_labels"];
-        put?: never;
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/tasks/cancel": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /** Cancel tasks that match a filter */
-        post: operations["cancel_tasks"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/tasks/retry": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /** Retry tasks that match a filter */
-        post: operations["retry_tasks"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/tasks/pause": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /** Pause tasks that match a filter */
-        post: operations["pause_tasks"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/tasks/resume": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /** Resume tasks that match a filter */
-        post: operations["resume_tasks"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/tasks/trigger": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /**
-         * Trigger tasks that match a filter
-         * @description Triggers each task once, like `POST /v1/tasks/{id}/trigger`.
-         */
-        post: operations["trigger_tasks"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/bulk": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /**
-         * List bulk changes
-         * @description The latest 16 bulk changes of each client are retained, until one day after they finish.
-         */
-        get: operations["list_bulk_changes"];
-        put?: never;
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/bulk/{id}": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /** Get the progress of a bulk change */
-        get: operations["get_bulk_change"];
-        put?: never;
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/bulk/{id}/stop": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /**
-         * Stop a bulk change
-         * @description Changes already made are not undone. Items are processed in batches of up to 1,000, and the
-         *     current batch is still completed.
-         */
-        post: operations["stop_bulk_change"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/tasks/{id}/history": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /**
-         * Get the history of a task
-         * @description Also works for a task that has ended, until its history expires.
-         */
-        get: operations["get_task_history"];
-        put?: never;
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/tasks/{id}/next-times": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /** List the next due times of a task */
-        get: operations["get_task_next_times"];
-        put?: never;
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
     "/v1/tasks/{id}/trigger": {
         parameters: {
             query?: never;
@@ -375,66 +113,7 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
-    "/v1/tasks/{id}/backfill": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /**
-         * Backfill past occurrences of a task
-         * @description Delivers past occurrences of a recurring task again, at most 100 per request. Each delivery
-         *     identifies itself as the original occurrence, so a receiver can recognize the occurrences that
-         *     it has already processed.
-         */
-        post: operations["backfill_task"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/tasks/{id}/pause": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /**
-         * Pause a task
-         * @description Due times that pass while the task is paused are skipped.
-         */
-        post: operations["pause_task"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/tasks/{id}/resume": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /** Resume a task */
-        post: operations["resume_task"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/schedules": {
+    "/v1/dead-letters": {
         parameters: {
             query?: never;
             header?: never;
@@ -442,11 +121,10 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * List schedules
-         * @description Sorted by name, unless the filter implies another order. Schedules that have ended are listed
-         *     only if `state` or `finished` selects them.
+         * List dead letters
+         * @description Returns the oldest first.
          */
-        get: operations["list_schedules"];
+        get: operations["list_dead_letters"];
         put?: never;
         post?: never;
         delete?: never;
@@ -485,40 +163,6 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
-    "/v1/schedules/{name}/pause": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /** Pause a schedule */
-        post: operations["pause_schedule"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/schedules/{name}/resume": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /** Resume a schedule */
-        post: operations["resume_schedule"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
     "/v1/schedules/{name}/trigger": {
         parameters: {
             query?: never;
@@ -534,193 +178,6 @@ export interface paths {
          *     times do not change.
          */
         post: operations["trigger_schedule"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/schedules/{name}/history": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /** Get the history of a schedule */
-        get: operations["get_schedule_history"];
-        put?: never;
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/schedules/{name}/next-times": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /** List the next due times of a schedule */
-        get: operations["get_schedule_next_times"];
-        put?: never;
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/schedules/{name}/backfill": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /** Backfill past occurrences of a schedule */
-        post: operations["backfill_schedule"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/schedules/preview": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /**
-         * Preview a timetable
-         * @description Computes the next due times without storing anything. This endpoint's path collides with that of
-         *     a schedule named `preview`. To address such a schedule, percent-encode a letter:
-         *     `/v1/schedules/%70review`.
-         */
-        post: operations["preview_schedule"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/zones": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /** List time zones */
-        get: operations["get_zones"];
-        put?: never;
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/zones/update": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /**
-         * Update the time zone database
-         * @description Requires an administrator of all namespaces. After the update, the next due times of tasks are
-         *     recomputed, and `/v1/zones/changes` lists those that changed.
-         */
-        post: operations["update_zones"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/zones/changes": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /** List tasks rescheduled by a time zone update */
-        get: operations["list_zone_changes"];
-        put?: never;
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/date-lists": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /** List date lists */
-        get: operations["list_date_lists"];
-        put?: never;
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/date-lists/{name}": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /** Get a date list */
-        get: operations["get_date_list"];
-        /**
-         * Create or replace a date list
-         * @description Requires an administrator of the namespace.
-         */
-        put: operations["put_date_list"];
-        post?: never;
-        /**
-         * Delete a date list
-         * @description Timetables that still refer to the list no longer exclude its dates.
-         */
-        delete: operations["delete_date_list"];
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/destinations": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /** List destinations */
-        get: operations["list_destinations"];
-        put?: never;
-        post?: never;
         delete?: never;
         options?: never;
         head?: never;
@@ -748,118 +205,6 @@ export interface paths {
          * @description The attempts of tasks that still refer to it fail and are retried.
          */
         delete: operations["delete_destination"];
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/destinations/{name}/pause": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /**
-         * Pause a destination
-         * @description Tasks that become due wait until it is resumed, without using an attempt.
-         */
-        post: operations["pause_destination"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/destinations/{name}/resume": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /** Resume a destination */
-        post: operations["resume_destination"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/dead-letters": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /**
-         * List dead letters
-         * @description Returns the oldest first.
-         */
-        get: operations["list_dead_letters"];
-        put?: never;
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/dead-letters/{id}": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /** Get a dead letter */
-        get: operations["get_dead_letter"];
-        put?: never;
-        post?: never;
-        /** Delete a dead letter */
-        delete: operations["delete_dead_letter"];
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/dead-letters/replay": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /**
-         * Replay dead letters
-         * @description Each one becomes due immediately, with its attempt count reset.
-         */
-        post: operations["replay_dead_letters"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/dead-letters/purge": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /** Purge dead letters */
-        post: operations["purge_dead_letters"];
-        delete?: never;
         options?: never;
         head?: never;
         patch?: never;
@@ -972,29 +317,37 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
-    "/v1/jobs/{id}/cancel": {
+    "/v1/jobs/{id}/logs": {
         parameters: {
             query?: never;
             header?: never;
             path?: never;
             cookie?: never;
         };
-        get?: never;
+        /**
+         * Read the log of a job's attempt
+         * @description With `Accept: text/event-stream`, the response follows the log as it grows. Each `log` event has
+         *     the same content as a JSON response. The last one has `ended` set, and the client should then
+         *     close the stream.
+         *
+         *     If the stream cannot continue, a `problem` event gives the reason. Resume on any node with
+         *     `Last-Event-ID`.
+         */
+        get: operations["read_job_log"];
         put?: never;
         /**
-         * Cancel a job
-         * @description A running job stays `running` until its worker has stopped it. The worker is notified at its
-         *     next heartbeat, and no further attempt starts. Succeeds if the job is already cancelled, and
-         *     fails with `too_late` if it has succeeded or failed.
+         * Append to the log of a job's attempt
+         * @description Requires a valid lease. Bytes that are already stored are skipped, so the request is safe to
+         *     retry.
          */
-        post: operations["cancel_job"];
+        post: operations["append_job_log"];
         delete?: never;
         options?: never;
         head?: never;
         patch?: never;
         trace?: never;
     };
-    "/v1/jobs/{id}/retry": {
+    "/v1/queues/{name}/poll": {
         parameters: {
             query?: never;
             header?: never;
@@ -1004,11 +357,302 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * Retry a job
-         * @description Resets the job's attempt count. Fails with `conflict` unless the job has failed or been
-         *     cancelled.
+         * Claim jobs from a queue
+         * @description With `wait`, the request waits for a job. It returns early if the node shuts down or the
+         *     connection has been open for 15 minutes.
          */
-        post: operations["retry_job"];
+        post: operations["poll_queue"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/{id}/complete": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Complete a job
+         * @description Safe to retry, like `fail` and `release`. If it fails with `stale_lease`, nothing was changed.
+         */
+        post: operations["complete_job"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/{id}/fail": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Fail a job's attempt
+         * @description The job is retried if it has attempts left.
+         */
+        post: operations["fail_job"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/{id}/release": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Release a job
+         * @description Returns the job to its queue without using up an attempt. Without a `delay`, the job keeps its
+         *     position in the queue.
+         */
+        post: operations["release_job"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/workers/{id}/report": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Report attempts and claim the next jobs
+         * @description Each report acts like `complete`, `fail` or `release`, succeeds or fails on its own, and is safe
+         *     to retry. The claim runs at the same time, and does not wait for jobs. If it fails, `leases` is
+         *     empty; an ordinary poll returns the reason.
+         */
+        post: operations["report_jobs"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/workflows/{name}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get a workflow */
+        get: operations["get_workflow"];
+        /**
+         * Store a workflow
+         * @description Validates the entire definition and stores it as a new version, unless both the definition and
+         *     the secret match the latest version. Existing runs keep the version that they started with.
+         */
+        put: operations["put_workflow"];
+        post?: never;
+        /**
+         * Delete a workflow
+         * @description Deletes all its versions. Runs that have already started continue.
+         */
+        delete: operations["delete_workflow"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/workflow-events/{event}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Publish an event
+         * @description Starts a run of each workflow whose latest version lists the event in `events` and was stored by
+         *     the calling client or by an administrator. The event itself is not stored.
+         */
+        post: operations["publish_workflow_event"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/runs": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List runs
+         * @description Returns the newest first.
+         */
+        get: operations["list_runs"];
+        put?: never;
+        /**
+         * Create a run
+         * @description Responds after a quorum of replicas has stored the run on disk.
+         */
+        post: operations["create_run"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/runs/{id}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get a run */
+        get: operations["get_run"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        /**
+         * Reschedule a run
+         * @description Fails with `too_late` if the run has started or finished.
+         */
+        patch: operations["update_run"];
+        trace?: never;
+    };
+    "/v1/events": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List or stream recent events
+         * @description Returns events about the tasks that the caller may read. Cluster administrators also get
+         *     leadership changes and node status changes.
+         *
+         *     With `Accept: text/event-stream`, the response is a stream of server-sent events that starts
+         *     now, or after `Last-Event-ID`. The stream ends after one minute, and standard clients reconnect
+         *     automatically. If the stream cannot continue, a `problem` event gives the reason.
+         *
+         *     Each node retains only its last 10,000 events. For the authoritative outcome of a task, read its
+         *     history.
+         */
+        get: operations["list_events"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/cancel": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Cancel tasks that match a filter */
+        post: operations["cancel_tasks"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/retry": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Retry tasks that match a filter */
+        post: operations["retry_tasks"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/pause": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Pause tasks that match a filter */
+        post: operations["pause_tasks"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/resume": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Resume tasks that match a filter */
+        post: operations["resume_tasks"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/trigger": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Trigger tasks that match a filter
+         * @description Triggers each task once, like `POST /v1/tasks/{id}/trigger`.
+         */
+        post: operations["trigger_tasks"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1049,7 +693,58 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
-    "/v1/jobs/{id}/logs": {
+    "/v1/runs/cancel": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Cancel runs that match a filter */
+        post: operations["cancel_runs"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/runs/retry": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Retry runs that match a filter */
+        post: operations["retry_runs"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/cluster": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get a cluster summary */
+        get: operations["get_cluster"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/alarms": {
         parameters: {
             query?: never;
             header?: never;
@@ -1057,22 +752,674 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Read the log of a job's attempt
-         * @description With `Accept: text/event-stream`, the response follows the log as it grows. Each `log` event has
-         *     the same content as a JSON response. The last one has `ended` set, and the client should then
-         *     close the stream.
-         *
-         *     If the stream cannot continue, a `problem` event gives the reason. Resume on any node with
-         *     `Last-Event-ID`.
+         * List active alarms
+         * @description Every client gets alarms about missing leaders and paused delivery. Task and quota alarms are
+         *     limited to what the caller may read. Node alarms are returned only to administrators of all
+         *     namespaces.
          */
-        get: operations["read_job_log"];
+        get: operations["list_alarms"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/count": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Count tasks
+         * @description Accepts the filters of `GET /v1/tasks`, but counts only unfinished tasks. The cost is bounded,
+         *     so large counts are estimates.
+         *
+         *     A task with an attempt in flight may also be counted as scheduled or retrying. Internal tasks,
+         *     such as copies of dead letters, may be included.
+         */
+        get: operations["count_tasks"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/{id}/cancel": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
         put?: never;
         /**
-         * Append to the log of a job's attempt
-         * @description Requires a valid lease. Bytes that are already stored are skipped, so the request is safe to
-         *     retry.
+         * Cancel a task
+         * @description No attempt starts afterwards, but `in_flight` reports one that may still be delivered. Succeeds
+         *     if the task is already cancelled, and fails with `too_late` if it has succeeded or failed.
          */
-        post: operations["append_job_log"];
+        post: operations["cancel_task"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/{id}/retry": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Retry a task
+         * @description The task keeps its ID, is due immediately and has its full number of attempts. Fails with
+         *     `conflict` unless the task has failed and its dead letter is still stored.
+         */
+        post: operations["retry_task"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/{id}/pause": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Pause a task
+         * @description Due times that pass while the task is paused are skipped.
+         */
+        post: operations["pause_task"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/{id}/resume": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Resume a task */
+        post: operations["resume_task"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/{id}/backfill": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Backfill past occurrences of a task
+         * @description Delivers past occurrences of a recurring task again, at most 100 per request. Each delivery
+         *     identifies itself as the original occurrence, so a receiver can recognize the occurrences that
+         *     it has already processed.
+         */
+        post: operations["backfill_task"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/{id}/attempts": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the attempts of a task */
+        get: operations["list_task_attempts"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/{id}/history": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Get the history of a task
+         * @description Also works for a task that has ended, until its history expires.
+         */
+        get: operations["get_task_history"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/{id}/next-times": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the next due times of a task */
+        get: operations["get_task_next_times"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/labels": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List labels with their task counts
+         * @description The cost does not depend on the number of tasks.
+         */
+        get: operations["list_labels"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/bulk": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List bulk changes
+         * @description The latest 16 bulk changes of each client are retained, until one day after they finish.
+         */
+        get: operations["list_bulk_changes"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/bulk/{id}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get the progress of a bulk change */
+        get: operations["get_bulk_change"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/bulk/{id}/stop": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Stop a bulk change
+         * @description Changes already made are not undone. Items are processed in batches of up to 1,000, and the
+         *     current batch is still completed.
+         */
+        post: operations["stop_bulk_change"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/dead-letters/groups": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Count dead letters by error and callback
+         * @description Each node examines its oldest 10,000 dead letters. The result is not paginated, so `limit` and
+         *     `cursor` have no effect.
+         */
+        get: operations["group_dead_letters"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/dead-letters/{id}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get a dead letter */
+        get: operations["get_dead_letter"];
+        put?: never;
+        post?: never;
+        /** Delete a dead letter */
+        delete: operations["delete_dead_letter"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/dead-letters/replay": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Replay dead letters
+         * @description Each one becomes due immediately, with its attempt count reset.
+         */
+        post: operations["replay_dead_letters"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/dead-letters/purge": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Purge dead letters */
+        post: operations["purge_dead_letters"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/history-feed/read": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Read the history feed
+         * @description Returns the tasks, jobs, attempts and runs that have finished since `cursor`, and the new dead
+         *     letters. Changes nothing, and returns at once if there are none. The method is POST because the
+         *     cursor grows with the number of shards. Requires the viewer, operator or admin role.
+         */
+        post: operations["read_history_feed"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/schedules": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List schedules
+         * @description Sorted by name, unless the filter implies another order. Schedules that have ended are listed
+         *     only if `state` or `finished` selects them.
+         */
+        get: operations["list_schedules"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/schedules/{name}/pause": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Pause a schedule */
+        post: operations["pause_schedule"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/schedules/{name}/resume": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Resume a schedule */
+        post: operations["resume_schedule"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/schedules/{name}/backfill": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Backfill past occurrences of a schedule */
+        post: operations["backfill_schedule"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/schedules/{name}/history": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get the history of a schedule */
+        get: operations["get_schedule_history"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/schedules/{name}/next-times": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the next due times of a schedule */
+        get: operations["get_schedule_next_times"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/schedules/preview": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Preview a timetable
+         * @description Computes the next due times without storing anything. This endpoint's path collides with that of
+         *     a schedule named `preview`. To address such a schedule, percent-encode a letter:
+         *     `/v1/schedules/%70review`.
+         */
+        post: operations["preview_schedule"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/zones": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List time zones */
+        get: operations["get_zones"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/zones/update": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Update the time zone database
+         * @description Requires an administrator of all namespaces. After the update, the next due times of tasks are
+         *     recomputed.
+         */
+        post: operations["update_zones"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/date-lists": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List date lists */
+        get: operations["list_date_lists"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/date-lists/{name}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get a date list */
+        get: operations["get_date_list"];
+        /**
+         * Create or replace a date list
+         * @description Requires an administrator of the namespace.
+         */
+        put: operations["put_date_list"];
+        post?: never;
+        /**
+         * Delete a date list
+         * @description Timetables that still refer to the list no longer exclude its dates.
+         */
+        delete: operations["delete_date_list"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/destinations": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List destinations */
+        get: operations["list_destinations"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/destinations/{name}/pause": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Pause a destination
+         * @description Tasks that become due wait until it is resumed, without using an attempt.
+         */
+        post: operations["pause_destination"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/destinations/{name}/resume": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Resume a destination */
+        post: operations["resume_destination"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/{id}/cancel": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Cancel a job
+         * @description A running job stays `running` until its worker has stopped it. The worker is notified at its
+         *     next heartbeat, and no further attempt starts. Succeeds if the job is already cancelled, and
+         *     fails with `too_late` if it has succeeded or failed.
+         */
+        post: operations["cancel_job"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/{id}/retry": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Retry a job
+         * @description Resets the job's attempt count. Fails with `conflict` unless the job has failed or been
+         *     cancelled.
+         */
+        post: operations["retry_job"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1173,27 +1520,6 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
-    "/v1/queues/{name}/poll": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /**
-         * Claim jobs from a queue
-         * @description With `wait`, the request waits for a job. It returns early if the node shuts down or the
-         *     connection has been open for 15 minutes.
-         */
-        post: operations["poll_queue"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
     "/v1/workers/{id}/poll": {
         parameters: {
             query?: never;
@@ -1228,89 +1554,6 @@ export interface paths {
          * @description Fails with `stale_lease` if this worker no longer holds the job.
          */
         post: operations["heartbeat_job"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/jobs/{id}/complete": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /**
-         * Complete a job
-         * @description Safe to retry, like `fail` and `release`. If it fails with `stale_lease`, nothing was changed.
-         */
-        post: operations["complete_job"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/jobs/{id}/fail": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /**
-         * Fail a job's attempt
-         * @description The job is retried if it has attempts left.
-         */
-        post: operations["fail_job"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/jobs/{id}/release": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /**
-         * Release a job
-         * @description Returns the job to its queue without using up an attempt. Without a `delay`, the job keeps its
-         *     position in the queue.
-         */
-        post: operations["release_job"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/workers/{id}/report": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /**
-         * Report attempts and claim the next jobs
-         * @description Each report acts like `complete`, `fail` or `release`, succeeds or fails on its own, and is safe
-         *     to retry. The claim runs at the same time, and does not wait for jobs. If it fails, `leases` is
-         *     empty; an ordinary poll returns the reason.
-         */
-        post: operations["report_jobs"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1451,98 +1694,6 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
-    "/v1/workflows/{name}": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /** Get a workflow */
-        get: operations["get_workflow"];
-        /**
-         * Store a workflow
-         * @description Validates the entire definition and stores it as a new version, unless both the definition and
-         *     the secret match the latest version. Existing runs keep the version that they started with.
-         */
-        put: operations["put_workflow"];
-        post?: never;
-        /**
-         * Delete a workflow
-         * @description Deletes all its versions. Runs that have already started continue.
-         */
-        delete: operations["delete_workflow"];
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/workflow-events/{event}": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /**
-         * Publish an event
-         * @description Starts a run of each workflow whose latest version lists the event in `events` and was stored by
-         *     the calling client or by an administrator. The event itself is not stored.
-         */
-        post: operations["publish_workflow_event"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/runs": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /**
-         * List runs
-         * @description Returns the newest first.
-         */
-        get: operations["list_runs"];
-        put?: never;
-        /**
-         * Create a run
-         * @description Responds after a quorum of replicas has stored the run on disk.
-         */
-        post: operations["create_run"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/runs/{id}": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /** Get a run */
-        get: operations["get_run"];
-        put?: never;
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        /**
-         * Reschedule a run
-         * @description Fails with `too_late` if the run has started or finished.
-         */
-        patch: operations["update_run"];
-        trace?: never;
-    };
     "/v1/runs/{id}/steps": {
         parameters: {
             query?: never;
@@ -1664,40 +1815,6 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
-    "/v1/runs/cancel": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /** Cancel runs that match a filter */
-        post: operations["cancel_runs"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/runs/retry": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /** Retry runs that match a filter */
-        post: operations["retry_runs"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
     "/v1/runs/{id}/signals/{signal}": {
         parameters: {
             query?: never;
@@ -1783,56 +1900,6 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
-    "/v1/events": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /**
-         * List or stream recent events
-         * @description Returns events about the tasks that the caller may read. Cluster administrators also get
-         *     leadership changes and node status changes.
-         *
-         *     With `Accept: text/event-stream`, the response is a stream of server-sent events that starts
-         *     now, or after `Last-Event-ID`. The stream ends after one minute, and standard clients reconnect
-         *     automatically. If the stream cannot continue, a `problem` event gives the reason.
-         *
-         *     Each node retains only its last 10,000 events. For the authoritative outcome of a task, read its
-         *     history.
-         */
-        get: operations["list_events"];
-        put?: never;
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/history-feed/read": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /**
-         * Read the history feed
-         * @description Returns the tasks, jobs, attempts and runs that have finished since `cursor`, and the new dead
-         *     letters. Changes nothing, and returns at once if there are none. The method is POST because the
-         *     cursor grows with the number of shards. Requires the viewer, operator or admin role.
-         */
-        post: operations["read_history_feed"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
     "/v1/clients": {
         parameters: {
             query?: never;
@@ -1870,6 +1937,26 @@ export interface paths {
         post?: never;
         /** Delete a client */
         delete: operations["delete_client"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/clients/{name}/quota": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        /**
+         * Set a client's quota
+         * @description Replaces the client's quota in this namespace. `{}` removes all limits.
+         */
+        put: operations["put_client_quota"];
+        post?: never;
+        delete?: never;
         options?: never;
         head?: never;
         patch?: never;
@@ -1947,40 +2034,20 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
-    "/v1/audit": {
+    "/v1/namespaces/{name}/quota": {
         parameters: {
             query?: never;
             header?: never;
             path?: never;
             cookie?: never;
         };
+        get?: never;
         /**
-         * Read the audit log
-         * @description Returns the newest entries first.
+         * Set a namespace's quota
+         * @description Limits the combined usage of all clients in the namespace. `{}` removes all limits. Requires an
+         *     administrator of all namespaces.
          */
-        get: operations["list_audit"];
-        put?: never;
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/roles": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /**
-         * List roles
-         * @description Roles are built in, and any client may list them. Assign them to a client with `PUT
-         *     /v1/clients/{name}`.
-         */
-        get: operations["list_roles"];
-        put?: never;
+        put: operations["put_namespace_quota"];
         post?: never;
         delete?: never;
         options?: never;
@@ -2005,56 +2072,18 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
-    "/v1/clients/{name}/quota": {
+    "/v1/audit": {
         parameters: {
             query?: never;
             header?: never;
             path?: never;
             cookie?: never;
         };
-        get?: never;
         /**
-         * Set a client's quota
-         * @description Replaces the client's quota in this namespace. `{}` removes all limits.
+         * Read the audit log
+         * @description Returns the newest entries first.
          */
-        put: operations["put_client_quota"];
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/namespaces/{name}/quota": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        /**
-         * Set a namespace's quota
-         * @description Limits the combined usage of all clients in the namespace. `{}` removes all limits. Requires an
-         *     administrator of all namespaces.
-         */
-        put: operations["put_namespace_quota"];
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/cluster": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /** Get a cluster summary */
-        get: operations["get_cluster"];
+        get: operations["list_audit"];
         put?: never;
         post?: never;
         delete?: never;
@@ -2319,7 +2348,7 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
-    "/v1/tasks/count": {
+    "/v1/roles": {
         parameters: {
             query?: never;
             header?: never;
@@ -2327,57 +2356,11 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Count tasks
-         * @description Accepts the filters of `GET /v1/tasks`, but counts only unfinished tasks. The cost is
-         *     bounded, so large counts are estimates.
-         *
-         *     A task with an attempt in flight may also be counted as scheduled or retrying. Internal tasks,
-         *     such as copies of dead letters, may be included.
+         * List roles
+         * @description Roles are built in, and any client may list them. Assign them to a client with `PUT
+         *     /v1/clients/{name}`.
          */
-        get: operations["count_tasks"];
-        put?: never;
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/alarms": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /**
-         * List active alarms
-         * @description Every client gets alarms about missing leaders and paused delivery. Task and quota alarms are
-         *     limited to what the caller may read. Node alarms are returned only to administrators of all
-         *     namespaces.
-         */
-        get: operations["list_alarms"];
-        put?: never;
-        post?: never;
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/dead-letters/groups": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        /**
-         * Count dead letters by error and callback
-         * @description Each node examines its oldest 10,000 dead letters. The result is not paginated, so `limit` and
-         *     `cursor` have no effect.
-         */
-        get: operations["group_dead_letters"];
+        get: operations["list_roles"];
         put?: never;
         post?: never;
         delete?: never;
@@ -2539,20 +2522,20 @@ export interface paths {
 export type webhooks = Record<string, never>;
 export interface components {
     schemas: {
-        /** @description Activity in the last minute, for the tasks and jobs that the caller can read */
+        /** @description Activity in the last minute, for the tasks and jobs that the caller can read. */
         Activity: {
-            /** @description The last 60 whole seconds, oldest first */
+            /** @description The last 60 full seconds, oldest first. */
             seconds: components["schemas"]["ActivitySecond"][];
             per_second: components["schemas"]["ActivityRates"];
             /**
              * Format: double
              * @description Median delay from a task's due time until its first attempt is sent, in milliseconds; absent
-             *     if there was none. It is read from a histogram, so it can be up to 12.5% too high
+             *     if there was none. It is read from a histogram, so it can be up to 12.5% too high.
              */
             lateness_p50_ms?: number | null;
             /**
              * Format: double
-             * @description Like `lateness_p50_ms`, but the 99th percentile
+             * @description Like `lateness_p50_ms`, but the 99th percentile.
              */
             lateness_p99_ms?: number | null;
         };
@@ -2567,25 +2550,25 @@ export interface components {
             /** Format: double */
             dead: number;
         };
-        /** @description Event counts for one second */
+        /** @description Event counts for one second. */
         ActivitySecond: {
-            /** @description Start of the second */
+            /** @description Start of the second. */
             at: components["schemas"]["Timestamp"];
             /** Format: int64 */
             registered: number;
             /**
              * Format: int64
-             * @description Attempts dispatched
+             * @description Attempts dispatched.
              */
             fired: number;
             /**
              * Format: int64
-             * @description Failed attempts that will be retried
+             * @description Failed attempts that will be retried.
              */
             retried: number;
             /**
              * Format: int64
-             * @description Failed attempts that will not be retried
+             * @description Failed attempts that will not be retried.
              */
             dead: number;
         };
@@ -2602,30 +2585,31 @@ export interface components {
         /**
          * @description Machine-readable alarm type. New values may be added.
          *
-         *     - `no_leader`: a shard has no leader
-         *     - `paused`: delivery is paused after a restore, or because the clock may be wrong
-         *     - `quorum_lost`: so many replicas of a shard have lost their data that it cannot elect a leader
-         *     - `node_down`: a node is not responding
-         *     - `node_stalled`: a node's disk is hung or its dispatcher is stuck
-         *     - `store_corrupt`: a node has found corrupt data on its disk and has not repaired it yet
-         *     - `disk_low`: a node is low on disk space and rejects new tasks
-         *     - `compaction_behind`: a node rejects new tasks because its compactions cannot keep up
-         *     - `clock_skew`: a node's clock differs from the responding node's by 500 ms or more
-         *     - `relaying`: a node cannot connect to some receivers, and calls them through another node
-         *     - `under_replicated`: a shard has too few replicas, not counting stuck or lost ones
-         *     - `too_few_nodes`: the cluster has fewer nodes than `--replicas`, not counting drained ones
-         *     - `replicas_diverged`: the replicas of a shard have different data
-         *     - `no_controller`: replicas cannot be moved or replaced, for example because etcd is unreachable
-         *     - `overdue`: tasks are more than a minute past their due time and have no attempt in flight
-         *     - `dead_letters`: dead letters are waiting to be replayed or purged
-         *     - `backup_failing`: the scheduled backup has failed or is an hour overdue
-         *     - `quota`: at least 90% of a quota is in use
-         *     - `incomplete`: some shards did not respond, so other alarms may be missing from the list
+         *     - `no_leader`: A shard has no leader.
+         *     - `paused`: Delivery is paused after a restore, or because the clock may be wrong.
+         *     - `quorum_lost`: So many replicas of a shard have lost their data that it cannot elect a leader.
+         *     - `node_down`: A node is not responding.
+         *     - `node_stalled`: A node's disk is hung or its dispatcher is stuck.
+         *     - `store_corrupt`: A node has found corrupt data on its disk and has not repaired it yet.
+         *     - `disk_low`: A node is low on disk space and rejects new tasks.
+         *     - `compaction_behind`: A node rejects new tasks because its compactions cannot keep up.
+         *     - `clock_skew`: A node's clock differs from the responding node's by 500 ms or more.
+         *     - `relaying`: A node cannot connect to some receivers, and calls them through another node.
+         *     - `under_replicated`: A shard has too few replicas, not counting stuck or lost ones.
+         *     - `too_few_nodes`: The cluster has fewer nodes than `--replicas`, not counting drained ones.
+         *     - `replicas_diverged`: The replicas of a shard have different data.
+         *     - `no_controller`: Replicas cannot be moved or replaced, for example because etcd is
+         *       unreachable.
+         *     - `overdue`: Tasks are more than a minute past their due time and have no attempt in flight.
+         *     - `dead_letters`: Dead letters are waiting to be replayed or purged.
+         *     - `backup_failing`: The scheduled backup has failed or is an hour overdue.
+         *     - `quota`: At least 90% of a quota is in use.
+         *     - `incomplete`: Some shards did not respond, so other alarms may be missing from the list.
          * @enum {string}
          */
         AlarmKind: "no_leader" | "paused" | "quorum_lost" | "node_down" | "node_stalled" | "store_corrupt" | "disk_low" | "compaction_behind" | "clock_skew" | "relaying" | "under_replicated" | "too_few_nodes" | "replicas_diverged" | "no_controller" | "overdue" | "dead_letters" | "backup_failing" | "quota" | "incomplete";
         /**
-         * @description Urgency of an alarm
+         * @description The urgency of an alarm. The most urgent value is the lowest.
          * @enum {string}
          */
         AlarmSeverity: "critical" | "warning";
@@ -2634,30 +2618,40 @@ export interface components {
             /** @description Critical alarms first; empty if the cluster is healthy */
             alarms: components["schemas"]["Alarm"][];
         };
-        /** @description Metadata of an API key, without the secret */
+        /** @description The metadata of an API key. The key itself is not stored. */
         ApiKey: {
-            /** @description Public prefix of the key, used to revoke it */
+            /** @description The public prefix of the key, used to revoke it. */
             id: string;
             client: string;
             label: string;
+            /** @description When the key was created. */
             since: components["schemas"]["Timestamp"];
             expires?: components["schemas"]["Timestamp"] | null;
             used?: components["schemas"]["Timestamp"] | null;
         };
-        /** @description A new API key. This is the only response that contains the secret */
+        /** @description A new API key. This is the only response that contains the secret. */
         ApiKeyCreated: {
+            /** @description The key's ID, which is also the first part of `key`. Use the ID to revoke the key. */
             id: string;
-            /** @description The secret, for use in `Authorization: Bearer` */
+            /**
+             * @description The secret, for use in `Authorization: Bearer`. It is returned only here and cannot be
+             *     retrieved later.
+             */
             key: string;
             expires?: components["schemas"]["Timestamp"] | null;
         };
-        /** @description A page of API keys */
+        /** @description A page of API keys. */
         ApiKeys: {
+            /** @description Sorted by key ID. */
             keys: components["schemas"]["ApiKey"][];
+            /**
+             * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
+             *     being the last.
+             */
             next?: string | null;
         };
         /**
-         * @description A worker's final report for an attempt
+         * @description A worker's final report for an attempt.
          * @example {
          *       "result": {
          *         "sent": 3
@@ -2666,43 +2660,47 @@ export interface components {
          *     }
          */
         AttemptEnd: {
+            /** @description The lease token. */
             token: string;
-            /** @description Result as any JSON value, up to 64 KiB */
-            result?: unknown;
-            /** @description Base64 alternative to `result`, for binary data */
-            result_base64?: string | null;
             /** Format: int32 */
             exit_code?: number | null;
-            /** @description Error message; only the first 2 KiB are stored */
+            /** @description Error message. Only the first 2 KiB are stored. */
             error?: string | null;
-            /** @description Only for `fail`: the stack trace; at most 8 KiB are stored */
-            stack?: string | null;
-            /** @description End of the job log. The last 4 KiB are replicated with the result */
+            /** @description The end of the attempt's output. The last 4 KiB are replicated with the result. */
             log_tail?: string | null;
-            /** @description Only for `fail`: whether the job may be retried. Default: `true` */
-            retryable?: boolean | null;
             delay?: components["schemas"]["Duration"] | null;
+            /** @description Only with `fail`: the stack trace. At most 8 KiB are stored. */
+            stack?: string | null;
+            /** @description Result as any JSON value, up to 64 KiB. */
+            result?: unknown;
+            /** @description Base64 alternative to `result`, for binary data. */
+            result_base64?: string | null;
+            /** @description Only for `fail`: whether the job may be retried. Default: `true`. */
+            retryable?: boolean | null;
         };
-        /** @description State of a job after an attempt */
+        /** @description State of a job after an attempt. */
         AttemptEnded: {
             state: components["schemas"]["JobState"];
             due?: components["schemas"]["Timestamp"] | null;
-            /** @description Whether this report had already been received */
+            /** @description An earlier request already finished this attempt. */
             duplicate: boolean;
         };
-        /** @description Why an attempt failed */
+        /** @description The reason that an attempt failed. */
         AttemptFailure: {
-            /** @description Failure class, such as `refused`, `timeout` or `bad_status` */
+            /**
+             * @description The failure class. One of `refused`, `timeout`, `bad_status`, `bad_response`, `broken`,
+             *     `unreachable`, `too_large`, `circuit_open`, `forbidden`, `overdue`.
+             */
             class: string;
-            /** @description Human-readable error message */
+            /** @description Human-readable error message. */
             error: string;
             at?: components["schemas"]["Timestamp"] | null;
             /**
              * Format: int32
-             * @description Status code, if an HTTP receiver responded
+             * @description The status code, if an HTTP receiver responded with an error.
              */
             http_status?: number | null;
-            /** @description The first 1,024 bytes of that response's body */
+            /** @description The first 1,024 bytes of that response's body. Invalid UTF-8 is replaced. */
             response_body?: string;
         };
         /** @description Result, error and final output of an attempt */
@@ -2718,55 +2716,63 @@ export interface components {
             /** @description The last 4 KiB of the log, as reported by the worker */
             log_tail?: string;
         };
-        /** @description A page of the audit log */
+        /** @description A page of the audit log. */
         AuditEntries: {
             entries: components["schemas"]["AuditEntry"][];
-            /** @description `cursor` for the next page; absent on the last page */
+            /**
+             * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
+             *     being the last.
+             */
             next?: string | null;
         };
-        /** @description An audit log entry: an administrative action or a rejected login */
+        /** @description One entry of the audit log: an administrative action or a rejected login. */
         AuditEntry: {
             /**
              * Format: int64
-             * @description Sequence number. Gaps indicate deleted entries
+             * @description Sequence number across the whole log, starting at 1. Deleted entries leave gaps.
              */
             number: number;
             at: components["schemas"]["Timestamp"];
-            /** @description Client that performed the action. For a rejected login, the claimed identity */
+            /**
+             * @description The client that performed the action. For rejected logins, the client ID given in the latest
+             *     of the attempts that this entry covers.
+             */
             client: string;
-            /** @description Client number such as `#17`, which distinguishes clients that have had the same name */
-            client_number?: string | null;
-            /** @description Source address of the request; empty for actions that a node initiated */
+            /** @description Source address of the request. Empty for actions that a node performed on its own. */
             address: string;
-            /** @description Stable action name, such as `client.register` */
+            /** @description Stable action name, such as `client.register` or `login.refused`. */
             action: string;
-            /** @description Target of the action */
+            /** @description The object that the action applied to. */
             subject: string;
+            /** @description Human-readable details. */
             note: string;
             /**
              * Format: int64
-             * @description Number of times that the action occurred. Repeats within one minute can share an entry
+             * @description Number of events that this entry covers. Repeated events within one minute can share an
+             *     entry.
              */
             count: number;
+            /** @description Client number such as `#17`, which distinguishes clients that have had the same name. */
+            client_number?: string | null;
         };
         /**
-         * @description Past time range to backfill: the occurrences that were due in it are delivered now
+         * @description Past time range to backfill: the occurrences that were due in it are delivered now.
          * @example {
          *       "from": "2026-01-01T00:00:00Z",
          *       "until": "2026-01-02T00:00:00Z"
          *     }
          */
         BackfillRange: {
-            /** @description Start of the range, inclusive */
+            /** @description Earliest due time, inclusive. */
             from: components["schemas"]["Timestamp"];
-            /** @description End of the range, inclusive */
+            /** @description Latest due time, inclusive. */
             until: components["schemas"]["Timestamp"];
         };
-        /** @description Result of a backfill */
+        /** @description Result of a backfill. */
         BackfillResult: {
             /**
              * Format: int32
-             * @description Number of occurrences that will be delivered
+             * @description Number of occurrences that will be delivered.
              */
             occurrences: number;
         };
@@ -2775,77 +2781,85 @@ export interface components {
          * @enum {string}
          */
         Backoff: "fixed" | "exponential";
-        /**
-         * @description How to authenticate to a broker: with `username` and `password`, `token` or `nkey`. Never
-         *     returned. If omitted, the stored credentials are kept, which is rejected if the scheme or the
-         *     servers of `url` change. `{}` removes them
-         */
+        /** @description How to authenticate to a broker: with `username` and `password`, `token`, `nkey`, or nothing. */
         BrokerCredentials: {
             username?: string | null;
             password?: string | null;
-            /** @description `plain` (the default), or for Kafka `scram-sha-256` or `scram-sha-512` */
+            /** @description `plain` (the default), or for Kafka `scram-sha-256` or `scram-sha-512`. */
             mechanism?: string | null;
-            /** @description NATS only */
+            /** @description NATS only. */
             token?: string | null;
-            /** @description NATS only: an NKey seed, or the contents of a `.creds` file */
+            /** @description NATS only: an NKey seed, or the contents of a `.creds` file. */
             nkey?: string | null;
         };
-        /** @description PEM texts for the TLS connections to a broker. Never returned, and kept like `credentials` */
+        /** @description PEM texts for the TLS connections to a broker. */
         BrokerTls: {
-            /** @description Root certificates that replace the system's */
+            /** @description Root certificates that replace the system's. */
             ca?: string | null;
-            /** @description The client's certificate chain */
+            /** @description The client's certificate chain. */
             cert?: string | null;
-            /** @description The private key of `cert` */
+            /** @description The private key of `cert`. */
             key?: string | null;
         };
-        /** @description An action applied to all tasks, jobs or runs that match a filter, and its progress */
+        /**
+         * @description An action applied to every task, job or workflow run that matches a filter. The cluster executes
+         *     it in the background, so it continues even if the client or a node fails.
+         */
         BulkChange: {
             id: string;
-            /** @description The client that started it */
+            /** @description The client that started the change. */
             client: string;
-            /** @description `tasks`, `jobs` or `runs` */
+            /** @description One of `tasks`, `jobs`, `runs`. */
             resource: string;
-            /** @description `cancel`, `retry`, `pause`, `resume` or `trigger` */
+            /** @description One of `cancel`, `pause`, `resume`, `trigger`, `retry`. */
             action: string;
             dry_run: boolean;
-            /** @description `running`, then one of `done`, `stopped` and `failed` */
+            /**
+             * @description A change starts as `running`, and ends in any other state. One of `running`, `done`,
+             *     `stopped`, `failed`.
+             */
             state: string;
             /**
              * Format: int64
-             * @description Matching items found so far that needed the action. Except in a dry run, this is the sum of
-             *     `done`, `not_found`, `too_late` and `rejected`
+             * @description Number of items found so far that match the filter and are not already in the requested
+             *     state. Except in a dry run, this is the sum of `done`, `not_found`, `too_late` and
+             *     `rejected`.
              */
             found: number;
             /**
              * Format: int64
-             * @description Items that were changed
+             * @description Number of items changed.
              */
             done: number;
             /**
              * Format: int64
-             * @description Items that ended between being found and being changed
+             * @description Number of items that ended after they were found but before they could be changed.
              */
             not_found: number;
             /**
              * Format: int64
-             * @description Items that were not changed because an attempt may be in flight
+             * @description Number of items not changed because an attempt may have been in flight.
              */
             too_late: number;
+            /** @description When the change was started. */
+            started: components["schemas"]["Timestamp"];
+            /** @description When the change was last updated. */
+            updated: components["schemas"]["Timestamp"];
+            /** @description Why the change failed or is blocked. Unset otherwise. */
+            error?: string | null;
             /**
              * Format: int64
-             * @description Items that were not changed because of a quota or a conflict
+             * @description Number of items not changed because of a quota or a conflict.
              */
             rejected: number;
-            started: components["schemas"]["Timestamp"];
-            updated: components["schemas"]["Timestamp"];
-            /** @description Why the bulk change failed or is stalled */
-            error?: string | null;
         };
-        /** @description A page of bulk changes */
+        /** @description A page of bulk changes. */
         BulkChanges: {
             changes: components["schemas"]["BulkChange"][];
-            /** @description `cursor` for the next page; absent on the last page */
+            /**
+             * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
+             *     being the last.
+             */
             next?: string | null;
         };
         /**
@@ -2882,65 +2896,90 @@ export interface components {
             /** @description HTTP only: follow redirects. Otherwise a redirect fails the attempt */
             follow_redirects?: boolean;
         };
-        /** @description A stored callback, without its secret and header values. It has either `url` or `destination` */
+        /** @description A stored callback, without its secret and header values. It has either `url` or `destination`. */
         CallbackDetails: {
             url?: string | null;
             destination?: string | null;
-            /** @description Path that is appended to the destination's URL */
+            /** @description Path that is appended to the destination's URL. */
             path?: string | null;
-            /** @description Absent for the default */
-            method?: string | null;
-            /** @description Names of the additional request headers, in lowercase and sorted */
-            header_names?: string[];
             timeout?: components["schemas"]["Duration"] | null;
+            /**
+             * @description UDP only: waits for a response datagram. If false, an attempt succeeds as soon as it is
+             *     sent.
+             */
             acknowledge?: boolean;
+            /**
+             * @description HTTP only: uses HTTP/2 with prior knowledge on connections without TLS. With TLS, the
+             *     version is negotiated.
+             */
             http2?: boolean;
+            /** @description HTTP only: follows redirects. If false, a redirect fails the attempt. */
             follow_redirects?: boolean;
+            /** @description HTTP only: `POST`, `PUT`, `PATCH`, `DELETE` or `GET`. Unset means `POST`. */
+            method?: string | null;
+            /** @description The names of the additional request headers, in lowercase and sorted. */
+            header_names?: string[];
         };
-        /** @description The account of an application or person */
+        /** @description The account of an application or person. */
         ClientAccount: {
             name: string;
             /**
-             * @description Unique number that distinguishes clients that have had the same name
+             * @description Unique number that distinguishes clients that have had the same name.
              * @example #17
              */
             number: string;
+            /** @description Such as `producer`, `operator@shop` or `admin@*`. */
             roles: string[];
+            /** @description When the client was registered. */
             since: components["schemas"]["Timestamp"];
-            /** Format: int32 */
+            /**
+             * Format: int32
+             * @description Number of API keys that the client has.
+             */
             api_keys: number;
             limits: components["schemas"]["ClientLimits"];
             callback?: components["schemas"]["CallbackDetails"] | null;
             retry?: components["schemas"]["RetryPolicy"] | null;
             dead_letters?: string | null;
         };
-        /** @description A page of clients */
+        /** @description A page of clients. */
         ClientAccounts: {
+            /** @description Sorted by client ID. */
             clients: components["schemas"]["ClientAccount"][];
+            /**
+             * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
+             *     being the last.
+             */
             next?: string | null;
         };
-        /** @description Result of removing a client */
+        /** @description Result of removing a client. */
         ClientDeleted: {
             /**
              * Format: int64
-             * @description Number of the client's tasks that were kept or cancelled
+             * @description Number of tasks that were kept, or that this request cancelled.
              */
             tasks: number;
             /**
-             * @description `true` if there were too many tasks to cancel in one request. The client still exists,
-             *     without roles; repeat the request
+             * @description The client has more tasks than one request can count or cancel. With `cancel`, the client
+             *     has lost its roles but still exists: repeat the request.
              */
             more: boolean;
         };
-        /** @description Per-client limits. Absent fields use the node's limits */
+        /**
+         * @description Per-client limits on tasks. An unset field uses the node's limit. The two maximums cannot exceed
+         *     the node's limits.
+         */
         ClientLimits: {
             delay_max?: components["schemas"]["Duration"] | null;
-            /** Format: int64 */
+            /**
+             * Format: int64
+             * @description Maximum payload size.
+             */
             payload_bytes_max?: number | null;
             interval_min?: components["schemas"]["Duration"] | null;
         };
         /**
-         * @description A client's credentials, roles, limits and task defaults
+         * @description A client's credentials, roles, limits and task defaults.
          * @example {
          *       "password": "a long password",
          *       "roles": [
@@ -2950,12 +2989,16 @@ export interface components {
          */
         ClientSettings: {
             password: string;
-            /** @description Roles such as `producer`, `operator@shop` or `admin@*`. Default: `producer` */
-            roles?: string[];
-            limits?: components["schemas"]["ClientLimits"];
             callback?: components["schemas"]["Callback"] | null;
             retry?: components["schemas"]["RetryPolicy"] | null;
+            /** @description URL that receives copies of the dead letters of the client's tasks, unless a task sets one. */
             dead_letters?: string | null;
+            limits?: components["schemas"]["ClientLimits"];
+            /**
+             * @description The client's roles, such as `producer` (in the current namespace), `operator@shop` (in the
+             *     namespace `shop`) or `admin@*` (in all namespaces). Default: `producer`.
+             */
+            roles?: string[];
         };
         /**
          * @description How far to advance the virtual clock. Set either `by` or `to`
@@ -2992,35 +3035,42 @@ export interface components {
             /** @description Number of groups without a leader. They cannot store or deliver tasks */
             groups_without_leader: number;
         };
-        /** @description The container that a job runs in */
+        /** @description A container for the worker to run. */
         Container: {
             image: string;
             pull?: components["schemas"]["PullPolicy"];
         };
         /**
-         * @description Accuracy of a count. `estimated` is extrapolated from a sample. `at_least` is a lower bound,
-         *     because there were too many tasks to scan to the end
+         * @description How exact the counts are.
+         *
+         *     - `estimated`: Extrapolated from a sample.
+         *     - `at_least`: A lower bound. The scan reached its work limit in the middle of a shard, so the
+         *       remaining tasks were not counted.
          * @enum {string}
          */
         CountAccuracy: "exact" | "estimated" | "at_least";
-        /** @description A named list of dates, such as holidays, that schedules in the namespace can exclude */
+        /** @description A named list of dates in a namespace, such as holidays, that timetables can exclude. */
         DateList: {
             name: string;
-            /** @description Sorted dates, such as `2030-12-25` */
+            /** @description Sorted dates, such as `2030-12-25`. */
             dates: string[];
             note: string;
             updated: components["schemas"]["Timestamp"];
         };
-        /** @description A page of date lists */
+        /** @description A page of date lists. */
         DateLists: {
+            /** @description Sorted by name. */
             lists: components["schemas"]["DateList"][];
-            /** @description `cursor` for the next page; absent on the last page */
+            /**
+             * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
+             *     being the last.
+             */
             next?: string | null;
         };
-        /** @description An occurrence whose attempts have all failed */
+        /** @description An occurrence whose attempts all failed. */
         DeadLetter: components["schemas"]["Payload"] & {
             id: string;
-            /** @description ID of the task that the occurrence belongs to */
+            /** @description ID of the task that the occurrence belongs to. */
             task: string;
             client: string;
             name?: string;
@@ -3029,74 +3079,95 @@ export interface components {
             };
             /**
              * Format: int64
-             * @description Occurrence number, starting at 0
+             * @description Occurrence number, starting at 0.
              */
             occurrence: number;
             due: components["schemas"]["Timestamp"];
-            /** @description When the occurrence became a dead letter */
+            /** @description When the occurrence was dead-lettered. */
             failed: components["schemas"]["Timestamp"];
-            /** Format: int32 */
+            /**
+             * Format: int32
+             * @description Number of attempts made.
+             */
             attempts: number;
             failure?: components["schemas"]["AttemptFailure"] | null;
             callback?: components["schemas"]["CallbackDetails"] | null;
-            job?: components["schemas"]["JobTemplate"] | null;
             retry?: components["schemas"]["RetryPolicy"] | null;
-            /** @description Destination for a copy of the dead letter */
+            /** @description The task's destination for a copy of the dead letter. */
             destination?: string;
-            /** @description Delivery status of the copy */
+            /**
+             * @description Status of the copy sent to `destination`: unset if there is no copy, `in progress` (followed
+             *     by the last error, if any) until it is delivered, `delivered`, or the error if it was given
+             *     up.
+             */
             copy?: string;
+            job?: components["schemas"]["JobTemplate"] | null;
         };
-        /**
-         * @description Filter for dead letters, with the same fields as the list query. It applies to the request's
-         *     namespace
-         */
+        /** @description Selects dead letters in the request's namespace. */
         DeadLetterFilter: {
-            /** @description Filter by client name, or by client number such as `#17` */
+            /**
+             * @description Matches dead letters of this client, given by name or by a number such as `#17`. Selecting
+             *     another client's dead letters requires a role that covers the whole namespace.
+             */
             client?: string | null;
-            /** @description Filter by task ID */
-            task?: string | null;
             failed_after?: components["schemas"]["Timestamp"] | null;
             failed_before?: components["schemas"]["Timestamp"] | null;
-            /** @description Filter by the failure class of the last attempt, such as `refused` or `timeout` */
+            /** @description Matches dead letters of this task. */
+            task?: string | null;
+            /** @description Filter by the failure class of the last attempt, such as `refused` or `timeout`. */
             class?: string | null;
-            /** @description Filter by exact task name */
-            name?: string | null;
-            /** @description Filter by the start of the task name */
+            /** @description Matches dead letters whose task name starts with this text. */
             name_prefix?: string | null;
-            /** @description Filter by exact callback URL, as reported in a dead letter group */
+            /**
+             * @description Matches dead letters with exactly this callback URL, as returned in
+             *     `DeadLetterGroup.callback`.
+             */
             callback?: string | null;
-            /** @description Filter by the `error` of a dead letter group. Numbers and IDs in it match any others */
+            /** @description Matches dead letters whose task has exactly this name. */
+            name?: string | null;
+            /**
+             * @description Matches dead letters with this error text, ignoring the IDs and numbers in it, as
+             *     `DeadLetterGroup` does.
+             */
             error?: string | null;
             /**
              * Format: int32
-             * @description Maximum number of dead letters to process in one request
+             * @description Maximum number of dead letters per page or request.
              */
             limit?: number | null;
-            /** @description `next` from the previous response; use the same filter */
+            /** @description `next` from the previous response; use the same filter. */
             cursor?: string | null;
         };
-        /** @description The dead letters that share a `class` and `callback`. Filter by both to list them */
+        /** @description The dead letters that share a `class` and `callback`. Filter by both to list them. */
         DeadLetterGroup: {
-            class: string;
+            /** @description The callback URL, without credentials. */
             callback: string;
             /** Format: int64 */
             count: number;
             first_failed: components["schemas"]["Timestamp"];
             last_failed: components["schemas"]["Timestamp"];
-            /** @description ID of one dead letter in the group */
+            /** @description ID of one dead letter in the group. */
             example: string;
-            /** @description Error message of the `example` dead letter */
+            /**
+             * @description The failure class. One of `refused`, `timeout`, `bad_status`, `bad_response`, `broken`,
+             *     `unreachable`, `too_large`, `circuit_open`, `forbidden`, `overdue`.
+             */
+            class: string;
+            /** @description Error message of the `example` dead letter. */
             error: string;
         };
-        /** @description Dead letters grouped by failure class and callback */
+        /** @description Dead letters grouped by failure class and callback. */
         DeadLetterGroups: {
-            /** @description Up to 100 groups, largest first */
+            /** @description Up to 100 groups, largest first. */
             groups: components["schemas"]["DeadLetterGroup"][];
-            /** Format: int64 */
+            /**
+             * Format: int64
+             * @description Total number of dead letters, including those in groups that were not returned.
+             */
             count: number;
             /**
-             * @description `false` if there were too many dead letters or groups to count them all; the counts are then
-             *     lower bounds
+             * @description False if there were too many dead letters or groups to count. The counts are then lower
+             *     bounds.
              */
             complete: boolean;
         };
@@ -3134,84 +3205,110 @@ export interface components {
             /** @description Allow a request without `ids` and with an empty filter, which selects every dead letter */
             all?: boolean;
         };
-        /** @description A page of dead letters */
+        /** @description A page of dead letters. */
         DeadLetters: {
             dead_letters: components["schemas"]["DeadLetter"][];
             /**
-             * @description `cursor` for the next page; absent on the last page. A page may be empty without being the
-             *     last
+             * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
+             *     being the last.
              */
             next?: string | null;
         };
-        /** @description Result of a purge */
+        /** @description Result of a purge. */
         DeadLettersPurged: {
-            /** Format: int64 */
+            /**
+             * Format: int64
+             * @description Number of dead letters deleted.
+             */
             purged: number;
             /**
              * @description Present if more dead letters may match. Repeat the request with this as the filter's
-             *     `cursor`
+             *     `cursor`.
              */
             next?: string | null;
         };
-        /** @description A named endpoint, without its credentials */
+        /**
+         * @description A named endpoint of a namespace, without its credentials. Callbacks refer to it by name, so a
+         *     change also applies to the tasks that already exist.
+         */
         Destination: {
             name: string;
+            /**
+             * @description An `http`, `https`, `grpc`, `tcp` or `udp` URL, or a broker: `nats://SERVERS/SUBJECT`,
+             *     `kafka://SERVERS/TOPIC` or `amqp://SERVERS/VHOST?exchange=E&routing_key=K`. The schemes
+             *     `nats+tls`, `kafka+tls` and `amqps` use TLS. It must not contain credentials.
+             */
             url: string;
-            /** @description Absent for the default, `POST` */
+            /** @description HTTP only: the method for callbacks that set none. Default: `POST`. */
             method?: string;
             timeout?: components["schemas"]["Duration"] | null;
             /**
              * Format: int32
-             * @description Maximum number of attempts per `rate_period`; 0 means no limit
+             * @description Maximum number of attempts per `rate_period`, evenly spaced. 0, the default, means no limit.
              */
             rate_limit: number;
+            /** @description The period for `rate_limit`. Default: one second. */
             rate_period: components["schemas"]["Duration"];
             /**
              * Format: int32
-             * @description Maximum number of attempts in flight; 0 means no limit
+             * @description Maximum number of attempts in flight. 0, the default, means no limit.
              */
             concurrency: number;
+            /**
+             * @description The clients that may use the destination, or `*` for all clients of the namespace. A client
+             *     that may change destinations can always use them.
+             */
             allowed_clients: string[];
-            /** @description Names of the stored headers, in lowercase and sorted */
+            /** @description The names of the stored headers, in lowercase and sorted. */
             header_names: string[];
             /**
              * Format: int32
-             * @description Number of stored signing secrets
+             * @description Number of stored signing secrets.
              */
             secret_count: number;
-            /**
-             * @description Brokers only: which of `username`, `password`, `token`, `nkey`, `tls.ca`, `tls.cert` and
-             *     `tls.key` are stored. Absent if none is
-             */
-            credential_names?: string[];
-            /** @description Whether attempts wait until the destination is resumed */
+            /** @description Attempts wait until the destination is resumed. */
             paused: boolean;
             updated: components["schemas"]["Timestamp"];
+            /**
+             * @description Brokers only: which of `username`, `password`, `token`, `nkey`, `tls.ca`, `tls.cert` and
+             *     `tls.key` are stored.
+             */
+            credential_names?: string[];
         };
-        /** @description All destinations in a namespace, sorted by name */
+        /** @description All destinations in a namespace, sorted by name. */
         Destinations: {
             destinations: components["schemas"]["Destination"][];
         };
         /**
-         * @description How daylight saving time affects a due time. `shifted`: the clock change skips the local time,
-         *     so the due time moved to the end of the gap. `first`, `second`: the local time occurs twice, and
-         *     this is its first or second instance. `offset_changed`: the UTC offset differs from that of the
-         *     previous due time
+         * @description How a daylight saving change affects this time.
+         *
+         *     - `shifted`: The local time was skipped, so the occurrence moved to the end of the gap.
+         *     - `first`: The first instance of a repeated local time.
+         *     - `second`: The second instance of a repeated local time.
+         *     - `offset_changed`: The UTC offset differs from that of the previous time in the preview.
          * @enum {string}
          */
         DstEffect: "shifted" | "first" | "second" | "offset_changed";
         /**
-         * @description How to handle a fixed time of day that daylight saving time skips. Default: `shift`, which moves
-         *     it to the end of the gap
+         * @description How to handle a fixed local time that a daylight saving change skips. The default is to shift
+         *     it.
+         *
+         *     - `shift`: Move the occurrence to the end of the gap. Skip it if the gap is longer than three
+         *       hours.
+         *     - `skip`: Skip the occurrence.
          * @enum {string}
          */
         DstGap: "shift" | "skip";
         /**
-         * @description How to handle a fixed time of day that daylight saving time repeats. Default: `first`
+         * @description How to handle a fixed local time that a daylight saving change repeats. The default is the first
+         *     instance.
+         *
+         *     - `first`: The task is due only at the first of the two instances of that local time.
+         *     - `both`: The task is due at both instances.
          * @enum {string}
          */
         DstOverlap: "first" | "both";
-        /** @description Number of tasks whose next due time is at or after `from` and before `until` */
+        /** @description The number of tasks whose next due time is at or after `from` and before `until`. */
         DueBucket: {
             from: components["schemas"]["Timestamp"];
             until: components["schemas"]["Timestamp"];
@@ -3220,23 +3317,25 @@ export interface components {
         };
         /** @description A duration with a unit, such as `90s`, `2h30m` or `3 days` */
         Duration: string;
-        /** @description A task, worker, workflow or cluster event */
+        /** @description An event concerning a task, job, workflow run, worker, shard or node. */
         Event: {
-            /** @description Event ID. Pass it as a cursor to resume a list or stream after this event */
+            /** @description Event ID. Pass it as a cursor to resume a list or stream after this event. */
             id: string;
             event: components["schemas"]["EventKind"];
             at: components["schemas"]["Timestamp"];
             /**
              * Format: int64
-             * @description Node that reported the event
+             * @description The node that reported the event.
              */
             node: number;
             /**
              * Format: int64
-             * @description Normally 1. An event about a client without a `task` or `worker` is a summary: it stands for
-             *     `count` events of this type that were not reported individually, all within one second
+             * @description Normally 1. When a client causes too many events to report individually, the excess of each
+             *     type is reported as one summary event per second. This is the number of events that the
+             *     summary stands for. A summary is about a client, and has no `task` or `worker`.
              */
             count: number;
+            /** @description ID of the task, job or workflow run. In the events of a run, `name` is the workflow's name. */
             task?: string;
             client?: string;
             name?: string;
@@ -3244,148 +3343,171 @@ export interface components {
                 [key: string]: string;
             };
             /**
-             * Format: int64
-             * @description Occurrence number, starting at 0
-             */
-            occurrence?: number | null;
-            /**
              * Format: int32
-             * @description Attempt number, starting at 1
+             * @description Attempt number, starting at 1. Unset if the event is not about an attempt.
              */
             attempt?: number | null;
             due?: components["schemas"]["Timestamp"] | null;
-            /** @description Why an attempt failed */
+            /** @description Why the attempt failed. */
             failure?: string;
-            /** @description Correlation ID of the affected job */
-            correlation_id?: string;
             /**
              * Format: int32
-             * @description Shard whose leadership changed; absent for the system shard
+             * @description Shard whose leadership changed; absent for the system shard.
              */
             shard?: number | null;
             /**
              * Format: int64
-             * @description Node that went up or down
+             * @description For `node_up` and `node_down`: the affected node.
              */
             about_node?: number | null;
-            /** @description Worker that came up or was marked dead */
+            /** @description For `worker_up` and `worker_dead`: the affected worker. */
             worker?: string;
+            /** @description For job events: the job's correlation ID. */
+            correlation_id?: string;
+            /**
+             * Format: int64
+             * @description Occurrence number, starting at 0.
+             */
+            occurrence?: number | null;
         };
         /**
-         * @description Type of an event
+         * @description The event type.
+         *
+         *     - `dispatched`: An attempt was dispatched.
+         *     - `succeeded`: An attempt succeeded.
+         *     - `retried`: An attempt failed and will be retried.
+         *     - `failed`: The last attempt failed.
+         *     - `leadership_gained`: The node became the leader of a shard.
+         *     - `leadership_lost`: The node stopped leading a shard.
+         *     - `missed`: Occurrences that could not start on time were skipped or merged.
+         *     - `node_up`: A node became reachable, for the first time or after being down.
+         *     - `node_down`: A node has not responded for three seconds.
+         *     - `worker_up`: A worker registered, or resumed its heartbeats after being declared dead.
+         *     - `worker_dead`: A worker missed three heartbeats.
+         *     - `run_started`: A workflow run started.
+         *     - `run_changed`: A workflow run was paused, resumed, retried or cancelled, or some of its steps
+         *       changed state.
+         *     - `run_ended`: A workflow run finished. `failure` is empty if it succeeded.
          * @enum {string}
          */
-        EventKind: "unknown" | "created" | "changed" | "paused" | "resumed" | "cancelled" | "dispatched" | "succeeded" | "retried" | "failed" | "missed" | "leadership_gained" | "leadership_lost" | "node_up" | "node_down" | "worker_up" | "worker_dead" | "run_started" | "run_changed" | "run_ended";
-        /** @description A page of events */
+        EventKind: "unknown" | "created" | "changed" | "paused" | "resumed" | "cancelled" | "dispatched" | "succeeded" | "retried" | "failed" | "leadership_gained" | "leadership_lost" | "missed" | "node_up" | "node_down" | "worker_up" | "worker_dead" | "run_started" | "run_changed" | "run_ended";
+        /** @description A page of events. */
         Events: {
-            /** @description Events in chronological order */
+            /** @description In chronological order. */
             events: components["schemas"]["Event"][];
-            /** @description `cursor` for the events after this page */
+            /** @description `cursor` for the events after this page. */
             next: string;
         };
-        /** @description A period of one shard whose records the reader may have missed */
+        /** @description A period of one shard's history feed whose records the reader may have missed. */
         FeedGap: {
-            /** @description The same if the gap is read again, but an `expired` gap may have grown by then */
+            /** @description The same if the gap is read again, but an `expired` gap may have grown by then. */
             id: string;
             /** Format: int32 */
             shard: number;
-            /** @description `expired`, `disabled` or `rollback` */
+            /** @description One of `expired`, `disabled`, `rollback`. */
             reason: string;
             /**
              * Format: int64
-             * @description Number of expired records
+             * @description With `expired`: the number of missed records.
              */
             count?: number | null;
             from: components["schemas"]["Timestamp"];
             until: components["schemas"]["Timestamp"];
         };
-        /** @description A page of the history feed */
+        /** @description A page of the history feed. Only the records of one shard are in order. */
         FeedPage: {
-            /** @description Only the records of one shard are in order */
             records: components["schemas"]["FeedRecord"][];
             gaps: components["schemas"]["FeedGap"][];
-            /** @description Send this with the next request */
+            /** @description Send this with the next request. It is opaque, and never empty. */
             cursor: string;
-            /** @description Whether an available shard has further records */
-            more: boolean;
-            /** @description Whether the feed is recording */
+            /** @description Whether the feed is recording. */
             enabled: boolean;
+            /** @description The shards that have further records or are unavailable. */
+            shards: components["schemas"]["FeedShard"][];
+            /** @description Whether an available shard has further records. */
+            more: boolean;
             /**
              * Format: int64
-             * @description Total `backlog` of `shards`
+             * @description Total `backlog` of `shards`.
              */
             backlog: number;
             /**
              * Format: int64
-             * @description Highest `lag_ms` of `shards`, or 0
+             * @description Highest `lag_ms` of `shards`, or 0.
              */
             lag_ms: number;
-            /** @description The shards that have further records or are unavailable */
-            shards: components["schemas"]["FeedShard"][];
         };
-        /** @description A task, job, attempt or run that has finished, or a new dead letter */
+        /**
+         * @description A task, job, attempt or run that has finished, or a new dead letter. A field that does not apply
+         *     to the `kind` is unset.
+         */
         FeedRecord: {
-            /** @description Unique within the namespace, and never reused */
+            /** @description Unique within the namespace, and never reused. */
             id: string;
-            /** @description `task`, `task_attempt`, `dead_letter`, `job`, `job_attempt` or `run` */
+            /** @description One of `task`, `task_attempt`, `dead_letter`, `job`, `job_attempt`, `run`. */
             kind: string;
             /**
-             * @description `succeeded`, `failed` or `cancelled`. A task can also be `skipped` or `merged`, a job
-             *     `purged`, and a job attempt `released`, `expired` or `timed_out`
+             * @description Only a task can be `skipped` or `merged`, a job `purged`, and a job attempt `released`,
+             *     `expired` or `timed_out`. One of `succeeded`, `failed`, `cancelled`, `skipped`, `merged`,
+             *     `purged`, `released`, `expired`, `timed_out`.
              */
             outcome: string;
             finished: components["schemas"]["Timestamp"];
-            /** @description When the task, job or run was created */
+            /** @description When the task, job or run was created. */
             created: components["schemas"]["Timestamp"];
             due?: components["schemas"]["Timestamp"] | null;
             started?: components["schemas"]["Timestamp"] | null;
             client: string;
-            name?: string | null;
-            key?: string | null;
+            name?: string;
+            key?: string;
             labels?: {
                 [key: string]: string;
             };
             /**
              * Format: int32
-             * @description Number of the attempt, or of the last attempt; 0 if there was none. For a run, 1 plus the
-             *     number of its retries
+             * @description The number of the attempt, or of the last attempt; 0 if there was none. For a run, 1 plus
+             *     the number of its retries.
              */
             attempt: number;
-            /** @description At most 512 bytes. URLs are cut to their scheme and host */
-            error?: string | null;
-            /** @description Failure class of a task's attempt, such as `refused`, `timeout` or `bad_status` */
-            error_class?: string | null;
+            /** @description At most 512 bytes. URLs are cut to their scheme and host. */
+            error?: string;
+            /**
+             * @description The failure class of a task's attempt. One of `refused`, `timeout`, `bad_status`,
+             *     `bad_response`, `broken`, `unreachable`, `too_large`, `circuit_open`, `forbidden`,
+             *     `overdue`.
+             */
+            error_class?: string;
             /**
              * Format: int32
-             * @description Status code, if an HTTP receiver responded with an error
+             * @description The status code, if an HTTP receiver responded with an error.
              */
             http_status?: number | null;
-            /** @description For a job or its attempt, the task that submitted the job */
+            /** @description For a job or its attempt: the task that submitted the job, if any. */
             task_id?: string | null;
             job_id?: string | null;
-            /** @description For a job or its attempt, the run whose step submitted the job */
+            /** @description For a job or its attempt: the run whose step submitted the job, if any. */
             run_id?: string | null;
-            dead_letter_id?: string | null;
+            dead_letter_id?: string;
             /** Format: int64 */
             occurrence?: number | null;
             /**
              * Format: int64
-             * @description Number of consecutive occurrences, starting at `occurrence`
+             * @description The number of consecutive occurrences, starting at `occurrence`.
              */
             count?: number | null;
             recurring?: boolean | null;
-            queue?: string | null;
+            queue?: string;
             /** Format: int32 */
             priority?: number | null;
             worker?: string | null;
             /** Format: int32 */
             exit_code?: number | null;
-            workflow?: string | null;
+            workflow?: string;
             /** Format: int64 */
             workflow_version?: number | null;
         };
         /**
-         * @description Settings of a namespace's history feed
+         * @description The settings of a namespace's history feed.
          * @example {
          *       "retention": "24h"
          *     }
@@ -3394,55 +3516,60 @@ export interface components {
             retention?: components["schemas"]["Duration"] | null;
             /**
              * Format: int64
-             * @description Size limit of the retained records. Each shard gets an equal share. Default: 4 GiB
+             * @description The size limit of the retained records, at least 65,536. Each shard gets an equal share.
+             *     Default: 4 GiB.
              */
             max_bytes?: number | null;
         };
-        /** @description How far the reader is behind in one shard */
+        /** @description How far the reader of a history feed is behind in one shard. */
         FeedShard: {
             /** Format: int32 */
             shard: number;
             available: boolean;
             /**
              * Format: int64
-             * @description Number of unread records, if it is known
+             * @description The number of unread records, if it is known.
              */
             backlog: number;
             /**
              * Format: int64
-             * @description Age of the oldest unread record. For an unavailable shard, the time since the reader was
-             *     last up to date
+             * @description The age of the oldest unread record. For an unavailable shard, the time since the reader was
+             *     last up to date.
              */
             lag_ms: number;
         };
-        /** @description A job and its current state */
+        /** @description A stored job and its current state. */
         Job: components["schemas"]["Payload"] & {
             id: string;
             queue: string;
-            /** Format: int32 */
+            /**
+             * Format: int32
+             * @description The queue partition that stores the job.
+             */
             partition: number;
-            /** @description Owning client */
+            /** @description The client that owns the job. */
             client: string;
             state: components["schemas"]["JobState"];
-            /** @description Whether the job was cancelled while running and its worker has not stopped it yet */
+            /** @description The job was cancelled while running, and its worker has not stopped yet. */
             cancelling: boolean;
-            /**
-             * @description Whether the caller has permission to cancel or retry the job, whatever its state. Always
-             *     `false` when the job is returned as part of a lease
-             */
-            may_control: boolean;
             name?: string;
             labels: {
                 [key: string]: string;
             };
             command?: components["schemas"]["JobCommand"] | null;
+            /**
+             * @description Name of a function registered with the worker. Cannot be combined with `command` or
+             *     `container`.
+             */
+            handler?: string;
+            /** @description The complete environment of the command. Nothing is inherited from the worker. */
             env?: {
                 [key: string]: string;
             };
             working_dir?: string;
+            /** @description User name or numeric ID to run the command as. Default: the worker's user. */
             user?: string;
             container?: components["schemas"]["Container"] | null;
-            handler?: string;
             /** Format: int32 */
             priority: number;
             resources?: components["schemas"]["Resources"] | null;
@@ -3451,7 +3578,8 @@ export interface components {
             ended?: components["schemas"]["Timestamp"] | null;
             /**
              * Format: int32
-             * @description Number of the next, current or final attempt, starting at 1
+             * @description Number of the upcoming, current or final attempt, starting at 1. It does not increase if a
+             *     worker releases the job back to the queue.
              */
             attempt: number;
             /** Format: int32 */
@@ -3461,34 +3589,42 @@ export interface components {
             idempotency_key?: string;
             key?: string;
             concurrency_key?: string;
-            /** @description ID of the task that submitted the job */
+            /** @description The task that submitted the job, if any. */
             task?: string;
-            /** @description ID of the workflow run whose step submitted the job. Retry that run instead of the job */
+            /**
+             * @description Whether the caller has permission to cancel or retry the job, regardless of its state.
+             *     Always false in a `Lease`.
+             */
+            may_control: boolean;
+            /** @description The workflow run whose step submitted the job, if any. Retry the run instead of the job. */
             run?: string;
-            /** @description Most recent progress reported by a heartbeat of any attempt */
+            /** @description Most recent progress reported by a heartbeat of any attempt. */
             progress?: unknown;
-            /** @description The progress in base64, if it is neither JSON nor text */
+            /** @description The progress in base64, if it is neither JSON nor text. */
             progress_base64?: string | null;
             last_attempt?: components["schemas"]["JobAttempt"] | null;
         };
-        /** @description One worker's try to execute a job, from the claim until the lease ends */
+        /** @description One worker's try to execute a job, from the claim until the lease ends. */
         JobAttempt: components["schemas"]["AttemptReport"] & {
             /**
              * Format: int32
              * @description Attempt number, starting at 1. If the worker releases the job, the next claim has the same
-             *     attempt number
+             *     attempt number.
              */
             attempt: number;
             /**
              * Format: int32
-             * @description Counts the job's claims, starting at 1, and identifies the log
+             * @description Counts the job's claims, starting at 1, and identifies the log. It differs from `attempt`
+             *     once a worker has released the job or a client has retried it.
              */
             claim: number;
             state: components["schemas"]["JobAttemptState"];
             worker_id: string;
             /**
-             * @description Lease token: the Raft term and log index, as `<term>.<index>`. It also serves as a fencing
-             *     token. Only the client that claimed the job can use it
+             * @description The lease token: the Raft term and log index, in the form `term.index` with two decimal
+             *     numbers. It is also a fencing token: compared as a pair of numbers, it is larger than the
+             *     token of every earlier attempt of the job. It is not a secret, because only the client that
+             *     claimed the job can use it.
              */
             token: string;
             started: components["schemas"]["Timestamp"];
@@ -3496,12 +3632,17 @@ export interface components {
             ended?: components["schemas"]["Timestamp"] | null;
         };
         /**
-         * @description State or outcome of a job's attempt
+         * @description The state or outcome of an attempt.
+         *
+         *     - `released`: The worker returned the job to the queue.
+         *     - `expired`: The lease expired.
+         *     - `timed_out`: The attempt exceeded the job's `timeout`.
          * @enum {string}
          */
         JobAttemptState: "running" | "succeeded" | "failed" | "released" | "expired" | "timed_out" | "cancelled";
-        /** @description Attempts of one job, newest first */
+        /** @description Attempts of one job, newest first. */
         JobAttempts: {
+            /** @description The last 100 attempts are retained. */
             attempts: components["schemas"]["JobAttempt"][];
         };
         JobBatchItem: components["schemas"]["JobCreated"] | {
@@ -3526,87 +3667,101 @@ export interface components {
          */
         JobBulkRequest: {
             filter?: components["schemas"]["JobFilter"];
-            /** @description Allow an empty filter, which selects all jobs that the caller may change */
+            /** @description Allow an empty filter, which selects all items that the caller may change */
             all?: boolean;
-            /** @description Count the matching jobs without changing them. The count is reported in `found` */
+            /** @description Count the matching items without changing them. The count is reported in `found` */
             dry_run?: boolean;
         };
-        /** @description Result of cancelling a job */
+        /** @description Result of cancelling a job. */
         JobCancelled: {
-            /** @description `cancelled`, or `running` until the job's worker has stopped it */
+            /**
+             * @description `cancelled`, or `running` if a worker holds the job. In that case the next heartbeat
+             *     response tells the worker to stop, and the job does not run again.
+             */
             state: components["schemas"]["JobState"];
-            /** @description Whether a worker may still be executing the job. No further attempt follows */
+            /** @description Whether a worker may still be executing the job. No further attempt follows. */
             in_flight: boolean;
         };
-        /** @description Request to claim jobs without waiting for any */
+        /** @description Request to claim jobs without waiting for any. */
         JobClaim: {
-            /** @description 1 to 32 queue names in order of preference. The queues need not exist yet */
+            /** @description 1 to 32 queue names, in order of preference. The queues need not exist yet. */
             queues: string[];
             /**
              * Format: uint32
-             * @description Maximum number of jobs to claim, up to 256. Default: 1
+             * @description Maximum number of jobs to claim, up to 256. Default: 1.
              */
             slots?: number | null;
             free?: components["schemas"]["Resources"] | null;
         };
         /** @description A command for `sh -c`, or an array of a program and its arguments */
         JobCommand: string | string[];
-        /** @description Result of creating a job, returned once a quorum of replicas has stored it */
+        /** @description Result of creating a job, returned once a quorum of replicas has stored it. */
         JobCreated: {
             id: string;
+            /** @description The job's current state. */
             state: components["schemas"]["JobState"];
             due?: components["schemas"]["Timestamp"] | null;
-            /** @description Nothing was stored, because this job already has the `idempotency_key` or `key` */
+            /**
+             * @description Nothing was stored, because an existing job holds the idempotency key or key. `id` refers to
+             *     that job.
+             */
             duplicate: boolean;
-            /** @description The job replaced or follows another one with the same `key` */
+            /** @description The job replaced or follows an existing one with the same key. */
             replaced: boolean;
         };
-        /** @description Selects jobs */
+        /** @description Selects jobs. */
         JobFilter: {
-            state?: components["schemas"]["JobState"] | null;
-            /**
-             * @description `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
-             *     Ignored if `state` is set
-             */
-            finished?: boolean | null;
-            /** @description Filter by exact name */
-            name?: string | null;
-            /** @description Filter by the start of the name */
-            name_prefix?: string | null;
-            /** @description Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels */
-            label?: string[];
-            /** @description Filter by application key */
-            key?: string | null;
-            /** @description Filter by client name, or by client number such as `#17` */
-            client?: string | null;
             queue?: string | null;
-            /** @description Filter by the worker of the last attempt */
+            state?: components["schemas"]["JobState"] | null;
+            /** @description Matches jobs of this client, given by name or by a number such as `#17`. */
+            client?: string | null;
+            /** @description Matches jobs with exactly this name. */
+            name?: string | null;
+            /**
+             * @description Matches jobs that have all of these labels. Each is `key=value` for an exact match, or
+             *     `key=prefix*` for a prefix match.
+             */
+            label?: string[];
+            /** @description Matches the worker of the job's latest attempt. */
             worker_id?: string | null;
+            /** @description Looked up directly, so the cost does not depend on the number of jobs. */
             idempotency_key?: string | null;
             correlation_id?: string | null;
-            /** @description Filter by the ID of the task that submitted the job */
+            /** @description Matches jobs submitted by this task. */
             task?: string | null;
+            /** @description Matches jobs whose name starts with this text. */
+            name_prefix?: string | null;
+            /** @description Matches jobs with this key. Uses an index. */
+            key?: string | null;
+            /**
+             * @description True matches only jobs that have succeeded, failed or been cancelled, and false only the
+             *     others. Ignored if `state` is set.
+             */
+            finished?: boolean | null;
         };
-        /** @description A range of an attempt's log */
+        /** @description A range of an attempt's log. */
         JobLog: {
             /**
              * Format: int32
-             * @description The attempt's `claim`; 0 if the attempt has not started
+             * @description The attempt's `claim`. 0 if the attempt has not started.
              */
             claim: number;
             /**
              * Format: int64
-             * @description Byte offset of the first chunk. Larger than requested if the earlier bytes are no longer
-             *     retained
+             * @description Byte offset of the first chunk. It is larger than the requested offset if the bytes in
+             *     between are no longer retained.
              */
             offset: number;
             chunks: components["schemas"]["LogChunk"][];
             /**
              * Format: int64
-             * @description `offset` for the next read
+             * @description The offset for the next request.
              */
             next_offset: number;
-            /** @description Whether the log is complete and has no more data */
+            /**
+             * @description No more data will follow: the requested attempt has ended, or the job finished without ever
+             *     starting that attempt.
+             */
             ended: boolean;
             correlation_id: string;
         };
@@ -3621,110 +3776,134 @@ export interface components {
             state: components["schemas"]["JobState"];
             correlation_id: string;
         };
-        /** @description Result of retrying a job */
+        /** @description Result of retrying a job. */
         JobRetried: {
-            state: components["schemas"]["JobState"];
             due: components["schemas"]["Timestamp"];
+            state: components["schemas"]["JobState"];
         };
         /**
-         * @description State of a job. `scheduled`: not due yet. `queued`: due, and waiting for a worker or for the
-         *     previous holder of its key. `retrying`: waiting for the next attempt after a failure
+         * @description The lifecycle state of a job.
+         *
+         *     - `queued`: Due, and waiting for a worker or for the previous holder of its key.
+         *     - `scheduled`: Not due yet, and on its first attempt.
+         *     - `retrying`: Waiting for the next attempt after a failure.
          * @enum {string}
          */
-        JobState: "scheduled" | "queued" | "running" | "retrying" | "succeeded" | "failed" | "cancelled";
+        JobState: "queued" | "running" | "succeeded" | "failed" | "cancelled" | "scheduled" | "retrying";
         /**
          * @description The job that a schedule submits at each due time. The fields work as in a new job. The job gets
-         *     the schedule's labels and retry policy
+         *     the schedule's labels and retry policy.
          */
         JobTemplate: {
-            /** @description Default: `default` */
+            /** @description Default: `default`. */
             queue?: string | null;
-            /** @description Default: the schedule's name */
+            /** @description Default: the schedule's name. */
             name?: string | null;
-            labels?: {
-                [key: string]: string;
-            };
-            handler?: string | null;
             command?: components["schemas"]["JobCommand"] | null;
+            /**
+             * @description Name of a function registered with the worker. Cannot be combined with `command` or
+             *     `container`.
+             */
+            handler?: string | null;
+            payload?: unknown;
+            payload_base64?: string | null;
+            /** @description The complete environment of the command. Nothing is inherited from the worker. */
             env?: {
                 [key: string]: string;
             };
             working_dir?: string | null;
+            /** @description User name or numeric ID to run the command as. Default: the worker's user. */
             user?: string | null;
             container?: components["schemas"]["Container"] | null;
-            payload?: unknown;
-            payload_base64?: string | null;
-            content_type?: string | null;
-            correlation_id?: string | null;
-            /** Format: uint32 */
+            /** @description Key-value pairs for filtering jobs. */
+            labels?: {
+                [key: string]: string;
+            };
+            /**
+             * Format: uint32
+             * @description From 0 to the queue's `priorities` minus 1. Higher priorities run first.
+             */
             priority?: number | null;
             resources?: components["schemas"]["Resources"] | null;
             lease?: components["schemas"]["Duration"] | null;
             timeout?: components["schemas"]["Duration"] | null;
+            /**
+             * @description Groups jobs for fair queueing: different keys are served round-robin. The queue's
+             *     `concurrency_per_key` limits how many jobs with the same key run at once. The key may be at
+             *     most 256 bytes long.
+             */
             concurrency_key?: string | null;
+            /** @description Media type of the payload, such as `application/json`. */
+            content_type?: string | null;
+            /** @description An ID of the client's choice that links the task to related work. */
+            correlation_id?: string | null;
         };
-        /** @description A page of jobs */
+        /** @description A page of jobs. */
         Jobs: {
             jobs: components["schemas"]["Job"][];
             /**
              * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
-             *     being the last
+             *     being the last.
              */
             next?: string | null;
         };
-        /** @description Number of tasks with a label, by state */
+        /** @description The number of tasks that have a label, by state. */
         LabelCount: {
-            /** @description The label, as `key=value` */
+            /** @description The label, in the form `key=value`. */
             label: string;
             /**
              * Format: int64
-             * @description Tasks on the first attempt of an occurrence, whether waiting or in flight
+             * @description Tasks on the first attempt of an occurrence, which may be in flight.
              */
             scheduled: number;
             /**
              * Format: int64
-             * @description Tasks on a later attempt
+             * @description Tasks on a later attempt.
              */
             retrying: number;
             /** Format: int64 */
             paused: number;
         };
-        /** @description A page of labels */
+        /** @description A page of labels. */
         LabelCounts: {
             labels: components["schemas"]["LabelCount"][];
-            /** @description `cursor` for the next page; absent on the last page */
+            /**
+             * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
+             *     being the last.
+             */
             next?: string | null;
         };
-        /** @description A worker's exclusive, time-limited claim on a job */
+        /** @description A worker's exclusive, time-limited claim on a job. */
         Lease: {
+            /** @description The job, including its input and the new attempt. */
             job: components["schemas"]["Job"];
-            /** @description Lease token. Send it with every heartbeat, log append and final report */
+            /** @description The lease token. Send it with every heartbeat, log append and final report. */
             token: string;
             /**
              * Format: int64
-             * @description The lease is valid for at least this many milliseconds, measured on the worker's clock from
-             *     when the poll was sent
+             * @description The lease is valid for at least this many milliseconds. Measure them on the worker's clock
+             *     from when the poll was sent, not from when the response arrived.
              */
             valid_for_ms: number;
         };
-        /** @description State of a lease after a heartbeat */
+        /** @description State of a lease after a heartbeat. */
         LeaseExtended: {
             /**
              * Format: int64
              * @description The lease is valid for at least this many milliseconds, measured from when the heartbeat was
-             *     sent
+             *     sent.
              */
             valid_for_ms: number;
-            /** @description Replicated lease expiry, on the cluster's clock */
+            /** @description The replicated expiry time of the lease, by the shard's clock. */
             lease_until: components["schemas"]["Timestamp"];
             /**
-             * @description `true` if the job was cancelled or timed out. The lease was not extended: stop the job and
-             *     report a failure
+             * @description The job was cancelled or has timed out, and the lease was not extended. Stop the job and
+             *     report a failure.
              */
             cancel: boolean;
         };
         /**
-         * @description Request to extend a job's lease
+         * @description Request to extend a job's lease.
          * @example {
          *       "progress": {
          *         "percent": 40
@@ -3733,20 +3912,25 @@ export interface components {
          *     }
          */
         LeaseHeartbeat: {
+            /** @description The lease token. */
             token: string;
-            /** @description Progress as any JSON value, up to 4 KiB. It is retained for later attempts of the job */
+            /** @description Progress as any JSON value, up to 4 KiB. It is retained for later attempts of the job. */
             progress?: unknown;
-            /** @description Base64 alternative to `progress`, for binary data */
+            /** @description Base64 alternative to `progress`, for binary data. */
             progress_base64?: string | null;
         };
-        /** @description Jobs claimed by a poll */
+        /** @description Jobs claimed by a poll. */
         Leases: {
-            /** @description Empty if no job arrived within `wait`, or if the worker is draining or marked dead */
+            /**
+             * @description One per claimed job. Empty if no job arrived within `wait`, or if the worker is draining or
+             *     marked dead.
+             */
             leases: components["schemas"]["Lease"][];
+            /** @description A draining or dead worker gets no jobs. */
             worker_state: components["schemas"]["WorkerState"];
         };
         /**
-         * @description Request to append to an attempt's log
+         * @description Request to append to an attempt's log.
          * @example {
          *       "chunks": [
          *         {
@@ -3758,13 +3942,14 @@ export interface components {
          *     }
          */
         LogAppend: {
+            /** @description The lease token. */
             token: string;
             /**
              * Format: int64
-             * @description Byte offset in the attempt's log at which the first chunk starts
+             * @description Byte offset of the first chunk in the attempt's log.
              */
             offset: number;
-            /** @description Up to 256 KiB in total */
+            /** @description At most 256 KiB in total. */
             chunks: components["schemas"]["LogChunk"][];
         };
         /** @description A chunk of a job log */
@@ -3800,45 +3985,53 @@ export interface components {
             oidc: boolean;
         };
         /**
-         * @description How to handle occurrences that could not start on time, because of an outage or because the
-         *     previous one was still in flight
+         * @description How to handle missed occurrences: those that could not start on time because the node was down
+         *     or the previous occurrence was still in flight.
+         *
+         *     - `once`: Merge them into one occurrence and deliver it immediately.
+         *     - `skip`: Skip them.
+         *     - `all`: Deliver the latest `missed_max` of them, one at a time.
          * @enum {string}
          */
         MissedPolicy: "once" | "skip" | "all";
-        /** @description An isolated set of clients and tasks */
+        /** @description An isolated set of clients and tasks. */
         Namespace: {
             name: string;
             note: string;
+            /** @description When the namespace was created. */
             since: components["schemas"]["Timestamp"];
-            /** @description The caller's roles in this namespace */
+            /** @description The caller's roles in this namespace. */
             roles: string[];
-            notices?: components["schemas"]["NoticeDetails"] | null;
             retry: components["schemas"]["RetryDefaults"];
             history_feed?: components["schemas"]["FeedSettings"] | null;
         };
-        /** @description A list of namespaces */
+        /** @description A list of namespaces. */
         Namespaces: {
+            /** @description Sorted by name. */
             namespaces: components["schemas"]["Namespace"][];
         };
         /**
-         * @description Request to create or rotate an API key
+         * @description Request to create or rotate an API key.
          * @example {
          *       "client": "orders",
          *       "valid_for": "90d"
          *     }
          */
         NewApiKey: {
-            /** @description Client that owns the key. Required unless `replaces` is set */
+            /** @description The client that owns the key. Required unless `replaces` is set. */
             client?: string | null;
-            /** @description Description of the key's purpose */
+            /** @description Description of the key's purpose, at most 128 bytes. */
             label?: string | null;
             valid_for?: components["schemas"]["Duration"] | null;
-            /** @description `id` of the key to replace */
+            /**
+             * @description ID of a key to rotate. The new key inherits the old key's client and label, so leave
+             *     `client` and `label` empty.
+             */
             replaces?: string | null;
             overlap?: components["schemas"]["Duration"] | null;
         };
         /**
-         * @description Complete contents of a date list
+         * @description Complete contents of a date list.
          * @example {
          *       "dates": [
          *         "2030-12-25",
@@ -3848,13 +4041,17 @@ export interface components {
          *     }
          */
         NewDateList: {
-            /** @description Dates such as `2030-12-25`. Each timetable interprets them in its own time zone */
+            /**
+             * @description Dates in the form `2030-12-25`, at most 4,000. Each timetable interprets them in its own
+             *     time zone.
+             */
             dates: string[];
+            /** @description Human-readable note, at most 1,024 bytes. */
             note?: string | null;
         };
         /**
          * @description Settings and credentials of a destination. Omitted settings are reset to their defaults. Limits
-         *     apply to the whole cluster, and waiting for a limit does not use an attempt
+         *     apply to the whole cluster, and waiting for a limit does not use an attempt.
          * @example {
          *       "headers": {
          *         "Authorization": "Bearer 7f3a"
@@ -3867,46 +4064,46 @@ export interface components {
             /**
              * @description An `http`, `https`, `grpc`, `tcp` or `udp` URL, or a broker: `nats://SERVERS/SUBJECT`,
              *     `kafka://SERVERS/TOPIC` or `amqp://SERVERS/VHOST?exchange=E&routing_key=K`. The schemes
-             *     `nats+tls`, `kafka+tls` and `amqps` use TLS. It must not contain credentials
+             *     `nats+tls`, `kafka+tls` and `amqps` use TLS. It must not contain credentials.
              */
             url: string;
-            /** @description HTTP only: the method for callbacks that set none. Default: `POST` */
+            /** @description HTTP only: the method for callbacks that set none. Default: `POST`. */
             method?: string | null;
             timeout?: components["schemas"]["Duration"] | null;
             /**
+             * Format: uint32
+             * @description Maximum number of attempts per `rate_period`, evenly spaced. 0, the default, means no limit.
+             */
+            rate_limit?: number | null;
+            rate_period?: components["schemas"]["Duration"] | null;
+            /**
+             * Format: uint32
+             * @description Maximum number of attempts in flight. 0, the default, means no limit.
+             */
+            concurrency?: number | null;
+            /**
+             * @description The clients that may use the destination, or `*` for all clients of the namespace. A client
+             *     that may change destinations can always use them.
+             */
+            allowed_clients?: string[];
+            /**
              * @description Standard Webhooks secrets. Each delivery carries one signature per secret, which allows
-             *     rotation. Never returned. If omitted, the stored secrets are kept, which is rejected if the
-             *     origin of `url` changes
+             *     rotation. Never returned. If absent, the stored secrets are kept. That is rejected if the
+             *     URL's origin changes.
              */
             secrets?: string[] | null;
             /**
              * @description Additional headers of an HTTP request or a broker's message. Their values are never
-             *     returned. If omitted, they are kept like `secrets`
+             *     returned. If absent, they are kept like `secrets`.
              */
             headers?: {
                 [key: string]: string;
             } | null;
             credentials?: components["schemas"]["BrokerCredentials"] | null;
             tls?: components["schemas"]["BrokerTls"] | null;
-            /**
-             * Format: uint32
-             * @description Maximum number of attempts per `rate_period`. Default: 0, which means no limit
-             */
-            rate_limit?: number | null;
-            rate_period?: components["schemas"]["Duration"] | null;
-            /**
-             * Format: uint32
-             * @description Maximum number of attempts in flight. Default: 0, which means no limit
-             */
-            concurrency?: number | null;
-            /**
-             * @description The clients that may use the destination, or `*` for all clients of the namespace. A client
-             *     that may change destinations can always use them
-             */
-            allowed_clients?: string[];
         };
         /**
-         * @description A job to create: a command, a container, a handler call, or only a payload
+         * @description A job to create: a command, a container, a handler call, or only a payload.
          * @example {
          *       "handler": "send",
          *       "payload": {
@@ -3918,39 +4115,37 @@ export interface components {
         NewJob: {
             /**
              * @description Queue name; the queue is created on first use. Default: `default`. In a batch, set the
-             *     batch's `queue` instead
+             *     batch's `queue` instead.
              */
             queue?: string | null;
-            /** @description Name for display and filtering; need not be unique */
+            /** @description Name for display and filtering. It need not be unique. */
             name?: string | null;
-            labels?: {
-                [key: string]: string;
-            };
             command?: components["schemas"]["JobCommand"] | null;
-            /** @description Complete environment of the command; nothing is inherited from the worker */
+            /**
+             * @description Name of a function registered with the worker. Cannot be combined with `command` or
+             *     `container`.
+             */
+            handler?: string | null;
+            /** @description Input of the handler, or standard input of the command. Encoded like a task's payload. */
+            payload?: unknown;
+            payload_base64?: string | null;
+            /** @description The complete environment of the command. Nothing is inherited from the worker. */
             env?: {
                 [key: string]: string;
             };
             working_dir?: string | null;
-            /** @description Name or ID of the user to run the command as. Default: the worker's user */
+            /** @description User name or numeric ID to run the command as. Default: the worker's user. */
             user?: string | null;
             container?: components["schemas"]["Container"] | null;
-            /** @description Name of a handler function on the worker. Cannot be combined with `command` or `container` */
-            handler?: string | null;
-            /** @description Input of the handler, or standard input of the command. Encoded like a task's payload */
-            payload?: unknown;
-            payload_base64?: string | null;
-            content_type?: string | null;
-            /**
-             * @description ID passed to the worker and included in the job's log and result. Default: the
-             *     `X-Correlation-Id` header, else the job ID
-             */
-            correlation_id?: string | null;
+            /** @description Key-value pairs for filtering jobs. */
+            labels?: {
+                [key: string]: string;
+            };
             delay?: components["schemas"]["Duration"] | null;
             due?: components["schemas"]["Timestamp"] | null;
             /**
              * Format: uint32
-             * @description From 0 to the queue's `priorities` minus 1. Higher priorities run first
+             * @description From 0 to the queue's `priorities` minus 1. Higher priorities run first.
              */
             priority?: number | null;
             resources?: components["schemas"]["Resources"] | null;
@@ -3958,21 +4153,33 @@ export interface components {
             lease?: components["schemas"]["Duration"] | null;
             timeout?: components["schemas"]["Duration"] | null;
             /**
-             * @description Repeating the request with the same idempotency key returns the original job while the queue
-             *     retains it. Equivalent to the `Idempotency-Key` header
+             * @description Idempotency key, at most 256 bytes. While the queue retains a job with this key, even a
+             *     finished one, submitting the key again returns that job. It is scoped by the job's `key`, or
+             *     else by its `concurrency_key`: with a different one, the submission is a separate request.
+             *     Over HTTP, the `Idempotency-Key` header is equivalent.
              */
             idempotency_key?: string | null;
             /**
-             * @description Your own name for the job, such as `order-17`. At most one unfinished job of the client
-             *     in the queue has the key. Paths accept `key:KEY` in place of an ID
+             * @description The application's own name for the job, such as `order-17`, at most 256 bytes. At most one
+             *     unfinished job of the client in the queue holds the key. In a queue with several partitions,
+             *     a job that also has a `concurrency_key` must use the same value for both. HTTP paths accept
+             *     `key:KEY` in place of an ID.
              */
             key?: string | null;
-            on_conflict?: components["schemas"]["OnConflict"] | null;
             /**
-             * @description Jobs with different concurrency keys are served round-robin. The queue's
-             *     `concurrency_per_key` limits the running jobs per key
+             * @description Groups jobs for fair queueing: different keys are served round-robin. The queue's
+             *     `concurrency_per_key` limits how many jobs with the same key run at once. The key may be at
+             *     most 256 bytes long.
              */
             concurrency_key?: string | null;
+            /** @description Media type of the payload, such as `application/json`. */
+            content_type?: string | null;
+            /**
+             * @description ID passed to the worker and included in the job's log and result. Default: the
+             *     `X-Correlation-Id` header, else the job ID.
+             */
+            correlation_id?: string | null;
+            on_conflict?: components["schemas"]["OnConflict"] | null;
         };
         /**
          * @description A batch of jobs for one queue
@@ -3994,19 +4201,18 @@ export interface components {
             /** @description If any job is invalid, none is stored. A full queue may accept some jobs and reject the rest */
             jobs: components["schemas"]["NewJob"][];
         };
-        /** @description Settings of a namespace */
+        /** @description Settings of a namespace. */
         NewNamespace: {
             /**
-             * @description Description of the namespace. If it is empty and the request has another field, the current
-             *     one is kept
+             * @description Description of the namespace, at most 256 bytes. If it is empty and the request has another
+             *     setting, the current one is kept.
              */
             note?: string;
-            notices?: components["schemas"]["NoticeSettings"] | null;
             retry?: components["schemas"]["RetryDefaults"] | null;
             history_feed?: components["schemas"]["FeedSettings"] | null;
         };
         /**
-         * @description A run to create
+         * @description A run to create.
          * @example {
          *       "input": {
          *         "order": 7
@@ -4015,38 +4221,40 @@ export interface components {
          *     }
          */
         NewRun: {
-            /** @description Name of the workflow */
+            /** @description Name of the workflow. */
             workflow: string;
-            /** @description Run input, up to 64 KiB. Default: `{}` */
-            input?: unknown;
             /**
              * Format: uint32
-             * @description Workflow version. Omit it or pass 0 for the latest
+             * @description Workflow version. Omit it or pass 0 for the latest.
              */
             version?: number | null;
-            /** @description Name for display and filtering; need not be unique */
+            /** @description Run input, up to 64 KiB. Default: `{}`. */
+            input?: unknown;
+            /**
+             * @description Idempotency key, at most 256 bytes. The same key returns the same run of this workflow for
+             *     as long as that run is retained. Over HTTP, the `Idempotency-Key` header is equivalent.
+             */
+            idempotency_key?: string | null;
+            /** @description Name of the run, for display and filtering. It need not be unique. */
             name?: string | null;
-            /** @description Key-value pairs for filtering */
+            /** @description Key-value pairs for filtering runs. */
             labels?: {
                 [key: string]: string;
             };
             delay?: components["schemas"]["Duration"] | null;
             due?: components["schemas"]["Timestamp"] | null;
             /**
-             * @description Repeating the request with the same idempotency key returns the original run while it is
-             *     retained. Equivalent to the `Idempotency-Key` header
-             */
-            idempotency_key?: string | null;
-            /**
-             * @description Your own name for the run, such as `order-17`. At most one unfinished run of the client
-             *     and the workflow has the key. Paths accept `key:KEY` in place of an ID
+             * @description The application's own name for the run, such as `order-17`, at most 256 bytes. At most one
+             *     unfinished run of the client and the workflow holds the key. If the run has a concurrency
+             *     key, this key must equal it, or start with it in braces: `{customer-5}order-17`. HTTP paths
+             *     accept `key:KEY` in place of an ID.
              */
             key?: string | null;
             on_conflict?: components["schemas"]["OnConflict"] | null;
         };
         /**
          * @description A schedule's target and timing. Set exactly one of `callback`, `job` and `workflow`, and at
-         *     least one of `cron`, `every` and `at`
+         *     least one of `cron`, `every` and `at`.
          * @example {
          *       "cron": "0 3 * * *",
          *       "job": {
@@ -4060,70 +4268,79 @@ export interface components {
          *     }
          */
         NewSchedule: {
-            callback?: components["schemas"]["Callback"] | null;
-            /** @description With `callback`: the payload to deliver, encoded like a task's payload */
-            payload?: unknown;
-            /** @description Base64 alternative to `payload`, for binary data */
-            payload_base64?: string | null;
-            /** @description With `callback`: content type of the payload */
-            content_type?: string | null;
-            /** @description With `callback`: correlation ID of your choice, sent to the receiver */
-            correlation_id?: string | null;
-            job?: components["schemas"]["JobTemplate"] | null;
-            workflow?: components["schemas"]["WorkflowTarget"] | null;
-            /** @description Key-value pairs for filtering */
+            /** @description Key-value pairs for filtering tasks. */
             labels?: {
                 [key: string]: string;
             };
+            callback?: components["schemas"]["Callback"] | null;
             retry?: components["schemas"]["RetryPolicy"] | null;
-            /** @description URL that receives a copy of the dead letter if all attempts of an occurrence fail */
+            /** @description URL that receives a copy of the dead letter if all attempts of an occurrence fail. */
             dead_letters?: string | null;
+            /** @description With `callback`: the payload to deliver, encoded like a task's payload. */
+            payload?: unknown;
+            /** @description Base64 alternative to `payload`, for binary data. */
+            payload_base64?: string | null;
+            /** @description With `callback`: content type of the payload. */
+            content_type?: string | null;
+            /** @description With `callback`: correlation ID of your choice, sent to the receiver. */
+            correlation_id?: string | null;
+            job?: components["schemas"]["JobTemplate"] | null;
+            workflow?: components["schemas"]["WorkflowTarget"] | null;
             /**
-             * @description Cron expression with five fields, or six with seconds first. Separate up to 15
-             *     expressions with `;`
+             * @description Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
+             *     with `;`.
              */
             cron?: string | null;
             every?: components["schemas"]["Duration"] | null;
             phase?: components["schemas"]["Duration"] | null;
-            /** @description Explicit due times */
+            /** @description Explicit due times, at most 1,000. */
             at?: components["schemas"]["Timestamp"][];
-            /** @description Time zone, such as `Europe/Berlin`. Default: `CRON_TZ=` in `cron`, else UTC */
+            /**
+             * @description IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron
+             *     expression, or UTC if there is none.
+             */
             zone?: string | null;
+            /**
+             * @description Excludes the due times of other schedules of the same client, by name. At most 4. Their due
+             *     times are computed without applying their own exclusions or `count`.
+             */
+            except_schedules?: string[];
+            /**
+             * @description Excludes the local dates in these date lists of the namespace, by name. At most 4. See
+             *     `DateList`.
+             */
+            except_dates?: string[];
+            dst_gap?: components["schemas"]["DstGap"] | null;
+            dst_overlap?: components["schemas"]["DstOverlap"] | null;
+            spread?: components["schemas"]["Duration"] | null;
             start?: components["schemas"]["Timestamp"] | null;
             until?: components["schemas"]["Timestamp"] | null;
             /**
              * Format: int64
-             * @description Number of due times after which the schedule ends
+             * @description The task ends after this many occurrences, including skipped ones. Default: no limit.
              */
             count?: number | null;
-            spread?: components["schemas"]["Duration"] | null;
-            grace?: components["schemas"]["Duration"] | null;
             missed?: components["schemas"]["MissedPolicy"] | null;
             /**
              * Format: int32
-             * @description If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100
+             * @description If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100.
              */
             missed_max?: number | null;
+            grace?: components["schemas"]["Duration"] | null;
             overlap?: components["schemas"]["OverlapPolicy"] | null;
             /**
              * Format: int32
-             * @description If `overlap` is `buffer_all`: how many occurrences may wait. Default: 100
+             * @description If `overlap` is `buffer_all`: the maximum number of waiting occurrences. Default: 100.
              */
             buffer_max?: number | null;
-            dst_gap?: components["schemas"]["DstGap"] | null;
-            dst_overlap?: components["schemas"]["DstOverlap"] | null;
             /**
-             * @description Cron expression for local times to exclude. Five fields exclude whole minutes.
-             *     Separate up to 16 expressions with `;`
+             * @description Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up
+             *     to 16 expressions with `;`.
              */
             except_cron?: string | null;
-            /** @description Names of other schedules of the same client. Their due times are excluded */
-            except_schedules?: string[];
-            /** @description Names of date lists. Their dates are excluded, in the schedule's time zone */
-            except_dates?: string[];
         };
         /**
-         * @description A task to create: its payload, due time and receiver
+         * @description A task to create: its payload, due time and receiver.
          * @example {
          *       "callback": {
          *         "secret": "whsec_c2VjcmV0IG9mIHRoZSBzaG9w",
@@ -4138,221 +4355,236 @@ export interface components {
         NewTask: {
             /**
              * @description Payload to deliver. A string is sent as plain text, and any other value as JSON. If
-             *     `content_type` is a JSON type, a string is also sent as JSON
+             *     `content_type` is a JSON type, a string is also sent as JSON.
              */
             payload?: unknown;
-            /** @description Base64 alternative to `payload`, for binary data */
+            /** @description Base64 alternative to `payload`, for binary data. */
             payload_base64?: string | null;
-            /**
-             * @description Content type of the payload, sent to the receiver. Default: `text/plain; charset=utf-8` for
-             *     a string, `application/json` for other values, and `application/octet-stream` for
-             *     `payload_base64`
-             */
-            content_type?: string | null;
-            /** @description Correlation ID of your choice, sent to the receiver */
-            correlation_id?: string | null;
-            delay?: components["schemas"]["Duration"] | null;
-            due?: components["schemas"]["Timestamp"] | null;
-            every?: components["schemas"]["Duration"] | null;
-            missed?: components["schemas"]["MissedPolicy"] | null;
-            /**
-             * Format: int32
-             * @description If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100
-             */
-            missed_max?: number | null;
-            overlap?: components["schemas"]["OverlapPolicy"] | null;
-            /**
-             * Format: int64
-             * @description Number of due times after which the task ends
-             */
-            count?: number | null;
-            until?: components["schemas"]["Timestamp"] | null;
             callback?: components["schemas"]["Callback"] | null;
-            retry?: components["schemas"]["RetryPolicy"] | null;
-            /** @description URL that receives a copy of the dead letter if all attempts fail */
-            dead_letters?: string | null;
-            /** @description Name for display and filtering; need not be unique */
-            name?: string | null;
-            /** @description Key-value pairs for filtering */
-            labels?: {
-                [key: string]: string;
-            };
+            delay?: components["schemas"]["Duration"] | null;
+            every?: components["schemas"]["Duration"] | null;
+            due?: components["schemas"]["Timestamp"] | null;
             /**
              * @description Repeating the request with the same idempotency key returns the original task. Equivalent to
-             *     the `Idempotency-Key` header
+             *     the `Idempotency-Key` header.
              */
             idempotency_key?: string | null;
             idempotency_ttl?: components["schemas"]["Duration"] | null;
+            /** @description Name for display and filtering. It need not be unique. */
+            name?: string | null;
+            /** @description Key-value pairs for filtering tasks. */
+            labels?: {
+                [key: string]: string;
+            };
+            retry?: components["schemas"]["RetryPolicy"] | null;
+            /** @description URL that receives a copy of the dead letter if all attempts fail. */
+            dead_letters?: string | null;
+            missed?: components["schemas"]["MissedPolicy"] | null;
+            /**
+             * Format: uint32
+             * @description If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100.
+             */
+            missed_max?: number | null;
+            /**
+             * Format: int64
+             * @description The task ends after this many occurrences, including missed ones. Default: no limit.
+             */
+            count?: number | null;
+            until?: components["schemas"]["Timestamp"] | null;
+            /**
+             * @description Content type of the payload, sent to the receiver. Default: `text/plain; charset=utf-8` for
+             *     a string, `application/json` for other values, and `application/octet-stream` for
+             *     `payload_base64`.
+             */
+            content_type?: string | null;
+            /** @description Correlation ID of your choice, sent to the receiver. */
+            correlation_id?: string | null;
             /**
              * @description Your own name for the task, such as `order-17`. At most one unfinished task of the client
-             *     has the key. Paths accept `key:KEY` in place of an ID
+             *     has the key. Paths accept `key:KEY` in place of an ID.
              */
             key?: string | null;
             on_conflict?: components["schemas"]["OnConflict"] | null;
+            overlap?: components["schemas"]["OverlapPolicy"] | null;
         };
         /** @description A batch of tasks to create */
         NewTasks: {
             /** @description Each task is stored independently, so some may be rejected while others succeed */
             tasks: components["schemas"]["NewTask"][];
         };
-        /** @description Upcoming due times of a task. For a task without a timetable, only `times` is set */
+        /** @description Upcoming due times of a task. For a task without a timetable, only `times` is set. */
         NextTimes: {
             /**
-             * @description Currently known due times in ascending order, before the `spread` offset is added; empty
-             *     while the task is paused
+             * @description Details of each due time and each excluded time, even while the task is paused. There are at
+             *     most as many excluded times as the requested number of due times.
+             */
+            instants?: components["schemas"]["PreviewedTime"][];
+            /** @description Human-readable description of the timetable. */
+            explanation?: string;
+            /** @description The timetable's time zone. */
+            zone?: string;
+            /** @description Version of the time zone data that was used. */
+            zones_version?: string;
+            /**
+             * @description The due times in ascending order, before any spread is added. Empty while the task is
+             *     paused.
              */
             times: components["schemas"]["Timestamp"][];
-            /**
-             * @description Details of each time, even while the task is paused. Also lists times that the timetable
-             *     excludes, at most as many as the requested number of due times
-             */
-            instants?: components["schemas"]["PreviewedTime"][] | null;
-            /** @description Plain-English description of the timetable */
-            explanation?: string;
-            zone?: string;
-            /** @description Version of the time zone data */
-            zones_version?: string;
         };
-        /** @description Status of a cluster node */
+        /** @description The status of one node. */
         Node: {
             /** Format: int64 */
             id: number;
+            /** @description Address for connections from other nodes. */
+            peer?: string;
+            /** @description Address for TCP clients. */
+            tcp: string;
+            /** @description Address for HTTP and gRPC clients. */
+            http: string;
+            /** @description Availability zone. */
+            zone: string;
+            /** @description Software version. */
             version: string;
-            /** @description Whether the node has responded in the last few seconds */
+            /** @description The node is reachable: it has responded within the last three seconds. */
             reachable: boolean;
             unreachable_since?: components["schemas"]["Timestamp"] | null;
-            /** @description Whether the node's replicas are being moved to other nodes so that it can be removed */
+            /** @description The node's replicas are being moved to other nodes, so that it can be removed. */
             draining: boolean;
-            /** @description Whether the node is transferring its leaderships and is about to shut down */
+            /** @description The node is transferring its leaderships and is about to shut down. */
             stopping: boolean;
-            /** @description Whether the node is low on disk space and accepts no new work */
-            disk_low: boolean;
-            /** @description Why the node is stalled, for example by a hung disk; absent if it is not stalled */
-            stall?: string;
-            /** @description The corruption that the node has found and not repaired yet; absent if there is none */
-            corruption?: string;
-            /** @description Whether the node transfers its leaderships away; see `POST /v1/nodes/{id}/transfer-leaders` */
-            avoids_leadership: boolean;
             /**
              * Format: int32
-             * @description Number of replicas that the node hosts or that are assigned to it
+             * @description Number of replicas that the node hosts or is assigned.
              */
             replicas: number;
             /**
              * Format: int32
-             * @description Number of the node's replicas that are stuck or lost; absent if there are none
+             * @description Number of Raft groups that the node leads.
+             */
+            leads: number;
+            /**
+             * Format: int64
+             * @description How far the node's clock is ahead of the responding node's, in microseconds.
+             */
+            clock_ahead_us: number;
+            /**
+             * Format: int32
+             * @description The newest storage format that the node supports. Unset while it is unreachable.
+             */
+            format_known?: number | null;
+            /** @description The node's disk is nearly full, so it accepts no new data. */
+            disk_low: boolean;
+            /** @description Why the node is stalled, for example by a hung disk. Unset if it is not stalled. */
+            stall?: string;
+            /** @description The node transfers its leaderships away, because an operator asked it to. */
+            avoids_leadership: boolean;
+            /**
+             * Format: int32
+             * @description Number of the node's replicas that are stuck or lost. Unset if there are none.
              */
             unusable_replicas?: number | null;
             /**
              * Format: int32
-             * @description Number of shards that the node leads
-             */
-            leads: number;
-            /**
-             * Format: int32
-             * @description Number of those shards whose delivery is paused
+             * @description Number of shards that the node leads and whose delivery is paused.
              */
             paused_shards: number;
             /**
-             * Format: int64
-             * @description How far the node's clock is ahead of the responding node's, in microseconds
+             * @description The corruption that the node has found in its store and not repaired yet. Unset if there is
+             *     none.
              */
-            clock_ahead_us: number;
-            zone: string;
-            /** @description TCP address for client connections */
-            tcp: string;
-            /** @description Address of the HTTP API */
-            http: string;
-            /** @description Address for traffic between nodes */
-            peer?: string;
-            /**
-             * Format: int32
-             * @description Newest storage format that the node supports; absent if unknown
-             */
-            format_known?: number | null;
+            corruption?: string;
         };
-        /** @description Cluster nodes, as seen by the responding node */
+        /** @description The cluster's nodes, as seen by the responding node. */
         Nodes: {
+            /** @description The cluster's name. */
             cluster: string;
-            /** @description How replicas are placed: `alone` (single node), `static` or `etcd` */
+            /** @description How replicas are placed. `alone` means a single node. One of `alone`, `static`, `etcd`. */
             placement: string;
+            nodes: components["schemas"]["Node"][];
             /**
              * Format: int32
-             * @description Storage format that the nodes write; see `boomtool cluster upgrade`
+             * @description The storage format that the nodes write. See `boomtool cluster upgrade`.
              */
             format: number;
-            nodes: components["schemas"]["Node"][];
         };
-        /** @description A namespace's stored alert settings, without secrets */
-        NoticeDetails: {
-            callback?: components["schemas"]["CallbackDetails"] | null;
-            retry?: components["schemas"]["RetryPolicy"] | null;
-        };
-        /**
-         * @description Callback for alerts. It receives at most one JSON message per second. Each message counts the
-         *     dead letters and missed occurrences since the previous one, and gives details of the first few
-         */
-        NoticeSettings: {
-            callback?: components["schemas"]["Callback"] | null;
-            retry?: components["schemas"]["RetryPolicy"] | null;
-        };
-        /** @description Outcome of one occurrence, or of several consecutive ones */
+        /** @description A task history entry: the outcome of one occurrence, or of several consecutive ones. */
         Occurrence: {
             /**
              * Format: int64
-             * @description Occurrence number, starting at 0
+             * @description Occurrence number, starting at 0.
              */
             occurrence: number;
-            /**
-             * Format: int64
-             * @description Number of consecutive occurrences that this entry covers, starting with `occurrence`
-             */
-            count: number;
             outcome: components["schemas"]["OccurrenceOutcome"];
             due: components["schemas"]["Timestamp"];
-            last_due?: components["schemas"]["Timestamp"] | null;
-            spread?: components["schemas"]["Duration"] | null;
-            fired?: components["schemas"]["Timestamp"] | null;
             dispatched?: components["schemas"]["Timestamp"] | null;
-            reason?: components["schemas"]["OccurrenceReason"] | null;
             ended: components["schemas"]["Timestamp"];
             /** Format: int32 */
             attempts: number;
             failure?: components["schemas"]["AttemptFailure"] | null;
+            /**
+             * Format: int64
+             * @description Number of consecutive occurrences that this entry covers, starting at `occurrence`.
+             */
+            count: number;
+            reason?: components["schemas"]["OccurrenceReason"] | null;
+            spread?: components["schemas"]["Duration"] | null;
+            fired?: components["schemas"]["Timestamp"] | null;
+            last_due?: components["schemas"]["Timestamp"] | null;
         };
         /**
-         * @description How an occurrence ended
+         * @description How the occurrence ended.
+         *
+         *     - `unknown`: A gap in the history: these occurrences exceeded the history limit or are no longer
+         *       retained.
+         *     - `succeeded`: An attempt succeeded.
+         *     - `failed`: All attempts failed.
+         *     - `skipped`: Not delivered, for example because it was missed or the task was paused. See
+         *       `reason`.
+         *     - `merged`: Merged into the next occurrence.
          * @enum {string}
          */
         OccurrenceOutcome: "unknown" | "succeeded" | "failed" | "cancelled" | "skipped" | "merged";
         /**
-         * @description Why occurrences were skipped, merged or cancelled. `missed`: they could not start on time.
-         *     `overlap`: the previous occurrence was still in flight. `paused`: the task was paused.
-         *     `over_cap`: more were waiting than `missed_max` or `buffer_max` allows. `superseded`: a later
-         *     occurrence replaced them under `cancel_previous`
+         * @description Why occurrences were skipped, merged or cancelled.
+         *
+         *     - `missed`: They could not start within the grace period.
+         *     - `overlap`: The previous occurrence was still in flight.
+         *     - `paused`: The task was paused.
+         *     - `over_cap`: More occurrences were waiting than `missed_max` or `buffer_max` allows.
+         *     - `superseded`: A later occurrence replaced this one under `cancel_previous`.
          * @enum {string}
          */
         OccurrenceReason: "missed" | "overlap" | "paused" | "over_cap" | "superseded";
         /**
-         * @description What to do if an unfinished item already has the `key`. `keep` (the default) returns that item.
-         *     `replace` replaces its content and due time; if it has already started, it finishes, and a new
-         *     item follows it. `reject` fails with `conflict`
+         * @description What a create request does if an unfinished item already has its key. The default is to keep
+         *     that item.
+         *
+         *     - `keep`: Returns the existing item and stores nothing.
+         *     - `replace`: Replaces the item's content and due time, and keeps its ID. If the item has already
+         *       started, it finishes, and a new item with a new ID follows it.
+         *     - `reject`: Fails with `conflict`.
          * @enum {string}
          */
         OnConflict: "keep" | "replace" | "reject";
         /**
          * @description How to handle an occurrence that becomes due while the previous one is in flight or being
-         *     retried. Default: `buffer_one`, which lets one occurrence wait
+         *     retried. The default lets one occurrence wait.
+         *
+         *     - `buffer_one`: Keep one occurrence waiting, and merge any others into it.
+         *     - `skip`: Skip the new occurrence.
+         *     - `buffer_all`: Keep up to `buffer_max` occurrences waiting, and deliver them one at a time.
+         *     - `allow`: Deliver the new occurrence concurrently.
+         *     - `cancel_previous`: Cancel the previous occurrence and deliver the new one.
          * @enum {string}
          */
         OverlapPolicy: "buffer_one" | "skip" | "buffer_all" | "allow" | "cancel_previous";
-        /** @description Result of pausing or resuming a task */
+        /** @description Result of pausing or resuming a task. */
         PauseResult: {
-            paused: boolean;
             due?: components["schemas"]["Timestamp"] | null;
+            paused: boolean;
             /**
              * Format: int32
-             * @description Number of an attempt that may be in flight despite the pause, starting at 1
+             * @description Number of an attempt that may be in flight despite the pause, starting at 1.
              */
             attempt_in_flight?: number | null;
         };
@@ -4378,8 +4610,8 @@ export interface components {
         PermissionScope: "none" | "own" | "all";
         /** @description Combined permissions of the caller's roles; see `GET /v1/roles` */
         Permissions: {
-            register: boolean;
-            see: components["schemas"]["PermissionScope"];
+            create: boolean;
+            read: components["schemas"]["PermissionScope"];
             change: components["schemas"]["PermissionScope"];
             /**
              * @description The tasks in which the caller may replace the payload, headers, callback and dead-letter
@@ -4390,10 +4622,10 @@ export interface components {
             operate: boolean;
             administer: boolean;
             /** @description Permission to inspect and manage the cluster */
-            steer: boolean;
+            manage_cluster: boolean;
         };
         /**
-         * @description The timing fields of a schedule, to preview without storing anything
+         * @description The timing fields of a schedule, to preview without storing anything.
          * @example {
          *       "cron": "30 2 * * *",
          *       "from": "2030-03-09T00:00:00Z",
@@ -4403,75 +4635,84 @@ export interface components {
          */
         PreviewRequest: {
             /**
-             * @description Name that the schedule will have. It determines the values of `H` and `~` in cron
-             *     expressions, and the offset chosen for `spread`
+             * @description The name that the schedule will have. It seeds the offsets of `spread` and the pseudorandom
+             *     values that `H` and `~` stand for in cron expressions.
              */
             name?: string | null;
             from?: components["schemas"]["Timestamp"] | null;
             /**
              * Format: int32
-             * @description Number of due times to return. Default: 10
+             * @description Number of due times to return. Default: 10.
              */
             limit?: number | null;
-            /** @description Additional time zone in which to format the times */
+            /** @description An additional time zone in which to format the times. */
             viewer_zone?: string | null;
             /**
-             * @description Cron expression with five fields, or six with seconds first. Separate up to 15
-             *     expressions with `;`
+             * @description Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
+             *     with `;`.
              */
             cron?: string | null;
             every?: components["schemas"]["Duration"] | null;
             phase?: components["schemas"]["Duration"] | null;
-            /** @description Explicit due times */
+            /** @description Explicit due times, at most 1,000. */
             at?: components["schemas"]["Timestamp"][];
-            /** @description Time zone, such as `Europe/Berlin`. Default: `CRON_TZ=` in `cron`, else UTC */
+            /**
+             * @description IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron
+             *     expression, or UTC if there is none.
+             */
             zone?: string | null;
+            /**
+             * @description Excludes the due times of other schedules of the same client, by name. At most 4. Their due
+             *     times are computed without applying their own exclusions or `count`.
+             */
+            except_schedules?: string[];
+            /**
+             * @description Excludes the local dates in these date lists of the namespace, by name. At most 4. See
+             *     `DateList`.
+             */
+            except_dates?: string[];
+            dst_gap?: components["schemas"]["DstGap"] | null;
+            dst_overlap?: components["schemas"]["DstOverlap"] | null;
+            spread?: components["schemas"]["Duration"] | null;
             start?: components["schemas"]["Timestamp"] | null;
             until?: components["schemas"]["Timestamp"] | null;
             /**
              * Format: int64
-             * @description Number of due times after which the schedule ends
+             * @description The task ends after this many occurrences, including skipped ones. Default: no limit.
              */
             count?: number | null;
-            spread?: components["schemas"]["Duration"] | null;
-            grace?: components["schemas"]["Duration"] | null;
             missed?: components["schemas"]["MissedPolicy"] | null;
             /**
              * Format: int32
-             * @description If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100
+             * @description If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100.
              */
             missed_max?: number | null;
+            grace?: components["schemas"]["Duration"] | null;
             overlap?: components["schemas"]["OverlapPolicy"] | null;
             /**
              * Format: int32
-             * @description If `overlap` is `buffer_all`: how many occurrences may wait. Default: 100
+             * @description If `overlap` is `buffer_all`: the maximum number of waiting occurrences. Default: 100.
              */
             buffer_max?: number | null;
-            dst_gap?: components["schemas"]["DstGap"] | null;
-            dst_overlap?: components["schemas"]["DstOverlap"] | null;
             /**
-             * @description Cron expression for local times to exclude. Five fields exclude whole minutes.
-             *     Separate up to 16 expressions with `;`
+             * @description Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up
+             *     to 16 expressions with `;`.
              */
             except_cron?: string | null;
-            /** @description Names of other schedules of the same client. Their due times are excluded */
-            except_schedules?: string[];
-            /** @description Names of date lists. Their dates are excluded, in the schedule's time zone */
-            except_dates?: string[];
         };
-        /** @description A time that a timetable produces */
+        /** @description One due time or excluded time in a preview. */
         PreviewedTime: {
             due: components["schemas"]["Timestamp"];
-            /** @description The time in RFC 3339 format, with the offset of the timetable's zone */
+            /** @description The time in the timetable's zone, in RFC 3339 format. */
             local: string;
-            /** @description The time in RFC 3339 format, with the offset of `viewer_zone` */
+            /** @description The time in `viewer_zone`, in RFC 3339 format. Unset if no such zone was requested. */
             viewer_local?: string;
-            /** @description Time zone abbreviation, such as `CEST` */
+            /** @description Time zone abbreviation, such as `CEST`. */
             abbreviation: string;
             dst?: components["schemas"]["DstEffect"] | null;
             /**
              * @description The rule that excludes this time: `cron:`, `schedule:` or `dates:`, followed by the
-             *     expression or name. Absent if the time is not excluded
+             *     expression or name. Unset if the time is not excluded.
              */
             excluded_by?: string;
             spread?: components["schemas"]["Duration"] | null;
@@ -4536,22 +4777,22 @@ export interface components {
             quota_max?: number | null;
         };
         /**
-         * @description When to pull the image
+         * @description When to pull the image.
          * @enum {string}
          */
         PullPolicy: "if_missing" | "always" | "never";
-        /** @description A queue with its settings and job counts */
+        /** @description A queue with its settings and job counts. */
         Queue: {
             name: string;
             settings: components["schemas"]["QueueSettings"];
             counts: components["schemas"]["QueueCounts"];
             oldest?: components["schemas"]["Timestamp"] | null;
         };
-        /** @description Job counts by state. Finished jobs count only while they are retained */
+        /** @description The number of jobs in each state. Finished jobs count only while they are retained. */
         QueueCounts: {
             /**
              * Format: int64
-             * @description Jobs that are scheduled, queued or retrying
+             * @description Jobs that are scheduled, queued or retrying.
              */
             pending: number;
             /** Format: int64 */
@@ -4564,32 +4805,39 @@ export interface components {
             cancelled: number;
         };
         /**
-         * @description Request to claim jobs from one queue
+         * @description Request to claim jobs from one queue.
          * @example {
          *       "wait": "30s",
          *       "worker_id": "worker-1"
          *     }
          */
         QueuePoll: {
-            /** @description ID of the worker, which need not be registered */
+            /** @description ID of the worker, which need not be registered. */
             worker_id: string;
             /**
              * Format: uint32
-             * @description Maximum number of jobs to claim, up to 256. Default: 1
+             * @description Maximum number of jobs to claim, up to 256. Default: 1.
              */
             slots?: number | null;
             wait?: components["schemas"]["Duration"] | null;
             free?: components["schemas"]["Resources"] | null;
         };
-        /** @description Result of purging a queue */
+        /** @description Result of purging a queue. */
         QueuePurged: {
-            /** Format: int64 */
+            /**
+             * Format: int64
+             * @description Number of jobs purged.
+             */
             purged: number;
-            /** @description `true` if the purge did not finish within a few seconds; repeat the request */
+            /**
+             * @description The purge did not finish within a few seconds. Repeat the request to purge the remaining
+             *     jobs.
+             */
             more: boolean;
         };
         /**
-         * @description Queue settings. Fields omitted from a request are unchanged; responses include all fields
+         * @description The settings of a queue. In a request, absent fields are left unchanged. In a response, all
+         *     fields are set.
          * @example {
          *       "lease": "1m",
          *       "rate_limit": 100,
@@ -4601,53 +4849,55 @@ export interface components {
         QueueSettings: {
             /**
              * Format: int32
-             * @description Number of partitions, fixed at creation. Default: 1, which keeps the jobs in strict order
+             * @description Number of partitions, from 1 to 64. Default: 1, which keeps the jobs in strict order. Cannot
+             *     be changed after the queue is created.
              */
             partitions?: number | null;
             /**
              * Format: int32
-             * @description Number of priority levels. Default: 10
+             * @description Number of priority levels, from 1 to 100. Default: 10.
              */
             priorities?: number | null;
             lease?: components["schemas"]["Duration"] | null;
             retry?: components["schemas"]["RetryPolicy"] | null;
             /**
              * Format: uint32
-             * @description Maximum number of jobs that workers may claim per `rate_period`; 0 means no limit
+             * @description Maximum number of claims per `rate_period`. Claims are evenly spaced, and the limit is
+             *     divided equally among the partitions. 0 means no limit.
              */
             rate_limit?: number | null;
             rate_period?: components["schemas"]["Duration"] | null;
             /**
              * Format: uint32
-             * @description Maximum running jobs per concurrency key; 0 means no limit
+             * @description Maximum number of running jobs per concurrency key. 0, the default, means no limit.
              */
             concurrency_per_key?: number | null;
             /**
              * Format: int64
-             * @description Maximum pending jobs; 0 means no limit
+             * @description Maximum number of pending jobs, divided equally among the partitions. 0 means no limit.
              */
             max_length?: number | null;
-            /** @description A paused queue accepts jobs but leases none to workers */
+            /** @description A paused queue accepts jobs but leases none to workers. */
             paused?: boolean | null;
             keep?: components["schemas"]["Duration"] | null;
             /**
              * Format: int64
-             * @description Size limit for finished jobs, above which the oldest are deleted early. Default: 256 MiB
+             * @description Size limit for finished jobs, above which the oldest are removed early. Default: 256 MiB.
              */
             keep_bytes?: number | null;
             /**
              * Format: int64
-             * @description Size limit for the queue's logs on each node, above which the oldest are deleted early.
-             *     Default: 1 GiB
+             * @description Size limit for the queue's job logs on each node, above which the oldest are removed early.
+             *     Default: 1 GiB.
              */
             log_bytes?: number | null;
         };
-        /** @description All queues in a namespace, sorted by name */
+        /** @description All queues in a namespace, sorted by name. */
         Queues: {
             queues: components["schemas"]["Queue"][];
         };
         /**
-         * @description Limits for a client or namespace. Absent fields are unlimited
+         * @description Limits for a client or namespace. Absent fields are unlimited.
          *
          *     Once a limit is reached, new registrations fail with `429`, and the error's `quota` field names
          *     the limit. Existing tasks are not affected.
@@ -4659,64 +4909,67 @@ export interface components {
         Quota: {
             /**
              * Format: int64
-             * @description Maximum number of pending tasks: scheduled, retrying or paused
+             * @description Maximum number of pending tasks, whether scheduled, retrying or paused.
              */
             tasks?: number | null;
             /**
              * Format: int64
-             * @description Maximum total payload size of pending tasks, in bytes
+             * @description Maximum total payload size of pending tasks, in bytes.
              */
             payload_bytes?: number | null;
             /**
              * Format: int64
-             * @description Maximum number of stored dead letters
+             * @description Maximum number of stored dead letters.
              */
             dead_letters?: number | null;
             /**
              * Format: int64
-             * @description Maximum registrations in any one second
+             * @description Maximum number of new tasks in any one-second window.
              */
             registrations_per_second?: number | null;
         };
-        /** @description A Raft group: the replicas of one shard */
+        /** @description The status of the Raft group that replicates one shard. */
         RaftGroup: {
             /**
              * Format: int32
-             * @description Shard number; absent for the system shard, which holds cluster-wide data
+             * @description Shard number; absent for the system shard, which holds cluster-wide data.
              */
             shard?: number | null;
-            /** @description `ok`, `moving` (replicas are being added or removed), `under_replicated` or `no_leader` */
+            /**
+             * @description `moving` means that replicas are being added or removed. One of `ok`, `moving`,
+             *     `under_replicated`, `no_leader`.
+             */
             state: string;
             /**
              * Format: int64
-             * @description ID of the leader's node
+             * @description Node ID of the leader. Unset if there is none.
              */
             leader?: number | null;
             /** Format: int64 */
             term: number;
             replicas: components["schemas"]["Replica"][];
         };
-        /** @description All Raft groups */
+        /** @description The cluster's Raft groups, as seen by the responding node. */
         RaftGroups: {
             groups: components["schemas"]["RaftGroup"][];
         };
         /**
-         * @description Request for a page of the history feed
+         * @description Request for a page of the history feed.
          * @example {
          *       "limit": 100
          *     }
          */
         ReadFeed: {
-            /** @description `cursor` from the previous page. Omit to start at the oldest retained record */
+            /** @description The `cursor` of the previous response. Default: start at the oldest retained record. */
             cursor?: string | null;
             /**
              * Format: int32
-             * @description Page size. Default: 1000
+             * @description Page size. Default and upper limit: 1,000.
              */
             limit?: number | null;
         };
         /**
-         * @description Target number of shards
+         * @description Target number of shards.
          * @example {
          *       "shards": 16
          *     }
@@ -4724,86 +4977,90 @@ export interface components {
         Rebalance: {
             /**
              * Format: int32
-             * @description From the current number of shards up to eight times that number
+             * @description Target number of shards, from the current number up to eight times that number.
              */
             shards: number;
         };
-        /** @description Result of a replay */
+        /** @description Result of a replay. */
         ReplayResult: {
             replayed: components["schemas"]["ReplayedDeadLetter"][];
             /**
              * @description Present if more dead letters may match. Repeat the request with this as the filter's
-             *     `cursor`
+             *     `cursor`.
              */
             next?: string | null;
         };
+        /** @description The result of replaying one dead letter. */
         ReplayedDeadLetter: {
             id: string;
             /**
-             * @description ID of the task that delivers the replay; absent in a dry run or if the dead letter no longer
-             *     exists
+             * @description ID of the task that delivers the occurrence again. Unset in a dry run, or if the dead letter
+             *     no longer existed. A one-time task keeps its ID, unless another task now holds its key.
+             *     Deliveries always carry the original task ID and occurrence number.
              */
             task?: string | null;
         };
-        /** @description One replica of a Raft group */
+        /** @description One replica of a Raft group. */
         Replica: {
             /** Format: int64 */
             id: number;
             /** Format: int64 */
             node: number;
+            /** @description False for a learner. */
             voter: boolean;
-            /** @description Whether the replica is assigned to the group but has not joined yet */
-            coming: boolean;
-            /** @description Whether the replica is still a member but is being removed */
+            /** @description The replica is still a member but is being removed. */
             leaving: boolean;
-            /** @description Whether the replica is missing entries and has stopped catching up */
-            stuck: boolean;
-            /**
-             * @description Whether the replica's node has lost its data. The replica is replaced if its group has a
-             *     quorum
-             */
-            lost: boolean;
+            /** @description The replica is being added but is not yet a member. */
+            coming: boolean;
             /**
              * Format: int64
-             * @description Number of Raft log entries that the replica has not stored yet; absent if unknown
+             * @description Number of Raft log entries that the replica has not stored yet. Absent if unknown.
              */
             lag?: number | null;
+            /** @description The replica is missing entries and has stopped catching up. */
+            stuck: boolean;
+            /**
+             * @description The replica's node has returned with an empty disk or an old snapshot. The replica never
+             *     runs again, and is replaced if its group has a quorum.
+             */
+            lost: boolean;
         };
-        /** @description Result of comparing the replicas of a Raft group */
+        /** @description Result of comparing the replicas of a Raft group. */
         ReplicaComparison: {
             /**
              * Format: int32
-             * @description Shard number; absent for the system shard
+             * @description Shard number; absent for the system shard.
              */
             shard?: number | null;
-            /** @description Whether all replicas responded with the same digest */
-            agree: boolean;
-            /** @description Why the replicas could not be compared */
-            failed?: string | null;
             replicas: components["schemas"]["ReplicaDigest"][];
+            /** @description Why the check could not start. Unset if all replicas were queried. */
+            failed?: string | null;
+            /** @description Whether all replicas responded with the same digest. */
+            agree: boolean;
         };
-        /** @description Digest of one replica's data */
+        /** @description The digest of one replica. */
         ReplicaDigest: {
             /** Format: int64 */
             id: number;
             /** Format: int64 */
             node: number;
+            /** @description Hash of all keys and values. Empty if it could not be obtained. */
+            digest: string;
             /**
              * Format: int64
-             * @description Number of rows that the digest covers
+             * @description Number of rows hashed.
              */
             rows: number;
             /**
              * Format: int64
-             * @description Raft log index at which the digest was computed
+             * @description Index of the Raft log entry at which the digest was computed.
              */
             applied: number;
-            digest: string;
-            /** @description Why the digest is missing */
+            /** @description Why there is no digest. */
             failed?: string | null;
         };
         /**
-         * @description Source and target node of a replica move
+         * @description Source and target node of a replica move.
          * @example {
          *       "from": 1,
          *       "to": 4
@@ -4845,13 +5102,13 @@ export interface components {
             due: components["schemas"]["Timestamp"];
         };
         /**
-         * @description Resources that a job requires or a worker offers. A job fits a worker that has at least as much
-         *     CPU and memory, and all of the job's labels
+         * @description The resources that a job needs or a worker offers. A job fits a worker that has at least the
+         *     required CPU and memory, and all of the required labels.
          */
         Resources: {
             /**
              * Format: uint32
-             * @description CPU in thousandths of a core
+             * @description Thousandths of a CPU core.
              */
             cpu_millis?: number;
             /** Format: int64 */
@@ -4861,8 +5118,8 @@ export interface components {
             };
         };
         /**
-         * @description A namespace's retry policies for work that has none of its own. An absent policy uses the
-         *     server's default
+         * @description A namespace's retry policies for work that has none of its own. They override the server's
+         *     defaults. An absent policy uses the server's default.
          */
         RetryDefaults: {
             callbacks?: components["schemas"]["RetryPolicy"] | null;
@@ -4894,9 +5151,9 @@ export interface components {
         Role: {
             /** @example producer */
             name: string;
-            /** @description Permission to register tasks and submit jobs */
-            register: boolean;
-            see: components["schemas"]["PermissionScope"];
+            /** @description Permission to create tasks and submit jobs */
+            create: boolean;
+            read: components["schemas"]["PermissionScope"];
             change: components["schemas"]["PermissionScope"];
             /** @description Permission to claim jobs from any queue and report on them */
             work: boolean;
@@ -4909,16 +5166,16 @@ export interface components {
         Roles: {
             roles: components["schemas"]["Role"][];
         };
-        /** @description A workflow run and its current state */
+        /** @description One execution of a workflow. */
         Run: {
             id: string;
             workflow: string;
             /** Format: int64 */
             version: number;
             state: components["schemas"]["RunState"];
-            /** @description Why the run failed or was cancelled; already set while the `finally` step runs */
+            /** @description Why the run failed or was cancelled. Already set while `finally` is running. */
             reason?: string;
-            /** @description The client whose quota the run uses */
+            /** @description The client that started the run, and whose quota it uses. */
             client: string;
             name?: string;
             labels: {
@@ -4929,22 +5186,28 @@ export interface components {
             due: components["schemas"]["Timestamp"];
             started?: components["schemas"]["Timestamp"] | null;
             ended?: components["schemas"]["Timestamp"] | null;
-            /** @description Omitted in lists */
+            /** @description The run's input as JSON. Unset in lists. */
             input?: unknown;
-            /** @description Omitted in lists */
+            /** @description The run's output as JSON. Unset in lists. */
             output?: unknown;
             concurrency_key?: string;
-            /** @description `request`, `event:NAME`, `task:ID` (a task or a schedule) or `run:ID` (the parent run) */
+            /**
+             * @description What started the run: `request`, `event:NAME`, `task:ID` (a task or schedule) or `run:ID`
+             *     (the parent run).
+             */
             started_by: string;
             steps: components["schemas"]["StepCounts"];
-            /** @description The first 16 steps that are waiting for a signal, a step token or an approval */
-            waiting_for: components["schemas"]["WaitingStep"][];
-            /** @description Whether the caller has permission to cancel the run, whatever its state */
+            /** @description Whether the caller has permission to cancel the run, regardless of its state. */
             may_cancel: boolean;
-            /** @description Whether the caller has permission to send the run a signal */
+            /** @description Whether the caller has permission to signal the run, regardless of its state. */
             may_signal: boolean;
-            /** @description Whether the caller has permission to pause, resume or retry the run, or to cancel one step */
+            /**
+             * @description Whether the caller has permission to pause, resume or retry the run, or to cancel a single
+             *     step, regardless of the run's state.
+             */
             may_control: boolean;
+            /** @description The first 16 steps that are waiting for a signal, a step token or an approval. */
+            waiting_for: components["schemas"]["WaitingStep"][];
         };
         /**
          * @description Request to apply an action to all runs that match a filter
@@ -4959,114 +5222,134 @@ export interface components {
          */
         RunBulkRequest: {
             filter?: components["schemas"]["RunFilter"];
-            /** @description Allow an empty filter, which selects all runs that the caller may change */
+            /** @description Allow an empty filter, which selects all items that the caller may change */
             all?: boolean;
-            /** @description Count the matching runs without changing them. The count is reported in `found` */
+            /** @description Count the matching items without changing them. The count is reported in `found` */
             dry_run?: boolean;
         };
         /**
-         * @description Request to cancel a run or one of its steps
+         * @description Request to cancel a run or one of its steps.
          * @example {
          *       "reason": "the order was withdrawn"
          *     }
          */
         RunCancellation: {
-            /** @description Cancel only this step and its child steps. Default: the whole run */
+            /** @description Cancels only this step and its child steps. Default: the whole run. */
             step?: string | null;
-            /** @description Reason for the cancellation, up to 1,024 bytes */
+            /** @description Human-readable reason, at most 1,024 bytes. */
             reason?: string | null;
         };
-        /** @description Result of cancelling a run or a step. The lists may be truncated, but the counts are complete */
+        /** @description Result of cancelling a run or a step. The lists may be truncated, but the counts are complete. */
         RunCancelled: {
-            /** @description The run's state, which is `running` until its compensations and `finally` step have finished */
+            /** @description The run's state. It is `running` until the compensations and `finally` have finished. */
             state: components["schemas"]["RunState"];
-            /** @description Whether a step may still be executing or may have been delivered */
+            /** @description Whether a step may still be executing or may have been delivered. */
             in_flight: boolean;
-            /** @description Steps that were not dispatched and never will be */
+            /** @description Steps that were not dispatched and never will be. The list may be truncated. */
             not_started: string[];
-            /** @description Steps that may be in flight: an attempt may have reached its receiver or worker */
+            /**
+             * @description Steps that may be in flight: an attempt may have reached the receiver or worker. The list
+             *     may be truncated.
+             */
             possibly_in_flight: string[];
-            /** Format: int32 */
+            /**
+             * Format: int32
+             * @description Length of `not_started` before truncation.
+             */
             not_started_count: number;
-            /** Format: int32 */
+            /**
+             * Format: int32
+             * @description Length of `possibly_in_flight` before truncation.
+             */
             possibly_in_flight_count: number;
             /**
-             * @description True if the cancellation is durable but had not reached every step within five seconds. The
-             *     lists and counts are then empty; repeat the request to get them
+             * @description The cancellation is durable, but has not reached every step after five seconds. The lists
+             *     and counts are empty. Repeat the request to get them.
              */
             in_progress?: boolean;
         };
-        /** @description Result of creating a run, returned once a quorum of replicas has stored it */
+        /** @description Result of creating a run, returned once a quorum of replicas has stored it. */
         RunCreated: {
             id: string;
+            /** @description The run's current state. */
             state: components["schemas"]["RunState"];
             due?: components["schemas"]["Timestamp"] | null;
-            /** @description Nothing was stored, because this run already has the `idempotency_key` or `key` */
-            duplicate: boolean;
-            /** @description The run replaced or follows another one with the same `key` */
-            replaced: boolean;
             /**
              * Format: int64
-             * @description The workflow version that the run uses
+             * @description The workflow version that the run uses.
              */
             version: number;
+            /** @description Nothing was stored, and `id` refers to the run with the idempotency key or the key. */
+            duplicate: boolean;
+            /** @description The run replaced or follows an existing one with the same key. */
+            replaced: boolean;
         };
-        /** @description Selects runs */
+        /** @description Selects runs. */
         RunFilter: {
+            /** @description Matches runs of the workflow with this name. */
+            workflow?: string | null;
             state?: components["schemas"]["RunState"] | null;
+            /** @description Matches runs with exactly this name. */
+            name?: string | null;
+            /** @description Matches runs whose name starts with this text. */
+            name_prefix?: string | null;
             /**
-             * @description `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
-             *     Ignored if `state` is set
+             * @description Matches runs that have all of these labels. Each is `key=value` for an exact match, or
+             *     `key=prefix*` for a prefix match.
+             */
+            label?: string[];
+            /** @description Matches runs with this key. */
+            key?: string | null;
+            /**
+             * @description True matches only runs that have succeeded, failed or been cancelled, and false only the
+             *     others. Ignored if `state` is set.
              */
             finished?: boolean | null;
-            /** @description Filter by exact name */
-            name?: string | null;
-            /** @description Filter by the start of the name */
-            name_prefix?: string | null;
-            /** @description Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels */
-            label?: string[];
-            /** @description Filter by application key */
-            key?: string | null;
-            /** @description Filter by client name, or by client number such as `#17` */
+            /**
+             * @description Matches runs of this client, given by name or by a number such as `#17`. Default: all runs
+             *     that the caller may see.
+             */
             client?: string | null;
-            workflow?: string | null;
-            /** @description If `true`, select only runs with an approval step that is waiting for a decision */
+            /** @description Matches only runs with an approval step that is waiting for a decision. */
             awaiting_approval?: boolean | null;
         };
-        /** @description A page of a run's history */
+        /** @description A page of run history. */
         RunHistory: {
             entries: components["schemas"]["RunHistoryEntry"][];
-            /** @description `cursor` for the next page; absent on the last page. Other pages may be short or empty */
+            /**
+             * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
+             *     being the last.
+             */
             next?: string | null;
         };
-        /** @description An event in a run's history */
+        /** @description One state change or action. */
         RunHistoryEntry: {
             at: components["schemas"]["Timestamp"];
-            /** @description ID of the affected step; absent for events of the run itself */
+            /** @description The affected step. Unset if the entry is about the run itself. */
             step?: string;
-            /** @description The new state, or an action such as `resumed`, `retried` or `signalled` */
+            /** @description The new state in lower case, or an action such as `resumed`, `retried` or `signalled`. */
             what: string;
             reason?: string;
-            /** @description Client that caused the event, if any */
+            /** @description The client that performed the action, if any. */
             client?: string;
         };
-        /** @description Result of retrying a run */
+        /** @description Result of retrying a run. */
         RunRetried: {
             state: components["schemas"]["RunState"];
             due: components["schemas"]["Timestamp"];
         };
         /**
-         * @description Request to retry a run
+         * @description Request to retry a run.
          * @example {
          *       "step": "doze"
          *     }
          */
         RunRetry: {
-            /** @description Also rerun this step and all steps that depend on it, even if they succeeded */
+            /** @description Also reruns this step and all steps that depend on it, even if they succeeded. */
             step?: string | null;
         };
         /**
-         * @description A signal sent to a run
+         * @description A signal sent to a run.
          * @example {
          *       "payload": {
          *         "parcel": 7
@@ -5074,34 +5357,41 @@ export interface components {
          *     }
          */
         RunSignal: {
-            /** @description Becomes the output of the step that waits for the signal. Up to 64 KiB */
+            /** @description Becomes the output of the step that waits for the signal. Up to 64 KiB. */
             payload?: unknown;
         };
         /**
-         * @description State of a workflow run. `scheduled`: not due yet. `queued`: due, but waiting for other runs
-         *     with the same `key` or concurrency key. `waiting`: every active step is waiting for a signal, a
-         *     step token or an approval
+         * @description The lifecycle state of a workflow run.
+         *
+         *     - `queued`: Due, and waiting for other runs with the same concurrency key or for the previous
+         *       holder of its key.
+         *     - `scheduled`: Not due yet.
+         *     - `waiting`: Every active step is waiting for a signal, a step token or an approval.
          * @enum {string}
          */
-        RunState: "scheduled" | "queued" | "running" | "waiting" | "paused" | "succeeded" | "failed" | "cancelled";
-        /** @description A page of runs */
+        RunState: "queued" | "running" | "paused" | "succeeded" | "failed" | "cancelled" | "scheduled" | "waiting";
+        /** @description A page of workflow runs. */
         Runs: {
             runs: components["schemas"]["Run"][];
-            /** @description `cursor` for the next page; absent on the last page. Other pages may be short or empty */
+            /**
+             * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
+             *     being the last.
+             */
             next?: string | null;
         };
-        /** @description A schedule and its current state. It has exactly one of `callback`, `job` and `workflow` */
+        /** @description A schedule and its current state. It has exactly one of `callback`, `job` and `workflow`. */
         Schedule: components["schemas"]["Timetable"] & components["schemas"]["Payload"] & {
             name: string;
-            /** @description ID of the task that stores the schedule. It changes when the schedule is replaced */
+            /** @description ID of the task that stores the schedule. It changes when the schedule is replaced. */
             id: string;
-            /** @description Owning client */
+            /** @description The client that owns the task. */
             client: string;
-            /** @description State of the current occurrence */
+            /** @description For a recurring task, the state of the current occurrence. */
             state: components["schemas"]["TaskState"];
             /**
              * Format: int64
-             * @description Version of the task. Also returned in the `ETag` header
+             * @description Increases each time a client changes the task. 0 once the task has finished. Over HTTP, it
+             *     is also returned in the `ETag` header.
              */
             version: number;
             labels: {
@@ -5110,24 +5400,24 @@ export interface components {
             created: components["schemas"]["Timestamp"];
             due?: components["schemas"]["Timestamp"] | null;
             ended?: components["schemas"]["Timestamp"] | null;
-            /** @description Reason given when the schedule was paused */
-            pause_note?: string;
+            job?: components["schemas"]["JobTemplate"] | null;
+            workflow?: components["schemas"]["WorkflowTarget"] | null;
+            callback?: components["schemas"]["CallbackDetails"] | null;
             /**
              * Format: int64
-             * @description Number of the next occurrence, starting at 0
+             * @description Number of the current occurrence, starting at 0.
              */
             occurrence: number;
             /**
              * Format: int32
-             * @description Number of the next or in-flight attempt, starting at 1
+             * @description Number of the attempt that is in flight or comes next, starting at 1.
              */
             attempt: number;
-            callback?: components["schemas"]["CallbackDetails"] | null;
-            job?: components["schemas"]["JobTemplate"] | null;
-            workflow?: components["schemas"]["WorkflowTarget"] | null;
             retry?: components["schemas"]["RetryPolicy"] | null;
             dead_letters?: string | null;
             last_failure?: components["schemas"]["AttemptFailure"] | null;
+            /** @description The reason given when the task was paused. */
+            pause_note?: string;
         };
         /**
          * @description Effect of the request on the schedule
@@ -5141,16 +5431,16 @@ export interface components {
             due?: components["schemas"]["Timestamp"] | null;
             change: components["schemas"]["ScheduleChange"];
         };
-        /** @description A page of schedules */
+        /** @description A page of schedules. */
         Schedules: {
             schedules: components["schemas"]["Schedule"][];
-            /** @description `cursor` for the previous page; absent on the first page. The previous page may be empty */
-            previous?: string | null;
             /**
              * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
-             *     being the last
+             *     being the last.
              */
             next?: string | null;
+            /** @description `cursor` for the previous page; absent on the first page. The previous page may be empty. */
+            previous?: string | null;
         };
         /** @description The caller's identity and permissions */
         Session: {
@@ -5163,59 +5453,70 @@ export interface components {
             rights: components["schemas"]["Permissions"];
             expires?: components["schemas"]["Timestamp"] | null;
         };
-        /** @description A configuration setting */
+        /** @description One server setting. */
         Setting: {
             /**
-             * @description Flag name without the leading dashes
+             * @description The flag name without the leading dashes.
              * @example payload-max
              */
             name: string;
-            /** @description Empty if unset. Secrets are redacted */
+            /** @description Empty if the setting has no value. Secrets are redacted. */
             value: string;
-            /** @description `true` if set by a flag, environment variable or config file; `false` for a default */
+            /** @description True if set by a flag, environment variable or config file. False if this is the default. */
             given: boolean;
         };
-        /** @description Effective configuration of a node */
+        /** @description The settings that a node is running with. */
         Settings: {
             /** Format: int64 */
             node: number;
+            /** @description Sorted by name. Secrets are redacted. */
             settings: components["schemas"]["Setting"][];
         };
-        /** @description A step or child step of a run */
+        /** @description A step of a workflow run and its current state. */
         Step: {
-            /** @description Step ID. A child step's ID includes its index, such as `resize[3]` */
+            /** @description The step's ID. A child step's ID includes its index, such as `resize[3]`. */
             id: string;
+            /** @description As in `WorkflowNode`. */
             kind: string;
-            /** @description IDs of the steps that this step depends on */
+            /** @description IDs of the steps that this step depends on. */
             after: string[];
-            /** @description For a child step: the step that fanned out */
+            /** @description For a child step: the step that fanned out. */
             parent?: string;
             state: components["schemas"]["StepState"];
-            /** @description Why the step ended as it did, or what it is waiting for. For a pending approval, the prompt */
+            /**
+             * @description Why the step ended in its state, or what it is waiting for. For a pending approval, the
+             *     prompt.
+             */
             reason?: string;
             started?: components["schemas"]["Timestamp"] | null;
             ended?: components["schemas"]["Timestamp"] | null;
             /** Format: int32 */
             attempts: number;
-            /** @description Present only with `outputs=true` */
+            /** @description Present only with `outputs=true`. */
             output?: unknown;
-            /** @description ID of the task that executes the step; `/v1/jobs?task=` lists its jobs */
+            /**
+             * @description The internal task that executes the step. To list the step's jobs, filter the jobs by this
+             *     task.
+             */
             task?: string;
+            /** @description The job that the step submitted, if any. */
             job?: string;
+            /** @description The child run that the step started, if any. */
             child_run?: string;
             /**
              * Format: int32
-             * @description Number of child steps
+             * @description Number of child steps.
              */
             children: number;
+            /** @description This is the workflow's `finally` step. */
             finally: boolean;
-            /** @description If the step is a compensation: ID of the step that it undoes */
-            compensates?: string;
-            /** @description Whether the step is a pending approval that the caller may approve or reject */
+            /** @description Whether the step is a pending approval that the caller may approve or reject. */
             may_decide: boolean;
+            /** @description If this step is a compensation: the ID of the step that it undoes. */
+            compensates?: string;
         };
         /**
-         * @description Request to complete a step that is waiting on a step token
+         * @description Request to complete a step that is waiting on a step token.
          * @example {
          *       "output": {
          *         "paid": true
@@ -5226,24 +5527,24 @@ export interface components {
         StepCompletion: {
             /**
              * @description Step token, which another step of the run passed on as `{{steps.ID.token}}`. It is sent in
-             *     the body because proxies log URL paths
+             *     the body because proxies log URL paths.
              */
             token: string;
-            /** @description Output of the step, up to 64 KiB */
+            /** @description Output of the step, up to 64 KiB. */
             output?: unknown;
-            /** @description If set, the step fails with this reason. Up to 1,024 bytes */
+            /** @description If set, fails the step with this reason. At most 1,024 bytes. */
             error?: string | null;
         };
-        /** @description Step counts by state, including child steps */
+        /** @description The number of a run's steps in each state, including child steps. */
         StepCounts: {
             /**
              * Format: int32
-             * @description Steps that are `pending` or `ready`
+             * @description Steps that are `pending` or `ready`.
              */
             pending: number;
             /**
              * Format: int32
-             * @description Steps that are `running` or `waiting`
+             * @description Steps that are `running` or `waiting`.
              */
             running: number;
             /** Format: int32 */
@@ -5258,60 +5559,70 @@ export interface components {
             cancelled: number;
         };
         /**
-         * @description Details of an approval or rejection. The deciding client is recorded automatically
+         * @description Details of an approval or rejection. The deciding client is recorded automatically.
          * @example {
          *       "comment": "checked by phone"
          *     }
          */
         StepDecision: {
-            /** @description Comment stored with the decision, up to 1,024 bytes */
+            /** @description Comment that is stored with the decision, at most 1,024 bytes. */
             comment?: string | null;
         };
         /**
-         * @description State of a step. `pending`: waiting for the steps that it depends on. `ready`: blocked by a
-         *     pause or a limit. `waiting`: waiting for a signal, a step token or an approval. `skipped`: its
-         *     `if` condition was false. `omitted`: its `when` rule was not met
+         * @description The lifecycle state of a step.
+         *
+         *     - `pending`: Waiting for the steps that it depends on.
+         *     - `ready`: Ready to start, but blocked by a pause or a limit.
+         *     - `running`: Executing or sleeping.
+         *     - `skipped`: Not executed because its `if` condition was false.
+         *     - `omitted`: Not executed because its `when` condition was not met.
+         *     - `waiting`: Waiting for a signal, a step token or an approval. `StepCounts` counts it as
+         *       running.
          * @enum {string}
          */
-        StepState: "pending" | "ready" | "running" | "waiting" | "succeeded" | "failed" | "skipped" | "omitted" | "cancelled";
-        /** @description A page of a run's steps */
+        StepState: "pending" | "ready" | "running" | "succeeded" | "failed" | "skipped" | "omitted" | "cancelled" | "waiting";
+        /** @description A page of steps. */
         Steps: {
             steps: components["schemas"]["Step"][];
-            /** @description `cursor` for the next page; absent on the last page. Other pages may be short or empty */
+            /**
+             * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
+             *     being the last.
+             */
             next?: string | null;
         };
-        /** @description A shard that might have no quorum if the node stopped */
+        /** @description A shard that might have no quorum if a node stopped. */
         StopBlocker: {
             /**
              * Format: int32
-             * @description Shard number; absent for the system shard
+             * @description Shard number; absent for the system shard.
              */
             shard?: number | null;
             reason: string;
         };
-        /** @description Whether a node can be stopped without making a shard unavailable */
+        /** @description Whether a node can be stopped without making a shard unavailable. */
         StopCheck: {
             /** Format: int64 */
             node: number;
-            /** @description Whether every shard would keep a quorum of healthy, caught-up voters without the node */
-            ok: boolean;
-            /** @description The shards that need the node */
+            /** @description The shards that need the node. Empty if it is safe to stop the node. */
             blockers: components["schemas"]["StopBlocker"][];
+            /** @description Whether every shard would keep a quorum of healthy, caught-up voters without the node. */
+            ok: boolean;
         };
-        /** @description A task and its current state. A finished task has no payload */
+        /** @description A task and its current state. A finished task has no payload. */
         Task: components["schemas"]["Payload"] & {
             id: string;
-            /** @description Owning client */
+            /** @description The client that owns the task. */
             client: string;
+            /** @description For a recurring task, the state of the current occurrence. */
             state: components["schemas"]["TaskState"];
             /**
              * Format: int64
-             * @description Increases each time a client changes the task. Also returned in the `ETag` header. 0 once
-             *     the task has finished
+             * @description Increases each time a client changes the task. 0 once the task has finished. Over HTTP, it
+             *     is also returned in the `ETag` header.
              */
             version: number;
             name?: string;
-            /** @description Whether the task is a schedule, whose `name` is unique for its client */
+            /** @description The task is a schedule, whose `name` is unique for its client. */
             schedule?: boolean;
             labels: {
                 [key: string]: string;
@@ -5320,70 +5631,75 @@ export interface components {
             created: components["schemas"]["Timestamp"];
             due?: components["schemas"]["Timestamp"] | null;
             ended?: components["schemas"]["Timestamp"] | null;
-            /** @description Due time of the first occurrence. Equals `due` once the task has finished */
+            /** @description Due time of the first occurrence. Equals `due` once the task has finished. */
             first_due: components["schemas"]["Timestamp"];
             every?: components["schemas"]["Duration"] | null;
             missed?: components["schemas"]["MissedPolicy"] | null;
             /**
              * Format: int32
-             * @description If `missed` is `all`: the maximum number of missed occurrences to run
+             * @description If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100.
              */
             missed_max?: number | null;
             overlap?: components["schemas"]["OverlapPolicy"] | null;
-            /** Format: int64 */
+            /**
+             * Format: int64
+             * @description The task ends after this many occurrences, including missed ones. Default: no limit.
+             */
             count?: number | null;
             until?: components["schemas"]["Timestamp"] | null;
             timetable?: components["schemas"]["Timetable"] | null;
-            /** @description Reason given when the task was paused */
-            pause_note?: string;
             /**
              * Format: int64
-             * @description Number of the next occurrence, starting at 0
+             * @description Number of the current occurrence, starting at 0.
              */
             occurrence: number;
             /**
              * Format: int32
-             * @description Number of the next or in-flight attempt, starting at 1
+             * @description Number of the attempt that is in flight or comes next, starting at 1.
              */
             attempt: number;
             callback?: components["schemas"]["CallbackDetails"] | null;
-            job?: components["schemas"]["JobTemplate"] | null;
             retry?: components["schemas"]["RetryPolicy"] | null;
             dead_letters?: string | null;
             last_failure?: components["schemas"]["AttemptFailure"] | null;
+            /** @description The reason given when the task was paused. */
+            pause_note?: string;
+            job?: components["schemas"]["JobTemplate"] | null;
         };
-        /** @description One try to deliver an occurrence */
+        /** @description One try to deliver an occurrence. */
         TaskAttempt: {
             /**
              * Format: int64
-             * @description Occurrence number, starting at 0
+             * @description Occurrence number, starting at 0.
              */
             occurrence: number;
             /**
              * Format: int32
-             * @description Attempt number, starting at 1
+             * @description Attempt number, starting at 1.
              */
             attempt: number;
             /**
              * @description `running`, `succeeded`, `failed`, or `cancelled` if the task was cancelled during the
-             *     attempt
+             *     attempt.
              */
             state: components["schemas"]["TaskState"];
             started?: components["schemas"]["Timestamp"] | null;
             ended?: components["schemas"]["Timestamp"] | null;
+            /** @description Human-readable error message. */
             error?: string;
-            /** @description Failure class, such as `refused`, `timeout` or `bad_status` */
-            class?: string;
             /**
              * Format: int32
-             * @description Status code, if an HTTP receiver responded with an error
+             * @description The status code, if an HTTP receiver responded with an error.
              */
             http_status?: number | null;
-            /** @description The first 1,024 bytes of that response's body */
+            /** @description The first 1,024 bytes of that response's body. Invalid UTF-8 is replaced. */
             response_body?: string;
+            /** @description Failure class, such as `refused`, `timeout` or `bad_status`. */
+            class?: string;
         };
-        /** @description The last ten attempts of a task's latest occurrence that has any, newest first */
+        /** @description The last ten attempts of a task's latest occurrence that has any, newest first. */
         TaskAttempts: {
+            /** @description The last ten attempts of the task's latest occurrence that has any, newest first. */
             attempts: components["schemas"]["TaskAttempt"][];
         };
         TaskBatchItem: components["schemas"]["TaskCreated"] | {
@@ -5408,126 +5724,143 @@ export interface components {
          */
         TaskBulkRequest: {
             filter?: components["schemas"]["TaskFilter"];
-            /** @description Allow an empty filter, which selects all tasks that the caller may change */
+            /** @description Allow an empty filter, which selects all items that the caller may change */
             all?: boolean;
-            /** @description Count the matching tasks without changing them. The count is reported in `found` */
+            /** @description Count the matching items without changing them. The count is reported in `found` */
             dry_run?: boolean;
         };
-        /** @description Result of cancelling a task */
+        /** @description Result of cancelling a task. */
         TaskCancelled: {
             state: components["schemas"]["TaskState"];
-            /** @description Whether an attempt may be in flight or may have been delivered. No further attempt follows */
+            /** @description Whether an attempt may be in flight or may have been delivered. No further attempt follows. */
             in_flight: boolean;
             /**
              * Format: int64
-             * @description With `in_flight`: the occurrence, starting at 0
+             * @description With `in_flight`: the occurrence, starting at 0.
              */
             occurrence?: number | null;
             /**
              * Format: int32
-             * @description With `in_flight`: the attempt, starting at 1
+             * @description With `in_flight`: the attempt, starting at 1.
              */
             attempt?: number | null;
         };
-        /** @description Number of matching tasks */
+        /** @description Number of matching tasks. */
         TaskCount: {
             /** Format: int64 */
             count: number;
-            accuracy: components["schemas"]["CountAccuracy"];
-            /** @description Histogram of due times; empty unless the request sets `bucket` and `buckets` */
+            /** @description Histogram of due times. Empty unless the request has `buckets`. */
             buckets: components["schemas"]["DueBucket"][];
+            accuracy: components["schemas"]["CountAccuracy"];
         };
-        /** @description Result of creating a task, returned once a quorum of replicas has stored it */
+        /** @description Result of creating a task, returned once a quorum of replicas has stored it. */
         TaskCreated: {
             id: string;
             state?: components["schemas"]["TaskState"] | null;
             due?: components["schemas"]["Timestamp"] | null;
-            /** @description Nothing was stored, because this task already has the `idempotency_key` or `key` */
+            /**
+             * @description Nothing was stored, and `id` refers to an existing task: the one with the idempotency key,
+             *     the one that holds the key, or an identical schedule.
+             */
             duplicate: boolean;
-            /** @description The task replaced or follows another one with the same `key` */
+            /** @description The task or schedule replaced or follows an existing one with the same key or name. */
             replaced: boolean;
         };
-        /** @description Selects tasks */
+        /** @description Selects tasks. */
         TaskFilter: {
-            state?: components["schemas"]["TaskState"] | null;
             /**
-             * @description `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
-             *     Ignored if `state` is set
+             * @description Matches tasks of this client, given by name or by a number such as `#17`. Default: all tasks
+             *     that the caller may see.
              */
-            finished?: boolean | null;
-            /** @description Filter by exact name */
-            name?: string | null;
-            /** @description Filter by the start of the name */
-            name_prefix?: string | null;
-            /** @description Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels */
-            label?: string[];
-            /** @description Filter by application key */
-            key?: string | null;
-            /** @description Filter by client name, or by client number such as `#17` */
             client?: string | null;
-            /** @description Filter by a substring of the name */
-            name_part?: string | null;
-            /** @description `true` selects recurring tasks, `false` one-time tasks */
-            recurring?: boolean | null;
             due_after?: components["schemas"]["Timestamp"] | null;
             due_before?: components["schemas"]["Timestamp"] | null;
-            /** @description Filter by callback URL prefix; passwords in the URL are ignored */
+            /** @description True matches only recurring tasks, and false only one-time tasks. */
+            recurring?: boolean | null;
+            state?: components["schemas"]["TaskState"] | null;
+            /** @description Matches tasks whose name starts with this text. */
+            name_prefix?: string | null;
+            /**
+             * @description Matches tasks that have all of these labels. Each is `key=value` for an exact match, or
+             *     `key=prefix*` for a prefix match.
+             */
+            label?: string[];
+            /** @description Matches tasks whose name contains this text. */
+            name_part?: string | null;
+            /** @description Matches tasks whose callback URL, with any credentials removed, starts with this text. */
             callback?: string | null;
+            /** @description Matches tasks with exactly this name. */
+            name?: string | null;
+            /** @description Matches tasks with this key. */
+            key?: string | null;
+            /**
+             * @description True matches only finished tasks, and false only unfinished ones. If absent, both match, but
+             *     a list of schedules omits those that have ended. Ignored if `state` is set.
+             */
+            finished?: boolean | null;
         };
-        /** @description A page of a task's history */
+        /** @description A page of a task's history. */
         TaskHistory: {
-            /** @description Newest first */
+            /** @description Past occurrences, newest first. */
             occurrences: components["schemas"]["Occurrence"][];
-            /** @description `cursor` for the next, older page; absent on the last page */
+            /** @description `cursor` for the next, older page; absent on the last page. */
             next?: string | null;
         };
-        /** @description Result of retrying a task */
+        /** @description Result of retrying a task. */
         TaskRetried: {
-            state: components["schemas"]["TaskState"];
             due: components["schemas"]["Timestamp"];
+            state: components["schemas"]["TaskState"];
         };
         /**
-         * @description State of a task. `scheduled`: not due yet. `queued`: due, but waiting for a limit, a paused
-         *     destination or the previous holder of its key. `running`: an attempt is in flight. `retrying`:
-         *     waiting for the next attempt after a failure
+         * @description The state of a task. For a recurring task that has not ended, the state of its current
+         *     occurrence.
+         *
+         *     - `scheduled`: Not due yet.
+         *     - `retrying`: Waiting for the next attempt after a failure.
+         *     - `running`: An attempt is in flight.
+         *     - `queued`: Due, but the first attempt has not started: it waits for a limit, a paused
+         *       destination or the previous holder of its key.
          * @enum {string}
          */
-        TaskState: "scheduled" | "queued" | "running" | "retrying" | "paused" | "succeeded" | "failed" | "cancelled";
+        TaskState: "scheduled" | "retrying" | "running" | "paused" | "queued" | "succeeded" | "failed" | "cancelled";
         /**
-         * @description Changes to a task. Omitted fields are unchanged
+         * @description Changes to a task. Omitted fields are unchanged.
          * @example {
          *       "delay": "10m"
          *     }
          */
         TaskUpdate: {
-            delay?: components["schemas"]["Duration"] | null;
             due?: components["schemas"]["Timestamp"] | null;
-            /** @description New payload, encoded as in a new task */
-            payload?: unknown;
-            payload_base64?: string | null;
-            /** @description Content type of the new payload */
-            content_type?: string | null;
+            delay?: components["schemas"]["Duration"] | null;
             callback?: components["schemas"]["Callback"] | null;
             retry?: components["schemas"]["RetryPolicy"] | null;
-            /** @description URL that receives copies of dead letters. An empty string disables copies */
+            /** @description URL that receives copies of dead letters. An empty string disables copies. */
             dead_letters?: string | null;
+            /** @description New payload, encoded as in a new task. */
+            payload?: unknown;
+            payload_base64?: string | null;
+            /** @description Content type of the new payload. */
+            content_type?: string | null;
         };
-        /** @description Result of updating a task */
+        /** @description Result of updating a task. */
         TaskUpdated: {
-            /** Format: int64 */
+            /**
+             * Format: int64
+             * @description The task's new version.
+             */
             version: number;
             due?: components["schemas"]["Timestamp"] | null;
         };
-        /** @description A page of tasks */
+        /** @description A page of tasks. */
         Tasks: {
             tasks: components["schemas"]["Task"][];
-            /** @description `cursor` for the previous page; absent on the first page. The previous page may be empty */
-            previous?: string | null;
             /**
              * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
-             *     being the last
+             *     being the last.
              */
             next?: string | null;
+            /** @description `cursor` for the previous page; absent on the first page. The previous page may be empty. */
+            previous?: string | null;
         };
         /**
          * Format: date-time
@@ -5536,65 +5869,74 @@ export interface components {
         Timestamp: string;
         /**
          * @description Rules for a schedule's due times: every time that matches `cron`, `every` or `at` and is not
-         *     excluded
+         *     excluded.
          */
         Timetable: {
             /**
-             * @description Cron expression with five fields, or six with seconds first. Separate up to 15
-             *     expressions with `;`
+             * @description Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
+             *     with `;`.
              */
             cron?: string | null;
             every?: components["schemas"]["Duration"] | null;
             phase?: components["schemas"]["Duration"] | null;
-            /** @description Explicit due times */
+            /** @description Explicit due times, at most 1,000. */
             at?: components["schemas"]["Timestamp"][];
-            /** @description Time zone, such as `Europe/Berlin`. Default: `CRON_TZ=` in `cron`, else UTC */
+            /**
+             * @description IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron
+             *     expression, or UTC if there is none.
+             */
             zone?: string | null;
+            /**
+             * @description Excludes the due times of other schedules of the same client, by name. At most 4. Their due
+             *     times are computed without applying their own exclusions or `count`.
+             */
+            except_schedules?: string[];
+            /**
+             * @description Excludes the local dates in these date lists of the namespace, by name. At most 4. See
+             *     `DateList`.
+             */
+            except_dates?: string[];
+            dst_gap?: components["schemas"]["DstGap"] | null;
+            dst_overlap?: components["schemas"]["DstOverlap"] | null;
+            spread?: components["schemas"]["Duration"] | null;
             start?: components["schemas"]["Timestamp"] | null;
             until?: components["schemas"]["Timestamp"] | null;
             /**
              * Format: int64
-             * @description Number of due times after which the schedule ends
+             * @description The task ends after this many occurrences, including skipped ones. Default: no limit.
              */
             count?: number | null;
-            spread?: components["schemas"]["Duration"] | null;
-            grace?: components["schemas"]["Duration"] | null;
             missed?: components["schemas"]["MissedPolicy"] | null;
             /**
              * Format: int32
-             * @description If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100
+             * @description If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100.
              */
             missed_max?: number | null;
+            grace?: components["schemas"]["Duration"] | null;
             overlap?: components["schemas"]["OverlapPolicy"] | null;
             /**
              * Format: int32
-             * @description If `overlap` is `buffer_all`: how many occurrences may wait. Default: 100
+             * @description If `overlap` is `buffer_all`: the maximum number of waiting occurrences. Default: 100.
              */
             buffer_max?: number | null;
-            dst_gap?: components["schemas"]["DstGap"] | null;
-            dst_overlap?: components["schemas"]["DstOverlap"] | null;
             /**
-             * @description Cron expression for local times to exclude. Five fields exclude whole minutes.
-             *     Separate up to 16 expressions with `;`
+             * @description Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up
+             *     to 16 expressions with `;`.
              */
             except_cron?: string | null;
-            /** @description Names of other schedules of the same client. Their due times are excluded */
-            except_schedules?: string[];
-            /** @description Names of date lists. Their dates are excluded, in the schedule's time zone */
-            except_dates?: string[];
         };
-        /** @description The task that a trigger made due */
+        /** @description The task that a trigger made due. */
         TriggerResult: {
             /**
              * @description ID of the task itself or, for a recurring task, of the one-time copy that the trigger
-             *     created
+             *     created.
              */
             id: string;
             due: components["schemas"]["Timestamp"];
         };
-        /** @description Resource usage of a client, or of all clients in a namespace */
+        /** @description The current usage and quota of a client or namespace. */
         Usage: {
-            /** @description Absent for a whole namespace */
+            /** @description Unset for a namespace total. */
             client?: string | null;
             /** Format: int64 */
             tasks: number;
@@ -5604,52 +5946,50 @@ export interface components {
             dead_letters: number;
             /** Format: int64 */
             dead_letter_bytes: number;
-            /** @description The limits that apply */
+            /** @description The limits that apply. */
             quota: components["schemas"]["Quota"];
         };
-        /** @description Usage and quotas */
+        /** @description Usage and quotas. */
         UsageReport: {
-            /** @description Usage of the requested client, or else of the caller */
+            /** @description Usage of the requested client, or else of the caller. */
             client: components["schemas"]["Usage"];
             namespace?: components["schemas"]["Usage"] | null;
-            /**
-             * @description With `each`: usage of up to 1,000 clients that are registered in the namespace or have a
-             *     quota there
-             */
+            /** @description With `each`: the usage of up to 1,000 clients that have a role or quota in the namespace. */
             clients?: components["schemas"]["Usage"][];
         };
-        /** @description A step that is waiting for a client's request */
+        /** @description A step that is waiting for a client's request. */
         WaitingStep: {
-            /** @description Step ID */
+            /** @description The step's ID. */
             step: string;
-            /** @description `signal`, `token` or `approval` */
+            /** @description `signal`, `token` or `approval`. */
             kind: string;
             since: components["schemas"]["Timestamp"];
-            /** @description Whether the step is an approval that the caller may approve or reject */
+            /** @description For an approval: whether the caller may approve or reject it. */
             may_decide: boolean;
         };
-        /** @description A worker and its current state */
+        /** @description A registered worker. */
         Worker: {
             id: string;
-            /** @description Client that the worker authenticates as */
+            /** @description The client whose credentials the worker uses. */
             client: string;
             state: components["schemas"]["WorkerState"];
-            /** @description Whether the worker should exit once it is drained */
-            terminate: boolean;
             profile: components["schemas"]["WorkerProfile"];
             load: components["schemas"]["WorkerLoad"];
             registered: components["schemas"]["Timestamp"];
+            /** @description Time of the worker's last heartbeat. */
             last_heartbeat: components["schemas"]["Timestamp"];
             last_poll?: components["schemas"]["Timestamp"] | null;
+            /** @description The worker is draining and was asked to exit once it has drained. */
+            terminate: boolean;
         };
-        /** @description Instructions for a worker */
+        /** @description Instructions for a worker. */
         WorkerInstructions: {
             state: components["schemas"]["WorkerState"];
-            /** @description Whether the worker should exit once it is drained */
+            /** @description The worker should exit once it has drained. */
             terminate: boolean;
         };
         /**
-         * @description A worker's current resource usage
+         * @description A worker's current resource usage.
          * @example {
          *       "cpu_millis": 1500
          *     }
@@ -5657,16 +5997,16 @@ export interface components {
         WorkerLoad: {
             /**
              * Format: uint32
-             * @description CPU in thousandths of a core
+             * @description Thousandths of a CPU core.
              */
             cpu_millis?: number;
             /** Format: int64 */
             memory_bytes?: number;
-            /** @description IDs of the running jobs; only the first 256 are stored */
+            /** @description IDs of the jobs that the worker is running. Only the first 256 are stored. */
             jobs?: string[];
         };
         /**
-         * @description Request to claim jobs from several queues
+         * @description Request to claim jobs from several queues.
          * @example {
          *       "queues": [
          *         "mail",
@@ -5677,18 +6017,18 @@ export interface components {
          *     }
          */
         WorkerPoll: {
-            /** @description 1 to 32 queue names in order of preference. The queues need not exist yet */
+            /** @description 1 to 32 queue names, in order of preference. The queues need not exist yet. */
             queues: string[];
             /**
              * Format: uint32
-             * @description Maximum number of jobs to claim, up to 256. Default: 1
+             * @description Maximum number of jobs to claim, up to 256. Default: 1.
              */
             slots?: number | null;
             wait?: components["schemas"]["Duration"] | null;
             free?: components["schemas"]["Resources"] | null;
         };
         /**
-         * @description The details that a worker reports when it registers
+         * @description The properties that a worker reports when it registers.
          * @example {
          *       "capacity": {
          *         "cpu_millis": 4000,
@@ -5706,12 +6046,14 @@ export interface components {
             capacity?: components["schemas"]["Resources"] | null;
             /**
              * Format: uint32
-             * @description Number of jobs that the worker can run concurrently
+             * @description Number of jobs that the worker can run at once. Informational only.
              */
             slots?: number;
+            /** @description The worker's software version, at most 128 bytes. */
             version?: string;
+            /** @description The worker's host name, at most 128 bytes. */
             host?: string;
-            /** @description Queues that the worker polls, up to 32 */
+            /** @description The queues that the worker polls, at most 32. Informational only. */
             queues?: string[];
             heartbeat_interval?: components["schemas"]["Duration"] | null;
         };
@@ -5740,37 +6082,46 @@ export interface components {
             claim?: components["schemas"]["JobClaim"] | null;
         };
         /**
-         * @description State of a worker
+         * @description Whether a worker can receive jobs.
+         *
+         *     - `draining`: The worker finishes its current jobs but gets no new ones.
+         *     - `dead`: The worker has missed three heartbeats. Its registration is removed after one hour.
          * @enum {string}
          */
         WorkerState: "active" | "draining" | "dead";
-        /** @description A page of workers, sorted by ID */
+        /** @description A page of workers, sorted by ID. */
         Workers: {
             workers: components["schemas"]["Worker"][];
-            /** @description `cursor` for the next page; absent on the last page */
+            /**
+             * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
+             *     being the last.
+             */
             next?: string | null;
         };
-        /** @description One version of a workflow */
+        /** @description One version of a workflow. */
         Workflow: {
             name: string;
             /**
              * Format: int64
-             * @description Version number, starting at 1; 0 if the definition was only validated
+             * @description Version number, starting at 1. 0 if the definition was only validated.
              */
             version: number;
             /** Format: int64 */
             latest_version: number;
             description: string;
-            /** @description Client that stored this version */
+            /** @description The client that stored this version. */
             client: string;
             created?: components["schemas"]["Timestamp"] | null;
-            /** Format: int32 */
+            /**
+             * Format: int32
+             * @description Number of steps, including `finally` but excluding child steps.
+             */
             step_count: number;
-            /** @description Events that start the workflow */
+            /** @description The events that start this workflow. */
             events: string[];
             definition?: components["schemas"]["WorkflowDefinition"] | null;
-            /** @description The steps in dependency order. Present only when getting or validating a single workflow */
-            graph?: components["schemas"]["WorkflowNode"][] | null;
+            /** @description The steps in dependency order. Present only when getting or validating a single workflow. */
+            graph?: components["schemas"]["WorkflowNode"][];
         };
         /**
          * @description Steps and their dependencies, in the format of docs/reference/workflows.md
@@ -5787,7 +6138,7 @@ export interface components {
             [key: string]: unknown;
         };
         /**
-         * @description An event to publish, with the input for the runs that it starts
+         * @description An event to publish, with the input for the runs that it starts.
          * @example {
          *       "input": {
          *         "order": 7
@@ -5795,40 +6146,46 @@ export interface components {
          *     }
          */
         WorkflowEvent: {
-            /** @description Run input, up to 64 KiB. Default: `{}` */
+            /** @description Run input, up to 64 KiB. Default: `{}`. */
             input?: unknown;
             /**
              * @description Publishing again with the same key does not start a second run of any workflow. Equivalent
-             *     to the `Idempotency-Key` header
+             *     to the `Idempotency-Key` header.
              */
             idempotency_key?: string | null;
         };
+        /** @description The result for one subscribed workflow. */
         WorkflowEventRun: {
             workflow: string;
-            /** @description Run ID; absent if `error` is set */
+            /** @description Unset if the start was rejected, for example because the input is invalid for this workflow. */
             id?: string;
+            /** @description The idempotency key was already used, and `id` refers to the existing run. */
             duplicate: boolean;
-            /** @description Why the workflow rejected the input */
+            /** @description Why the start was rejected. */
             error?: string;
         };
-        /** @description One result for each workflow that subscribes to the event */
+        /** @description One result for each workflow that subscribes to the event. */
         WorkflowEventRuns: {
             runs: components["schemas"]["WorkflowEventRun"][];
         };
-        /** @description A step in a workflow definition */
+        /** @description A step in the graph of a workflow definition. */
         WorkflowNode: {
             id: string;
             /**
-             * @description `callback`, `queue`, `command`, `container`, `workflow`, `sleep`, `signal`, `token`,
-             *     `approval` or `children`
+             * @description One of `callback`, `queue`, `command`, `container`, `workflow`, `sleep`, `signal`, `token`,
+             *     `approval` or `children`.
              */
             kind: string;
-            after: string[];
+            /** @description The step's `when` condition from the definition. */
             when: string;
+            /** @description The step creates child steps. */
             fans_out: boolean;
+            /** @description This is the workflow's `finally` step. */
             finally: boolean;
-            /** @description If the step is a compensation: ID of the step that it undoes */
+            /** @description If this step is a compensation: the ID of the step that it undoes. */
             compensates?: string;
+            /** @description IDs of the steps that this step depends on. */
+            after: string[];
         };
         /** @description The workflow that a schedule runs */
         WorkflowTarget: {
@@ -5837,34 +6194,17 @@ export interface components {
             /** @description Run input. Default: `{}` */
             input?: unknown;
         };
-        /** @description A page of workflows */
+        /** @description A page of workflows. */
         Workflows: {
             workflows: components["schemas"]["Workflow"][];
-            /** @description `cursor` for the next page; absent on the last page. Other pages may be short or empty */
-            next?: string | null;
-        };
-        /** @description A task whose next due time was moved by a time zone update */
-        ZoneChange: {
-            task: string;
-            client: string;
-            name: string;
-            zone: string;
             /**
-             * Format: int64
-             * @description Revision of the time zone data that moved the due time
+             * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
+             *     being the last.
              */
-            revision: number;
-            old_due: components["schemas"]["Timestamp"];
-            new_due?: components["schemas"]["Timestamp"] | null;
-        };
-        /** @description A page of tasks moved by time zone updates */
-        ZoneChanges: {
-            changes: components["schemas"]["ZoneChange"][];
-            /** @description `cursor` for the next page; absent on the last page */
             next?: string | null;
         };
         /**
-         * @description Request to update the time zone data
+         * @description Request to update the time zone data.
          * @example {
          *       "dry_run": true
          *     }
@@ -5872,38 +6212,39 @@ export interface components {
         ZoneUpdate: {
             /**
              * @description Base64 TZif files by zone name. Other zones are unchanged. Default: all zones bundled with
-             *     the node
+             *     the node.
              */
             zones?: {
                 [key: string]: string;
             };
-            /** @description Version of `zones`, up to 32 bytes */
+            /** @description Version label for `zones`, at most 32 bytes. */
             version?: string | null;
-            /** @description Report what would change without updating anything */
+            /** @description Reports what would change without storing anything. */
             dry_run?: boolean;
         };
-        /** @description The cluster's time zone data */
+        /** @description The cluster's time zone data. */
         Zones: {
-            /** @description Version such as `2026f`; empty if the cluster has not stored any time zone data yet */
+            /** @description Version of the stored data, such as `2026f`. Empty if the cluster has not stored any yet. */
             version: string;
             /**
              * Format: int64
-             * @description Increases with each update that changes the data
+             * @description Increases with every update that changes the data.
              */
             revision: number;
             updated?: components["schemas"]["Timestamp"] | null;
-            /** @description Version bundled with the responding node */
+            /** @description Version of the data bundled with the responding node's release. */
             bundled_version: string;
-            /** @description The names of all zones, sorted */
+            /** @description Names of all time zones, sorted. */
             zones: string[];
-            /** @description Zones that the latest update changed */
+            /** @description The time zones that the latest update changed. */
             changed_zones: string[];
         };
-        /** @description The time zone data after an update */
+        /** @description The time zone data after an update. */
         ZonesUpdated: {
             version: string;
             /** Format: int64 */
             revision: number;
+            /** @description The time zones that changed, or that would change in a dry run. */
             changed_zones: string[];
         };
     };
@@ -6039,7 +6380,7 @@ export interface operations {
                 "Boomerang-On-Conflict"?: string | null;
                 /** @description HTTP method of the delivery. Default: `POST` */
                 "Boomerang-Method"?: string | null;
-                /** @description Makes retries safe: requests with the same key return the same task */
+                /** @description Makes retries safe: requests with the same key return the result of the first one */
                 "Idempotency-Key"?: string | null;
                 /**
                  * @description W3C Trace Context of the caller's span. The tasks, jobs or runs that the request creates
@@ -6099,45 +6440,54 @@ export interface operations {
     list_tasks: {
         parameters: {
             query?: {
-                state?: components["schemas"]["TaskState"];
                 /**
-                 * @description `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
-                 *     Ignored if `state` is set
+                 * @description Matches tasks of this client, given by name or by a number such as `#17`. Default: all tasks
+                 *     that the caller may see.
+                 */
+                client?: string;
+                /** @description Matches tasks due at or after this time. */
+                due_after?: components["schemas"]["Timestamp"];
+                /** @description Matches tasks due before this time. */
+                due_before?: components["schemas"]["Timestamp"];
+                /** @description True matches only recurring tasks, and false only one-time tasks. */
+                recurring?: boolean;
+                state?: components["schemas"]["TaskState"];
+                /** @description Matches tasks whose name starts with this text. */
+                name_prefix?: string;
+                /**
+                 * @description Matches tasks that have all of these labels. Each is `key=value` for an exact match, or
+                 *     `key=prefix*` for a prefix match.
+                 */
+                label?: string[];
+                /** @description Matches tasks whose name contains this text. */
+                name_part?: string;
+                /** @description Matches tasks whose callback URL, with any credentials removed, starts with this text. */
+                callback?: string;
+                /** @description Matches tasks with exactly this name. */
+                name?: string;
+                /** @description Matches tasks with this key. */
+                key?: string;
+                /**
+                 * @description True matches only finished tasks, and false only unfinished ones. If absent, both match, but
+                 *     a list of schedules omits those that have ended. Ignored if `state` is set.
                  */
                 finished?: boolean;
-                /** @description Filter by exact name */
-                name?: string;
-                /** @description Filter by the start of the name */
-                name_prefix?: string;
-                /** @description Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels */
-                label?: string[];
-                /** @description Filter by application key */
-                key?: string;
-                /** @description Filter by client name, or by client number such as `#17` */
-                client?: string;
-                /** @description Filter by a substring of the name */
-                name_part?: string;
-                /** @description `true` selects recurring tasks, `false` one-time tasks */
-                recurring?: boolean;
-                due_after?: components["schemas"]["Timestamp"];
-                due_before?: components["schemas"]["Timestamp"];
-                /** @description Filter by callback URL prefix; passwords in the URL are ignored */
-                callback?: string;
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Page size. Default: 100 */
+                /** @description Page size. Default: 100. */
                 limit?: number;
-                /** @description `next` or `previous` from another page; use the same filter */
+                /** @description `next` or `previous` from another page; use the same filter. */
                 cursor?: string;
                 /**
                  * @description Without `cursor`, start the page at this due time. Not supported when results are sorted by
-                 *     name
+                 *     name.
                  */
                 at?: components["schemas"]["Timestamp"];
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
             };
             header?: never;
             path?: never;
@@ -6171,14 +6521,15 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
             };
             header?: {
-                /** @description Makes retries safe: requests with the same key return the same task */
+                /** @description Makes retries safe: requests with the same key return the result of the first one */
                 "Idempotency-Key"?: string | null;
                 /**
                  * @description W3C Trace Context of the caller's span. The tasks, jobs or runs that the request creates
@@ -6232,8 +6583,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -6280,8 +6632,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -6289,7 +6642,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Task ID, or `key:` followed by the task's key
+                 * @description Task ID, or `key:` followed by the task's key.
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -6326,8 +6679,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -6338,7 +6692,7 @@ export interface operations {
             };
             path: {
                 /**
-                 * @description Task ID, or `key:` followed by the task's key
+                 * @description Task ID, or `key:` followed by the task's key.
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -6382,689 +6736,13 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    cancel_task: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Task ID, or `key:` followed by the task's key
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The task is cancelled */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["TaskCancelled"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    retry_task: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Task ID, or `key:` followed by the task's key
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The task is due immediately */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["TaskRetried"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    list_task_attempts: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Task ID, or `key:` followed by the task's key
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The task's latest attempts */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["TaskAttempts"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    list_labels: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Filter by client name, or by client number such as `#17` */
-                client?: string;
-                /** @description Filter by label prefix, such as `team=` */
-                prefix?: string;
-                /** @description Page size. Default: 100 */
-                limit?: number;
-                /** @description `next` from the previous page; use the same filter */
-                cursor?: string;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description A page of labels, in lexicographic order */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["LabelCounts"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    cancel_tasks: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: {
-                /** @description Makes retries safe: requests with the same key return the same bulk change */
-                "Idempotency-Key"?: string | null;
-            };
-            path?: never;
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["TaskBulkRequest"];
-            };
-        };
-        responses: {
-            /** @description The bulk change finished within one second, and `state` gives the outcome */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BulkChange"];
-                };
-            };
-            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
-            202: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BulkChange"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    retry_tasks: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: {
-                /** @description Makes retries safe: requests with the same key return the same bulk change */
-                "Idempotency-Key"?: string | null;
-            };
-            path?: never;
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["TaskBulkRequest"];
-            };
-        };
-        responses: {
-            /** @description The bulk change finished within one second, and `state` gives the outcome */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BulkChange"];
-                };
-            };
-            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
-            202: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BulkChange"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    pause_tasks: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: {
-                /** @description Makes retries safe: requests with the same key return the same bulk change */
-                "Idempotency-Key"?: string | null;
-            };
-            path?: never;
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["TaskBulkRequest"];
-            };
-        };
-        responses: {
-            /** @description The bulk change finished within one second, and `state` gives the outcome */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BulkChange"];
-                };
-            };
-            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
-            202: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BulkChange"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    resume_tasks: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: {
-                /** @description Makes retries safe: requests with the same key return the same bulk change */
-                "Idempotency-Key"?: string | null;
-            };
-            path?: never;
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["TaskBulkRequest"];
-            };
-        };
-        responses: {
-            /** @description The bulk change finished within one second, and `state` gives the outcome */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BulkChange"];
-                };
-            };
-            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
-            202: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BulkChange"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    trigger_tasks: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: {
-                /** @description Makes retries safe: requests with the same key return the same bulk change */
-                "Idempotency-Key"?: string | null;
-            };
-            path?: never;
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["TaskBulkRequest"];
-            };
-        };
-        responses: {
-            /** @description The bulk change finished within one second, and `state` gives the outcome */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BulkChange"];
-                };
-            };
-            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
-            202: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BulkChange"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    list_bulk_changes: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description `next` from the previous page */
-                cursor?: string;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description A page of bulk changes */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BulkChanges"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    get_bulk_change: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Bulk change ID
-                 * @example 1-5f0c2a9be41d7736
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The bulk change */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BulkChange"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    stop_bulk_change: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Bulk change ID
-                 * @example 1-5f0c2a9be41d7736
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The bulk change */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BulkChange"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    get_task_history: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Page size. Default: 100 */
-                limit?: number;
-                /** @description `next` from the previous page; use the same filter */
-                cursor?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Task ID, or `key:` followed by the task's key
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The task's finished occurrences */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["TaskHistory"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    get_task_next_times: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Number of due times to return. Default: 10 */
-                limit?: number;
-                /** @description For a task with a timetable: return times strictly after this one. Default: now */
-                from?: components["schemas"]["Timestamp"];
-                /**
-                 * @description For a task with a timetable: additional time zone in which to format the times
-                 * @example Europe/Berlin
-                 */
-                viewer_zone?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Task ID, or `key:` followed by the task's key
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The next due times */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["NextTimes"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
     trigger_task: {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -7075,7 +6753,7 @@ export interface operations {
             };
             path: {
                 /**
-                 * @description Task ID, or `key:` followed by the task's key
+                 * @description Task ID, or `key:` followed by the task's key.
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -7106,186 +6784,47 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    backfill_task: {
+    list_dead_letters: {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
+                 * @description Matches dead letters of this client, given by name or by a number such as `#17`. Selecting
+                 *     another client's dead letters requires a role that covers the whole namespace.
                  */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Task ID, or `key:` followed by the task's key
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["BackfillRange"];
-            };
-        };
-        responses: {
-            /** @description The number of occurrences that are now due */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BackfillResult"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    pause_task: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Reason for the pause, returned as `pause_note` until the task is resumed */
-                note?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Task ID, or `key:` followed by the task's key
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The task is paused */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["PauseResult"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    resume_task: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Task ID, or `key:` followed by the task's key
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The task was resumed */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["PauseResult"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    list_schedules: {
-        parameters: {
-            query?: {
-                state?: components["schemas"]["TaskState"];
-                /**
-                 * @description `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
-                 *     Ignored if `state` is set
-                 */
-                finished?: boolean;
-                /** @description Filter by exact name */
-                name?: string;
-                /** @description Filter by the start of the name */
-                name_prefix?: string;
-                /** @description Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels */
-                label?: string[];
-                /** @description Filter by application key */
-                key?: string;
-                /** @description Filter by client name, or by client number such as `#17` */
                 client?: string;
-                /** @description Filter by a substring of the name */
-                name_part?: string;
-                /** @description `true` selects recurring tasks, `false` one-time tasks */
-                recurring?: boolean;
-                due_after?: components["schemas"]["Timestamp"];
-                due_before?: components["schemas"]["Timestamp"];
-                /** @description Filter by callback URL prefix; passwords in the URL are ignored */
-                callback?: string;
+                /** @description Matches dead letters created at or after this time. */
+                failed_after?: components["schemas"]["Timestamp"];
+                /** @description Matches dead letters created before this time. */
+                failed_before?: components["schemas"]["Timestamp"];
+                /** @description Matches dead letters of this task. */
+                task?: string;
+                /** @description Filter by the failure class of the last attempt, such as `refused` or `timeout`. */
+                class?: string;
+                /** @description Matches dead letters whose task name starts with this text. */
+                name_prefix?: string;
                 /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
+                 * @description Matches dead letters with exactly this callback URL, as returned in
+                 *     `DeadLetterGroup.callback`.
                  */
-                namespace?: string;
-                /** @description Page size. Default: 100 */
+                callback?: string;
+                /** @description Matches dead letters whose task has exactly this name. */
+                name?: string;
+                /**
+                 * @description Matches dead letters with this error text, ignoring the IDs and numbers in it, as
+                 *     `DeadLetterGroup` does.
+                 */
+                error?: string;
+                /** @description Maximum number of dead letters per page or request. */
                 limit?: number;
-                /** @description `next` or `previous` from another page; use the same filter */
+                /** @description `next` from the previous response; use the same filter. */
                 cursor?: string;
                 /**
-                 * @description Without `cursor`, start the page at this due time. Not supported when results are sorted by
-                 *     name
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
                  */
-                at?: components["schemas"]["Timestamp"];
+                namespace?: string;
             };
             header?: never;
             path?: never;
@@ -7293,13 +6832,13 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description A page of schedules */
+            /** @description A page of dead letters */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Schedules"];
+                    "application/json": components["schemas"]["DeadLetters"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -7319,8 +6858,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -7362,8 +6902,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -7422,8 +6963,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -7457,96 +6999,13 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    pause_schedule: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Reason for the pause, returned as `pause_note` until the task is resumed */
-                note?: string;
-            };
-            header?: never;
-            path: {
-                /** @example nightly */
-                name: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The schedule is paused */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["PauseResult"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    resume_schedule: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /** @example nightly */
-                name: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The schedule was resumed */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["PauseResult"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
     trigger_schedule: {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -7585,519 +7044,13 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    get_schedule_history: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Page size. Default: 100 */
-                limit?: number;
-                /** @description `next` from the previous page; use the same filter */
-                cursor?: string;
-            };
-            header?: never;
-            path: {
-                /** @example nightly */
-                name: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The outcomes of past occurrences of the task that currently has this name */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["TaskHistory"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    get_schedule_next_times: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Number of due times to return. Default: 10 */
-                limit?: number;
-                /** @description For a task with a timetable: return times strictly after this one. Default: now */
-                from?: components["schemas"]["Timestamp"];
-                /**
-                 * @description For a task with a timetable: additional time zone in which to format the times
-                 * @example Europe/Berlin
-                 */
-                viewer_zone?: string;
-            };
-            header?: never;
-            path: {
-                /** @example nightly */
-                name: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The next due times */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["NextTimes"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    backfill_schedule: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /** @example nightly */
-                name: string;
-            };
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["BackfillRange"];
-            };
-        };
-        responses: {
-            /** @description The number of occurrences that are now due */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BackfillResult"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    preview_schedule: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["PreviewRequest"];
-            };
-        };
-        responses: {
-            /** @description The next due times */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["NextTimes"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    get_zones: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The version of the time zone database, and the zone names */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["Zones"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    update_zones: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["ZoneUpdate"];
-            };
-        };
-        responses: {
-            /** @description The changes made by the update */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["ZonesUpdated"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    list_zone_changes: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Page size. Default: 100 */
-                limit?: number;
-                /** @description `next` from the previous page; use the same filter */
-                cursor?: string;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description A page of changed due times */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["ZoneChanges"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    list_date_lists: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description `next` from the previous page */
-                cursor?: string;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description A page of date lists, sorted by name */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["DateLists"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    get_date_list: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /** @example holidays */
-                name: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The date list */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["DateList"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    put_date_list: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /** @example holidays */
-                name: string;
-            };
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["NewDateList"];
-            };
-        };
-        responses: {
-            /** @description The stored date list */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["DateList"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    delete_date_list: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /** @example holidays */
-                name: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The date list was deleted */
-            204: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content?: never;
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    list_destinations: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description All destinations in the namespace */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["Destinations"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
     get_destination: {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -8105,7 +7058,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Name of the destination
+                 * @description Name of the destination.
                  * @example crm
                  */
                 name: string;
@@ -8140,8 +7093,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -8149,7 +7103,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Name of the destination
+                 * @description Name of the destination.
                  * @example crm
                  */
                 name: string;
@@ -8197,8 +7151,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -8206,7 +7161,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Name of the destination
+                 * @description Name of the destination.
                  * @example crm
                  */
                 name: string;
@@ -8235,358 +7190,47 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    pause_destination: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Name of the destination
-                 * @example crm
-                 */
-                name: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The paused destination */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["Destination"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    resume_destination: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Name of the destination
-                 * @example crm
-                 */
-                name: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The resumed destination */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["Destination"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    list_dead_letters: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Filter by client name, or by client number such as `#17` */
-                client?: string;
-                /** @description Filter by task ID */
-                task?: string;
-                failed_after?: components["schemas"]["Timestamp"];
-                failed_before?: components["schemas"]["Timestamp"];
-                /** @description Filter by the failure class of the last attempt, such as `refused` or `timeout` */
-                class?: string;
-                /** @description Filter by exact task name */
-                name?: string;
-                /** @description Filter by the start of the task name */
-                name_prefix?: string;
-                /** @description Filter by exact callback URL, as reported in a dead letter group */
-                callback?: string;
-                /** @description Filter by the `error` of a dead letter group. Numbers and IDs in it match any others */
-                error?: string;
-                /** @description Maximum number of dead letters per page or request */
-                limit?: number;
-                /** @description `next` from the previous page; use the same filter */
-                cursor?: string;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description A page of dead letters */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["DeadLetters"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    get_dead_letter: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Dead letter ID
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d@1896076815000
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The dead letter */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["DeadLetter"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    delete_dead_letter: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Dead letter ID
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d@1896076815000
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The dead letter was deleted */
-            204: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content?: never;
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    replay_dead_letters: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["DeadLetterReplay"];
-            };
-        };
-        responses: {
-            /** @description The replayed dead letters */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["ReplayResult"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    purge_dead_letters: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["DeadLetterSelection"];
-            };
-        };
-        responses: {
-            /** @description The number of deleted dead letters */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["DeadLettersPurged"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
     list_jobs: {
         parameters: {
             query?: {
-                state?: components["schemas"]["JobState"];
-                /**
-                 * @description `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
-                 *     Ignored if `state` is set
-                 */
-                finished?: boolean;
-                /** @description Filter by exact name */
-                name?: string;
-                /** @description Filter by the start of the name */
-                name_prefix?: string;
-                /** @description Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels */
-                label?: string[];
-                /** @description Filter by application key */
-                key?: string;
-                /** @description Filter by client name, or by client number such as `#17` */
-                client?: string;
                 queue?: string;
-                /** @description Filter by the worker of the last attempt */
+                state?: components["schemas"]["JobState"];
+                /** @description Matches jobs of this client, given by name or by a number such as `#17`. */
+                client?: string;
+                /** @description Matches jobs with exactly this name. */
+                name?: string;
+                /**
+                 * @description Matches jobs that have all of these labels. Each is `key=value` for an exact match, or
+                 *     `key=prefix*` for a prefix match.
+                 */
+                label?: string[];
+                /** @description Matches the worker of the job's latest attempt. */
                 worker_id?: string;
+                /** @description Looked up directly, so the cost does not depend on the number of jobs. */
                 idempotency_key?: string;
                 correlation_id?: string;
-                /** @description Filter by the ID of the task that submitted the job */
+                /** @description Matches jobs submitted by this task. */
                 task?: string;
+                /** @description Matches jobs whose name starts with this text. */
+                name_prefix?: string;
+                /** @description Matches jobs with this key. Uses an index. */
+                key?: string;
+                /**
+                 * @description True matches only jobs that have succeeded, failed or been cancelled, and false only the
+                 *     others. Ignored if `state` is set.
+                 */
+                finished?: boolean;
+                /** @description Page size. Default: 100. */
+                limit?: number;
+                /** @description `next` from the previous page; use the same filter. */
+                cursor?: string;
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description Page size. Default: 100 */
-                limit?: number;
-                /** @description `next` from the previous page; use the same filter */
-                cursor?: string;
             };
             header?: never;
             path?: never;
@@ -8620,14 +7264,15 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
             };
             header?: {
-                /** @description Makes retries safe: requests with the same key return the same job */
+                /** @description Makes retries safe: requests with the same key return the result of the first one */
                 "Idempotency-Key"?: string | null;
                 /** @description Default `correlation_id`, used if the job has none */
                 "X-Correlation-Id"?: string | null;
@@ -8683,8 +7328,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -8730,21 +7376,22 @@ export interface operations {
     get_job: {
         parameters: {
             query?: {
+                /** @description If `id` is a key: the job's queue. Default: `default`. */
+                queue?: string;
+                /** @description How long to wait for the job or run to end, up to 50s. Default: 0. */
+                wait?: components["schemas"]["Duration"];
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description If `id` is a key: the job's queue. Default: `default` */
-                queue?: string;
-                /** @description How long to wait for the job to end, up to 50s. Default: 0 */
-                wait?: components["schemas"]["Duration"];
             };
             header?: never;
             path: {
                 /**
-                 * @description Job ID, or `key:` followed by the job's key
+                 * @description Job ID, or `key:` followed by the job's key.
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -8778,19 +7425,20 @@ export interface operations {
     update_job: {
         parameters: {
             query?: {
+                /** @description If `id` is a key: the job's queue. Default: `default`. */
+                queue?: string;
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description If `id` is a key: the job's queue. Default: `default` */
-                queue?: string;
             };
             header?: never;
             path: {
                 /**
-                 * @description Job ID, or `key:` followed by the job's key
+                 * @description Job ID, or `key:` followed by the job's key.
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -8828,21 +7476,22 @@ export interface operations {
     get_job_result: {
         parameters: {
             query?: {
+                /** @description If `id` is a key: the job's queue. Default: `default`. */
+                queue?: string;
+                /** @description How long to wait for the job or run to end, up to 50s. Default: 0. */
+                wait?: components["schemas"]["Duration"];
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description If `id` is a key: the job's queue. Default: `default` */
-                queue?: string;
-                /** @description How long to wait for the job to end, up to 50s. Default: 0 */
-                wait?: components["schemas"]["Duration"];
             };
             header?: never;
             path: {
                 /**
-                 * @description Job ID, or `key:` followed by the job's key
+                 * @description Job ID, or `key:` followed by the job's key.
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -8885,20 +7534,21 @@ export interface operations {
     list_job_attempts: {
         parameters: {
             query?: {
+                /** @description If `id` is a key: the job's queue. Default: `default`. */
+                queue?: string;
+                state?: components["schemas"]["JobAttemptState"];
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description If `id` is a key: the job's queue. Default: `default` */
-                queue?: string;
-                state?: components["schemas"]["JobAttemptState"];
             };
             header?: never;
             path: {
                 /**
-                 * @description Job ID, or `key:` followed by the job's key
+                 * @description Job ID, or `key:` followed by the job's key.
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -8929,225 +7579,29 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    cancel_job: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description If `id` is a key: the job's queue. Default: `default` */
-                queue?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Job ID, or `key:` followed by the job's key
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The job was cancelled or is being stopped */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["JobCancelled"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    retry_job: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description If `id` is a key: the job's queue. Default: `default` */
-                queue?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Job ID, or `key:` followed by the job's key
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The job is due immediately */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["JobRetried"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    cancel_jobs: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: {
-                /** @description Makes retries safe: requests with the same key return the same bulk change */
-                "Idempotency-Key"?: string | null;
-            };
-            path?: never;
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["JobBulkRequest"];
-            };
-        };
-        responses: {
-            /** @description The bulk change finished within one second, and `state` gives the outcome */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BulkChange"];
-                };
-            };
-            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
-            202: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BulkChange"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    retry_jobs: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: {
-                /** @description Makes retries safe: requests with the same key return the same bulk change */
-                "Idempotency-Key"?: string | null;
-            };
-            path?: never;
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["JobBulkRequest"];
-            };
-        };
-        responses: {
-            /** @description The bulk change finished within one second, and `state` gives the outcome */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BulkChange"];
-                };
-            };
-            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
-            202: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["BulkChange"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
     read_job_log: {
         parameters: {
             query?: {
+                /** @description If `id` is a key: the job's queue. Default: `default`. */
+                queue?: string;
+                /** @description The attempt's `claim`. Default: the latest attempt. */
+                claim?: number;
+                /** @description Byte offset at which to start reading. */
+                offset?: number;
+                /** @description Maximum number of bytes to return. Default and upper limit: 256 KiB. */
+                limit_bytes?: number;
+                /**
+                 * @description How long to wait if the attempt has not started or there is no data at `offset` yet, up to
+                 *     50 seconds. Default: 0.
+                 */
+                wait?: components["schemas"]["Duration"];
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description If `id` is a key: the job's queue. Default: `default` */
-                queue?: string;
-                /** @description The attempt's `claim`. Default: the latest attempt */
-                claim?: number;
-                /** @description Byte offset to start reading at */
-                offset?: number;
-                /** @description Maximum number of bytes to read. Default and upper limit: 256 KiB */
-                limit_bytes?: number;
-                /** @description How long to wait for data at `offset`, up to 50s. Default: 0 */
-                wait?: components["schemas"]["Duration"];
             };
             header?: {
                 /** @description For streams: resume after the event with this ID */
@@ -9155,7 +7609,7 @@ export interface operations {
             };
             path: {
                 /**
-                 * @description Job ID, or `key:` followed by the job's key
+                 * @description Job ID, or `key:` followed by the job's key.
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -9191,8 +7645,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -9200,7 +7655,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Job ID
+                 * @description Job ID.
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -9233,318 +7688,13 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    list_queues: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description All queues in the namespace */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["Queues"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    get_queue: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Name of the queue
-                 * @example mail
-                 */
-                name: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The queue */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["Queue"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    put_queue: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Name of the queue
-                 * @example mail
-                 */
-                name: string;
-            };
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["QueueSettings"];
-            };
-        };
-        responses: {
-            /** @description The queue. The settings are in effect on all its partitions */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["Queue"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    delete_queue: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Name of the queue
-                 * @example mail
-                 */
-                name: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The queue was deleted */
-            204: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content?: never;
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    pause_queue: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Name of the queue
-                 * @example mail
-                 */
-                name: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The paused queue */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["Queue"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    resume_queue: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Name of the queue
-                 * @example mail
-                 */
-                name: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The resumed queue */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["Queue"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    purge_queue: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Also delete finished jobs and cancel running jobs */
-                everything?: boolean;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Name of the queue
-                 * @example mail
-                 */
-                name: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The number of removed jobs */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["QueuePurged"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
     poll_queue: {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -9552,7 +7702,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Name of the queue
+                 * @description Name of the queue.
                  * @example mail
                  */
                 name: string;
@@ -9587,108 +7737,13 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    poll_queues: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Worker ID, chosen by the worker
-                 * @example worker-1
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["WorkerPoll"];
-            };
-        };
-        responses: {
-            /** @description Leases on the claimed jobs. The list may be empty */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["Leases"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    heartbeat_job: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Job ID
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["LeaseHeartbeat"];
-            };
-        };
-        responses: {
-            /** @description The extended lease, as replicated */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["LeaseExtended"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
     complete_job: {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -9696,7 +7751,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Job ID
+                 * @description Job ID.
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -9735,8 +7790,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -9744,7 +7800,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Job ID
+                 * @description Job ID.
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -9789,8 +7845,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -9798,7 +7855,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Job ID
+                 * @description Job ID.
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -9843,8 +7900,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -9852,7 +7910,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Worker ID, chosen by the worker
+                 * @description Worker ID, chosen by the worker.
                  * @example worker-1
                  */
                 id: string;
@@ -9887,369 +7945,18 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    list_workers: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Page size. Default: 100 */
-                limit?: number;
-                /** @description `next` from the previous page; use the same filter */
-                cursor?: string;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description A page of workers */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["Workers"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    get_worker: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Worker ID, chosen by the worker
-                 * @example worker-1
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The worker */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["Worker"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    register_worker: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Worker ID, chosen by the worker
-                 * @example worker-1
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["WorkerProfile"];
-            };
-        };
-        responses: {
-            /** @description The worker is registered */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["WorkerInstructions"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    heartbeat_worker: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Worker ID, chosen by the worker
-                 * @example worker-1
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["WorkerLoad"];
-            };
-        };
-        responses: {
-            /** @description Whether the worker should continue, drain or terminate */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["WorkerInstructions"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    drain_worker: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Also make the worker exit once it is drained */
-                terminate?: boolean;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Worker ID, chosen by the worker
-                 * @example worker-1
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The worker finishes its current jobs and receives no new ones */
-            204: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content?: never;
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    resume_worker: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Worker ID, chosen by the worker
-                 * @example worker-1
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The worker receives jobs again */
-            204: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content?: never;
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    leave_worker: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Worker ID, chosen by the worker
-                 * @example worker-1
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The worker was deregistered */
-            204: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content?: never;
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    list_workflows: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Page size. Default: 100 */
-                limit?: number;
-                /** @description `next` from the previous page; use the same filter */
-                cursor?: string;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description A page of workflows */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["Workflows"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
     get_workflow: {
         parameters: {
             query?: {
+                /** @description Workflow version. Omit it or pass 0 for the latest. */
+                version?: number;
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description Workflow version. Omit it or pass 0 for the latest */
-                version?: number;
             };
             header?: never;
             path: {
@@ -10285,14 +7992,15 @@ export interface operations {
     put_workflow: {
         parameters: {
             query?: {
+                /** @description Validate the definition and return its graph without storing it. */
+                validate_only?: boolean;
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description Validate the definition and return its graph without storing it */
-                validate_only?: boolean;
             };
             header?: {
                 /** @description Secret for signing the callbacks that set `signed`. Never returned by the API */
@@ -10346,8 +8054,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -10385,14 +8094,15 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
             };
             header?: {
-                /** @description Makes retries safe: requests with the same key return the same runs */
+                /** @description Makes retries safe: requests with the same key return the result of the first one */
                 "Idempotency-Key"?: string | null;
                 /**
                  * @description W3C Trace Context of the caller's span. The tasks, jobs or runs that the request creates
@@ -10440,35 +8150,43 @@ export interface operations {
     list_runs: {
         parameters: {
             query?: {
+                /** @description Matches runs of the workflow with this name. */
+                workflow?: string;
                 state?: components["schemas"]["RunState"];
+                /** @description Matches runs with exactly this name. */
+                name?: string;
+                /** @description Matches runs whose name starts with this text. */
+                name_prefix?: string;
                 /**
-                 * @description `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
-                 *     Ignored if `state` is set
+                 * @description Matches runs that have all of these labels. Each is `key=value` for an exact match, or
+                 *     `key=prefix*` for a prefix match.
+                 */
+                label?: string[];
+                /** @description Matches runs with this key. */
+                key?: string;
+                /**
+                 * @description True matches only runs that have succeeded, failed or been cancelled, and false only the
+                 *     others. Ignored if `state` is set.
                  */
                 finished?: boolean;
-                /** @description Filter by exact name */
-                name?: string;
-                /** @description Filter by the start of the name */
-                name_prefix?: string;
-                /** @description Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels */
-                label?: string[];
-                /** @description Filter by application key */
-                key?: string;
-                /** @description Filter by client name, or by client number such as `#17` */
+                /**
+                 * @description Matches runs of this client, given by name or by a number such as `#17`. Default: all runs
+                 *     that the caller may see.
+                 */
                 client?: string;
-                workflow?: string;
-                /** @description If `true`, select only runs with an approval step that is waiting for a decision */
+                /** @description Matches only runs with an approval step that is waiting for a decision. */
                 awaiting_approval?: boolean;
+                /** @description Page size. Default: 100. */
+                limit?: number;
+                /** @description `next` from the previous page; use the same filter. */
+                cursor?: string;
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description Page size. Default: 100 */
-                limit?: number;
-                /** @description `next` from the previous page; use the same filter */
-                cursor?: string;
             };
             header?: never;
             path?: never;
@@ -10502,14 +8220,15 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
             };
             header?: {
-                /** @description Makes retries safe: requests with the same key return the same run */
+                /** @description Makes retries safe: requests with the same key return the result of the first one */
                 "Idempotency-Key"?: string | null;
                 /**
                  * @description W3C Trace Context of the caller's span. The tasks, jobs or runs that the request creates
@@ -10562,21 +8281,22 @@ export interface operations {
     get_run: {
         parameters: {
             query?: {
+                /** @description Required if `id` is a key: the run's workflow. */
+                workflow?: string;
+                /** @description How long to wait for the job or run to end, up to 50s. Default: 0. */
+                wait?: components["schemas"]["Duration"];
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description Required if `id` is a key: the run's workflow */
-                workflow?: string;
-                /** @description How long to wait for the run to end, up to 50s. Default: 0 */
-                wait?: components["schemas"]["Duration"];
             };
             header?: never;
             path: {
                 /**
-                 * @description Run ID, or `key:` followed by the run's key
+                 * @description Run ID, or `key:` followed by the run's key.
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -10610,19 +8330,20 @@ export interface operations {
     update_run: {
         parameters: {
             query?: {
+                /** @description Required if `id` is a key: the run's workflow. */
+                workflow?: string;
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description Required if `id` is a key: the run's workflow */
-                workflow?: string;
             };
             header?: never;
             path: {
                 /**
-                 * @description Run ID, or `key:` followed by the run's key
+                 * @description Run ID, or `key:` followed by the run's key.
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -10657,96 +8378,49 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    list_run_steps: {
+    list_events: {
         parameters: {
             query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Required if `id` is a key: the run's workflow */
-                workflow?: string;
-                /** @description Filter by step ID */
-                step?: string;
-                state?: components["schemas"]["StepState"];
-                /** @description Include each step's output */
-                outputs?: boolean;
-                /** @description Page size. Default: 100 */
-                limit?: number;
-                /** @description `next` from the previous page; use the same filter */
+                /** @description `next` from the previous page, or an event `id`. */
                 cursor?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Run ID, or `key:` followed by the run's key
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description A page of steps */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["Steps"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    get_run_history: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Required if `id` is a key: the run's workflow */
-                workflow?: string;
-                /** @description Page size. Default: 100 */
+                /** @description Page size, at most 1,000. Default: 100. */
                 limit?: number;
-                /** @description `next` from the previous page */
-                cursor?: string;
-            };
-            header?: never;
-            path: {
+                /** @description Filter by event type; repeatable. */
+                event?: components["schemas"]["EventKind"][];
+                /** @description Matches events of this client, given by name or by a number such as `#17`. */
+                client?: string;
+                /** @description Matches events of this task. `@` followed by a name refers to a schedule. */
+                task?: string;
                 /**
-                 * @description Run ID, or `key:` followed by the run's key
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 * @description Matches events of tasks that have all of these labels. Each is `key=value` for an exact
+                 *     match, or `key=prefix*` for a prefix match.
                  */
-                id: string;
+                label?: string[];
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
             };
+            header?: {
+                /** @description For streams: resume after the event with this ID */
+                "Last-Event-ID"?: string | null;
+            };
+            path?: never;
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description A page of history entries */
+            /** @description A page of events, or an event stream */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["RunHistory"];
+                    "application/json": components["schemas"]["Events"];
+                    "text/event-stream": string;
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -10762,41 +8436,46 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    cancel_run: {
+    cancel_tasks: {
         parameters: {
             query?: {
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description Required if `id` is a key: the run's workflow */
-                workflow?: string;
             };
-            header?: never;
-            path: {
-                /**
-                 * @description Run ID, or `key:` followed by the run's key
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
+            header?: {
+                /** @description Makes retries safe: requests with the same key return the result of the first one */
+                "Idempotency-Key"?: string | null;
             };
+            path?: never;
             cookie?: never;
         };
-        requestBody?: {
+        requestBody: {
             content: {
-                "application/json": components["schemas"]["RunCancellation"];
+                "application/json": components["schemas"]["TaskBulkRequest"];
             };
         };
         responses: {
-            /** @description The run or step was cancelled */
+            /** @description The bulk change finished within one second, and `state` gives the outcome */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["RunCancelled"];
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -10812,133 +8491,321 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    pause_run: {
+    retry_tasks: {
         parameters: {
             query?: {
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description Required if `id` is a key: the run's workflow */
-                workflow?: string;
             };
-            header?: never;
-            path: {
-                /**
-                 * @description Run ID, or `key:` followed by the run's key
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
+            header?: {
+                /** @description Makes retries safe: requests with the same key return the result of the first one */
+                "Idempotency-Key"?: string | null;
             };
+            path?: never;
             cookie?: never;
         };
-        requestBody?: never;
-        responses: {
-            /** @description The paused run */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["Run"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    resume_run: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Required if `id` is a key: the run's workflow */
-                workflow?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Run ID, or `key:` followed by the run's key
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The resumed run */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["Run"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    retry_run: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Required if `id` is a key: the run's workflow */
-                workflow?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Run ID, or `key:` followed by the run's key
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: {
+        requestBody: {
             content: {
-                "application/json": components["schemas"]["RunRetry"];
+                "application/json": components["schemas"]["TaskBulkRequest"];
             };
         };
         responses: {
-            /** @description The run was restarted */
+            /** @description The bulk change finished within one second, and `state` gives the outcome */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["RunRetried"];
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    pause_tasks: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: {
+                /** @description Makes retries safe: requests with the same key return the result of the first one */
+                "Idempotency-Key"?: string | null;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["TaskBulkRequest"];
+            };
+        };
+        responses: {
+            /** @description The bulk change finished within one second, and `state` gives the outcome */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    resume_tasks: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: {
+                /** @description Makes retries safe: requests with the same key return the result of the first one */
+                "Idempotency-Key"?: string | null;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["TaskBulkRequest"];
+            };
+        };
+        responses: {
+            /** @description The bulk change finished within one second, and `state` gives the outcome */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    trigger_tasks: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: {
+                /** @description Makes retries safe: requests with the same key return the result of the first one */
+                "Idempotency-Key"?: string | null;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["TaskBulkRequest"];
+            };
+        };
+        responses: {
+            /** @description The bulk change finished within one second, and `state` gives the outcome */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    cancel_jobs: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: {
+                /** @description Makes retries safe: requests with the same key return the result of the first one */
+                "Idempotency-Key"?: string | null;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["JobBulkRequest"];
+            };
+        };
+        responses: {
+            /** @description The bulk change finished within one second, and `state` gives the outcome */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    retry_jobs: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: {
+                /** @description Makes retries safe: requests with the same key return the result of the first one */
+                "Idempotency-Key"?: string | null;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["JobBulkRequest"];
+            };
+        };
+        responses: {
+            /** @description The bulk change finished within one second, and `state` gives the outcome */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -10958,14 +8825,15 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
             };
             header?: {
-                /** @description Makes retries safe: requests with the same key return the same bulk change */
+                /** @description Makes retries safe: requests with the same key return the result of the first one */
                 "Idempotency-Key"?: string | null;
             };
             path?: never;
@@ -11012,14 +8880,15 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
             };
             header?: {
-                /** @description Makes retries safe: requests with the same key return the same bulk change */
+                /** @description Makes retries safe: requests with the same key return the result of the first one */
                 "Idempotency-Key"?: string | null;
             };
             path?: never;
@@ -11062,40 +8931,864 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    signal_run: {
+    get_cluster: {
         parameters: {
             query?: {
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description Required if `id` is a key: the run's workflow */
-                workflow?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The cluster, as seen by the responding node */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Cluster"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    list_alarms: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The alarms, as seen by the responding node */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Alarms"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    count_tasks: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Matches tasks of this client, given by name or by a number such as `#17`. Default: all tasks
+                 *     that the caller may see.
+                 */
+                client?: string;
+                /** @description Matches tasks due at or after this time. */
+                due_after?: components["schemas"]["Timestamp"];
+                /** @description Matches tasks due before this time. */
+                due_before?: components["schemas"]["Timestamp"];
+                /** @description True matches only recurring tasks, and false only one-time tasks. */
+                recurring?: boolean;
+                state?: components["schemas"]["TaskState"];
+                /** @description Matches tasks whose name starts with this text. */
+                name_prefix?: string;
+                /**
+                 * @description Matches tasks that have all of these labels. Each is `key=value` for an exact match, or
+                 *     `key=prefix*` for a prefix match.
+                 */
+                label?: string[];
+                /** @description Matches tasks whose name contains this text. */
+                name_part?: string;
+                /** @description Matches tasks whose callback URL, with any credentials removed, starts with this text. */
+                callback?: string;
+                /** @description Matches tasks with exactly this name. */
+                name?: string;
+                /** @description Matches tasks with this key. */
+                key?: string;
+                /**
+                 * @description True matches only finished tasks, and false only unfinished ones. If absent, both match, but
+                 *     a list of schedules omits those that have ended. Ignored if `state` is set.
+                 */
+                finished?: boolean;
+                /**
+                 * @description Bucket width for a histogram of due times, up to 366 days; requires `buckets`. The first
+                 *     bucket starts at `due_after`, which then defaults to now.
+                 */
+                bucket?: components["schemas"]["Duration"];
+                /**
+                 * @description Number of histogram buckets; requires `bucket`. Tasks due after the last bucket are not
+                 *     counted.
+                 */
+                buckets?: number;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The number of matching tasks */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TaskCount"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    cancel_task: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
             };
             header?: never;
             path: {
                 /**
-                 * @description Run ID, or `key:` followed by the run's key
+                 * @description Task ID, or `key:` followed by the task's key.
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
-                /**
-                 * @description Signal name, as specified by the waiting step
-                 * @example collected
-                 */
-                signal: string;
             };
             cookie?: never;
         };
-        requestBody?: {
+        requestBody?: never;
+        responses: {
+            /** @description The task is cancelled */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TaskCancelled"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    retry_task: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Task ID, or `key:` followed by the task's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The task is due immediately */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TaskRetried"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    pause_task: {
+        parameters: {
+            query?: {
+                /** @description Reason for the pause, returned as `pause_note` until the task is resumed. */
+                note?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Task ID, or `key:` followed by the task's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The task is paused */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["PauseResult"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    resume_task: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Task ID, or `key:` followed by the task's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The task was resumed */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["PauseResult"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    backfill_task: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Task ID, or `key:` followed by the task's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
             content: {
-                "application/json": components["schemas"]["RunSignal"];
+                "application/json": components["schemas"]["BackfillRange"];
             };
         };
         responses: {
-            /** @description The run received the signal */
+            /** @description The number of occurrences that are now due */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BackfillResult"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    list_task_attempts: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Task ID, or `key:` followed by the task's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The task's latest attempts */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TaskAttempts"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    get_task_history: {
+        parameters: {
+            query?: {
+                /** @description Page size. Default: 100. */
+                limit?: number;
+                /** @description `next` from the previous page. */
+                cursor?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Task ID, or `key:` followed by the task's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The task's finished occurrences */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TaskHistory"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    get_task_next_times: {
+        parameters: {
+            query?: {
+                /** @description Number of due times to return. Default: 10. */
+                limit?: number;
+                /** @description For a task with a timetable: return times strictly after this one. Default: now. */
+                from?: components["schemas"]["Timestamp"];
+                /**
+                 * @description For a task with a timetable: additional time zone in which to format the times.
+                 * @example Europe/Berlin
+                 */
+                viewer_zone?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Task ID, or `key:` followed by the task's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The next due times */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["NextTimes"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    list_labels: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Covers only the tasks of this client, given by name or by a number such as `#17`. Default:
+                 *     all tasks that the caller may see.
+                 */
+                client?: string;
+                /** @description Matches labels that start with this text, such as `team=`. */
+                prefix?: string;
+                /** @description Page size. Default: 100. */
+                limit?: number;
+                /** @description `next` from the previous page; use the same filter. */
+                cursor?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of labels, in lexicographic order */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["LabelCounts"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    list_bulk_changes: {
+        parameters: {
+            query?: {
+                /** @description `next` from the previous page. */
+                cursor?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of bulk changes */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChanges"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    get_bulk_change: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Bulk change ID.
+                 * @example 1-5f0c2a9be41d7736
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The bulk change */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    stop_bulk_change: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Bulk change ID.
+                 * @example 1-5f0c2a9be41d7736
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The bulk change */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    group_dead_letters: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Matches dead letters of this client, given by name or by a number such as `#17`. Selecting
+                 *     another client's dead letters requires a role that covers the whole namespace.
+                 */
+                client?: string;
+                /** @description Matches dead letters created at or after this time. */
+                failed_after?: components["schemas"]["Timestamp"];
+                /** @description Matches dead letters created before this time. */
+                failed_before?: components["schemas"]["Timestamp"];
+                /** @description Matches dead letters of this task. */
+                task?: string;
+                /** @description Filter by the failure class of the last attempt, such as `refused` or `timeout`. */
+                class?: string;
+                /** @description Matches dead letters whose task name starts with this text. */
+                name_prefix?: string;
+                /**
+                 * @description Matches dead letters with exactly this callback URL, as returned in
+                 *     `DeadLetterGroup.callback`.
+                 */
+                callback?: string;
+                /** @description Matches dead letters whose task has exactly this name. */
+                name?: string;
+                /**
+                 * @description Matches dead letters with this error text, ignoring the IDs and numbers in it, as
+                 *     `DeadLetterGroup` does.
+                 */
+                error?: string;
+                /** @description Maximum number of dead letters per page or request. */
+                limit?: number;
+                /** @description `next` from the previous response; use the same filter. */
+                cursor?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The dead letter counts, grouped by error and callback */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["DeadLetterGroups"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    get_dead_letter: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Dead letter ID.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d@1896076815000
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The dead letter */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["DeadLetter"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    delete_dead_letter: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Dead letter ID.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d@1896076815000
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The dead letter was deleted */
             204: {
                 headers: {
                     [name: string]: unknown;
@@ -11115,118 +9808,13 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    approve_step: {
+    replay_dead_letters: {
         parameters: {
             query?: {
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Required if `id` is a key: the run's workflow */
-                workflow?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Run ID, or `key:` followed by the run's key
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
-                /**
-                 * @description Step ID
-                 * @example review
-                 */
-                step: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: {
-            content: {
-                "application/json": components["schemas"]["StepDecision"];
-            };
-        };
-        responses: {
-            /** @description The step has succeeded */
-            204: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content?: never;
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    reject_step: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Required if `id` is a key: the run's workflow */
-                workflow?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Run ID, or `key:` followed by the run's key
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
-                /**
-                 * @description Step ID
-                 * @example review
-                 */
-                step: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: {
-            content: {
-                "application/json": components["schemas"]["StepDecision"];
-            };
-        };
-        responses: {
-            /** @description The step has failed */
-            204: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content?: never;
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    complete_step: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -11237,16 +9825,18 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["StepCompletion"];
+                "application/json": components["schemas"]["DeadLetterReplay"];
             };
         };
         responses: {
-            /** @description The run received the step's result */
-            204: {
+            /** @description The replayed dead letters */
+            200: {
                 headers: {
                     [name: string]: unknown;
                 };
-                content?: never;
+                content: {
+                    "application/json": components["schemas"]["ReplayResult"];
+                };
             };
             307: components["responses"]["TemporaryRedirect"];
             400: components["responses"]["BadRequest"];
@@ -11261,45 +9851,34 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    list_events: {
+    purge_dead_letters: {
         parameters: {
             query?: {
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description Filter by event type; repeatable */
-                event?: components["schemas"]["EventKind"][];
-                /** @description Filter by client name, or by client number such as `#17` */
-                client?: string;
-                /** @description Filter by task ID, or by `@` followed by a schedule name */
-                task?: string;
-                /** @description Filter by task label: `key=value`, or `key=prefix*`. Repeat to require several labels */
-                label?: string[];
-                /** @description Page size. Default: 100 */
-                limit?: number;
-                /** @description `next` from the previous page, or an event `id` */
-                cursor?: string;
             };
-            header?: {
-                /** @description For streams: resume after the event with this ID */
-                "Last-Event-ID"?: string | null;
-            };
+            header?: never;
             path?: never;
             cookie?: never;
         };
-        requestBody?: never;
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["DeadLetterSelection"];
+            };
+        };
         responses: {
-            /** @description A page of events, or an event stream */
+            /** @description The number of deleted dead letters */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Events"];
-                    "text/event-stream": string;
+                    "application/json": components["schemas"]["DeadLettersPurged"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -11319,8 +9898,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -11357,19 +9937,2123 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    list_clients: {
+    list_schedules: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Matches tasks of this client, given by name or by a number such as `#17`. Default: all tasks
+                 *     that the caller may see.
+                 */
+                client?: string;
+                /** @description Matches tasks due at or after this time. */
+                due_after?: components["schemas"]["Timestamp"];
+                /** @description Matches tasks due before this time. */
+                due_before?: components["schemas"]["Timestamp"];
+                /** @description True matches only recurring tasks, and false only one-time tasks. */
+                recurring?: boolean;
+                state?: components["schemas"]["TaskState"];
+                /** @description Matches tasks whose name starts with this text. */
+                name_prefix?: string;
+                /**
+                 * @description Matches tasks that have all of these labels. Each is `key=value` for an exact match, or
+                 *     `key=prefix*` for a prefix match.
+                 */
+                label?: string[];
+                /** @description Matches tasks whose name contains this text. */
+                name_part?: string;
+                /** @description Matches tasks whose callback URL, with any credentials removed, starts with this text. */
+                callback?: string;
+                /** @description Matches tasks with exactly this name. */
+                name?: string;
+                /** @description Matches tasks with this key. */
+                key?: string;
+                /**
+                 * @description True matches only finished tasks, and false only unfinished ones. If absent, both match, but
+                 *     a list of schedules omits those that have ended. Ignored if `state` is set.
+                 */
+                finished?: boolean;
+                /** @description Page size. Default: 100. */
+                limit?: number;
+                /** @description `next` or `previous` from another page; use the same filter. */
+                cursor?: string;
+                /**
+                 * @description Without `cursor`, start the page at this due time. Not supported when results are sorted by
+                 *     name.
+                 */
+                at?: components["schemas"]["Timestamp"];
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of schedules */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Schedules"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    pause_schedule: {
+        parameters: {
+            query?: {
+                /** @description Reason for the pause, returned as `pause_note` until the task is resumed. */
+                note?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /** @example nightly */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The schedule is paused */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["PauseResult"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    resume_schedule: {
         parameters: {
             query?: {
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description Page size. Default: 100 */
+            };
+            header?: never;
+            path: {
+                /** @example nightly */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The schedule was resumed */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["PauseResult"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    backfill_schedule: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /** @example nightly */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["BackfillRange"];
+            };
+        };
+        responses: {
+            /** @description The number of occurrences that are now due */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BackfillResult"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    get_schedule_history: {
+        parameters: {
+            query?: {
+                /** @description Page size. Default: 100. */
                 limit?: number;
-                /** @description `next` from the previous page; use the same filter */
+                /** @description `next` from the previous page. */
                 cursor?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /** @example nightly */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The outcomes of past occurrences of the task that currently has this name */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TaskHistory"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    get_schedule_next_times: {
+        parameters: {
+            query?: {
+                /** @description Number of due times to return. Default: 10. */
+                limit?: number;
+                /** @description For a task with a timetable: return times strictly after this one. Default: now. */
+                from?: components["schemas"]["Timestamp"];
+                /**
+                 * @description For a task with a timetable: additional time zone in which to format the times.
+                 * @example Europe/Berlin
+                 */
+                viewer_zone?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /** @example nightly */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The next due times */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["NextTimes"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    preview_schedule: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["PreviewRequest"];
+            };
+        };
+        responses: {
+            /** @description The next due times */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["NextTimes"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    get_zones: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The version of the time zone database, and the zone names */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Zones"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    update_zones: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ZoneUpdate"];
+            };
+        };
+        responses: {
+            /** @description The changes made by the update */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ZonesUpdated"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    list_date_lists: {
+        parameters: {
+            query?: {
+                /** @description `next` from the previous page. */
+                cursor?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of date lists, sorted by name */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["DateLists"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    get_date_list: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /** @example holidays */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The date list */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["DateList"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    put_date_list: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /** @example holidays */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewDateList"];
+            };
+        };
+        responses: {
+            /** @description The stored date list */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["DateList"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    delete_date_list: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /** @example holidays */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The date list was deleted */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    list_destinations: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description All destinations in the namespace */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Destinations"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    pause_destination: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the destination.
+                 * @example crm
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The paused destination */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Destination"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    resume_destination: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the destination.
+                 * @example crm
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The resumed destination */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Destination"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    cancel_job: {
+        parameters: {
+            query?: {
+                /** @description If `id` is a key: the job's queue. Default: `default`. */
+                queue?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Job ID, or `key:` followed by the job's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The job was cancelled or is being stopped */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["JobCancelled"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    retry_job: {
+        parameters: {
+            query?: {
+                /** @description If `id` is a key: the job's queue. Default: `default`. */
+                queue?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Job ID, or `key:` followed by the job's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The job is due immediately */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["JobRetried"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    list_queues: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description All queues in the namespace */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Queues"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    get_queue: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the queue.
+                 * @example mail
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The queue */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Queue"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    put_queue: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the queue.
+                 * @example mail
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["QueueSettings"];
+            };
+        };
+        responses: {
+            /** @description The queue. The settings are in effect on all its partitions */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Queue"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    delete_queue: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the queue.
+                 * @example mail
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The queue was deleted */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    pause_queue: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the queue.
+                 * @example mail
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The paused queue */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Queue"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    resume_queue: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the queue.
+                 * @example mail
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The resumed queue */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Queue"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    purge_queue: {
+        parameters: {
+            query?: {
+                /** @description Also removes finished jobs and cancels running ones. */
+                everything?: boolean;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the queue.
+                 * @example mail
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The number of removed jobs */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["QueuePurged"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    poll_queues: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Worker ID, chosen by the worker.
+                 * @example worker-1
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["WorkerPoll"];
+            };
+        };
+        responses: {
+            /** @description Leases on the claimed jobs. The list may be empty */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Leases"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    heartbeat_job: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Job ID.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["LeaseHeartbeat"];
+            };
+        };
+        responses: {
+            /** @description The extended lease, as replicated */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["LeaseExtended"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    list_workers: {
+        parameters: {
+            query?: {
+                /** @description Page size. Default: 100. */
+                limit?: number;
+                /** @description `next` from the previous page; use the same filter. */
+                cursor?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of workers */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Workers"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    get_worker: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Worker ID, chosen by the worker.
+                 * @example worker-1
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The worker */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Worker"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    register_worker: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Worker ID, chosen by the worker.
+                 * @example worker-1
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["WorkerProfile"];
+            };
+        };
+        responses: {
+            /** @description The worker is registered */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["WorkerInstructions"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    heartbeat_worker: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Worker ID, chosen by the worker.
+                 * @example worker-1
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["WorkerLoad"];
+            };
+        };
+        responses: {
+            /** @description Whether the worker should continue, drain or terminate */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["WorkerInstructions"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    drain_worker: {
+        parameters: {
+            query?: {
+                /** @description Also asks the worker to exit once it has drained. */
+                terminate?: boolean;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Worker ID, chosen by the worker.
+                 * @example worker-1
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The worker finishes its current jobs and receives no new ones */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    resume_worker: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Worker ID, chosen by the worker.
+                 * @example worker-1
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The worker receives jobs again */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    leave_worker: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Worker ID, chosen by the worker.
+                 * @example worker-1
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The worker was deregistered */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    list_workflows: {
+        parameters: {
+            query?: {
+                /** @description Page size. Default: 100. */
+                limit?: number;
+                /** @description `next` from the previous page; use the same filter. */
+                cursor?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of workflows */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Workflows"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    list_run_steps: {
+        parameters: {
+            query?: {
+                /** @description Required if `id` is a key: the run's workflow. */
+                workflow?: string;
+                /** @description If set, returns only this step. */
+                step?: string;
+                state?: components["schemas"]["StepState"];
+                /** @description Include each step's output. */
+                outputs?: boolean;
+                /** @description Page size. Default: 100. */
+                limit?: number;
+                /** @description `next` from the previous page; use the same filter. */
+                cursor?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Run ID, or `key:` followed by the run's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of steps */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Steps"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    get_run_history: {
+        parameters: {
+            query?: {
+                /** @description Required if `id` is a key: the run's workflow. */
+                workflow?: string;
+                /** @description Page size. Default: 100. */
+                limit?: number;
+                /** @description `next` from the previous page; use the same filter. */
+                cursor?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Run ID, or `key:` followed by the run's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of history entries */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["RunHistory"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    cancel_run: {
+        parameters: {
+            query?: {
+                /** @description Required if `id` is a key: the run's workflow. */
+                workflow?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Run ID, or `key:` followed by the run's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["RunCancellation"];
+            };
+        };
+        responses: {
+            /** @description The run or step was cancelled */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["RunCancelled"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    pause_run: {
+        parameters: {
+            query?: {
+                /** @description Required if `id` is a key: the run's workflow. */
+                workflow?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Run ID, or `key:` followed by the run's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The paused run */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Run"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    resume_run: {
+        parameters: {
+            query?: {
+                /** @description Required if `id` is a key: the run's workflow. */
+                workflow?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Run ID, or `key:` followed by the run's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The resumed run */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Run"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    retry_run: {
+        parameters: {
+            query?: {
+                /** @description Required if `id` is a key: the run's workflow. */
+                workflow?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Run ID, or `key:` followed by the run's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["RunRetry"];
+            };
+        };
+        responses: {
+            /** @description The run was restarted */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["RunRetried"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    signal_run: {
+        parameters: {
+            query?: {
+                /** @description Required if `id` is a key: the run's workflow. */
+                workflow?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Run ID, or `key:` followed by the run's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+                /**
+                 * @description Signal name, as specified by the waiting step.
+                 * @example collected
+                 */
+                signal: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["RunSignal"];
+            };
+        };
+        responses: {
+            /** @description The run received the signal */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    approve_step: {
+        parameters: {
+            query?: {
+                /** @description Required if `id` is a key: the run's workflow. */
+                workflow?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Run ID, or `key:` followed by the run's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+                /**
+                 * @description Step ID.
+                 * @example review
+                 */
+                step: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["StepDecision"];
+            };
+        };
+        responses: {
+            /** @description The step has succeeded */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    reject_step: {
+        parameters: {
+            query?: {
+                /** @description Required if `id` is a key: the run's workflow. */
+                workflow?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Run ID, or `key:` followed by the run's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+                /**
+                 * @description Step ID.
+                 * @example review
+                 */
+                step: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["StepDecision"];
+            };
+        };
+        responses: {
+            /** @description The step has failed */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    complete_step: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["StepCompletion"];
+            };
+        };
+        responses: {
+            /** @description The run received the step's result */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    list_clients: {
+        parameters: {
+            query?: {
+                /** @description Page size. Default: 100. */
+                limit?: number;
+                /** @description `next` from the previous page; use the same filter. */
+                cursor?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
             };
             header?: never;
             path?: never;
@@ -11403,8 +12087,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -11412,7 +12097,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Client name, used to authenticate
+                 * @description Client name, used to authenticate.
                  * @example orders
                  */
                 name: string;
@@ -11448,19 +12133,20 @@ export interface operations {
     delete_client: {
         parameters: {
             query?: {
+                /** @description What to do with the client's tasks. Required if the client has any. */
+                tasks?: "keep" | "cancel";
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description What to do with the client's tasks. Required if the client has any */
-                tasks?: "keep" | "cancel";
             };
             header?: never;
             path: {
                 /**
-                 * @description Client name
+                 * @description Client name, used to authenticate.
                  * @example orders
                  */
                 name: string;
@@ -11491,20 +12177,69 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    list_keys: {
+    put_client_quota: {
         parameters: {
             query?: {
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description Filter by client */
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Client name, used to authenticate.
+                 * @example orders
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["Quota"];
+            };
+        };
+        responses: {
+            /** @description The quota is in effect */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    list_keys: {
+        parameters: {
+            query?: {
+                /** @description Matches the keys of this client. Default: those of all clients that the caller may list. */
                 client?: string;
+                /** @description Page size. Default: 100. */
                 limit?: number;
-                /** @description `next` from the previous page */
+                /** @description `next` from the previous page; use the same filter. */
                 cursor?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
             };
             header?: never;
             path?: never;
@@ -11538,8 +12273,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -11580,8 +12316,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -11589,7 +12326,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Key ID, which is the first part of the key
+                 * @description Key ID, which is the first part of the key.
                  * @example 5f0c2a9be41d7736
                  */
                 id: string;
@@ -11622,8 +12359,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -11660,8 +12398,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -11669,7 +12408,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Namespace name
+                 * @description Namespace name.
                  * @example shop
                  */
                 name: string;
@@ -11702,183 +12441,13 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    list_audit: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /** @description Page size. Default: 100 */
-                limit?: number;
-                /** @description `next` from the previous page; use the same filter */
-                cursor?: string;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description A page of audit log entries */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["AuditEntries"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    list_roles: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The roles and their permissions */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["Roles"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    get_stats: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /**
-                 * @description Client to report instead of the caller. Requires permission to read all tasks in the
-                 *     namespace
-                 */
-                client?: string;
-                /** @description Also report each client in the namespace */
-                each?: boolean;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description Usage and quotas, aggregated over all nodes */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["UsageReport"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    put_client_quota: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Client name
-                 * @example orders
-                 */
-                name: string;
-            };
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["Quota"];
-            };
-        };
-        responses: {
-            /** @description The quota is in effect */
-            204: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content?: never;
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
     put_namespace_quota: {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -11886,7 +12455,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Namespace name
+                 * @description Namespace name.
                  * @example shop
                  */
                 name: string;
@@ -11919,12 +12488,23 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    get_cluster: {
+    get_stats: {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description The client to report instead of the caller. This requires permission to see all tasks in the
+                 *     namespace.
+                 */
+                client?: string;
+                /**
+                 * @description Also returns the usage of each client that has a role or quota in the namespace, up to 1,000
+                 *     clients.
+                 */
+                each?: boolean;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -11935,13 +12515,56 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The cluster, as seen by the responding node */
+            /** @description Usage and quotas, aggregated over all nodes */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Cluster"];
+                    "application/json": components["schemas"]["UsageReport"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    list_audit: {
+        parameters: {
+            query?: {
+                /** @description Page size. Default: 100. */
+                limit?: number;
+                /** @description `next` from the previous page; use the same filter. */
+                cursor?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of audit log entries */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["AuditEntries"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -11961,8 +12584,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -11999,8 +12623,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -12037,8 +12662,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -12075,8 +12701,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -12084,7 +12711,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Node ID
+                 * @description Node ID.
                  * @example 1
                  */
                 id: number;
@@ -12117,8 +12744,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -12126,7 +12754,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Node ID
+                 * @description Node ID.
                  * @example 1
                  */
                 id: number;
@@ -12159,8 +12787,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -12168,7 +12797,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Node ID
+                 * @description Node ID.
                  * @example 1
                  */
                 id: number;
@@ -12201,8 +12830,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -12210,7 +12840,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Node ID
+                 * @description Node ID.
                  * @example 1
                  */
                 id: number;
@@ -12245,8 +12875,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -12254,7 +12885,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Node ID
+                 * @description Node ID.
                  * @example 1
                  */
                 id: number;
@@ -12287,8 +12918,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -12296,7 +12928,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Node ID
+                 * @description Node ID.
                  * @example 1
                  */
                 id: number;
@@ -12329,8 +12961,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -12338,7 +12971,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Shard number, or `system`
+                 * @description Shard number. The system shard cannot be moved.
                  * @example 0
                  */
                 shard: string;
@@ -12375,8 +13008,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -12384,7 +13018,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Shard number, or `system`
+                 * @description Shard number, or `system`.
                  * @example 0
                  */
                 shard: string;
@@ -12419,8 +13053,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -12459,8 +13094,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -12493,145 +13129,16 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    count_tasks: {
-        parameters: {
-            query?: {
-                state?: components["schemas"]["TaskState"];
-                /**
-                 * @description `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
-                 *     Ignored if `state` is set
-                 */
-                finished?: boolean;
-                /** @description Filter by exact name */
-                name?: string;
-                /** @description Filter by the start of the name */
-                name_prefix?: string;
-                /** @description Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels */
-                label?: string[];
-                /** @description Filter by application key */
-                key?: string;
-                /** @description Filter by client name, or by client number such as `#17` */
-                client?: string;
-                /** @description Filter by a substring of the name */
-                name_part?: string;
-                /** @description `true` selects recurring tasks, `false` one-time tasks */
-                recurring?: boolean;
-                due_after?: components["schemas"]["Timestamp"];
-                due_before?: components["schemas"]["Timestamp"];
-                /** @description Filter by callback URL prefix; passwords in the URL are ignored */
-                callback?: string;
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
-                 * @example default
-                 */
-                namespace?: string;
-                /**
-                 * @description Bucket width for a histogram of due times, up to 366 days; requires `buckets`. The first
-                 *     bucket starts at `due_after`, which then defaults to now
-                 */
-                bucket?: components["schemas"]["Duration"];
-                /**
-                 * @description Number of histogram buckets; requires `bucket`. Tasks due after the last bucket are not
-                 *     counted
-                 */
-                buckets?: number;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The number of matching tasks */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["TaskCount"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    list_alarms: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The alarms, as seen by the responding node */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["Alarms"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    group_dead_letters: {
+    list_roles: {
         parameters: {
             query?: {
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
-                /** @description Filter by client name, or by client number such as `#17` */
-                client?: string;
-                /** @description Filter by task ID */
-                task?: string;
-                failed_after?: components["schemas"]["Timestamp"];
-                failed_before?: components["schemas"]["Timestamp"];
-                /** @description Filter by the failure class of the last attempt, such as `refused` or `timeout` */
-                class?: string;
-                /** @description Filter by exact task name */
-                name?: string;
-                /** @description Filter by the start of the task name */
-                name_prefix?: string;
-                /** @description Filter by exact callback URL, as reported in a dead letter group */
-                callback?: string;
-                /** @description Filter by the `error` of a dead letter group. Numbers and IDs in it match any others */
-                error?: string;
-                /** @description Maximum number of dead letters per page or request */
-                limit?: number;
-                /** @description `next` from the previous page; use the same filter */
-                cursor?: string;
             };
             header?: never;
             path?: never;
@@ -12639,13 +13146,13 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The dead letter counts, grouped by error and callback */
+            /** @description The roles and their permissions */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["DeadLetterGroups"];
+                    "application/json": components["schemas"]["Roles"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -12685,8 +13192,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -12758,8 +13266,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
@@ -12794,8 +13303,9 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
                  * @example default
                  */
                 namespace?: string;
