@@ -126,7 +126,7 @@ mod tests {
     use crate::export::Staging;
     use crate::memory::MemoryDisk;
 
-    const GROUP: GroupId = GroupId(1);
+    const GROUP: GroupId = GroupId::SYSTEM;
 
     fn key(number: u32) -> Key {
         Key::namespace_counters(NamespaceId(number)).into()

@@ -744,7 +744,7 @@ mod tests {
         );
         assert_eq!(run("transfer-leaders 1 --undo").await.0, "node 1  may lead again\n");
         let (printed, result) = run("ok-to-stop 2 --json").await;
-        assert_eq!(printed, "{\"node\":2,\"ok\":true,\"blockers\":[]}\n");
+        assert_eq!(printed, "{\"node\":2,\"blockers\":[],\"ok\":true}\n");
         result.unwrap();
         let (printed, result) = run("ok-to-stop 1").await;
         assert_eq!((&*printed, result.unwrap_err().exit_code()), ("shard 3  no quorum\n", 1));

@@ -310,8 +310,8 @@ async fn failure_omits_header_values_that_the_response_quotes() {
         receiver(|_| (StatusCode::UNAUTHORIZED, "token swordfish expired").into_response()).await;
     let callbacks = loopback_callbacks(settings());
     let result = deliver_once(&callbacks, &with_token(address, HttpMethod::Post)).await;
-    let failure = format!("{:?}", assert_failed(result, FailureClass::BadStatus, &[]));
-    assert!(failure.contains("token ********* expired"), "{failure}");
+    let body = assert_failed(result, FailureClass::BadStatus, &[]).response.unwrap().body;
+    assert_eq!(body, "token ********* expired");
 }
 
 #[tokio::test]
@@ -327,8 +327,9 @@ async fn own_headers_cannot_expose_those_of_a_destination() {
         reference.options.headers = HttpHeaders::new([("a", own_value)]).unwrap();
         let resolved = reference.resolve(&with_token(address, HttpMethod::Post)).unwrap();
         let result = deliver_once(&callbacks, &resolved).await;
-        let failure = format!("{:?}", assert_failed(result, FailureClass::BadStatus, &[]));
-        assert!(!failure.contains("wordfis"), "{failure}");
+        let failure = assert_failed(result, FailureClass::BadStatus, &[]);
+        let stored = format!("{} {}", failure.text, failure.response.unwrap().body);
+        assert!(!stored.contains("wordfis"), "{stored}");
     }
 }
 

@@ -246,14 +246,14 @@ async fn long_delay_starts_a_linked_trace() {
     assert_eq!(
         paths(&collect(&mut queue).await),
         [
+            "caller > CreateJobs",
+            "caller > CreateJobs ~ wait q",
+            "caller > CreateJobs ~ wait q > process q",
             "caller > CreateTask",
             "caller > CreateTask ~ wait task",
             "caller > CreateTask ~ wait task > deliver tcp!bad_status",
             "caller > CreateTask ~ wait task > deliver tcp!bad_status",
             "caller > CreateTask ~ wait task > wait task",
-            "caller > CreateJobs",
-            "caller > CreateJobs ~ wait q",
-            "caller > CreateJobs ~ wait q > process q",
         ]
     );
 }
@@ -325,7 +325,7 @@ async fn batch_keeps_unrelated_tasks_out_of_the_first_tasks_trace() {
     for response in fixture.call(&fixture.client(), batch).await.unwrap().responses {
         stored.push(stored_context(&fixture, &response.task_id).await);
     }
-    let request = context_of(&collect(&mut queue).await, "CreateTasksRequest");
+    let request = context_of(&collect(&mut queue).await, "CreateTasks");
     assert_eq!(stored, [request, other.to_string(), String::new()]);
 }
 
