@@ -40,6 +40,7 @@ const HOST_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The source of the placement table.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "a node has only one")]
 pub enum Placement {
     /// One node hosts every group.
     SingleNode,

@@ -86,7 +86,7 @@ impl LogSegments {
         });
         if let Some(segment) = open_segment {
             segment.last = last;
-            segment.bytes = segment.bytes + bytes;
+            segment.bytes += bytes;
         } else {
             self.0.push_back(Segment { last, bytes, started_at: now });
         }

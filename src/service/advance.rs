@@ -122,7 +122,7 @@ impl Service {
                     })?;
                     node.cluster.leader_state().clock_jumped();
                     self.tracker.wake_matchers();
-                    jumps = jumps + 1;
+                    jumps += 1;
                     jumped_at = Instant::now();
                     "the work that is due at that time".to_owned()
                 }

@@ -144,7 +144,7 @@ pub fn history_table(history: &[Occurrence]) -> Vec<String> {
         let planned = Timestamp(past.due.0 + past.spread.map_or(0, |spread| spread.0));
         row![
             range_text(past),
-            name_of(&past.outcome),
+            name_of(past.outcome),
             due_text(past.due.0),
             optional(past.dispatched),
             due_text(past.ended.0),

@@ -134,7 +134,7 @@ fn print_ended(
         (Some(task), _) => {
             format!(": {}{failure} at {}", name_of(task.state), optional(task.ended))
         }
-        (None, Some(last)) => format!(": {}{failure} at {}", name_of(&last.outcome), last.ended),
+        (None, Some(last)) => format!(": {}{failure} at {}", name_of(last.outcome), last.ended),
         (None, None) => String::new(),
     };
     let mut text = format!("{id}  ended{outcome}");
@@ -420,7 +420,6 @@ mod tests {
                             version: 8,
                             ..Default::default()
                         }),
-                        ..Default::default()
                     })
                 }
                 Payload::PauseTaskRequest(request) if request.task_id.ends_with('2') => {

@@ -35,7 +35,7 @@ fn worker_row(worker: &Worker) -> Vec<String> {
     let capacity = profile.capacity.clone().unwrap_or_default();
     row![
         worker.id,
-        name_of(&worker.state),
+        name_of(worker.state),
         profile.queues.join(","),
         format!("{} of {}", load.jobs.len(), profile.slots),
         format!("{} of {}", cores(load.cpu_millis), cores(capacity.cpu_millis)),

@@ -299,7 +299,7 @@ impl Walk<'_> {
         let count = (after_first.count + 1).min(self.remaining);
         let last_ms = self.compiled.latest(first, after_first.reached_ms, 1).pop().unwrap_or(0);
         self.skipped.push(SkippedRange { count, first_ms: first, last_ms, ended, reason });
-        self.remaining = self.remaining - count;
+        self.remaining -= count;
         self.done_ms = after_first.reached_ms;
         if after_first.reached_ms < until_ms {
             return Err(Stop::Unfinished(after_first.reached_ms));

@@ -355,7 +355,7 @@ async fn cached_entries_match_disk() {
                 log.truncate_after(last.flatten()).await.unwrap();
                 model.split_off(&index);
                 next = index;
-                term = term + 1;
+                term += 1;
             }
             _ => {
                 let entries: Vec<LogEntry> = (0..rng.random_range(1..30))

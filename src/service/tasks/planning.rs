@@ -302,7 +302,7 @@ pub(crate) async fn backfill_plan(
         for _ in 0..COUNT_ROUNDS_MAX {
             if reached_ms < until_ms && count <= u64::from(BACKFILL_OCCURRENCES_MAX) {
                 let counted = compiled.count(reached_ms, until_ms);
-                count = count + counted.count;
+                count += counted.count;
                 reached_ms = counted.reached_ms;
             }
         }

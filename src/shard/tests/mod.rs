@@ -179,8 +179,8 @@ impl TestShard {
                     *policy_uses.entry(task.policy).or_default() += 1;
                     for usage_owner in task.owner.usage_owners() {
                         let usage = expected_usage.entry(usage_owner).or_default();
-                        usage.tasks = usage.tasks + 1;
-                        usage.task_bytes = usage.task_bytes + task.counted_bytes() as u64;
+                        usage.tasks += 1;
+                        usage.task_bytes += task.counted_bytes() as u64;
                     }
                     if let TaskKind::Copy(copy) = &task.kind {
                         copy_tasks.insert(id, copy.dead_letter_id);

@@ -393,7 +393,7 @@ fn options(cluster: &ThreeNodes, nodes: &[usize], receiver: &Receiver) -> Option
 }
 
 fn task_due_in(payload: String, delay_ms: u64) -> proto::Task {
-    proto::Task { payload: payload.into(), delay_ms: delay_ms, ..Default::default() }
+    proto::Task { payload: payload.into(), delay_ms, ..Default::default() }
 }
 
 /// Kills a leader while thousands of registrations are in flight, and then sends more, singly and

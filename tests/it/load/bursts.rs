@@ -22,7 +22,7 @@ async fn connect(node: &NodeProcess, receiver: &Receiver, client: &str) -> Clien
 }
 
 fn task(payload: &'static str, due_ms: u64) -> proto::Task {
-    proto::Task { payload: payload.into(), due_ms: due_ms, ..proto::Task::default() }
+    proto::Task { payload: payload.into(), due_ms, ..proto::Task::default() }
 }
 
 /// Returns how many tasks of a burst arrive before another client's task that is due just after

@@ -32,7 +32,7 @@ fn task(callback: &Callback, delay_ms: u64) -> proto::Task {
     };
     proto::Task {
         payload: bytes::Bytes::from_static(b"payload"),
-        delay_ms: delay_ms,
+        delay_ms,
         callback: Some(callback_to(callback)),
         retry: Some(retry_to(&retry)),
         ..proto::Task::default()

@@ -32,7 +32,7 @@ fn task(receiver: SocketAddr, delay_ms: u64) -> proto::Task {
     let callback = Callback::new(Protocol::Tcp, &receiver.to_string()).unwrap();
     let retry = Retry { attempts_max: 1, ..Retry::default() };
     proto::Task {
-        delay_ms: delay_ms,
+        delay_ms,
         callback: Some(callback_to(&callback)),
         retry: Some(retry_to(&retry)),
         ..proto::Task::default()

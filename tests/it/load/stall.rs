@@ -186,7 +186,7 @@ async fn register(clients: &[Client], receivers: &[String], delays_ms: impl Iter
         callback.options.timeout_ms = Some(CALLBACK_TIMEOUT_MS);
         proto::Task {
             payload: bytes::Bytes::from_static(b"payload"),
-            delay_ms: delay_ms,
+            delay_ms,
             callback: Some(callback_to(&callback)),
             ..proto::Task::default()
         }

@@ -93,7 +93,7 @@ async fn connect(node: &NodeProcess, receiver: &Receiver) -> Client {
 
 async fn register(client: &Client, delay_ms: u64) -> Result<TaskId, ClientError> {
     let payload = bytes::Bytes::from_static(b"kept");
-    let registration = proto::Task { payload, delay_ms: delay_ms, ..Default::default() };
+    let registration = proto::Task { payload, delay_ms, ..Default::default() };
     client.create(registration).await.map(|registered| registered.task_id)
 }
 

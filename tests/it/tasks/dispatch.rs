@@ -23,11 +23,7 @@ fn options(node: &NodeProcess, receiver: &Receiver, client: &str, password: &str
 }
 
 fn task_due_in(delay_ms: u64) -> proto::Task {
-    proto::Task {
-        payload: bytes::Bytes::from_static(b"mine"),
-        delay_ms: delay_ms,
-        ..Default::default()
-    }
+    proto::Task { payload: bytes::Bytes::from_static(b"mine"), delay_ms, ..Default::default() }
 }
 
 /// While a cancellation is pending, the leader does not dispatch the task. If the state machine

@@ -63,7 +63,7 @@ fn fixed_retry(attempts_max: u32, interval_ms: u64) -> Retry {
 fn task(callback: Callback, retry: Retry, delay_ms: u64) -> proto::Task {
     proto::Task {
         payload: Bytes::from_static(b"payload"),
-        delay_ms: delay_ms,
+        delay_ms,
         callback: Some(callback_to(&callback)),
         retry: Some(retry_to(&retry)),
         ..proto::Task::default()

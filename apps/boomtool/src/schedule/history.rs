@@ -39,7 +39,7 @@ fn record_row(past: &Occurrence) -> Vec<String> {
         past.spread.unwrap_or(Span(0)),
         optional(past.fired.or(past.dispatched)),
         past.attempts,
-        name_of(&past.outcome),
+        name_of(past.outcome),
         join(details, ", "),
     ]
 }
