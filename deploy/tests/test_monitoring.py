@@ -80,11 +80,10 @@ class FileTests(unittest.TestCase):
                 self.assertIn(f"`{name}`", sections[anchor])
 
     def test_every_alarm_has_a_rule(self):
-        source = (ROOT / "src/service/admin/alarms.rs").read_text()
-        kinds = re.findall(r"\w+", re.search(r"enum AlarmKind {(.*?)}", source, re.S)[1])
+        api = json.loads((ROOT / "docs/openapi.json").read_text())
+        alarms = api["components"]["schemas"]["AlarmKind"]["enum"]
         table = dict(re.findall(r"^\|.*\| `(\w+)` \| `(\w+)` \|", self.runbooks, re.M))
-        for kind in kinds:
-            alarm = re.sub(r"(?<=.)([A-Z])", r"_\1", kind).lower()
+        for alarm in alarms:
             self.assertIn(table.get(alarm), list(self.rules), f"the runbooks' row for {alarm}")
 
     def test_panels_are_described_and_do_not_overlap(self):

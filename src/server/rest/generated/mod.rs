@@ -159,7 +159,7 @@ async fn count_tasks(caller: HttpCaller, mut query: QueryString) -> Result<Respo
     let mut request = proto::CountTasksRequest::default();
     request.filter = Some(task_filter.into_message());
     request.bucket_ms = task_count_query.bucket.map(|value| value.0.max(1)).unwrap_or_default();
-    request.buckets = task_count_query.buckets.unwrap_or_default();
+    request.buckets = convert::at_least_one("buckets", task_count_query.buckets)?;
     let response = caller.call(request).await?;
     Ok(json_response(StatusCode::OK, &TaskCount::from(response)))
 }
