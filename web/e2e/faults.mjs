@@ -81,7 +81,13 @@ export function faultTests() {
     });
     const index = all.findIndex((group) => !hasReplicaOn(group, 4));
     await ui.open("cluster");
-    await ui.submitDialog("Move", { "To node": "4" }, { within: ui.rows("Shards").nth(index) });
+    await ui.click("Move", ui.rows("Shards").nth(index));
+    await ui.fill({ "To node": "4" }, ui.dialog);
+    // The cluster is still balancing its leaders, and rejects a move during a leader transfer.
+    await waitFor("the move is accepted", async () => {
+      const [response] = await Promise.all([ui.page.waitForResponse("**/move*"), ui.click("Move", ui.dialog)]);
+      return response.ok();
+    });
     await ui.expectText("The replica move has started");
     const within = ui.row(new URL(nodeUrl(4)).host);
     await ui.submitDialog("Drain", {}, { within });
