@@ -1,6 +1,7 @@
-//! Utilities for the server crates: clock, metrics, events, spans, threads and certificates.
+//! Utilities for the server crates: clock, budgets, metrics, events, spans, threads and certificates.
 
 pub mod blocking;
+pub mod budget;
 pub mod certs;
 pub mod clock;
 pub mod critical;

@@ -44,6 +44,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use boomerang_base::budget::Budgets;
 use boomerang_base::critical;
 use boomerang_base::metric_types::LatenessTimer;
 use boomerang_base::opaque::Opaque;
@@ -279,16 +280,23 @@ struct SocketTransport {
 impl Callbacks {
     /// Must be called inside a Tokio runtime. `guard` restricts the addresses that callbacks can
     /// reach, and `keyring` decrypts the secrets used to sign deliveries.
-    pub fn new(settings: CallbackSettings, guard: AddressGuard, keyring: Arc<Keyring>) -> Self {
-        Self::with_trust(settings, guard, keyring, TrustStore::default())
+    pub fn new(
+        settings: CallbackSettings,
+        guard: AddressGuard,
+        keyring: Arc<Keyring>,
+        budgets: &Budgets,
+    ) -> Self {
+        Self::with_trust(settings, guard, keyring, budgets, TrustStore::default())
     }
 
     fn with_trust(
         settings: CallbackSettings,
         guard: AddressGuard,
         keyring: Arc<Keyring>,
+        budgets: &Budgets,
         trust: TrustStore,
     ) -> Self {
+        let _ = budgets;
         let resolver = Resolver::new();
         let in_flight = Arc::default();
         let socket_limiter = SocketLimiter::new(

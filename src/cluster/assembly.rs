@@ -16,6 +16,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use boomerang_base::budget::Budgets;
 use boomerang_base::clock::Clock;
 use boomerang_base::metrics::Metrics;
 use boomerang_callback::Callbacks;
@@ -55,6 +56,7 @@ pub struct NodeDeps {
     pub dispatch: DispatchSettings,
     pub audit: AuditSender,
     pub metrics: Arc<Metrics>,
+    pub budgets: Arc<Budgets>,
     /// Extra observers of applied entries. They are notified in this order, after the built-in
     /// observers such as [`LeaderState`].
     pub observers: Vec<Arc<dyn Observer>>,
@@ -67,6 +69,7 @@ pub struct NodeCore {
     pub leader_state: Arc<LeaderState>,
     pub slots: Arc<SlotOwners>,
     pub outcomes: Arc<OutcomeForwarder>,
+    pub budgets: Arc<Budgets>,
     store: Store,
     clock: Arc<dyn Clock>,
     dispatch: DispatchSettings,
@@ -83,6 +86,7 @@ pub struct Components {
     pub leader_state: Arc<LeaderState>,
     pub proposer: Proposer,
     pub dispatch: Dispatch,
+    pub budgets: Arc<Budgets>,
     /// Background Tokio tasks, such as the group supervisor and the clock guard.
     pub background_tasks: JoinSet<()>,
 }
@@ -142,6 +146,7 @@ impl NodeCore {
             clock,
             dispatch,
             audit: deps.audit,
+            budgets: deps.budgets,
             metrics,
             background_tasks,
         })
@@ -175,6 +180,7 @@ impl NodeCore {
             clock,
             dispatch,
             audit,
+            budgets,
             metrics,
             background_tasks,
         } = self;
@@ -206,6 +212,6 @@ impl NodeCore {
             audit,
             next_leader: outcomes,
         });
-        Components { groups, cluster, leader_state, proposer, dispatch, background_tasks }
+        Components { groups, cluster, leader_state, proposer, dispatch, budgets, background_tasks }
     }
 }

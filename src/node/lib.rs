@@ -150,8 +150,9 @@ impl Node {
     /// Shuts down gracefully: transfers leadership, finishes in-flight work, and flushes the state
     /// so that the next start needs no replay.
     pub async fn stop(mut self) -> Result<(), NodeError> {
-        let Components { groups, cluster, leader_state, proposer, dispatch, background_tasks } =
-            &mut self.components;
+        let Components {
+            groups, cluster, leader_state, proposer, dispatch, background_tasks, ..
+        } = &mut self.components;
         let Host { clock, listeners, peers, telemetry, .. } = &mut self.host;
         cluster.set_stopping();
         transfer_all_leadership(cluster, &**clock, leader_state).await;

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::budget::Budgets;
 use boomerang_base::clock::{Clock, SystemClock};
 use boomerang_base::critical;
 use boomerang_base::metrics::Metrics;
@@ -102,6 +103,7 @@ impl Node {
 pub(crate) struct Host {
     settings: Settings,
     metrics: Arc<Metrics>,
+    budgets: Arc<Budgets>,
     probes: Arc<Probes>,
     system_clock: Arc<SystemClock>,
     pub clock: Arc<dyn Clock>,
@@ -186,6 +188,7 @@ impl Host {
     async fn claim(mut settings: Settings) -> Result<Self, NodeError> {
         let files = file_limits::fit(&mut settings, file_limits::raise_limit())?;
         let metrics = Arc::new(Metrics::new());
+        let budgets = Arc::new(Budgets::default());
         process_metrics::init(&metrics, &settings.cluster, settings.node_id);
         let identity = settings.identity();
         DataDir::validate(&settings.data_dir, &identity, settings.known_format)?;
@@ -214,6 +217,7 @@ impl Host {
             credentials,
             probes: Arc::new(Probes::new(metrics.clone())),
             metrics,
+            budgets,
             http_connections: files.http,
             connection_limiter: ConnectionLimiter::new(files.clients),
             http_service: Arc::default(),
@@ -317,6 +321,7 @@ impl Host {
             dispatch: settings.dispatch.sized_for_disk(data_dir.path()),
             audit,
             metrics: self.metrics.clone(),
+            budgets: self.budgets.clone(),
             observers: vec![
                 storage.digests.clone(),
                 Arc::new(session_revoker),
@@ -416,7 +421,12 @@ impl Host {
         peer_services: &PeerServices,
     ) -> (Components, Callbacks) {
         let Self { settings, runtimes, .. } = self;
-        let callbacks = Callbacks::new(settings.callback, guard.clone(), settings.keyring.clone());
+        let callbacks = Callbacks::new(
+            settings.callback,
+            guard.clone(),
+            settings.keyring.clone(),
+            &self.budgets,
+        );
         if settings.is_clustered() {
             peer_services.relays.set_callbacks(callbacks.clone());
             let relay =
@@ -482,6 +492,7 @@ impl Host {
             tokens,
             keyring: settings.keyring.clone(),
             metrics: self.metrics.clone(),
+            budgets: self.budgets.clone(),
             quotas: storage.quotas.clone(),
             jobs: storage.jobs.clone(),
             settings: settings.setting_views.clone(),

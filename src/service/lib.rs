@@ -44,6 +44,7 @@ mod workflows;
 
 use std::sync::{Arc, Weak};
 
+use boomerang_base::budget::Budgets;
 use boomerang_base::clock::Clock;
 use boomerang_base::flags::SettingView;
 use boomerang_base::metrics::Metrics;
@@ -95,6 +96,7 @@ pub struct ServiceDeps {
     pub settings: Arc<[SettingView]>,
     pub clock: Arc<dyn Clock>,
     pub metrics: Arc<Metrics>,
+    pub budgets: Arc<Budgets>,
     pub store: Store,
     pub readers: ReadPool,
     pub proposer: Proposer,
@@ -145,6 +147,7 @@ impl Service {
                 virtual_time: deps.clock.as_virtual().map(|_| Default::default()),
                 clock: deps.clock,
                 metrics: deps.metrics,
+                budgets: deps.budgets,
                 store: deps.store,
                 readers: deps.readers,
                 keyring: deps.keyring,
@@ -258,6 +261,10 @@ impl Service {
 
     pub fn frame_bytes_max(&self) -> usize {
         self.node.config.frame_bytes_max
+    }
+
+    pub fn budgets(&self) -> &Arc<Budgets> {
+        &self.node.budgets
     }
 
     pub fn metrics(&self) -> &Arc<Metrics> {

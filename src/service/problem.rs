@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use boomerang_base::budget::Exhausted;
 use boomerang_cluster::ControlError;
 use boomerang_core::Invalid;
 use boomerang_dispatch::propose::ProposeError;
@@ -11,6 +12,9 @@ use boomerang_schema::StoreError;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::Detail;
 use boomerang_wire::responses::{Rejection, ResponseMessage, ResponseStatus};
+
+/// Retry delay suggested to a caller whose share of a budget is in use.
+const EXHAUSTED_RETRY: Duration = Duration::from_millis(250);
 
 /// An API error, before a transport encodes it for the caller.
 #[derive(Debug, Clone)]
@@ -106,6 +110,12 @@ impl From<Problem> for Rejection {
 impl From<Invalid> for Problem {
     fn from(invalid: Invalid) -> Self {
         Self::invalid(invalid.to_string())
+    }
+}
+
+impl From<Exhausted> for Problem {
+    fn from(error: Exhausted) -> Self {
+        Self::overloaded(format!("{error}; retry later"), EXHAUSTED_RETRY)
     }
 }
 

@@ -472,6 +472,7 @@ impl TestNode {
             dispatch,
             audit,
             metrics: metrics.clone(),
+            budgets: Arc::default(),
             observers: vec![
                 revoker,
                 quotas.clone(),
@@ -497,6 +498,7 @@ impl TestNode {
         let logs = Logs::open(log_dir.path(), LogSettings::default(), disk_rx.clone()).unwrap();
         let components = node_core.build(disk_rx, callbacks.clone(), Handle::current());
         let service = Service::new(ServiceDeps {
+            budgets: components.budgets.clone(),
             config: Config::with_history(dispatch.history_ms),
             readers: ReadPool::new(Handle::current(), 1),
             logs,

@@ -247,6 +247,7 @@ impl Machine {
             dispatch: dispatch_settings(),
             audit: mpsc::unbounded_channel().0,
             metrics: Arc::new(Metrics::new()),
+            budgets: Arc::default(),
             observers,
         })
         .await?;
@@ -298,6 +299,7 @@ impl Machine {
             proposer,
             dispatch,
             background_tasks: helpers,
+            ..
         } = components;
         let router = Router::new(cluster.clone(), proposer.slots().clone());
         tasks.spawn(watch_placement(cluster.clone(), self.stored_table.clone(), self.etcd.clone()));

@@ -70,6 +70,7 @@ impl ServiceBuilder {
             tokens: None,
             keyring: Arc::default(),
             metrics: Arc::new(Metrics::new()),
+            budgets: components.budgets.clone(),
             quotas,
             jobs: job_tracker,
             settings: Arc::new([]),

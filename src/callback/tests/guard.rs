@@ -1,3 +1,4 @@
+use boomerang_base::budget::Budgets;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use axum::http::header::LOCATION;
@@ -10,7 +11,12 @@ use crate::guard::{ProtectedAddress, ProtectedAddresses};
 
 /// Creates a `Callbacks` that may reach only public addresses.
 fn public_only_callbacks() -> Callbacks {
-    Callbacks::new(settings(), AddressGuard::new(Vec::new(), Arc::new(())), Arc::default())
+    Callbacks::new(
+        settings(),
+        AddressGuard::new(Vec::new(), Arc::new(())),
+        Arc::default(),
+        &Budgets::default(),
+    )
 }
 
 /// Listens on one port for both TCP and UDP. Returns the port and a count of connections and
@@ -118,8 +124,12 @@ async fn redirect_to_blocked_address_is_not_followed() {
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move { axum::serve(listener, router).await });
         let allowed = vec!["127.0.0.1".parse().unwrap()];
-        let callbacks =
-            Callbacks::new(settings(), AddressGuard::new(allowed, Arc::new(())), Arc::default());
+        let callbacks = Callbacks::new(
+            settings(),
+            AddressGuard::new(allowed, Arc::new(())),
+            Arc::default(),
+            &Budgets::default(),
+        );
         let follow = CallbackOptions { follow_redirects: true, ..CallbackOptions::default() };
         let result =
             deliver_once(&callbacks, &callback_with(&format!("http://{address}/"), follow)).await;
@@ -164,6 +174,7 @@ async fn protected_port_is_blocked_despite_allowlist() {
         settings(),
         AddressGuard::new(everything, Arc::new(ProtectedPort(port))),
         Arc::default(),
+        &Budgets::default(),
     );
     for host in ["127.0.0.1", "127.9.9.9", "localhost", "0", "[::1]"] {
         for scheme in ["tcp", "udp", "grpc", "http"] {

@@ -16,6 +16,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::budget::Budgets;
 use boomerang_client::fake::dead_address;
 use boomerang_core::{CallbackOptions, DeliveryId, Fence, Policy, Retry};
 use boomerang_wire::proto::BoomerangEnvelope;
@@ -65,6 +66,7 @@ fn callbacks_with_trust(settings: CallbackSettings, trust: TrustStore) -> Callba
         settings,
         AddressGuard::new(AllowedNetwork::loopback().into(), Arc::new(())),
         Arc::default(),
+        &Budgets::default(),
         trust,
     )
 }

@@ -145,6 +145,7 @@ impl TestNode {
         let mut tasks = JoinSet::new();
         tasks.spawn(sync(syncer, latencies));
         let core = Box::pin(NodeCore::open(NodeDeps {
+            budgets: Arc::default(),
             cluster: "test".into(),
             node_id,
             shards: 1,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use boomerang_base::budget::Budgets;
 use boomerang_base::clock::{Clock, SystemClock};
 use boomerang_base::metrics::Metrics;
 use boomerang_callback::guard::AddressGuard;
@@ -120,6 +121,7 @@ impl TestNode {
                 CallbackSettings::default(),
                 AddressGuard::new(Vec::new(), Arc::new(())),
                 Arc::default(),
+                &Budgets::default(),
             ),
             metrics: Arc::new(Metrics::new()),
             dispatch_runtime: tokio::runtime::Handle::current(),

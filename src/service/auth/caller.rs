@@ -7,6 +7,7 @@
 
 use std::net::IpAddr;
 
+use boomerang_base::budget::{Holder, Tenant};
 use boomerang_core::{
     AccessScope, ClientId, Grants, NamespaceId, Owner, Permission, PermissionExtent, Role, Roles,
 };
@@ -42,6 +43,14 @@ impl Caller {
             roles: grants.roles_in(owner.namespace),
             global_roles: grants.everywhere,
             address,
+        }
+    }
+
+    /// Whom the budgets charge for the caller's requests.
+    pub fn holder(&self) -> Holder {
+        match self.admin_namespace() {
+            Some(_) => self.owner.into(),
+            None => Holder { tenant: Tenant::Administrators, client: self.owner.client.0 },
         }
     }
 

@@ -8,6 +8,7 @@ pub(crate) mod virtual_time;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use boomerang_base::budget::Budgets;
 use boomerang_base::clock::Clock;
 use boomerang_base::metrics::Metrics;
 use boomerang_base::virtual_clock::VirtualClock;
@@ -72,6 +73,7 @@ pub(crate) struct Node {
     /// Set if `clock` is virtual.
     pub virtual_time: Option<VirtualTime>,
     pub metrics: Arc<Metrics>,
+    pub budgets: Arc<Budgets>,
     pub store: Store,
     pub readers: ReadPool,
     pub directory: Directory,

@@ -1,0 +1,156 @@
+//! The table of a node's shared resources. The reference page is generated from it.
+
+use super::Budget;
+
+const KIB: usize = 1 << 10;
+const MIB: usize = 1 << 20;
+const GIB: usize = 1 << 30;
+
+/// A row of the table.
+#[derive(Debug)]
+pub struct Resource {
+    /// The name in errors, alarms and metrics.
+    pub name: &'static str,
+    pub description: &'static str,
+    pub size: Size,
+}
+
+/// How a resource's capacity follows from the node's memory.
+#[derive(Debug, Clone, Copy)]
+pub struct Size {
+    /// The resource's part of the memory, or 0 if the capacity is always `max`.
+    pub percent: usize,
+    /// The memory that one unit of the capacity needs.
+    pub unit_bytes: usize,
+    /// More memory does not raise the capacity above this.
+    pub max: usize,
+}
+
+const fn bytes(percent: usize, max: usize) -> Size {
+    Size { percent, unit_bytes: 1, max }
+}
+
+const fn items(percent: usize, unit_bytes: usize, max: usize) -> Size {
+    Size { percent, unit_bytes, max }
+}
+
+const fn fixed(count: usize) -> Size {
+    Size { percent: 0, unit_bytes: 0, max: count }
+}
+
+impl Resource {
+    pub fn is_bytes(&self) -> bool {
+        self.size.unit_bytes == 1
+    }
+
+    pub fn capacity(&self, memory_bytes: usize) -> usize {
+        let Size { percent, unit_bytes, max } = self.size;
+        match percent {
+            0 => max,
+            _ => (memory_bytes / 100 * percent / unit_bytes).clamp(1, max),
+        }
+    }
+}
+
+/// Defines [`Budgets`] from the table. A field's doc comment is the resource's description.
+macro_rules! resources {
+    (
+        budgets { $($(#[doc = $budget_doc:literal])+ $budget:ident: $budget_size:expr,)+ }
+        caches { $($(#[doc = $cache_doc:literal])+ $cache:ident: $cache_size:expr,)+ }
+    ) => {
+        /// A node's budgets, and the capacities of its caches.
+        pub struct Budgets {
+            $($(#[doc = $budget_doc])+ pub $budget: Budget,)+
+            $($(#[doc = $cache_doc])+ pub $cache: usize,)+
+        }
+
+        impl Budgets {
+            /// The resources that are divided among tenants.
+            pub const BUDGETS: &[Resource] =
+                &[$(resources!(@row $budget, $budget_size, $($budget_doc)+),)+];
+            /// The resources whose contents are evicted, or stay on disk, when they are full.
+            pub const CACHES: &[Resource] =
+                &[$(resources!(@row $cache, $cache_size, $($cache_doc)+),)+];
+
+            pub fn new(memory_bytes: usize) -> Self {
+                let mut rows = Self::BUDGETS.iter().chain(Self::CACHES);
+                let mut next_row = || rows.next().expect("each field has a row");
+                let budget = |row: &'static Resource| Budget::new(row, row.capacity(memory_bytes));
+                Self {
+                    $($budget: budget(next_row()),)+
+                    $($cache: next_row().capacity(memory_bytes),)+
+                }
+            }
+
+            pub fn all(&self) -> Vec<&Budget> {
+                vec![$(&self.$budget,)+]
+            }
+        }
+    };
+    (@row $name:ident, $size:expr, $($doc:literal)+) => {
+        Resource { name: stringify!($name), description: concat!($($doc),+), size: $size }
+    };
+}
+
+resources! {
+    budgets {
+        /// Client connections.
+        connections: items(10, 32 * KIB, 15_000),
+
+        /// Requests that are being received or handled.
+        requests: bytes(8, GIB),
+
+        /// Responses that the caller has not read yet.
+        responses: bytes(6, GIB),
+
+        /// Open event and log streams.
+        streams: items(1, 64 * KIB, 1_024),
+
+        /// Sessions.
+        sessions: items(2, KIB, 100_000),
+
+        /// Threads that hash passwords.
+        password_hashes: items(4, 20 * MIB, 4),
+
+        /// Threads that read lists.
+        readers: fixed(2),
+
+        /// Threads that compile workflow definitions.
+        compilers: items(4, 20 * MIB, 2),
+
+        /// Job log text that is being written.
+        job_log_appends: bytes(1, 64 * MIB),
+
+        /// Callback attempts in flight, with their payloads.
+        attempts: bytes(14, 4 * GIB),
+
+        /// Attempts that this node sends through other nodes.
+        relayed_attempts: bytes(1, 64 * MIB),
+
+        /// Host names that are being resolved.
+        name_lookups: fixed(128),
+
+        /// Writes that wait to be replicated.
+        proposals: bytes(3, 128 * MIB),
+    }
+    caches {
+        /// Blocks that the store has read from disk.
+        block_cache: bytes(8, 256 * MIB),
+
+        /// Writes that the store has not flushed.
+        write_buffers: bytes(7, 32 * MIB),
+
+        /// Timers of the tasks that are due soon.
+        timers: items(6, 64, 4_000_000),
+
+        /// Compiled workflow definitions.
+        definitions: bytes(2, 64 * MIB),
+    }
+}
+
+impl Default for Budgets {
+    /// The budgets of a node with 4 GiB, for tests.
+    fn default() -> Self {
+        Self::new(4 * GIB)
+    }
+}
