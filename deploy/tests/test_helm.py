@@ -167,7 +167,7 @@ class HelmTest(unittest.TestCase):
             "worker": {**WORKER, **own},
             "backup": {"to": "s3://a/b", "credentialsSecret": "aws"},
             "env": [{"name": "OTEL_EXPORTER_OTLP_ENDPOINT", "value": "http://collector:4318"}],
-            "config": {"timers-max": 8_000_000},
+            "config": {"timers-max": 1_000_000},
         }
         self.install(values)
         self.assertEqual(self.secrets(), {})
@@ -176,7 +176,7 @@ class HelmTest(unittest.TestCase):
         self.assertIn(values["env"][0], server["env"])
         self.assertEqual(server["envFrom"], [{"secretRef": {"name": "aws"}}])
         config = self.get("configmap", "boomerang")["data"]["node.toml"]
-        for line in ["timers-max = 8000000", 'backup-to = "s3://a/b"', "backup-keep = 28"]:
+        for line in ["timers-max = 1000000", 'backup-to = "s3://a/b"', "backup-keep = 28"]:
             self.assertIn(line, config.splitlines())
 
         (monitor,) = self.get("servicemonitors", "-l", "release=prometheus")["items"]

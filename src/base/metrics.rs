@@ -161,6 +161,8 @@ metrics! {
     pub peer_messages: Counter,
     /// Seconds since a quorum renewed this node's oldest leader lease
     pub leader_lease_age_seconds: FloatGauge,
+    /// Memory that the node may use (`--memory-max`)
+    pub memory_max_bytes: Gauge,
     /// Memory used by the store's memtables (unflushed writes)
     pub memtable_bytes: Gauge,
     /// 1 while the node's disk is hung or its dispatcher is stuck, and until it has recovered

@@ -37,9 +37,8 @@ pub struct DispatchSettings {
     #[arg(long = "timer-window", value_name = "DURATION", env = "BOOMERANG_TIMER_WINDOW")]
     #[arg(default_value = "30m", value_parser = millis("1s", "30d"))]
     pub window_ms: u64,
-    /// Maximum number of timers in memory; --timer-window is shortened to fit
-    #[arg(long, value_name = "N", env = "BOOMERANG_TIMERS_MAX")]
-    #[arg(default_value_t = 4_000_000, value_parser = range::<usize>(1_000, 1 << 31))]
+    /// `--timers-max`.
+    #[arg(skip = 4_000_000_usize)]
     pub timers_max: usize,
     /// Maximum number of callbacks in flight; reduced if 'ulimit -n' is low
     #[arg(long, value_name = "N", env = "BOOMERANG_IN_FLIGHT_MAX")]

@@ -18,6 +18,7 @@ mod internal_addresses;
 mod last_run;
 mod log_writer;
 mod lost_quorum;
+pub mod memory;
 mod os;
 mod probes;
 mod process_metrics;

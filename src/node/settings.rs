@@ -37,6 +37,7 @@ use boomerang_store::data_dir::Identity;
 use boomerang_store::flags::StoreSettings;
 use clap::{ArgMatches, Args as _};
 
+use crate::memory::{MemoryFlags, MemoryLimit};
 use crate::scheduled_backups::{BackupFlags, BackupSettings};
 use crate::telemetry;
 use crate::virtual_clock::VirtualClockSettings;
@@ -101,6 +102,8 @@ pub struct NodeFlags {
     pub callback: CallbackFlags,
     #[command(flatten)]
     pub backups: BackupFlags,
+    #[command(flatten)]
+    pub memory: MemoryFlags,
     #[command(flatten)]
     pub store: StoreSettings,
     /// Follow forward jumps of this machine's clock without limit. By default, a running node
@@ -201,6 +204,7 @@ pub fn setting_views(matches: &ArgMatches) -> Arc<[SettingView]> {
         let id = flag.get_id().as_str();
         let is_explicit = is_explicit(matches, flag.get_id());
         let value = match matches.get_raw(id) {
+            None if name == "memory-max" => MemoryLimit::detect(None).to_string(),
             None => computed_default(flag),
             Some(_) if !flag.get_action().takes_values() => matches.get_flag(id).to_string(),
             Some(values) => {
@@ -271,6 +275,7 @@ pub struct Settings {
     pub callback: CallbackSettings,
     /// Networks that callbacks may reach in addition to public addresses.
     pub callback_allowed: Vec<AllowedNetwork>,
+    pub memory: MemoryLimit,
     pub store: StoreSettings,
     /// `None` disables scheduled backups.
     pub backups: Option<BackupSettings>,
@@ -325,7 +330,7 @@ impl Settings {
         let peers = flags.peers.check(hosts)?;
         let nodes_ca = peers.tls.as_ref().and_then(|files| files.callers_ca.clone());
         let faktory_addr = flags.faktory.faktory_addr.as_deref();
-        let settings = Self {
+        let mut settings = Self {
             node_id,
             data_dir,
             tcp_addr: resolve_address("--tcp-addr", &flags.tcp_addr)?,
@@ -349,6 +354,7 @@ impl Settings {
             dispatch: flags.dispatch,
             callback_allowed: flags.callback.allowed(dev_mode)?,
             callback: flags.callback.settings,
+            memory: MemoryLimit::detect(flags.memory.memory_max),
             store: flags.store,
             backups: flags.backups.check()?,
             telemetry: telemetry::Config::from_env()?.map(Box::new),
@@ -365,6 +371,7 @@ impl Settings {
             known_format: Format::NEWEST,
             setting_views: Arc::new([]),
         };
+        flags.memory.fit(&mut settings)?;
         for (flag, address) in settings.listeners() {
             settings.check_listener(flag, address)?;
         }
@@ -523,6 +530,25 @@ mod tests {
     }
 
     #[test]
+    fn caches_follow_memory_max() {
+        let sizes = |flags: &str| {
+            let Settings { store, dispatch, .. } = build(flags).unwrap();
+            let limits = store.limits;
+            (
+                limits.cache_bytes_max >> 20,
+                limits.write_buffers_bytes_max >> 20,
+                dispatch.timers_max,
+            )
+        };
+        assert_eq!(sizes("--memory-max 256"), (17, 8, 251_658));
+        assert_eq!(sizes("--memory-max 4096"), (256, 32, 4_000_000));
+        assert_eq!(sizes("--memory-max 65536"), (256, 32, 4_000_000));
+        let explicit =
+            "--memory-max 8192 --cache-max 512 --write-buffers-max 128 --timers-max 1000";
+        assert_eq!(sizes(explicit), (512, 128, 1_000));
+    }
+
+    #[test]
     fn callback_retry_window_sets_attempts() {
         let build_with_window = |window: &str| build(&format!("--callback-retry-window {window}"));
         for (window, attempts) in [("0s", 1), ("15s", 5), ("16s", 6), ("24h", 36), ("30d", 732)] {
@@ -609,6 +635,15 @@ mod tests {
             ("--backup-to ftp://a/b", "--backup-to: must be a path"),
             ("--backup-to b --backup-keep 0", "--backup-keep"),
             ("--cache-max 0", "--cache-max"),
+            ("--memory-max 255", "--memory-max <MIB>': must be from 256"),
+            ("--memory-max 256 --cache-max 64", "--cache-max: must be at most 17 with a memory"),
+            ("--memory-max 256 --write-buffers-max 32", "--write-buffers-max: must be at most"),
+            ("--memory-max 256 --timers-max 4000000", "lower it or raise --memory-max"),
+            ("--memory-max 256 --frame-max 4194304", "--frame-max: must be at most 2097152"),
+            (
+                "--memory-max 256 --frame-max 2097152 --payload-max 2000000",
+                "--payload-max: must be at most 1048576",
+            ),
             ("--peers 2=a:1", "must include this node (--node-id 1)"),
             ("--peers 1=a:1,1=b:1", "listed twice"),
             ("--peers 1=a:1,1000000000000000=b:1", "node ID 1000000000000000 exceeds"),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use boomerang_base::budget::Budgets;
 use boomerang_base::clock::{Clock, SystemClock};
 use boomerang_base::critical;
-use boomerang_base::metrics::Metrics;
+use boomerang_base::metrics::{Metrics, to_gauge};
 use boomerang_base::threads::{READER_THREADS, Threads};
 use boomerang_callback::Callbacks;
 use boomerang_callback::guard::AddressGuard;
@@ -188,7 +188,9 @@ impl Host {
     async fn claim(mut settings: Settings) -> Result<Self, NodeError> {
         let files = file_limits::fit(&mut settings, file_limits::raise_limit())?;
         let metrics = Arc::new(Metrics::new());
-        let budgets = Arc::new(Budgets::default());
+        settings.memory.log();
+        metrics.memory_max_bytes.set(to_gauge(settings.memory.bytes));
+        let budgets = Arc::new(Budgets::new(settings.memory.bytes));
         process_metrics::init(&metrics, &settings.cluster, settings.node_id);
         let identity = settings.identity();
         DataDir::validate(&settings.data_dir, &identity, settings.known_format)?;

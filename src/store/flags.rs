@@ -27,18 +27,11 @@ pub struct StoreSettings {
 /// Resource limits for RocksDB.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::Args)]
 pub struct StoreLimits {
-    // The default is enough for the indexes and filters of over 100 million rows. See `Store::tune`
-    // for how the cache grows.
-    /// Maximum block cache size, in MiB. A node uses 4 MiB under light read load, and otherwise 16
-    /// MiB plus about 6 MiB per million tasks. With a lower limit, it rereads indexes and filters
-    /// from disk
-    #[arg(long = "cache-max", value_name = "MIB", env = "BOOMERANG_CACHE_MAX")]
-    #[arg(default_value = "256", value_parser = mebibytes::<usize>(1, 1 << 20))]
+    /// `--cache-max`. See `Store::tune` for how the cache grows.
+    #[arg(skip = 256_usize << 20)]
     pub cache_bytes_max: usize,
-    /// Maximum memory for write buffers, in MiB. More means fewer flushes and compactions, which
-    /// helps with short-lived tasks and bulk creation
-    #[arg(long = "write-buffers-max", value_name = "MIB", env = "BOOMERANG_WRITE_BUFFERS_MAX")]
-    #[arg(default_value = "32", value_parser = mebibytes::<usize>(4, 1 << 16))]
+    /// `--write-buffers-max`.
+    #[arg(skip = 32_usize << 20)]
     pub write_buffers_bytes_max: usize,
     // By default one thread flushes and two compact, so that a large compaction cannot block the
     // small ones.

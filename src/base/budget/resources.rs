@@ -44,10 +44,15 @@ impl Resource {
     }
 
     pub fn capacity(&self, memory_bytes: usize) -> usize {
+        self.part_of(memory_bytes).clamp(1, self.size.max)
+    }
+
+    /// How many units fit in the resource's part of the memory.
+    pub fn part_of(&self, memory_bytes: usize) -> usize {
         let Size { percent, unit_bytes, max } = self.size;
         match percent {
             0 => max,
-            _ => (memory_bytes / 100 * percent / unit_bytes).clamp(1, max),
+            _ => memory_bytes / 100 * percent / unit_bytes,
         }
     }
 }
@@ -134,11 +139,13 @@ resources! {
         proposals: bytes(3, 128 * MIB),
     }
     caches {
-        /// Blocks that the store has read from disk.
-        block_cache: bytes(8, 256 * MIB),
+        /// Blocks that the store has read from disk (`--cache-max`). The largest size holds the
+        /// indexes and filters of over 100 million rows.
+        block_cache: bytes(7, 256 * MIB),
 
-        /// Writes that the store has not flushed.
-        write_buffers: bytes(7, 32 * MIB),
+        /// Writes that the store has not flushed: `--write-buffers-max`, and as much again while
+        /// flushes fall behind. When it is full, writes wait.
+        write_buffers: bytes(7, 64 * MIB),
 
         /// Timers of the tasks that are due soon.
         timers: items(6, 64, 4_000_000),

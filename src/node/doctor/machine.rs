@@ -61,6 +61,19 @@ pub(super) fn open_files(target: &Target) -> Vec<Finding> {
     vec![Finding::new(status, NAME, detail, fix)]
 }
 
+pub(super) fn memory(target: &Target) -> Vec<Finding> {
+    const NAME: &str = "memory";
+    let limit = target.settings.memory;
+    vec![match limit.lower_available_mib() {
+        None => Finding::ok(NAME, format!("the node may use {limit}")),
+        Some(available) => Finding::warning(
+            NAME,
+            format!("the node may use {limit}, but only {available} MiB are available"),
+            "give the node more memory, or lower --memory-max",
+        ),
+    }]
+}
+
 pub(super) fn timer_priority(target: &Target) -> Vec<Finding> {
     const NAME: &str = "timer priority";
     let Some(priority) = target.timer_thread_priority else {

@@ -144,12 +144,13 @@ const TIMEDATECTL: TimeLimit = TimeLimit {
 type Check = fn(&Target) -> Vec<Finding>;
 
 /// In the order of the report.
-const CHECKS: [(&str, TimeLimit, Check); 10] = [
+const CHECKS: [(&str, TimeLimit, Check); 11] = [
     ("configuration", DISK, configuration),
     ("data directory", DISK, storage::data_directory),
     ("fsync", DISK, storage::fsync),
     ("clock", TIMEDATECTL, machine::clock),
     ("open files", DISK, machine::open_files),
+    ("memory", DISK, machine::memory),
     ("timer priority", DISK, machine::timer_priority),
     ("ports", DISK, machine::ports),
     ("certificates", DISK, certificates::check),
