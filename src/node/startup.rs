@@ -221,7 +221,8 @@ impl Host {
             metrics,
             budgets,
             http_connections: files.http,
-            connection_limiter: ConnectionLimiter::new(files.clients),
+            connection_limiter: ConnectionLimiter::new(files.clients)
+                .with_proxies(settings.server.proxies.clone()),
             http_service: Arc::default(),
             listeners: ListenerGroup::default(),
             peers: ListenerGroup::default(),
@@ -259,6 +260,7 @@ impl Host {
 
     fn serve_http(&mut self, listener: TcpListener) {
         let limiter = ConnectionLimiter::new(self.http_connections)
+            .with_proxies(self.settings.server.proxies.clone())
             .with_overflow(self.connection_limiter.clone());
         let server = http::serve(
             listener,

@@ -25,6 +25,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::proxy::TrustedProxies;
+
 /// Maximum evicted connections per listener that have not closed yet. They use spare file
 /// descriptors; `node::file_limits` reserves at least 32 of those.
 const CLOSING_MAX: usize = 8;
@@ -45,6 +47,8 @@ pub struct ConnectionLimiter {
     state: Arc<Mutex<LimiterState>>,
     /// Takes the connections that do not fit into `limits`, as long as it need not evict any.
     overflow: Option<Arc<Self>>,
+    /// Exempt from the per-address limit.
+    proxies: TrustedProxies,
 }
 
 #[derive(Default)]
@@ -83,7 +87,11 @@ pub struct ConnectionPermit {
 
 impl ConnectionLimiter {
     pub fn new(limits: ConnectionLimits) -> Self {
-        Self { limits, state: Arc::default(), overflow: None }
+        Self { limits, state: Arc::default(), overflow: None, proxies: TrustedProxies::default() }
+    }
+
+    pub fn with_proxies(self, proxies: TrustedProxies) -> Self {
+        Self { proxies, ..self }
     }
 
     /// Borrows unused capacity from `other` instead of evicting or rejecting a connection.
@@ -118,10 +126,23 @@ impl ConnectionLimiter {
         }
     }
 
-    fn has_capacity(&self, address: IpAddr) -> bool {
+    fn has_capacity(&self, ip: IpAddr) -> bool {
         let state = self.state.lock();
-        let from_address = state.by_address.get(&address).map_or(0, |address| address.total);
-        state.total < self.limits.total && from_address < self.limits.per_address
+        state.total < self.limits.total && !self.is_address_full(&state, ip)
+    }
+
+    fn is_address_full(&self, state: &LimiterState, ip: IpAddr) -> bool {
+        let open = state.by_address.get(&source_network(ip)).map_or(0, |address| address.total);
+        open >= self.limits.per_address && !self.proxies.contains(ip)
+    }
+
+    /// Evicts a connection from `ip` if that address is at its limit. `None` if none is evictable.
+    fn enforce_address_limit(&self, state: &mut LimiterState, ip: IpAddr) -> Option<()> {
+        if self.is_address_full(state, ip) {
+            let oldest = *state.by_address[&source_network(ip)].evictable.first()?;
+            state.evict(oldest);
+        }
+        Some(())
     }
 
     /// Admits a new, unauthenticated connection, evicting another if necessary. Returns `None` if a
@@ -129,19 +150,13 @@ impl ConnectionLimiter {
     fn admit(&self, ip: IpAddr) -> Option<ConnectionPermit> {
         let address = source_network(ip);
         if let Some(overflow) = &self.overflow
-            && !self.has_capacity(address)
-            && overflow.has_capacity(address)
+            && !self.has_capacity(ip)
+            && overflow.has_capacity(ip)
         {
             return overflow.admit(ip);
         }
         let mut state = self.state.lock();
-        let address_state = state.by_address.get(&address);
-        if address_state.is_some_and(|address_state| address_state.total >= self.limits.per_address)
-        {
-            let oldest =
-                address_state.and_then(|address_state| address_state.evictable.first().copied())?;
-            state.evict(oldest);
-        }
+        self.enforce_address_limit(&mut state, ip)?;
         if state.total >= self.limits.total {
             let oldest = *state.evictable.first_key_value()?.0;
             state.evict(oldest);
@@ -149,16 +164,20 @@ impl ConnectionLimiter {
         let id = state.next_id;
         let eviction = CancellationToken::new();
         state.next_id += 1;
-        state.total += 1;
-        state.evictable.insert(id, EvictableConnection { address, eviction: eviction.clone() });
-        let address_state = state.by_address.entry(address).or_default();
-        address_state.total += 1;
-        address_state.evictable.insert(id);
+        state.insert(id, address, eviction.clone());
         Some(ConnectionPermit { limiter: self.clone(), id, address, eviction, client: None })
     }
 }
 
 impl LimiterState {
+    fn insert(&mut self, id: u64, address: IpAddr, eviction: CancellationToken) {
+        self.total += 1;
+        self.evictable.insert(id, EvictableConnection { address, eviction });
+        let address_state = self.by_address.entry(address).or_default();
+        address_state.total += 1;
+        address_state.evictable.insert(id);
+    }
+
     /// Signals an evictable connection to close. It stops counting against the limits immediately.
     fn evict(&mut self, id: u64) {
         if let Some(connection) = self.evictable.remove(&id) {
@@ -190,6 +209,25 @@ impl LimiterState {
 }
 
 impl ConnectionPermit {
+    pub(crate) fn proxies(&self) -> &TrustedProxies {
+        &self.limiter.proxies
+    }
+
+    /// Counts a proxy's unauthenticated connection against the caller's address instead. Returns
+    /// false if the connection must be closed.
+    pub(crate) fn move_to(&mut self, ip: IpAddr) -> bool {
+        let mut state = self.limiter.state.lock();
+        if self.limiter.enforce_address_limit(&mut state, ip).is_none()
+            || self.eviction.is_cancelled()
+        {
+            return false;
+        }
+        state.release(self.id, self.address);
+        self.address = source_network(ip);
+        state.insert(self.id, self.address, self.eviction.clone());
+        true
+    }
+
     /// Protects the connection from eviction, unless the client's protected connections already
     /// make up half of the total limit.
     pub fn mark_authenticated(&mut self, client: ClientNumber) {
@@ -342,6 +380,18 @@ mod tests {
             is_evicted(&a) && !is_evicted(&b) && !is_evicted(&c),
             "an IPv6 network should count as one address"
         );
+    }
+
+    #[test]
+    fn proxied_connections_count_against_their_callers() {
+        let proxies = TrustedProxies(["10.0.0.1/32".parse().unwrap()].into());
+        let limiter = new_limiter(10, 1).with_proxies(proxies);
+        let [mut first, mut second, mut third] =
+            [(); 3].map(|()| admit(&limiter, "10.0.0.1").unwrap());
+        assert!(first.move_to([192, 0, 2, 1].into()), "the proxy should be exempt");
+        authenticate(&mut first, "a");
+        assert!(!second.move_to([192, 0, 2, 1].into()), "the caller should be at its limit");
+        assert!(third.move_to([192, 0, 2, 2].into()));
     }
 
     #[test]

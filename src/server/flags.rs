@@ -15,8 +15,10 @@ use boomerang_service::auth::flags::TokenFlags;
 use boomerang_service::auth::jwt::TokenSettings;
 use boomerang_service::flags::{FRAME_OVERHEAD_BYTES, ServiceSettings, TaskFlags};
 use clap::builder::FalseyValueParser;
+use ipnet::IpNet;
 
 use crate::connection_limiter::ConnectionLimits;
+use crate::proxy::{TrustedProxies, parse_network};
 use crate::rest::RestSettings;
 use crate::rest::panel::flags::PanelFlags;
 use crate::tcp::TcpSettings;
@@ -51,6 +53,11 @@ pub struct ServerFlags {
     /// while clients migrate. Passwords sent without TLS can be intercepted
     #[arg(long, env = "BOOMERANG_INSECURE_PLAINTEXT", value_parser = FalseyValueParser::new())]
     pub insecure_plaintext: bool,
+    /// Addresses or networks of proxies that report the caller's address, in a PROXY protocol
+    /// header or in X-Forwarded-For. Limits, logs and the audit log then use that address
+    #[arg(long, value_name = "CIDR,CIDR", env = "BOOMERANG_TRUSTED_PROXIES")]
+    #[arg(value_delimiter = ',', value_parser = parse_network)]
+    pub trusted_proxies: Vec<IpNet>,
     #[command(flatten)]
     pub service: ServiceSettings,
     #[arg(long, value_name = "N", env = "BOOMERANG_CONNECTIONS_MAX")]
@@ -111,6 +118,7 @@ pub struct ServerSettings {
     /// fit the file descriptor limit.
     pub connections_max_is_explicit: bool,
     pub tls: TlsSettings,
+    pub proxies: TrustedProxies,
     pub rest: RestSettings,
     pub admin_password: Option<String>,
     pub service: ServiceSettings,
@@ -157,6 +165,7 @@ impl ServerFlags {
             connections: ConnectionLimits { total, per_address },
             connections_max_is_explicit: self.connections_max.is_some(),
             tls: TlsSettings { files, plaintext: self.insecure_plaintext },
+            proxies: TrustedProxies(self.trusted_proxies.into()),
             rest: RestSettings {
                 open,
                 panel: self.panel.check(tokens.as_ref())?,

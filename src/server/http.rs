@@ -44,6 +44,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::connection_limiter::{ConnectionLimiter, ConnectionPermit};
 use crate::grpc::health;
+use crate::proxy;
 use crate::rest;
 use crate::rest::RestSettings;
 use crate::rest::auth::caller::ConnectionInfo;
@@ -222,15 +223,16 @@ async fn serve_connection(
     stop: CancellationToken,
 ) {
     let _ = stream.set_nodelay(true);
+    let evicted = permit.evicted();
     let accepted = tokio::select! {
-        accepted = tokio::time::timeout(HEADER_TIMEOUT, tls.accept(stream, AlpnProtocol::Http)) => accepted,
-        () = permit.evicted() => return,
+        accepted = tokio::time::timeout(HEADER_TIMEOUT, proxy::accept(stream, peer, &mut permit, &tls, AlpnProtocol::Http)) => accepted,
+        () = evicted => return,
         () = stop.cancelled() => return,
     };
-    let stream = match accepted {
-        Ok(Ok(stream)) => stream,
+    let (stream, peer) = match accepted {
+        Ok(Ok(accepted)) => accepted,
         Ok(Err(error)) => {
-            return tracing::debug!(%error, "HTTP connection closed: TLS handshake failed");
+            return tracing::debug!(%error, "HTTP connection closed: handshake failed");
         }
         Err(_) => return,
     };
@@ -264,10 +266,13 @@ async fn serve_connection(
     };
     let disconnected = CancellationToken::new();
     let disconnect = Disconnect(disconnected.clone());
+    let proxies = permit.proxies().clone();
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         first_request_signal.cancel();
         request.extensions_mut().insert(scheme);
-        request.extensions_mut().insert(connection_info.clone());
+        let mut connection_info = connection_info.clone();
+        connection_info.origin.address = proxies.caller(peer, request.headers());
+        request.extensions_mut().insert(connection_info);
         request.extensions_mut().insert(disconnect.clone());
         route(routers.clone(), request)
     });

@@ -7,6 +7,7 @@ mod grpc;
 pub mod http;
 mod page_tokens;
 pub mod peer;
+pub mod proxy;
 pub mod rest;
 pub mod tcp;
 pub mod tls;

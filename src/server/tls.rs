@@ -28,9 +28,9 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 const TLS_HANDSHAKE: u8 = 0x16;
-/// If both TLS and plaintext are allowed, a Faktory client that stays silent for this long is
-/// assumed to be waiting for a plaintext greeting.
-const TLS_DETECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// A Faktory client that stays silent for this long is assumed to be waiting for a plaintext
+/// greeting, rather than about to send a TLS handshake or a PROXY header.
+pub(crate) const DETECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TlsSettings {
@@ -86,7 +86,7 @@ impl Tls {
         let mut first_byte = [0];
         let may_be_silent = self.plaintext && protocol == AlpnProtocol::Faktory;
         if may_be_silent
-            && tokio::time::timeout(TLS_DETECT_TIMEOUT, stream.peek(&mut first_byte)).await.is_err()
+            && tokio::time::timeout(DETECT_TIMEOUT, stream.peek(&mut first_byte)).await.is_err()
         {
             return Ok(Stream::Plain(stream));
         }

@@ -49,6 +49,9 @@ stopWaitSeconds: 300
 service:
   type: ClusterIP
   annotations: {}
+# Addresses or networks of the load balancers and ingress pods that report the caller's address.
+# See docs/operations/proxies.md. Do not list the whole pod network.
+trustedProxies: []
 
 # Only the servers use this account. Annotate it to grant a cloud role for backups.
 serviceAccount:

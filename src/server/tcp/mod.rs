@@ -52,6 +52,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::connection_limiter::{ConnectionLimiter, ConnectionPermit};
+use crate::proxy;
 use crate::tls::{AlpnProtocol, Stream, Tls};
 
 /// Initial size of the write buffer. Fits a typical response, except to a list or get request.
@@ -136,7 +137,7 @@ pub(crate) fn configure_socket(stream: &TcpStream) {
 async fn serve_connection(
     stream: TcpStream,
     peer: SocketAddr,
-    permit: ConnectionPermit,
+    mut permit: ConnectionPermit,
     service: &Arc<Service>,
     settings: TcpSettings,
     tls: Tls,
@@ -144,15 +145,16 @@ async fn serve_connection(
 ) {
     configure_socket(&stream);
     let handshake_deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+    let evicted = permit.evicted();
     let accepted = tokio::select! {
-        accepted = tokio::time::timeout_at(handshake_deadline, tls.accept(stream, AlpnProtocol::Frames)) => accepted,
+        accepted = tokio::time::timeout_at(handshake_deadline, proxy::accept(stream, peer, &mut permit, &tls, AlpnProtocol::Frames)) => accepted,
         () = stop.cancelled() => return,
-        () = permit.evicted() => return,
+        () = evicted => return,
     };
-    let stream = match accepted {
-        Ok(Ok(stream)) => stream,
+    let (stream, peer) = match accepted {
+        Ok(Ok(accepted)) => accepted,
         Ok(Err(error)) => {
-            return tracing::debug!(%peer, %error, "connection closed: TLS handshake failed");
+            return tracing::debug!(%peer, %error, "connection closed: handshake failed");
         }
         Err(_) => {
             return tracing::debug!(%peer, "connection closed: no data or TLS handshake before the timeout");

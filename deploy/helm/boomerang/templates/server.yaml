@@ -9,6 +9,9 @@
 {{- if eq (int .Values.replicas) 1 }}
   {{- $_ := set $config "bootstrap-expect" 1 }}
 {{- end }}
+{{- with .Values.trustedProxies }}
+  {{- $_ := set $config "trusted-proxies" (join "," .) }}
+{{- end }}
 {{- if .Values.backup.to }}
   {{- range $key, $value := pick .Values.backup "to" "interval" "keep" }}
     {{- $_ := set $config (print "backup-" $key) $value }}

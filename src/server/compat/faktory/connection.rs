@@ -18,6 +18,7 @@ use super::command::{Command, Hello};
 use super::framing::{Lines, Reply};
 use super::{Claim, Shared};
 use crate::connection_limiter::ConnectionPermit;
+use crate::proxy;
 use crate::tls::{AlpnProtocol, Stream};
 
 /// Maximum line length before authentication.
@@ -52,7 +53,7 @@ async fn run_connection(
 ) -> io::Result<()> {
     let handshake_result = tokio::time::timeout(
         crate::tcp::HANDSHAKE_TIMEOUT,
-        Box::pin(handshake(shared, stream, peer)),
+        Box::pin(handshake(shared, stream, peer, permit)),
     );
     let Some(handshake_result) = shared.stop.run_until_cancelled(handshake_result).await else {
         return Ok(());
@@ -95,11 +96,11 @@ async fn handshake(
     shared: &Arc<Shared>,
     stream: TcpStream,
     peer: SocketAddr,
+    permit: &mut ConnectionPermit,
 ) -> io::Result<(Lines<Stream>, Client)> {
-    let mut lines = Lines::new(
-        shared.tls.accept(stream, AlpnProtocol::Faktory).await?,
-        shared.limits.write_timeout,
-    );
+    let (stream, peer) =
+        proxy::accept(stream, peer, permit, &shared.tls, AlpnProtocol::Faktory).await?;
+    let mut lines = Lines::new(stream, shared.limits.write_timeout);
     let salt = random_hex(SALT_BYTES);
     let greeting = match shared.settings.secret {
         Some(_) => json!({ "v": 2, "s": salt, "i": HASH_ROUNDS }),
