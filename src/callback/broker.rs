@@ -25,7 +25,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::time::{Instant, timeout};
 
-use crate::connect::Connector;
+use crate::connect::{Connector, NamespaceConnector};
 use crate::failures::{self, SendError};
 use crate::trust::{self, TrustStore};
 use crate::{Attempt, CallbackSettings, http, open_secret};
@@ -78,7 +78,7 @@ fn certificates(field: &str, pem: &Secret) -> Result<Vec<CertificateDer<'static>
     })
 }
 
-impl boomerang_broker::Connector for Connector {
+impl boomerang_broker::Connector for NamespaceConnector {
     fn connect<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Result<Stream, BoxError>> {
         Box::pin(async move {
             let endpoint = address.to_string();
@@ -188,7 +188,8 @@ impl BrokerTransport {
             publishers.quota.clone()
         };
         // Without the lock, because this may read the system's root certificates from disk.
-        let created: Arc<dyn Publisher> = self.new_publisher(&key, options.clone(), quota)?.into();
+        let created: Arc<dyn Publisher> =
+            self.new_publisher(namespace, &key, options.clone(), quota)?.into();
         let mut namespaces = self.publishers.lock();
         let publishers = namespaces.get_mut(&namespace).expect("kept while its quota is in use");
         let cached = &mut publishers.cached;
@@ -201,6 +202,7 @@ impl BrokerTransport {
 
     fn new_publisher(
         &self,
+        namespace: NamespaceId,
         key: &PublisherKey,
         mut options: BrokerOptions,
         quota: Arc<Quota>,
@@ -213,7 +215,7 @@ impl BrokerTransport {
             servers: addresses(&key.servers),
             tls: tls.transpose().map_err(unusable)?.map(Arc::new),
             credentials: client_credentials(&options.credentials),
-            connector: Arc::new(self.connector.clone()),
+            connector: Arc::new(self.connector.for_namespace(namespace)),
             quota,
         };
         Ok(match key.protocol {
@@ -291,7 +293,7 @@ mod tests {
 
     fn transport(allowed: Vec<AllowedNetwork>) -> BrokerTransport {
         let connector = Connector::new(
-            Resolver::new(),
+            Resolver::with_servers(Vec::new()),
             AddressGuard::new(allowed, Arc::new(())),
             SocketLimiter::new(10, Arc::default(), 1),
             Duration::from_secs(20),
@@ -357,9 +359,11 @@ mod tests {
     #[test]
     fn every_literal_server_is_checked() {
         let guard = AddressGuard::new(Vec::new(), Arc::new(()));
-        assert!(guard.check_literal(&broker("kafka://h,192.0.2.1/t")).is_ok());
+        assert!(
+            guard.check_literal(NamespaceId::DEFAULT, &broker("kafka://h,192.0.2.1/t")).is_ok()
+        );
         for url in ["kafka://h,10.0.0.1/t", "amqp://192.0.2.1,[::1]:1?exchange=e"] {
-            assert!(guard.check_literal(&broker(url)).is_err(), "{url}");
+            assert!(guard.check_literal(NamespaceId::DEFAULT, &broker(url)).is_err(), "{url}");
         }
     }
 

@@ -13,7 +13,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use boomerang_base::budget::Tenant;
 use boomerang_base::dial::{connect_any_with, split_host_port};
+use boomerang_core::NamespaceId;
 use boomerang_core::locks::Mutex;
 use futures::future::{BoxFuture, join_all};
 use hyper_util::rt::TokioIo;
@@ -29,7 +31,7 @@ use crate::socket::{Socket, SocketLimiter, SocketPermit, SocketsExhausted};
 
 /// Timeout for resolving the host name of a cluster node or etcd, which callbacks must never reach.
 /// If the lookup times out, the name's last known addresses are used.
-const PROTECTED_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+const PROTECTED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One of `ResolveError`, `BlockedAddress`, `SocketsExhausted`, `ConnectTimeout` or an I/O error.
 pub type ConnectorError = Box<dyn Error + Send + Sync>;
@@ -38,11 +40,13 @@ pub type ConnectorError = Box<dyn Error + Send + Sync>;
 #[error("no connection within {} ms", .0.as_millis())]
 pub struct ConnectTimeout(pub Duration);
 
-/// Opens connections to receivers. Cheap to clone.
+/// What the connectors of all namespaces share. Cheap to clone.
 #[derive(Clone)]
 pub struct Connector {
-    resolver: Resolver,
-    protected: ProtectedResolver,
+    resolver: Arc<Resolver>,
+    /// The last addresses of the cluster nodes and etcd, by host name. They never expire, because
+    /// without them the guard would block every non-public address on that host's port.
+    protected: Arc<Mutex<HashMap<String, Arc<[IpAddr]>>>>,
     guard: AddressGuard,
     socket_limiter: SocketLimiter,
     time_limit: Duration,
@@ -56,24 +60,22 @@ impl Connector {
         socket_limiter: SocketLimiter,
         time_limit: Duration,
     ) -> Self {
-        let protected =
-            ProtectedResolver { resolver: resolver.isolated(), last_known: Arc::default() };
-        Self { resolver, protected, guard, socket_limiter, time_limit }
+        let resolver = Arc::new(resolver);
+        Self { resolver, protected: Arc::default(), guard, socket_limiter, time_limit }
     }
 
-    /// Connects to `endpoint`, given as `host:port`.
-    pub async fn connect_to(&self, endpoint: &str) -> Result<Socket, ConnectorError> {
-        let (host, port) = host_and_port(endpoint)?;
-        self.connect(host, port).await
+    pub fn for_namespace(&self, namespace: NamespaceId) -> NamespaceConnector {
+        NamespaceConnector { shared: self.clone(), namespace }
     }
 
-    /// Resolves `host:port` to the addresses that the guard allows. Never returns an empty list.
+    /// Resolves `host:port` to the addresses that `namespace` may use. Never returns an empty list.
     pub async fn resolve_endpoint(
         &self,
+        namespace: NamespaceId,
         endpoint: &str,
     ) -> Result<Vec<SocketAddr>, ConnectorError> {
         let (host, port) = host_and_port(endpoint)?;
-        self.resolve_allowed(host, port).await
+        self.resolve_allowed(namespace, host, port).await
     }
 
     /// Whether sockets are so scarce that connections should be closed after use instead of pooled.
@@ -91,37 +93,21 @@ impl Connector {
         self.socket_limiter.acquire(self.time_limit / 2).await
     }
 
-    async fn connect(&self, host: &str, port: u16) -> Result<Socket, ConnectorError> {
-        let open = |address: SocketAddr| async move {
-            let permit = self.acquire_socket_permit().await.map_err(io::Error::other)?;
-            Ok(Socket::new(TcpStream::connect(address).await?, permit))
-        };
-        let connect =
-            async { Ok(connect_any_with(&self.resolve_allowed(host, port).await?, open).await?) };
-        timeout(self.time_limit, connect)
-            .await
-            .unwrap_or_else(|_| Err(ConnectTimeout(self.time_limit).into()))
-    }
-
     async fn resolve_allowed(
         &self,
+        namespace: NamespaceId,
         host: &str,
         port: u16,
     ) -> Result<Vec<SocketAddr>, ConnectorError> {
-        let resolved = self.lookup(host).await?;
-        let protected_hosts = self.guard.protected_at(port);
-        let protected = join_all(
-            protected_hosts
-                .into_iter()
-                .map(|protected_host| self.protected.resolve(protected_host)),
-        )
-        .await
-        .concat();
+        let resolved = self.resolver.lookup(Tenant::Namespace(namespace), host).await?;
+        let protected_hosts = self.guard.protected_at(port).into_iter();
+        let protected =
+            join_all(protected_hosts.map(|host| self.resolve_protected(host))).await.concat();
         let mut allowed = Vec::new();
         let mut block_reason = None;
-        for ip in resolved {
-            let address = SocketAddr::new(ip, port);
-            match self.guard.check(address, &protected) {
+        for ip in resolved.iter() {
+            let address = SocketAddr::new(*ip, port);
+            match self.guard.check(namespace, address, &protected) {
                 Ok(()) => allowed.push(address),
                 Err(error) => {
                     tracing::debug!(host, %address, %error, "callback address blocked");
@@ -135,52 +121,59 @@ impl Connector {
         }
     }
 
-    /// Resolves a host name or parses an IP address. Never returns an empty list.
-    async fn lookup(&self, host: &str) -> Result<Vec<IpAddr>, ConnectorError> {
-        let host = strip_brackets(host);
-        match host.parse() {
-            Ok(ip) => Ok(vec![ip]),
-            Err(_) => Ok(self.resolver.lookup(host).await?.to_vec()),
-        }
-    }
-}
-
-/// Resolves the host names of cluster nodes and etcd. It has a separate resolver, so lookups of
-/// receivers' names cannot delay it. It also remembers each name's last addresses for use during a
-/// DNS failure, because without them the guard would block every non-public address on that host's
-/// port.
-#[derive(Clone)]
-struct ProtectedResolver {
-    resolver: Resolver,
-    last_known: Arc<Mutex<HashMap<String, Vec<IpAddr>>>>,
-}
-
-impl ProtectedResolver {
-    async fn resolve(&self, protected: ProtectedAddress) -> Vec<ResolvedProtectedAddress> {
-        let host = match protected {
-            ProtectedAddress::LocalMachine => return vec![ResolvedProtectedAddress::LocalMachine],
-            ProtectedAddress::Host(host) => host,
+    /// Uses the administrators' reserve, so that lookups of receivers' names cannot delay it.
+    async fn resolve_protected(
+        &self,
+        protected: ProtectedAddress,
+    ) -> Vec<ResolvedProtectedAddress> {
+        let ProtectedAddress::Host(host) = protected else {
+            return vec![ResolvedProtectedAddress::LocalMachine];
         };
-        let host = strip_brackets(&host);
-        if let Ok(ip) = host.parse() {
-            return vec![ResolvedProtectedAddress::Ip(ip)];
+        let lookup = self.resolver.lookup(Tenant::Administrators, &host);
+        let result = timeout(PROTECTED_LOOKUP_TIMEOUT, lookup).await;
+        let mut last_known = self.protected.lock();
+        if let Ok(Ok(addresses)) = result {
+            last_known.insert(host.clone(), addresses);
         }
-        let addresses = match timeout(PROTECTED_LOOKUP_TIMEOUT, self.resolver.lookup(host)).await {
-            Ok(Ok(resolved)) => {
-                self.last_known.lock().insert(host.to_owned(), resolved.to_vec());
-                Some(resolved.to_vec())
+        match last_known.get(&host) {
+            Some(addresses) => {
+                addresses.iter().copied().map(ResolvedProtectedAddress::Ip).collect()
             }
-            _ => self.last_known.lock().get(host).cloned(),
-        };
-        match addresses {
-            Some(addresses) => addresses.into_iter().map(ResolvedProtectedAddress::Ip).collect(),
             None => vec![ResolvedProtectedAddress::Unknown],
         }
     }
 }
 
-fn strip_brackets(host: &str) -> &str {
-    host.trim_start_matches('[').trim_end_matches(']')
+/// Opens connections for one namespace. Another namespace must never use them, because it may not
+/// be allowed to reach their addresses. Cheap to clone.
+#[derive(Clone)]
+pub struct NamespaceConnector {
+    pub shared: Connector,
+    namespace: NamespaceId,
+}
+
+impl NamespaceConnector {
+    /// Connects to `endpoint`, given as `host:port`.
+    pub async fn connect_to(&self, endpoint: &str) -> Result<Socket, ConnectorError> {
+        let (host, port) = host_and_port(endpoint)?;
+        self.connect(host, port).await
+    }
+
+    async fn connect(&self, host: &str, port: u16) -> Result<Socket, ConnectorError> {
+        let Self { ref shared, namespace } = *self;
+        let open = |address: SocketAddr| async move {
+            let permit = shared.acquire_socket_permit().await.map_err(io::Error::other)?;
+            let access = shared.guard.revocable_access(namespace, address);
+            Ok(Socket::new(TcpStream::connect(address).await?, permit, access))
+        };
+        let connect = async {
+            let addresses = shared.resolve_allowed(namespace, host, port).await?;
+            Ok(connect_any_with(&addresses, open).await?)
+        };
+        timeout(shared.time_limit, connect)
+            .await
+            .unwrap_or_else(|_| Err(ConnectTimeout(shared.time_limit).into()))
+    }
 }
 
 fn host_and_port(endpoint: &str) -> Result<(&str, u16), ConnectorError> {
@@ -192,7 +185,7 @@ fn invalid_address(text: &str) -> ConnectorError {
 }
 
 /// Lets hyper and tonic use this connector.
-impl Service<Uri> for Connector {
+impl Service<Uri> for NamespaceConnector {
     type Response = TokioIo<Socket>;
     type Error = ConnectorError;
     type Future = BoxFuture<'static, Result<Self::Response, ConnectorError>>;
@@ -214,12 +207,14 @@ impl Service<Uri> for Connector {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+    use std::sync::atomic::{AtomicBool, Ordering};
 
     use super::*;
+    use crate::dns::tests::name_server;
     use crate::guard::{AllowedNetwork, BlockedAddress, ProtectedAddresses};
 
     const TIMEOUT: Duration = Duration::from_secs(20);
+    const DEFAULT: NamespaceId = NamespaceId::DEFAULT;
 
     /// Protects one address on one port.
     struct ProtectedNode(u16, ProtectedAddress);
@@ -228,6 +223,11 @@ mod tests {
         fn at_port(&self, port: u16) -> Vec<ProtectedAddress> {
             if port == self.0 { vec![self.1.clone()] } else { Vec::new() }
         }
+    }
+
+    /// A resolver whose name server knows the addresses that `answer` returns.
+    async fn resolver(answer: impl Fn(&str) -> Vec<IpAddr> + Send + 'static) -> Resolver {
+        Resolver::with_servers(vec![name_server(move |name, _| Some(answer(name))).await])
     }
 
     fn connector(
@@ -246,7 +246,7 @@ mod tests {
 
     #[tokio::test]
     async fn alternative_address_notations_are_blocked() {
-        let connector = connector(Resolver::new(), &[], ());
+        let connector = connector(resolver(|_| Vec::new()).await, &[], ()).for_namespace(DEFAULT);
         for host in [
             "127.0.0.1",
             "2130706433",
@@ -258,56 +258,58 @@ mod tests {
             "[::1]",
             "[::ffff:127.0.0.1]",
             "[::ffff:7f00:1]",
-            "[fe80::1%lo]",
-            "[fe80::1%1]",
             "169.254.169.254",
             "[0:0:0:0:0:ffff:a9fe:a9fe]",
         ] {
-            let error = connector.connect_to(&format!("{host}:9")).await.unwrap_err();
+            let error = connector.connect_to(&format!("{host}:9")).await.map(drop).unwrap_err();
             assert!(error.is::<BlockedAddress>(), "{host}: {error}");
+        }
+        for host in ["[fe80::1%lo]", "[fe80::1%1]"] {
+            let error = connector.connect_to(&format!("{host}:9")).await.map(drop).unwrap_err();
+            assert!(error.to_string().ends_with("not a valid host name"), "{host}: {error}");
         }
     }
 
     /// DNS rebinding: the address that is returned must be the one that was checked.
     #[tokio::test]
     async fn rebound_name_is_checked_on_every_use() {
-        let lookups = Arc::new(AtomicUsize::new(0));
-        let count = lookups.clone();
-        let resolver = Resolver::with_lookup(move |_| {
-            let first = count.fetch_add(1, Ordering::Relaxed) == 0;
-            Ok(vec![if first { [192, 0, 2, 1].into() } else { [127, 0, 0, 1].into() }])
-        });
-        let connector = connector(resolver.clone(), &[], ());
+        let is_rebound = Arc::new(AtomicBool::new(false));
+        let rebound = is_rebound.clone();
+        let resolver = resolver(move |_| match rebound.load(Ordering::Relaxed) {
+            true => vec![[127, 0, 0, 1].into()],
+            false => vec![[192, 0, 2, 1].into()],
+        })
+        .await;
+        let connector = connector(resolver, &[], ());
         assert_eq!(
-            connector.resolve_endpoint("a.test:9").await.unwrap(),
+            connector.resolve_endpoint(DEFAULT, "a.test:9").await.unwrap(),
             ["192.0.2.1:9".parse().unwrap()]
         );
-        resolver.evict("a.test");
-        let error = connector.resolve_endpoint("a.test:9").await.unwrap_err();
+        is_rebound.store(true, Ordering::Relaxed);
+        connector.resolver.expire_all();
+        let error = connector.resolve_endpoint(DEFAULT, "a.test:9").await.unwrap_err();
         assert!(error.is::<BlockedAddress>(), "{error}");
-        assert_eq!(lookups.load(Ordering::Relaxed), 2, "each call should make one DNS lookup");
     }
 
     #[tokio::test]
     async fn forbidden_addresses_are_filtered_from_dns_results() {
-        let resolver =
-            Resolver::with_lookup(|_| Ok(vec![[10, 0, 0, 1].into(), [192, 0, 2, 1].into()]));
+        let resolver = resolver(|_| vec![[10, 0, 0, 1].into(), [192, 0, 2, 1].into()]).await;
         let connector = connector(resolver, &[], ());
         assert_eq!(
-            connector.resolve_endpoint("a.test:9").await.unwrap(),
+            connector.resolve_endpoint(DEFAULT, "a.test:9").await.unwrap(),
             ["192.0.2.1:9".parse().unwrap()]
         );
     }
 
     #[tokio::test]
     async fn protected_address_is_blocked_under_any_name() {
-        let resolver = Resolver::with_lookup(|host| match host {
-            "node.test" | "alias.test" => Ok(vec![[10, 0, 0, 7].into()]),
-            _ => Err(io::Error::other("no such name")),
-        });
+        let answer = |host: &str| match host {
+            "node.test." | "alias.test." => vec![IpAddr::from([10, 0, 0, 7])],
+            _ => Vec::new(),
+        };
         let everything = ["0.0.0.0/0", "::/0"];
         let protected = ProtectedNode(9975, ProtectedAddress::Host("node.test".into()));
-        let guarded_connector = connector(resolver.clone(), &everything, protected);
+        let guarded_connector = connector(resolver(answer).await, &everything, protected);
         for (endpoint, is_allowed) in [
             ("10.0.0.7:9975", false),
             ("alias.test:9975", false),
@@ -316,7 +318,7 @@ mod tests {
             ("10.0.0.8:9975", true),
         ] {
             assert_eq!(
-                guarded_connector.resolve_endpoint(endpoint).await.is_ok(),
+                guarded_connector.resolve_endpoint(DEFAULT, endpoint).await.is_ok(),
                 is_allowed,
                 "{endpoint}"
             );
@@ -324,31 +326,32 @@ mod tests {
         // If a protected name cannot be resolved, all non-public addresses are blocked on its port,
         // but public ones are not.
         let unresolvable_connector = connector(
-            resolver,
+            resolver(answer).await,
             &everything,
             ProtectedNode(9975, ProtectedAddress::Host("gone.test".into())),
         );
-        unresolvable_connector.resolve_endpoint("10.0.0.8:9975").await.unwrap_err();
-        assert!(unresolvable_connector.resolve_endpoint("192.0.2.1:9975").await.is_ok());
+        unresolvable_connector.resolve_endpoint(DEFAULT, "10.0.0.8:9975").await.unwrap_err();
+        assert!(unresolvable_connector.resolve_endpoint(DEFAULT, "192.0.2.1:9975").await.is_ok());
     }
 
     #[tokio::test]
     async fn protected_name_falls_back_to_last_known_address() {
         let dns_down = Arc::new(AtomicBool::new(false));
         let is_dns_down = dns_down.clone();
-        let resolver = Resolver::with_lookup(move |_| match is_dns_down.load(Ordering::Relaxed) {
-            true => Err(io::Error::other("no such name")),
-            false => Ok(vec![[10, 0, 0, 7].into()]),
-        });
+        let resolver = resolver(move |_| match is_dns_down.load(Ordering::Relaxed) {
+            true => Vec::new(),
+            false => vec![[10, 0, 0, 7].into()],
+        })
+        .await;
         let connector = connector(
             resolver,
             &["10.0.0.0/8"],
             ProtectedNode(9975, ProtectedAddress::Host("node.test".into())),
         );
-        connector.resolve_endpoint("10.0.0.7:9975").await.unwrap_err();
+        connector.resolve_endpoint(DEFAULT, "10.0.0.7:9975").await.unwrap_err();
         dns_down.store(true, Ordering::Relaxed);
-        connector.protected.resolver.evict("node.test");
-        connector.resolve_endpoint("10.0.0.7:9975").await.unwrap_err();
-        assert!(connector.resolve_endpoint("10.0.0.8:9975").await.is_ok());
+        connector.resolver.expire_all();
+        connector.resolve_endpoint(DEFAULT, "10.0.0.7:9975").await.unwrap_err();
+        assert!(connector.resolve_endpoint(DEFAULT, "10.0.0.8:9975").await.is_ok());
     }
 }

@@ -60,10 +60,12 @@ impl Default for CallbackSettings {
 pub struct CallbackFlags {
     #[command(flatten)]
     pub settings: CallbackSettings,
-    /// Non-public networks that callbacks may reach, each with an optional port, for example
-    /// 10.0.0.0/8,127.0.0.1:9000. By default, loopback, private and other non-public addresses are
-    /// blocked; 'boomerang dev' allows loopback. Cluster nodes and etcd are always blocked
-    #[arg(long, value_name = "CIDR[:PORT],...", env = "BOOMERANG_CALLBACK_ALLOW")]
+    /// Non-public networks that callbacks of the namespace 'default' may reach, each with an
+    /// optional port, for example 10.1.2.0/24:8080,127.0.0.1:9000. An entry that ends in '@*' applies
+    /// to all namespaces; for one namespace, see 'boomtool namespace allow'. By default, loopback,
+    /// private and other non-public addresses are blocked; 'boomerang dev' allows loopback. Cluster
+    /// nodes and etcd are always blocked
+    #[arg(long, value_name = "CIDR[:PORT][@*],...", env = "BOOMERANG_CALLBACK_ALLOW")]
     pub callback_allow: Option<String>,
 }
 

@@ -1,5 +1,5 @@
 //! gRPC callbacks. Calls `BoomerangCallback.OnTaskExpired` over one lazily opened connection per
-//! receiver.
+//! namespace and receiver.
 //!
 //! tonic manages the connections. It makes one connection attempt at a time per receiver, and
 //! reconnects on the next request after a connection closes.
@@ -18,7 +18,7 @@ use std::time::Duration;
 use boomerang_base::metric_types::LatenessTimer;
 use boomerang_core::causes::find_cause;
 use boomerang_core::locks::Mutex;
-use boomerang_core::{Delivery, Endpoint, Failure, FailureClass};
+use boomerang_core::{Delivery, Endpoint, Failure, FailureClass, NamespaceId};
 use boomerang_wire::convert::callback_request;
 use boomerang_wire::proto::boomerang_callback_client::BoomerangCallbackClient;
 use bytes::Bytes;
@@ -41,12 +41,12 @@ use crate::{CallbackSettings, KEEP_ALIVE, USER_AGENT_TEXT, check_response, failu
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 const HEADERS_BYTES_MAX: u32 = 16 * 1024;
 
-/// The gRPC transport, with one channel per receiver.
+/// The gRPC transport, with one channel per namespace and receiver.
 pub struct GrpcTransport {
     settings: CallbackSettings,
     connector: Connector,
     trust: TrustStore,
-    channels: Mutex<HashMap<Endpoint, CachedChannel>>,
+    channels: Mutex<HashMap<(NamespaceId, Endpoint), CachedChannel>>,
 }
 
 struct CachedChannel {
@@ -89,12 +89,13 @@ impl GrpcTransport {
 
     pub async fn deliver(
         &self,
+        namespace: NamespaceId,
         delivery: &Delivery,
         time_limit: Duration,
         lateness: &LatenessTimer,
     ) -> Result<(), SendError> {
         let endpoint = &delivery.policy.callback.endpoint;
-        let (channel, _in_use) = self.channel(endpoint)?;
+        let (channel, _in_use) = self.channel(namespace, endpoint)?;
         let channel = TimedChannel { channel, lateness: lateness.clone() };
         let mut client =
             BoomerangCallbackClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
@@ -117,14 +118,19 @@ impl GrpcTransport {
         }
     }
 
-    fn channel(&self, endpoint: &Endpoint) -> Result<(Channel, Arc<()>), Failure> {
+    fn channel(
+        &self,
+        namespace: NamespaceId,
+        endpoint: &Endpoint,
+    ) -> Result<(Channel, Arc<()>), Failure> {
+        let key = (namespace, endpoint.clone());
         let mut channels = self.channels.lock();
-        if let Some(cached) = channels.get_mut(endpoint) {
+        if let Some(cached) = channels.get_mut(&key) {
             cached.last_used = Instant::now();
             return Ok((cached.channel.clone(), cached.users.clone()));
         }
         let channel = self
-            .connect_lazy(endpoint)
+            .connect_lazy(namespace, endpoint)
             .map_err(|error| failures::cannot_connect(endpoint.as_str(), &*error))?;
         let users = Arc::default();
         let cached = CachedChannel {
@@ -132,11 +138,15 @@ impl GrpcTransport {
             last_used: Instant::now(),
             users: Arc::clone(&users),
         };
-        channels.insert(endpoint.clone(), cached);
+        channels.insert(key, cached);
         Ok((channel, users))
     }
 
-    fn connect_lazy(&self, endpoint: &Endpoint) -> Result<Channel, Box<dyn Error>> {
+    fn connect_lazy(
+        &self,
+        namespace: NamespaceId,
+        endpoint: &Endpoint,
+    ) -> Result<Channel, Box<dyn Error>> {
         let text = endpoint.as_str();
         let url = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
         let secure = url.starts_with("https://");
@@ -152,7 +162,7 @@ impl GrpcTransport {
             let tls = ClientTlsConfig::new().timeout(self.settings.connect_timeout);
             connection = connection.tls_config_with_verifier(tls, self.trust.verifier()?)?;
         }
-        Ok(connection.connect_with_connector_lazy(self.connector.clone()))
+        Ok(connection.connect_with_connector_lazy(self.connector.for_namespace(namespace)))
     }
 
     /// Closes channels that have no request in flight and have been unused for `idle_for`.

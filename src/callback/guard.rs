@@ -9,17 +9,20 @@
 //! | --- | --- |
 //! | Cluster node or etcd | always blocked |
 //! | Unspecified (the OS treats it as local) | always blocked |
-//! | Listed in `--callback-allow` | allowed |
+//! | Listed for the namespace in `--callback-allow` | allowed |
+//! | Listed in the namespace's `callback_allow` | allowed |
 //! | Local, private, link-local, multicast, reserved or cloud metadata | blocked |
 //! | Any other | allowed |
 //!
 //! An IPv6 address that embeds an IPv4 address is checked as that IPv4 address.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::str::FromStr;
 use std::sync::Arc;
 
-use boomerang_core::{BrokerUrl, Callback, Protocol};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{BrokerUrl, Callback, NamespaceId, Protocol};
 use boomerang_faults::Fault;
 use ipnet::IpNet;
 
@@ -31,34 +34,39 @@ const DISCARD_PORT: u16 = 9;
 pub struct AllowedNetwork {
     network: IpNet,
     port: Option<u16>,
+    /// The entry ends in `@*`. Without that, an entry of `--callback-allow` applies only to the
+    /// default namespace.
+    pub is_for_all_namespaces: bool,
 }
 
 impl AllowedNetwork {
-    /// The IPv4 and IPv6 loopback networks, on all ports.
+    /// The IPv4 and IPv6 loopback networks, on all ports and for all namespaces.
     pub fn loopback() -> [Self; 2] {
-        let on_all_ports = |network| Self { network, port: None };
+        let on_all_ports = |network| Self { network, port: None, is_for_all_namespaces: true };
         [
             on_all_ports(IpNet::new_assert(Ipv4Addr::LOCALHOST.into(), 8)),
             on_all_ports(IpAddr::from(Ipv6Addr::LOCALHOST).into()),
         ]
     }
 
-    fn allows(&self, ip: IpAddr, port: u16) -> bool {
-        self.network.contains(&ip) && self.port.is_none_or(|allowed| allowed == port)
+    fn allows(&self, address: SocketAddr) -> bool {
+        self.network.contains(&address.ip()) && self.port.is_none_or(|port| port == address.port())
     }
 }
 
 impl FromStr for AllowedNetwork {
     type Err = String;
 
-    /// Accepts forms such as `10.0.0.0/8`, `10.1.2.3:8080`, `fd00::/8` and `[fd00::/8]:8080`.
+    /// Accepts forms such as `10.1.2.0/24`, `10.1.2.3:8080@*`, `fd00::/64` and `[fd00::/64]:8080`.
     fn from_str(text: &str) -> Result<Self, String> {
         let invalid = || {
             format!(
-                "'{text}' is not a valid network; use a form like 10.0.0.0/8, 10.1.2.3:8080 or \
-                 [fd00::/8]:8080"
+                "'{text}' is not a valid network; use a form like 10.1.2.0/24, 10.1.2.3:8080 or \
+                 [fd00::/64]:8080"
             )
         };
+        let is_for_all_namespaces = text.ends_with("@*");
+        let text = text.strip_suffix("@*").unwrap_or(text);
         let (network, port) = match text.strip_prefix('[') {
             Some(rest) => {
                 let (network, port) = rest.split_once(']').ok_or_else(invalid)?;
@@ -81,7 +89,40 @@ impl FromStr for AllowedNetwork {
             .transpose()?;
         let network =
             network.parse::<IpNet>().or_else(|_| network.parse::<IpAddr>().map(IpNet::from));
-        Ok(Self { network: network.map_err(|_| invalid())?.trunc(), port })
+        Ok(Self { network: network.map_err(|_| invalid())?.trunc(), port, is_for_all_namespaces })
+    }
+}
+
+/// The `callback_allow` setting of each namespace. It can change while the node runs.
+#[derive(Default)]
+pub struct NamespaceAllowlists(Mutex<BTreeMap<NamespaceId, Vec<AllowedNetwork>>>);
+
+impl NamespaceAllowlists {
+    /// Ignores entries that do not parse.
+    pub fn replace(&self, lists: impl IntoIterator<Item = (NamespaceId, Vec<String>)>) {
+        let parse = |list: Vec<String>| list.iter().filter_map(|text| text.parse().ok()).collect();
+        let lists = lists.into_iter().map(|(namespace, list)| (namespace, parse(list))).collect();
+        *self.0.lock() = lists;
+    }
+}
+
+/// The use of a non-public address that `--callback-allow` does not cover. It needs an entry in the
+/// namespace's `callback_allow`, which an administrator can remove while a connection is open.
+pub struct RevocableAccess {
+    allowlists: Arc<NamespaceAllowlists>,
+    namespace: NamespaceId,
+    address: SocketAddr,
+    kind: &'static str,
+}
+
+impl RevocableAccess {
+    pub fn check(&self) -> Result<(), BlockedAddress> {
+        let allowlists = self.allowlists.0.lock();
+        let mut entries = allowlists.get(&self.namespace).into_iter().flatten();
+        match entries.any(|entry| entry.allows(self.address)) {
+            true => Ok(()),
+            false => Err(BlockedAddress::NotPublic(self.kind)),
+        }
     }
 }
 
@@ -113,7 +154,11 @@ impl ProtectedAddresses for () {
 pub enum BlockedAddress {
     #[error("callback address blocked: it belongs to this cluster")]
     Protected,
-    #[error("callback address blocked: it is {0} and is not listed in --callback-allow")]
+    #[error(
+        "callback address blocked: it is {0} and is not allowed for this namespace; an \
+         administrator of all namespaces can allow it with 'boomtool namespace allow' or \
+         --callback-allow"
+    )]
     NotPublic(&'static str),
     #[error("callback address blocked: it is the unspecified address")]
     Unspecified,
@@ -127,13 +172,19 @@ pub enum BlockedAddress {
 /// Decides which addresses callbacks may reach. Cheap to clone.
 #[derive(Clone)]
 pub struct AddressGuard {
+    /// From `--callback-allow`.
     allowed: Arc<[AllowedNetwork]>,
+    allowlists: Arc<NamespaceAllowlists>,
     protected: Arc<dyn ProtectedAddresses>,
 }
 
 impl AddressGuard {
     pub fn new(allowed: Vec<AllowedNetwork>, protected: Arc<dyn ProtectedAddresses>) -> Self {
-        Self { allowed: allowed.into(), protected }
+        Self { allowed: allowed.into(), allowlists: Arc::default(), protected }
+    }
+
+    pub fn with_namespace_allowlists(self, allowlists: Arc<NamespaceAllowlists>) -> Self {
+        Self { allowlists, ..self }
     }
 
     /// Returns the protected addresses for `port`. The caller resolves them and passes the result
@@ -142,10 +193,11 @@ impl AddressGuard {
         self.protected.at_port(port)
     }
 
-    /// Checks whether a callback may connect to `address`. `protected` holds the resolved protected
-    /// addresses for its port.
+    /// Checks whether a callback of `namespace` may connect to `address`. `protected` holds the
+    /// resolved protected addresses for its port.
     pub fn check(
         &self,
+        namespace: NamespaceId,
         address: SocketAddr,
         protected: &[ResolvedProtectedAddress],
     ) -> Result<(), BlockedAddress> {
@@ -153,14 +205,10 @@ impl AddressGuard {
             return Ok(());
         }
         let ip = canonical_ip(address.ip());
-        let port = address.port();
         if ip.is_unspecified() {
             return Err(BlockedAddress::Unspecified);
         }
-        // Treat the machine's own public address as non-public, because traffic to it never leaves
-        // the machine and so bypasses external firewalls.
-        let kind = non_public_kind(ip)
-            .or_else(|| is_local_address(ip).then_some("an address of this machine"));
+        let kind = restricted_kind(ip);
         for protected in protected {
             match protected {
                 ResolvedProtectedAddress::Ip(protected_ip) if canonical_ip(*protected_ip) == ip => {
@@ -182,13 +230,28 @@ impl AddressGuard {
                 _ => {}
             }
         }
-        self.check_allowlist(ip, port, kind)
+        self.access(namespace, address, kind).map_or(Ok(()), |access| access.check())
+    }
+
+    /// What a connection to an address that has passed [`Self::check`] must check again before each
+    /// write. `None` if the address stays allowed.
+    pub fn revocable_access(
+        &self,
+        namespace: NamespaceId,
+        address: SocketAddr,
+    ) -> Option<RevocableAccess> {
+        let kind = restricted_kind(canonical_ip(address.ip()));
+        self.access(namespace, address, kind).filter(|_| !Fault::SkipAddressGuard.is_on())
     }
 
     /// Checks a callback whose host is an IP address in standard notation, so that a task that can
     /// never be delivered is rejected when it is created. Does no I/O, and therefore misses some
     /// addresses that [`Self::check`] blocks.
-    pub fn check_literal(&self, callback: &Callback) -> Result<(), BlockedAddress> {
+    pub fn check_literal(
+        &self,
+        namespace: NamespaceId,
+        callback: &Callback,
+    ) -> Result<(), BlockedAddress> {
         if Fault::SkipAddressGuard.is_on() {
             return Ok(());
         }
@@ -197,7 +260,8 @@ impl AddressGuard {
             if ip.is_unspecified() {
                 return Err(BlockedAddress::Unspecified);
             }
-            self.check_allowlist(ip, address.port(), non_public_kind(ip))
+            self.access(namespace, address, non_public_kind(ip))
+                .map_or(Ok(()), |access| access.check())
         };
         if !callback.protocol.is_broker() {
             return literal_address(callback).map_or(Ok(()), check);
@@ -207,19 +271,26 @@ impl AddressGuard {
         servers.unwrap_or_default().into_iter().filter_map(literal).try_for_each(check)
     }
 
-    /// `kind` describes the address if it is not public.
-    fn check_allowlist(
+    /// Returns `None` if the address is public or `--callback-allow` covers it. `kind` describes
+    /// the address if it is not public.
+    fn access(
         &self,
-        ip: IpAddr,
-        port: u16,
+        namespace: NamespaceId,
+        address: SocketAddr,
         kind: Option<&'static str>,
-    ) -> Result<(), BlockedAddress> {
-        match kind {
-            Some(kind) if !self.allowed.iter().any(|allowed| allowed.allows(ip, port)) => {
-                Err(BlockedAddress::NotPublic(kind))
-            }
-            _ => Ok(()),
-        }
+    ) -> Option<RevocableAccess> {
+        let kind = kind?;
+        let address = SocketAddr::new(canonical_ip(address.ip()), address.port());
+        let is_covered = self.allowed.iter().any(|entry| {
+            entry.allows(address)
+                && (entry.is_for_all_namespaces || namespace == NamespaceId::DEFAULT)
+        });
+        (!is_covered).then(|| RevocableAccess {
+            allowlists: self.allowlists.clone(),
+            namespace,
+            address,
+            kind,
+        })
     }
 }
 
@@ -280,6 +351,12 @@ fn canonical_ip(ip: IpAddr) -> IpAddr {
     }
 }
 
+/// Like [`non_public_kind`], and includes the machine's own public addresses, because traffic to
+/// them never leaves the machine and so bypasses external firewalls.
+fn restricted_kind(ip: IpAddr) -> Option<&'static str> {
+    non_public_kind(ip).or_else(|| is_local_address(ip).then_some("an address of this machine"))
+}
+
 /// Describes a non-public address for error messages. Returns `None` for a public address.
 fn non_public_kind(ip: IpAddr) -> Option<&'static str> {
     match ip {
@@ -337,7 +414,7 @@ mod tests {
     }
 
     fn is_allowed(guard: &AddressGuard, address: &str) -> bool {
-        guard.check(address.parse().unwrap(), &[]).is_ok()
+        guard.check(NamespaceId::DEFAULT, address.parse().unwrap(), &[]).is_ok()
     }
 
     #[test]
@@ -424,10 +501,26 @@ mod tests {
     }
 
     #[test]
+    fn each_namespace_has_its_own_allowlist() {
+        let allowlists: Arc<NamespaceAllowlists> = Arc::default();
+        allowlists.replace([(NamespaceId(1), vec!["10.0.0.3:80".to_owned()])]);
+        let guard = guard(&["10.0.0.1", "10.0.0.2:80@*"]).with_namespace_allowlists(allowlists);
+        for (address, expected) in [
+            ("10.0.0.1:80", [true, false, false]),
+            ("10.0.0.2:80", [true, true, true]),
+            ("[::ffff:10.0.0.3]:80", [false, true, false]),
+            ("10.0.0.3:81", [false, false, false]),
+        ] {
+            let check = |number| guard.check(NamespaceId(number), address.parse().unwrap(), &[]);
+            assert_eq!([0, 1, 2].map(|number| check(number).is_ok()), expected, "{address}");
+        }
+    }
+
+    #[test]
     fn protected_addresses_override_allowlist() {
         let guard = guard(&["0.0.0.0/0", "::/0"]);
         let check = |address: &str, protected: ResolvedProtectedAddress| {
-            guard.check(address.parse().unwrap(), &[protected])
+            guard.check(NamespaceId::DEFAULT, address.parse().unwrap(), &[protected])
         };
         let resolved = |ip: &str| ResolvedProtectedAddress::Ip(ip.parse().unwrap());
         for protected in
@@ -462,7 +555,11 @@ mod tests {
     #[test]
     fn parses_valid_networks_and_rejects_invalid_ones() {
         let parse = |text: &str| text.parse::<AllowedNetwork>();
-        let network = |text: &str, port| AllowedNetwork { network: text.parse().unwrap(), port };
+        let network = |text: &str, port| AllowedNetwork {
+            network: text.parse().unwrap(),
+            port,
+            is_for_all_namespaces: false,
+        };
         assert_eq!(parse("10.1.2.3/8").unwrap(), network("10.0.0.0/8", None));
         assert_eq!(parse("10.1.2.3:80").unwrap(), network("10.1.2.3/32", Some(80)));
         assert_eq!(parse("::1").unwrap(), network("::1/128", None));
@@ -477,6 +574,8 @@ mod tests {
             "[::1",
             "[::1]80",
             "::1:x",
+            "::1@shop",
+            "@*",
         ] {
             let error = parse(text).unwrap_err();
             assert!(error.contains("is not a valid network"), "{text}: {error}");

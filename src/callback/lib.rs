@@ -266,7 +266,6 @@ type TcpPools = HashMap<Endpoint, Arc<tcp::Destination>>;
 
 struct SocketTransport {
     settings: CallbackSettings,
-    resolver: Resolver,
     connector: Connector,
     /// TCP connection pools. Each namespace has its own pools, just as it has its own in-flight
     /// limits, so that admitted attempts do not compete with another namespace for connections.
@@ -296,8 +295,6 @@ impl Callbacks {
         budgets: &Budgets,
         trust: TrustStore,
     ) -> Self {
-        let _ = budgets;
-        let resolver = Resolver::new();
         let in_flight = Arc::default();
         let socket_limiter = SocketLimiter::new(
             settings.sockets_max,
@@ -305,7 +302,7 @@ impl Callbacks {
             settings.total_in_flight_max,
         );
         let connector = Connector::new(
-            resolver.clone(),
+            Resolver::new(budgets),
             guard,
             socket_limiter.clone(),
             settings.connect_timeout,
@@ -326,7 +323,6 @@ impl Callbacks {
                 ),
                 http: HttpTransport::new(settings, connector.clone(), keyring, trust),
                 udp: UdpTransport::new(connector.clone()),
-                resolver,
                 connector,
             })),
         )
@@ -534,9 +530,9 @@ impl Transports {
     }
 
     /// Checks whether this node can connect to `target`, without sending an attempt.
-    async fn probe(&self, target: &ProbeTarget) -> Result<(), SendError> {
+    async fn probe(&self, namespace: NamespaceId, target: &ProbeTarget) -> Result<(), SendError> {
         match self {
-            Transports::Sockets(sockets) => sockets.probe(target).await,
+            Transports::Sockets(sockets) => sockets.probe(namespace, target).await,
             Transports::Custom(transport) => {
                 transport.probe(target).await.map_err(SendError::from_class)
             }
@@ -572,11 +568,13 @@ impl SocketTransport {
             }
             // Boxed because these futures are large and would inflate the future of every TCP
             // attempt.
-            Protocol::Grpc => Box::pin(self.grpc.deliver(delivery, time_limit, lateness)).await,
+            Protocol::Grpc => {
+                Box::pin(self.grpc.deliver(namespace, delivery, time_limit, lateness)).await
+            }
             Protocol::Http => {
                 Box::pin(self.http.deliver(namespace, delivery, time_limit, lateness, output)).await
             }
-            Protocol::Udp => Box::pin(self.udp.deliver(delivery, time_limit, lateness))
+            Protocol::Udp => Box::pin(self.udp.deliver(namespace, delivery, time_limit, lateness))
                 .await
                 .map_err(SendError::from_class),
             Protocol::Nats | Protocol::Kafka | Protocol::Amqp => {
@@ -593,17 +591,18 @@ impl SocketTransport {
         (result, false)
     }
 
-    async fn probe(&self, target: &ProbeTarget) -> Result<(), SendError> {
+    async fn probe(&self, namespace: NamespaceId, target: &ProbeTarget) -> Result<(), SendError> {
         let address = target.address.as_str();
         let time_limit = self.settings.connect_timeout;
         let result = match target.is_udp {
-            true => tokio::time::timeout(time_limit, self.udp.check_route(address))
+            true => tokio::time::timeout(time_limit, self.udp.check_route(namespace, address))
                 .await
                 .unwrap_or_else(|_| Err(ConnectTimeout(time_limit).into())),
             false => {
+                let connector = self.connector.for_namespace(namespace);
                 let mut connecting = Vec::new();
                 for server in address.split(',').take(BROKER_SERVERS_MAX) {
-                    connecting.push(Box::pin(self.connector.connect_to(server)));
+                    connecting.push(Box::pin(connector.connect_to(server)));
                 }
                 select_ok(connecting).await.map(drop)
             }
@@ -624,7 +623,7 @@ impl SocketTransport {
         let destination = Arc::new(tcp::Destination::new(
             endpoint.clone(),
             self.settings,
-            self.connector.clone(),
+            self.connector.for_namespace(namespace),
         ));
         destinations.insert(endpoint.clone(), destination.clone());
         destination
@@ -633,7 +632,6 @@ impl SocketTransport {
     /// `idle_for` does not apply to HTTP connections, which are closed one at a time when a socket
     /// is needed.
     fn close_idle(&self, idle_for: Duration) {
-        self.resolver.evict_expired();
         self.http.close_expired();
         self.grpc.close_idle(idle_for);
         self.broker.close_idle(idle_for);

@@ -21,9 +21,10 @@ use hyper::client::conn::{http1, http2};
 use hyper::header::{HOST, HeaderValue};
 use hyper::http::uri::{Authority, Scheme};
 use hyper::{Request, Response, Uri};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder, MaybeHttpsStream};
+use hyper_rustls::{HttpsConnectorBuilder, MaybeHttpsStream};
 use hyper_util::client::legacy::connect::Connection as _;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use rustls::ClientConfig;
 use tokio::runtime::Handle;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, timeout};
@@ -94,14 +95,14 @@ pub struct Pool {
     connector: Connector,
     trust: TrustStore,
     /// Created on first use, because it loads the root certificates.
-    tls_connector: OnceLock<HttpsConnector<Connector>>,
+    tls_config: OnceLock<ClientConfig>,
     idle: Arc<IdleConnections>,
 }
 
 impl Pool {
     pub fn new(settings: CallbackSettings, connector: Connector, trust: TrustStore) -> Self {
         let idle = connector.idle_http_connections();
-        Self { settings, connector, trust, tls_connector: OnceLock::new(), idle }
+        Self { settings, connector, trust, tls_config: OnceLock::new(), idle }
     }
 
     /// Sends `request`, whose URI must be absolute and without credentials. `http2` selects HTTP/2
@@ -168,7 +169,7 @@ impl Pool {
             // HTTP/1.1 connections are opened in parallel.
             turn = turn.filter(|_| self.idle.negotiation_lock(key).is_some());
         }
-        let stream = self.open(key.mode, uri.clone()).await.map_err(RequestError::Connect)?;
+        let stream = self.open(key, uri.clone()).await.map_err(RequestError::Connect)?;
         let is_http2 = key.mode == Mode::PlainHttp2 || stream.connected().is_negotiated_h2();
         let sender = start_http(Box::new(stream), is_http2).await.map_err(RequestError::Http)?;
         self.idle.record_connection(key, &sender);
@@ -177,20 +178,17 @@ impl Pool {
     }
 
     /// The connect timeout includes the TLS handshake.
-    async fn open(&self, mode: Mode, uri: Uri) -> Result<Stream, ConnectorError> {
-        if mode != Mode::Tls {
-            let mut connector = self.connector.clone();
+    async fn open(&self, key: &Key, uri: Uri) -> Result<Stream, ConnectorError> {
+        let mut connector = self.connector.for_namespace(key.namespace);
+        if key.mode != Mode::Tls {
             return connector.call(uri).await.map(MaybeHttpsStream::Http);
         }
-        let shared_connector = self.tls_connector.get_or_init(|| {
-            // Offer both HTTP versions through ALPN and let the receiver choose.
-            HttpsConnectorBuilder::new()
-                .with_tls_config(self.trust.webhook_config())
-                .https_or_http()
-                .enable_all_versions()
-                .wrap_connector(self.connector.clone())
-        });
-        let mut connector = shared_connector.clone();
+        // Offer both HTTP versions through ALPN and let the receiver choose.
+        let mut connector = HttpsConnectorBuilder::new()
+            .with_tls_config(self.tls_config.get_or_init(|| self.trust.webhook_config()).clone())
+            .https_or_http()
+            .enable_all_versions()
+            .wrap_connector(connector);
         let time_limit = self.settings.connect_timeout;
         timeout(time_limit, connector.call(uri))
             .await

@@ -21,6 +21,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
+use crate::guard::RevocableAccess;
 use crate::pool::IdleConnections;
 
 /// How long a caller waits for a permit before it closes another idle HTTP connection.
@@ -108,27 +109,35 @@ impl SocketLimiter {
     }
 }
 
-/// A connection to a receiver.
-#[derive(Debug)]
-pub struct Socket {
+/// A connection to a receiver, or its writing half. Writes fail once the address is no longer
+/// allowed, which stops every transport from reusing a pooled connection.
+pub struct Socket<S = TcpStream> {
     // Declared first so that the socket closes before its permit is released.
-    stream: TcpStream,
+    stream: S,
     permit: SocketPermit,
+    access: Option<RevocableAccess>,
 }
 
 impl Socket {
-    pub fn new(stream: TcpStream, permit: SocketPermit) -> Self {
-        Self { stream, permit }
+    pub fn new(stream: TcpStream, permit: SocketPermit, access: Option<RevocableAccess>) -> Self {
+        Self { stream, permit, access }
     }
 
-    /// Splits the socket. The caller must hold the permit until both halves are dropped.
-    pub fn into_split(self) -> (OwnedReadHalf, OwnedWriteHalf, SocketPermit) {
-        let (reader, writer) = self.stream.into_split();
-        (reader, writer, self.permit)
+    /// Splits the socket. The caller must hold the permit until the reading half is dropped.
+    pub fn into_split(self) -> (OwnedReadHalf, Socket<OwnedWriteHalf>, SocketPermit) {
+        let Self { stream, permit, access } = self;
+        let (reader, stream) = stream.into_split();
+        (reader, Socket { stream, permit: permit.clone(), access }, permit)
     }
+}
 
-    fn stream(self: Pin<&mut Self>) -> Pin<&mut TcpStream> {
+impl<S: Unpin> Socket<S> {
+    fn stream(self: Pin<&mut Self>) -> Pin<&mut S> {
         Pin::new(&mut self.get_mut().stream)
+    }
+
+    fn check_access(&self) -> io::Result<()> {
+        self.access.as_ref().map_or(Ok(()), RevocableAccess::check).map_err(io::Error::other)
     }
 }
 
@@ -148,12 +157,13 @@ impl AsyncRead for Socket {
     }
 }
 
-impl AsyncWrite for Socket {
+impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.check_access()?;
         self.stream().poll_write(context, bytes)
     }
 
@@ -170,6 +180,7 @@ impl AsyncWrite for Socket {
         context: &mut Context<'_>,
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check_access()?;
         self.stream().poll_write_vectored(context, buffers)
     }
 

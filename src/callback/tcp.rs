@@ -40,10 +40,10 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
-use crate::connect::Connector;
+use crate::connect::NamespaceConnector;
 use crate::envelope::decode_response;
 use crate::failures::SendError;
-use crate::socket::SocketPermit;
+use crate::socket::{Socket, SocketPermit};
 use crate::{AttemptResult, CallbackSettings, check_response, failures};
 
 /// A pipelined connection gets no further requests if a request times out after waiting at least
@@ -59,7 +59,7 @@ const UNPROVEN_IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 pub struct Destination {
     endpoint: Endpoint,
     settings: CallbackSettings,
-    connector: Connector,
+    connector: NamespaceConnector,
     next_request_id: AtomicU64,
     /// Idle sequential (not pipelined) connections, each with the time at which it became idle.
     idle: Mutex<Vec<(SequentialConnection, Instant)>>,
@@ -84,7 +84,7 @@ pub struct Destination {
 /// A connection that carries one request at a time.
 struct SequentialConnection {
     reader: FramedRead<OwnedReadHalf, LengthDelimitedCodec>,
-    writer: OwnedWriteHalf,
+    writer: Socket<OwnedWriteHalf>,
     // Declared last so that it is released after both halves are closed.
     permit: SocketPermit,
 }
@@ -103,7 +103,11 @@ struct PipelinedConnection {
 }
 
 impl Destination {
-    pub fn new(endpoint: Endpoint, settings: CallbackSettings, connector: Connector) -> Self {
+    pub fn new(
+        endpoint: Endpoint,
+        settings: CallbackSettings,
+        connector: NamespaceConnector,
+    ) -> Self {
         Self {
             endpoint,
             settings,
@@ -204,7 +208,7 @@ impl Destination {
     /// Returns a connection to the pool after a response, unless keeping it open could block other
     /// requests.
     fn return_to_pool(self: &Arc<Self>, connection: SequentialConnection) {
-        if self.connector.is_pooling_disabled() {
+        if self.connector.shared.is_pooling_disabled() {
             return;
         }
         let mut idle = self.idle.lock();
@@ -442,10 +446,9 @@ impl PipelinedConnection {
             reader: Mutex::default(),
         });
         let SequentialConnection { reader, writer, permit } = connection;
-        let reader =
-            tokio::spawn(read_responses(reader, permit.clone(), Arc::downgrade(&pipelined)));
+        let reader = tokio::spawn(read_responses(reader, permit, Arc::downgrade(&pipelined)));
         *pipelined.reader.lock() = Some(reader.abort_handle());
-        tokio::spawn(write_frames(writer, permit, queue));
+        tokio::spawn(write_frames(writer, queue));
         pipelined
     }
 
@@ -475,11 +478,7 @@ impl Drop for PipelinedConnection {
 }
 
 /// Writes queued frames in batches. Exits when all senders are dropped or the connection breaks.
-async fn write_frames(
-    mut writer: OwnedWriteHalf,
-    _permit: SocketPermit,
-    mut queue: mpsc::Receiver<Bytes>,
-) {
+async fn write_frames(mut writer: Socket<OwnedWriteHalf>, mut queue: mpsc::Receiver<Bytes>) {
     let mut frames = Vec::with_capacity(FRAMES_PER_WRITE);
     let mut buffer = BytesMut::new();
     while queue.recv_many(&mut frames, FRAMES_PER_WRITE).await > 0 {

@@ -11,7 +11,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use boomerang_base::metric_types::LatenessTimer;
-use boomerang_core::{Delivery, Failure, FailureClass};
+use boomerang_core::{Delivery, Failure, FailureClass, NamespaceId};
 use boomerang_wire::convert::callback_request;
 use boomerang_wire::proto::CallbackResponse;
 use bytes::Bytes;
@@ -43,6 +43,7 @@ impl UdpTransport {
 
     pub async fn deliver(
         &self,
+        namespace: NamespaceId,
         delivery: &Delivery,
         time_limit: Duration,
         lateness: &LatenessTimer,
@@ -59,7 +60,7 @@ impl UdpTransport {
             return Err(too_large(target, datagram.len()));
         }
         let deadline = Instant::now() + time_limit;
-        let addresses = timeout_at(deadline, self.connector.resolve_endpoint(target))
+        let addresses = timeout_at(deadline, self.connector.resolve_endpoint(namespace, target))
             .await
             .map_err(|_| failures::response_timeout(target, time_limit))?
             .map_err(|error| failures::cannot_connect(target, &*error))?;
@@ -89,8 +90,12 @@ impl UdpTransport {
 
     /// Checks that `target` resolves to an allowed address to which this node has a route. Sends
     /// nothing.
-    pub async fn check_route(&self, target: &str) -> Result<(), ConnectorError> {
-        let address = self.connector.resolve_endpoint(target).await?[0];
+    pub async fn check_route(
+        &self,
+        namespace: NamespaceId,
+        target: &str,
+    ) -> Result<(), ConnectorError> {
+        let address = self.connector.resolve_endpoint(namespace, target).await?[0];
         let _socket_permit = self.connector.acquire_socket_permit().await?;
         Ok(bind_ephemeral(address).await?.connect(address).await?)
     }

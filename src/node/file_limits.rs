@@ -13,9 +13,12 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use crate::os;
 use crate::settings::Settings;
 
-/// Reserved for threads, listeners, the lock file, one job log, certificate reads and up to 64
-/// concurrent DNS lookups.
+/// Reserved for threads, listeners, the lock file, one job log, certificate reads and
+/// [`DNS_SOCKETS_MIN`].
 const BASE_FILES: usize = 160;
+const DNS_SOCKETS_MIN: usize = 64;
+/// An unanswered query is sent three times, each from a new socket.
+const SOCKETS_PER_LOOKUP: usize = 3;
 /// Maximum number of SST files that the store keeps open. Any further ones are reopened for each
 /// read.
 const SST_FILES_MAX: usize = 512;
@@ -67,6 +70,11 @@ pub fn raise_limit() -> usize {
     }
     let limit = getrlimit(Resource::Nofile).current;
     limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX))
+}
+
+/// How many DNS lookups fit within `limit` descriptors. They may use half of the unallocated ones.
+pub(crate) fn name_lookups_max(limit: usize) -> usize {
+    (DNS_SOCKETS_MIN + limit / SPARE_DIVISOR / 2) / SOCKETS_PER_LOOKUP
 }
 
 /// Divides `limit` descriptors, and lowers the concurrency and connection limits in `settings` to

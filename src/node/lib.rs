@@ -7,6 +7,7 @@
 //! stores the outcomes of in-flight attempts, closes the peer port and flushes the state. Killing
 //! the process instead loses nothing; the next start just replays more of the Raft log.
 
+mod allowlists;
 mod bootstrap;
 pub mod cli;
 mod config_check;

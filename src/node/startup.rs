@@ -51,6 +51,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{SetOnce, mpsc, watch};
 use tokio::time::MissedTickBehavior;
 
+use crate::allowlists::AllowlistLoader;
 use crate::internal_addresses::InternalAddresses;
 use crate::probes::{Monitor, Probes};
 use crate::scheduled_backups::BackupScheduler;
@@ -83,7 +84,8 @@ impl Node {
         let placement = host.start_placement(&start_line, &core).await?;
         // Dispatch for the shards that this node leads, even if other shards still lack a quorum.
         let internal = InternalAddresses::new(&host.settings, &start_line, &core.cluster);
-        let guard = AddressGuard::new(host.settings.callback_allowed.clone(), Arc::new(internal));
+        let guard = AddressGuard::new(host.settings.callback_allowed.clone(), Arc::new(internal))
+            .with_namespace_allowlists(storage.allowlists.lists.clone());
         let (mut components, callbacks) =
             host.start_dispatch(core, &guard, &storage, &disk, &peer_services);
         let migrator = start_migrator(&components, &storage, &peer_services);
@@ -163,6 +165,7 @@ pub(crate) struct Storage {
     pub store: Store,
     writer: Writer,
     _writer_threads: WriterThreads,
+    allowlists: Arc<AllowlistLoader>,
     digests: Arc<DigestRegistry>,
     sessions: Arc<Sessions>,
     quotas: Arc<Quotas>,
@@ -186,11 +189,14 @@ struct PeerServices {
 impl Host {
     /// Checks the configuration against this machine, and locks the data directory.
     async fn claim(mut settings: Settings) -> Result<Self, NodeError> {
-        let files = file_limits::fit(&mut settings, file_limits::raise_limit())?;
+        let file_limit = file_limits::raise_limit();
+        let files = file_limits::fit(&mut settings, file_limit)?;
         let metrics = Arc::new(Metrics::new());
         settings.memory.log();
         metrics.memory_max_bytes.set(to_gauge(settings.memory.bytes));
         let budgets = Arc::new(Budgets::new(settings.memory.bytes));
+        let lookups = &budgets.name_lookups;
+        lookups.set_capacity(lookups.capacity().min(file_limits::name_lookups_max(file_limit)));
         process_metrics::init(&metrics, &settings.cluster, settings.node_id);
         let identity = settings.identity();
         DataDir::validate(&settings.data_dir, &identity, settings.known_format)?;
@@ -285,6 +291,7 @@ impl Host {
         let session_lifetime_ms = settings.server.service.session_lifetime_ms;
         Ok(Storage {
             quotas: Quotas::new(store.clone())?,
+            allowlists: Arc::new(AllowlistLoader::new(store.clone())?),
             digests: DigestRegistry::new(store.clone()),
             sessions: Arc::new(Sessions::new(session_lifetime_ms, SESSIONS_MAX)),
             jobs: JobTracker::new(),
@@ -327,6 +334,7 @@ impl Host {
             metrics: self.metrics.clone(),
             budgets: self.budgets.clone(),
             observers: vec![
+                storage.allowlists.clone(),
                 storage.digests.clone(),
                 Arc::new(session_revoker),
                 storage.quotas.clone(),

@@ -46,16 +46,27 @@ fn workflow_exists(node: &Node, namespace: NamespaceId, name: &str) -> Result<bo
 }
 
 /// Rejects an IP address that the address guard blocks. `field` names the callback in the error.
-pub(crate) fn check_address(node: &Node, field: &str, callback: &Callback) -> Result<(), Problem> {
+pub(crate) fn check_address(
+    node: &Node,
+    namespace: NamespaceId,
+    field: &str,
+    callback: &Callback,
+) -> Result<(), Problem> {
     let Some(guard) = &node.config.address_guard else { return Ok(()) };
-    guard.check_literal(callback).map_err(|blocked| Problem::invalid(format!("{field}: {blocked}")))
+    guard
+        .check_literal(namespace, callback)
+        .map_err(|blocked| Problem::invalid(format!("{field}: {blocked}")))
 }
 
 /// Like [`check_address`], for a policy's callback and dead-letter destination.
-pub(crate) fn check_addresses(node: &Node, policy: &Policy) -> Result<(), Problem> {
-    check_address(node, "callback", &policy.callback)?;
+pub(crate) fn check_addresses(
+    node: &Node,
+    namespace: NamespaceId,
+    policy: &Policy,
+) -> Result<(), Problem> {
+    check_address(node, namespace, "callback", &policy.callback)?;
     let copy = policy.dead_letter.as_deref().and_then(Callback::from_dead_letter);
-    copy.map_or(Ok(()), |copy| check_address(node, "dead_letters", &copy))
+    copy.map_or(Ok(()), |copy| check_address(node, namespace, "dead_letters", &copy))
 }
 
 /// Checks a reference to a workflow or destination against the local replica of the system shard.
@@ -176,7 +187,7 @@ pub(crate) async fn check_change(
     let dead_letter = dead_letter.as_mut().and_then(Option::as_mut);
     let new_targets = targets(callback.as_ref(), dead_letter.as_deref().map(String::as_str));
     for (field, target) in new_targets {
-        check_address(node, field, &target)?;
+        check_address(node, caller.owner.namespace, field, &target)?;
         check_on_any_node(node, caller, field, &target).await?;
     }
     if is_administrator(caller) {

@@ -57,6 +57,13 @@ impl Shard<'_, '_> {
                 self.rows.put(Key::namespace(&name), &NamespaceRow { retry, ..row });
                 Reply::Done
             }
+            AdminAction::PutCallbackAllow(name, callback_allow) => {
+                let existing = self.rows.get(&Key::namespace(&name))?;
+                let Some(row) = existing else { return Ok(Reply::NotFound) };
+                self.rows.put(Key::namespace(&name), &NamespaceRow { callback_allow, ..row });
+                self.effects.push(Effect::AllowlistChanged);
+                Reply::Done
+            }
             // Another node changed the encryption key first.
             AdminAction::PutSealing(_, expected_fingerprint)
                 if meta.sealing.as_ref().map(|key| key.wrapped_by) != expected_fingerprint =>
@@ -235,7 +242,13 @@ impl Shard<'_, '_> {
                     meta.last_namespace.0 += 1;
                     id = meta.last_namespace;
                 }
-                NamespaceRow { id, note, since_ms: self.meta.now_ms, retry: Default::default() }
+                NamespaceRow {
+                    id,
+                    note,
+                    since_ms: self.meta.now_ms,
+                    retry: Default::default(),
+                    callback_allow: Vec::new(),
+                }
             }
         };
         self.rows.put(Key::namespace(name), &row);

@@ -461,6 +461,7 @@ pub enum AdminAction {
     Destination(Box<DestinationChange>),
     /// Enables a namespace's history feed or changes its limits. `None` disables it.
     PutFeed(NamespaceId, Option<FeedLimits>),
+    PutCallbackAllow(NamespaceName, Vec<String>),
 }
 
 /// The authentication activity that a node has buffered since its last report, and the audit log

@@ -142,6 +142,8 @@ pub enum Effect {
     KeyChanged { key_id: String },
     /// A quota changed. Processed on every node.
     QuotasChanged,
+    /// A namespace's `callback_allow` changed. Processed on every node.
+    AllowlistChanged,
     /// A destination was created, changed, paused, resumed or deleted. Processed on every node.
     DestinationChanged { namespace: NamespaceId, name: DestinationName },
     /// The key that encrypts webhook secrets was replaced, or was rewrapped (encrypted with another

@@ -18,7 +18,7 @@ export const failureDir = join(tmpdir(), `boomerang-panel-${randomUUID()}`);
 const serverFlags = [
   // With fewer than four shards, a fourth node would get a replica of each, leaving none to move.
   `--shards=${FULL_SIZE ? 16 : 4}`,
-  "--callback-allow=127.0.0.0/8",
+  "--callback-allow=127.0.0.0/8@*",
   // Must exceed the duration of the heap test.
   "--session-timeout=12h",
   ...(process.env.PANEL_DIR ? [`--panel-dir=${resolve(process.env.PANEL_DIR)}`] : []),

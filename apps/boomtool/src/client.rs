@@ -142,6 +142,13 @@ pub(super) async fn run_namespace(
         let response = client.call(proto::ListNamespacesRequest {}).await;
         response.map(|list| Vec::from_iter(list.namespaces.into_iter().map(Namespace::from)))
     };
+    let find = async |name: &str| {
+        list().await?.into_iter().find(|stored| stored.name == name).ok_or_else(|| {
+            ToolError::Failed(format!(
+                "namespace '{name}' not found; see 'boomtool namespace list'"
+            ))
+        })
+    };
     match command {
         NamespaceCommand::Add {
             name,
@@ -164,14 +171,20 @@ pub(super) async fn run_namespace(
             client.call(request).await?;
             output.done("name", &name, "stored")
         }
+        NamespaceCommand::Allow { name, networks, .. } => {
+            // The request would create a namespace that does not exist.
+            find(&name).await?;
+            let request = proto::PutNamespaceRequest {
+                name: name.clone(),
+                callback_allow: Some(proto::put_namespace_request::Networks { values: networks }),
+                ..Default::default()
+            };
+            client.call(request).await?;
+            output.done("name", &name, "stored")
+        }
         NamespaceCommand::Retry { name, kind, retry } => {
             // The request replaces the note and both policies, so start from the stored ones.
-            let stored = list().await?.into_iter().find(|stored| stored.name == name);
-            let Namespace { note, retry: mut defaults, .. } = stored.ok_or_else(|| {
-                ToolError::Failed(format!(
-                    "namespace '{name}' not found; see 'boomtool namespace list'"
-                ))
-            })?;
+            let Namespace { note, retry: mut defaults, .. } = find(&name).await?;
             let policy = retry.policy()?;
             let text = policy.as_ref().map_or("the server's default".into(), retry_text);
             match kind {
@@ -185,8 +198,9 @@ pub(super) async fn run_namespace(
             output.print(format!("{name}  {text}"), object)
         }
         NamespaceCommand::List => {
-            output.rows(&["NAMESPACE", "ROLES", "NOTE"], &list().await?, |namespace| {
-                row![namespace.name, namespace.roles.join(" "), namespace.note]
+            output.rows(&["NAMESPACE", "ROLES", "NETWORKS", "NOTE"], &list().await?, |namespace| {
+                let networks = namespace.callback_allow.join(" ");
+                row![namespace.name, namespace.roles.join(" "), networks, namespace.note]
             })
         }
     }

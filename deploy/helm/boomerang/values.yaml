@@ -16,8 +16,10 @@ clusterDomain: cluster.local
 logFormat: json
 
 # Server settings, named like the flags of 'boomerang serve'. They are stored in a ConfigMap, so
-# pass secrets in `env` instead. Callbacks to pods and Services need, for example:
-#   callback-allow: 10.0.0.0/8
+# pass secrets in `env` instead. Callbacks to pods and Services are blocked until you list their
+# addresses and ports, for example:
+#   callback-allow: 10.96.12.7:8080
+# This applies to Boomerang's namespace 'default'. For others, see 'boomtool namespace allow --help'.
 config: {}
 # Added to the server's container as they are. Use `env` for the OTEL_* variables.
 env: []

@@ -132,8 +132,11 @@ resources! {
         /// Attempts that this node sends through other nodes.
         relayed_attempts: bytes(1, 64 * MIB),
 
-        /// Host names that are being resolved.
-        name_lookups: fixed(128),
+        /// DNS lookups of receivers' host names, counted once for each name server that is asked.
+        /// The limit is lower if `ulimit -n` is below 4,096. A namespace's share is divided by
+        /// domain instead of by client. A lookup waits up to two seconds, and then its attempt
+        /// fails as `UNREACHABLE`.
+        name_lookups: fixed(64),
 
         /// Writes that wait to be replicated.
         proposals: bytes(3, 128 * MIB),
@@ -149,6 +152,10 @@ resources! {
 
         /// Timers of the tasks that are due soon.
         timers: items(6, 64, 4_000_000),
+
+        /// Host names with their addresses. When the cache is full, the namespace with the most
+        /// names loses them.
+        resolved_names: fixed(4_096),
 
         /// Compiled workflow definitions.
         definitions: bytes(2, 64 * MIB),

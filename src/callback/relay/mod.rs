@@ -103,7 +103,7 @@ impl Callbacks {
     pub async fn probe_for_peer(&self, namespace: NamespaceId, target: &ProbeTarget) -> bool {
         let reserve = self.inner.peer_budget.reserve(namespace, 0);
         let Ok(_reservation) = timeout(START_TIMEOUT, reserve).await else { return false };
-        self.inner.transports.probe(target).await.is_ok()
+        self.inner.transports.probe(namespace, target).await.is_ok()
     }
 
     /// Sends another node's attempt, unless it cannot start before `start_by`. Dropping the future

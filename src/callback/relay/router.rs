@@ -437,7 +437,8 @@ impl Router {
     ) {
         let reserve = self.budget.reserve(destination.namespace, 0);
         let Ok(reservation) = timeout(WAIT_MAX, reserve).await else { return };
-        let result = self.transports.probe(&ProbeTarget::new(&policy.callback)).await;
+        let target = ProbeTarget::new(&policy.callback);
+        let result = self.transports.probe(destination.namespace, &target).await;
         drop(reservation);
         let reason = match result {
             Ok(()) => "this node can connect again",

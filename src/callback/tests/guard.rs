@@ -7,7 +7,7 @@ use axum::response::IntoResponse;
 use tokio::net::UdpSocket;
 
 use super::*;
-use crate::guard::{ProtectedAddress, ProtectedAddresses};
+use crate::guard::{NamespaceAllowlists, ProtectedAddress, ProtectedAddresses};
 
 /// Creates a `Callbacks` that may reach only public addresses.
 fn public_only_callbacks() -> Callbacks {
@@ -154,7 +154,46 @@ fn literal_address_is_checked_without_connecting() {
         ("queue://10.0.0.1", true),
         ("destination://10.0.0.1", true),
     ] {
-        assert_eq!(guard.check_literal(&callback(url)).is_ok(), is_allowed, "{url}");
+        assert_eq!(
+            guard.check_literal(NamespaceId::DEFAULT, &callback(url)).is_ok(),
+            is_allowed,
+            "{url}"
+        );
+    }
+}
+
+/// The failures cover pooled connections, because each follows a success to the same receiver.
+#[tokio::test]
+async fn connections_serve_only_a_namespace_that_is_allowed_now() {
+    let allowlists: Arc<NamespaceAllowlists> = Arc::default();
+    let guard =
+        AddressGuard::new(Vec::new(), Arc::new(())).with_namespace_allowlists(allowlists.clone());
+    let callbacks = Callbacks::new(settings(), guard, Arc::default(), &Budgets::default());
+    let (http, _requests) = super::http::receiver(|_| StatusCode::OK.into_response()).await;
+    let http2 = CallbackOptions { http2: true, ..CallbackOptions::default() };
+    for target in [
+        callback(&format!("http://{http}/")),
+        callback_with(&format!("http://{http}/"), http2),
+        callback(&format!("grpc://{}", super::grpc::receiver().await.0)),
+        super::tcp::receiver(|_| super::tcp::ReceiverAction::Respond(Status::Ok, "")).await,
+        callback(&format!("udp://127.0.0.1:{}", counting_server().await.0)),
+    ] {
+        let allowed = other_namespace_attempt();
+        let send = async |waiter| attempt_as(&callbacks, waiter, delivery(target.clone(), 1)).await;
+        allowlists.replace([(allowed.namespace, vec!["127.0.0.1".to_owned()])]);
+        send(allowed).await.unwrap();
+        assert_failed(
+            send(waiting_attempt(0)).await,
+            FailureClass::Forbidden,
+            &["namespace allow"],
+        );
+        send(allowed).await.unwrap();
+
+        allowlists.replace([]);
+        // The first attempts may find a pooled connection, which then breaks.
+        while send(allowed).await.expect_err(target.endpoint.as_str()).class
+            != FailureClass::Forbidden
+        {}
     }
 }
 

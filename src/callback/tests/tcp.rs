@@ -15,7 +15,7 @@ type Frames = Framed<TcpStream, tokio_util::codec::LengthDelimitedCodec>;
 
 /// How the test receiver handles a request.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum ReceiverAction {
+pub(super) enum ReceiverAction {
     Respond(Status, &'static str),
     /// Responds without echoing the request ID, like a receiver written for the original Boomerang
     /// server.
@@ -29,7 +29,9 @@ enum ReceiverAction {
 }
 
 /// Starts a receiver. For each request, `action` is called with the zero-based connection index.
-async fn receiver(action: impl Fn(usize) -> ReceiverAction + Send + Sync + 'static) -> Callback {
+pub(super) async fn receiver(
+    action: impl Fn(usize) -> ReceiverAction + Send + Sync + 'static,
+) -> Callback {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let action = Arc::new(action);

@@ -873,6 +873,8 @@ pub struct NamespaceRow {
     pub note: String,
     pub since_ms: InstantMs,
     pub retry: NamespaceRetry,
+    /// The non-public networks that its callbacks may reach, each as `CIDR[:PORT]`.
+    pub callback_allow: Vec<String>,
 }
 
 /// A namespace's default retry policies. `None` uses the node's default.

@@ -40,7 +40,11 @@ pub(crate) fn validate(
         && let Ok(Some(policy)) =
             merge_policy(None, request.callback.as_ref(), None, request.dlq.as_ref())
     {
-        references::check_addresses(node, &policy)?;
+        // An administrator of all namespaces can register a client for another namespace.
+        let granted = || parse_grants(node, session, &request.roles).ok()?.sole_namespace();
+        let namespace = session.caller.admin_namespace().or_else(granted);
+        let namespace = namespace.unwrap_or(session.caller.owner.namespace);
+        references::check_addresses(node, namespace, &policy)?;
     }
     Ok(())
 }

@@ -60,9 +60,9 @@ pub(crate) async fn administer(
         AdminAction::PutApiKey(PutApiKey { client, .. })
         | AdminAction::PutClient(PutClient { client, .. })
         | AdminAction::RemoveClient(client, _) => unknown_client(client),
-        AdminAction::PutNamespace(name, _) | AdminAction::PutRetryDefaults(name, _) => {
-            unknown_namespace(name)
-        }
+        AdminAction::PutNamespace(name, _)
+        | AdminAction::PutRetryDefaults(name, _)
+        | AdminAction::PutCallbackAllow(name, _) => unknown_namespace(name),
         AdminAction::Calendar(CalendarChange::RemoveDates(_, name)) => {
             Problem::new(Code::NotFound, format!("date list '{name}' not found"))
         }

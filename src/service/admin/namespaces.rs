@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use boomerang_callback::guard::AllowedNetwork;
 use boomerang_core::time_format::format_duration;
-use boomerang_core::{Invalid, NamespaceName, Roles};
+use boomerang_core::{Invalid, NamespaceName, Role, Roles};
 use boomerang_schema::rows::NamespaceRetry;
 use boomerang_shard::AdminAction;
 use boomerang_wire::convert::{retry_from, retry_to};
@@ -22,15 +23,18 @@ use crate::{Service, feed};
 const NOTE_BYTES_MAX: usize = 256;
 /// Low enough that a list of all namespaces fits in one response.
 const NAMESPACES_MAX: usize = 1_000;
+/// Limits for `callback_allow`, which is part of that list.
+const NETWORKS_MAX: usize = 16;
+const NETWORKS_BYTES_MAX: usize = 400;
 
-/// Creates a namespace, or updates its note, its default retry policies and its history feed.
+/// Creates a namespace, or updates its note and its settings.
 pub(crate) async fn put(
     service: &Service,
     session: &Arc<Session>,
     request: PutNamespaceRequest,
 ) -> Result<PutNamespaceResponse, Problem> {
     let node = &service.node;
-    let PutNamespaceRequest { name, note, retry, history_feed } = request;
+    let PutNamespaceRequest { name, note, retry, history_feed, callback_allow } = request;
     let name: NamespaceName = name.parse()?;
     if note.len() > NOTE_BYTES_MAX {
         return Err(Invalid::new(format!("note: must be at most {NOTE_BYTES_MAX} bytes")).into());
@@ -45,7 +49,8 @@ pub(crate) async fn put(
     }
     let retry = retry.as_ref().map(retry_defaults).transpose()?;
     let feed_limits = history_feed.map(feed::limits_from).transpose()?;
-    let changes_settings = retry.is_some() || feed_limits.is_some();
+    let networks = callback_allow.map(|networks| valid_networks(networks.values)).transpose()?;
+    let changes_settings = retry.is_some() || feed_limits.is_some() || networks.is_some();
     let note = match existing.get(&name) {
         Some(row) if note.is_empty() && changes_settings => row.note.clone(),
         _ => note,
@@ -56,6 +61,11 @@ pub(crate) async fn put(
         let change = AdminAction::PutRetryDefaults(name.clone(), retry);
         administer(node, session, change, "namespace.retry", &name, "").await?;
         node.directory.clear_retry_cache();
+    }
+    if let Some(networks) = networks {
+        let note = format!("[{}]", networks.join(", "));
+        let change = AdminAction::PutCallbackAllow(name.clone(), networks);
+        administer(node, session, change, "namespace.callback_allow", &name, note).await?;
     }
     if let Some(limits) = feed_limits {
         let note = limits.map_or_else(
@@ -70,6 +80,22 @@ pub(crate) async fn put(
         feed::distribute_settings(node, session).await?;
     }
     Ok(PutNamespaceResponse::default())
+}
+
+fn valid_networks(networks: Vec<String>) -> Result<Vec<String>, Invalid> {
+    let invalid = |reason: String| Invalid::new(format!("callback_allow: {reason}"));
+    let bytes: usize = networks.iter().map(String::len).sum();
+    if networks.len() > NETWORKS_MAX || bytes > NETWORKS_BYTES_MAX {
+        return Err(invalid(format!(
+            "the limit is {NETWORKS_MAX} networks and {NETWORKS_BYTES_MAX} bytes in total"
+        )));
+    }
+    for text in &networks {
+        if text.parse::<AllowedNetwork>().map_err(invalid)?.is_for_all_namespaces {
+            return Err(invalid(format!("'{text}': '@*' is valid only in --callback-allow")));
+        }
+    }
+    Ok(networks)
 }
 
 fn retry_defaults(defaults: &proto::RetryDefaults) -> Result<NamespaceRetry, Invalid> {
@@ -114,6 +140,7 @@ pub(crate) fn list(
                 retention_ms: feed.limits.retention_ms,
                 max_bytes: feed.limits.bytes_max,
             }),
+            callback_allow: if roles.has(Role::Admin) { row.callback_allow } else { Vec::new() },
             roles: roles.iter().map(|role| role.to_string()).collect(),
         })
     });
@@ -163,6 +190,33 @@ mod tests {
         }
     }
 
+    fn allow_request(name: &str, networks: &[&str]) -> PutNamespaceRequest {
+        let values = networks.iter().map(ToString::to_string).collect();
+        let callback_allow = Some(proto::put_namespace_request::Networks { values });
+        PutNamespaceRequest { callback_allow, ..put_request(name, "") }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn callback_allow_is_validated_and_shown_only_to_administrators() {
+        let fixture = TestNode::start().await;
+        let admin = fixture.admin();
+        for (networks, text) in [
+            (&["localhost"][..], "not a valid network"),
+            (&["10.0.0.1@*"], "only in --callback-allow"),
+            (&["10.0.0.1"; NETWORKS_MAX + 1], "the limit is"),
+        ] {
+            let request = allow_request("default", networks);
+            let rejection = fixture.expect_rejection(&admin, request).await;
+            assert_problem(text, &rejection, Code::InvalidRequest, text);
+        }
+        fixture.call(&admin, allow_request("default", &["10.1.2.0/24:80"])).await.unwrap();
+        fixture.call(&admin, put_request("default", "another change")).await.unwrap();
+        for (session, expected) in [(admin, "10.1.2.0/24:80"), (fixture.client(), "")] {
+            let response = fixture.call(&session, ListNamespacesRequest {}).await.unwrap();
+            assert_eq!(response.namespaces[0].callback_allow.join(","), expected);
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn changing_a_setting_keeps_the_note() {
         let fixture = TestNode::start().await;
@@ -197,8 +251,9 @@ mod tests {
             .expect("updating an existing namespace should succeed at the limit");
         let response = fixture.call(&fixture.admin(), ListNamespacesRequest {}).await.unwrap();
         assert_eq!(response.namespaces.len(), NAMESPACES_MAX);
+        let networks_bytes = NAMESPACES_MAX * (NETWORKS_BYTES_MAX + 3 * NETWORKS_MAX);
         assert!(
-            response.encoded_len() < FRAME_BYTES_MAX - 1_024,
+            response.encoded_len() + networks_bytes < FRAME_BYTES_MAX - 1_024,
             "{} bytes",
             response.encoded_len()
         );

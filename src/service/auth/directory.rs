@@ -95,6 +95,7 @@ impl Directory {
             note: String::new(),
             since_ms: 0,
             retry: NamespaceRetry::default(),
+            callback_allow: Vec::new(),
         };
         let mut namespaces = BTreeMap::from([(NamespaceName::default(), default)]);
         let stored = table::Namespace::range().all_rows(&self.store)?;

@@ -420,6 +420,7 @@ impl Observer for SessionRevoker {
                 | Effect::Ended { .. }
                 | Effect::OwnedSlotsChanged { .. }
                 | Effect::QuotasChanged
+                | Effect::AllowlistChanged
                 | Effect::DestinationChanged { .. }
                 | Effect::Run(_)
                 | Effect::Job(_)

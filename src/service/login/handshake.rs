@@ -126,7 +126,7 @@ fn open_session(
     )?;
     let sets_address = request.callback.is_some() || request.dlq.is_some();
     if let Some(policy) = policy.as_ref().filter(|_| sets_address && !accepts_blocked_addresses) {
-        references::check_addresses(&service.node, policy)?;
+        references::check_addresses(&service.node, namespace, policy)?;
     }
     let owner = Owner { client: identity.number, namespace };
     let caller = Caller::new(identity.client.clone(), owner, &identity.grants, address);

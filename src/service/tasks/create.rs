@@ -462,7 +462,7 @@ fn build_proposal(
     })?;
     // The session's own addresses were checked when they were set.
     if task.callback.is_some() || task.dlq.is_some() {
-        references::check_addresses(node, &policy)?;
+        references::check_addresses(node, session.caller.owner.namespace, &policy)?;
     }
     references::mark_administrator(&session.caller, &mut policy);
     policy.check_payload(task.payload.len())?;

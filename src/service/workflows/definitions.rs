@@ -193,7 +193,7 @@ fn check_callbacks(
     for step in &graph.steps {
         for callback in step.work.iter().filter_map(|work| work.callback()) {
             let field = format!("steps.{}.callback", step.id);
-            references::check_address(node, &field, callback)?;
+            references::check_address(node, session.caller.owner.namespace, &field, callback)?;
             references::check_reference(node, &session.caller, &field, callback)?;
             uses_destination |= callback.destination().is_some();
         }

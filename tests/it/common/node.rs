@@ -393,8 +393,8 @@ fn serve(data_dir: &Path, flags: &[&str], adjust: impl FnOnce(&mut Node)) -> Com
     node.command()
 }
 
-/// The `--callback-allow` value that permits callbacks to test receivers.
-pub const LOOPBACK: &str = "127.0.0.0/8,::1";
+/// The `--callback-allow` value that permits every namespace's callbacks to test receivers.
+pub const LOOPBACK: &str = "127.0.0.0/8@*,::1@*";
 
 pub const ANY_PORTS: [&str; 6] =
     ["--tcp-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0", "--peer-addr", "127.0.0.1:0"];

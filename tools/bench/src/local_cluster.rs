@@ -165,7 +165,7 @@ impl LocalCluster {
         for node in &mut cluster.nodes {
             node.set_default("--shards", server.shards.unwrap_or(SHARDS_DEFAULT));
             // The benchmark's receiver is on loopback.
-            node.set_default("--callback-allow", "127.0.0.0/8");
+            node.set_default("--callback-allow", "127.0.0.0/8@*");
         }
         cluster.start().await.map_err(failed)?;
         let local = Self { cluster, server, request_timeout: global.request_timeout, tls };

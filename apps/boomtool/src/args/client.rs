@@ -166,6 +166,25 @@ Examples:
         #[arg(long, conflicts_with_all = ["history_feed", "history_feed_max_bytes"])]
         no_history_feed: bool,
     },
+    /// Set the non-public networks that the namespace's callbacks may reach
+    ///
+    /// The networks replace the current ones, and apply in addition to the server's
+    /// --callback-allow. Every client of the namespace can then send requests to them.
+    #[command(after_help = "\
+Examples:
+  boomtool namespace allow shop 10.1.2.0/24:8080 10.1.3.7:443
+  boomtool namespace allow shop --none")]
+    Allow {
+        /// Namespace name
+        #[arg(value_name = "NAME", value_parser = valid::<NamespaceName>)]
+        name: String,
+        /// Networks or addresses, each with an optional port
+        #[arg(value_name = "CIDR[:PORT]", required_unless_present = "none")]
+        networks: Vec<String>,
+        /// Remove all of the namespace's networks
+        #[arg(long, conflicts_with = "networks")]
+        none: bool,
+    },
     /// Set the namespace's default retry policy for callbacks or for jobs
     ///
     /// The policy applies to work that has none of its own. Without retry flags, the namespace

@@ -384,6 +384,10 @@ pub struct NewNamespace {
     /// it is left unchanged.
     #[serde(default, deserialize_with = "optional_object")]
     pub history_feed: Option<FeedSettings>,
+    /// Replaces the non-public networks that the namespace's callbacks may reach, in addition to
+    /// those in the server's `--callback-allow`. Each has an optional port, as in
+    /// `10.1.2.0/24:8080`. At most 16, with 400 bytes in total. If absent, they are left unchanged.
+    pub callback_allow: Option<Vec<String>>,
 }
 
 impl NewNamespace {
@@ -392,6 +396,9 @@ impl NewNamespace {
             note: self.note,
             retry: self.retry.map(|value| value.into_message()).transpose()?,
             history_feed: self.history_feed.map(|value| value.into_message()),
+            callback_allow: self
+                .callback_allow
+                .map(|value| proto::put_namespace_request::Networks { values: value }),
             ..Default::default()
         })
     }
@@ -439,6 +446,11 @@ pub struct Namespace {
     /// Absent if the history feed is disabled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub history_feed: Option<FeedSettings>,
+    /// The non-public networks that the namespace's callbacks may reach, in addition to those in
+    /// the server's `--callback-allow`. Empty unless the caller is an administrator of the
+    /// namespace.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub callback_allow: Vec<String>,
 }
 
 impl From<proto::Namespace> for Namespace {
@@ -450,6 +462,7 @@ impl From<proto::Namespace> for Namespace {
             roles: message.roles,
             retry: RetryDefaults::from(message.retry.unwrap_or_default()),
             history_feed: message.history_feed.map(FeedSettings::from),
+            callback_allow: message.callback_allow,
         }
     }
 }

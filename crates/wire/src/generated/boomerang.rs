@@ -2649,6 +2649,21 @@ pub struct PutNamespaceRequest {
     /// is left unchanged.
     #[prost(message, optional, tag = "5")]
     pub history_feed: ::core::option::Option<FeedSettings>,
+    /// Replaces the non-public networks that the namespace's callbacks may reach, in addition to those
+    /// in the server's `--callback-allow`. Each has an optional port, as in `10.1.2.0/24:8080`. At most
+    /// 16, with 400 bytes in total. If absent, they are left unchanged.
+    #[prost(message, optional, tag = "20")]
+    pub callback_allow: ::core::option::Option<put_namespace_request::Networks>,
+}
+/// Nested message and enum types in `PutNamespaceRequest`.
+pub mod put_namespace_request {
+    /// Networks in the form `CIDR\[:PORT\]`.
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Networks {
+        #[prost(string, repeated, tag = "1")]
+        pub values: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    }
 }
 /// A namespace's retry policies for work that has none of its own. They override the server's
 /// defaults. An absent policy uses the server's default.
@@ -2710,6 +2725,10 @@ pub struct Namespace {
     /// Absent if the history feed is disabled.
     #[prost(message, optional, tag = "8")]
     pub history_feed: ::core::option::Option<FeedSettings>,
+    /// The non-public networks that the namespace's callbacks may reach, in addition to those in the
+    /// server's `--callback-allow`. Empty unless the caller is an administrator of the namespace.
+    #[prost(string, repeated, tag = "20")]
+    pub callback_allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Limits for a client or namespace. 0 means unlimited. Once a limit is reached, new tasks
 /// are rejected, but existing data is kept.

@@ -302,6 +302,7 @@ fn every_request() -> Vec<Request> {
         })),
         AdminAction::PutQuota(owner, quota()),
         AdminAction::PutFeed(owner.namespace, None),
+        AdminAction::PutCallbackAllow("shop".parse().unwrap(), vec!["10.1.2.0/24:80".into()]),
     ];
     requests.extend(actions.map(|action| {
         Request::Administer(Box::new(Administer {
@@ -574,6 +575,7 @@ pub fn fill(store: &Store) {
         note: String::new(),
         since_ms: 1,
         retry: Default::default(),
+        callback_allow: vec!["10.1.2.0/24:80".into()],
     };
     put(store, Key::namespace(&"shop".parse().unwrap()), &row);
     put(store, Key::destination(NamespaceId(3), &"crm".parse().unwrap()), &destination());

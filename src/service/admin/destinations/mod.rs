@@ -57,7 +57,7 @@ pub(crate) async fn put(
     let requested = parse(&request).map_err(|Invalid(text)| {
         Problem::invalid(text.replacen("callback.endpoint", "url", 1).replacen("callback.", "", 1))
     })?;
-    check_address(node, "url", &requested.callback)?;
+    check_address(node, namespace, "url", &requested.callback)?;
     loop {
         let old = read_destination(node, namespace, &name)?;
         let mut new = requested.clone();

@@ -70,7 +70,7 @@ pub async fn up(args: UpArgs) -> io::Result<()> {
         password,
         fixed_host: Some(host),
         // Callback receivers also run on this machine.
-        flags: vec!["--callback-allow=127.0.0.0/8".to_owned()],
+        flags: vec!["--callback-allow=127.0.0.0/8@*".to_owned()],
         hook: Arc::new(background_command),
     })?;
     let is_running = |name: &str| {
