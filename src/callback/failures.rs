@@ -60,7 +60,7 @@ pub fn connect_error(target: &str, error: &(dyn Error + 'static)) -> SendError {
     }
 }
 
-/// The failure's message without the leading target, for logs. A URL's path may be a secret.
+/// The failure's message without the leading target, for log lines that name the origin.
 pub fn reason(failure: &Failure) -> &str {
     failure.text.split_once(": ").map_or(failure.text.as_str(), |(_, reason)| reason)
 }

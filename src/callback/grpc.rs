@@ -18,7 +18,7 @@ use std::time::Duration;
 use boomerang_base::metric_types::LatenessTimer;
 use boomerang_core::causes::find_cause;
 use boomerang_core::locks::Mutex;
-use boomerang_core::{Delivery, Endpoint, Failure, FailureClass, NamespaceId};
+use boomerang_core::{Delivery, Endpoint, Failure, FailureClass, NamespaceId, UrlParts};
 use boomerang_wire::convert::callback_request;
 use boomerang_wire::proto::boomerang_callback_client::BoomerangCallbackClient;
 use bytes::Bytes;
@@ -95,6 +95,7 @@ impl GrpcTransport {
         lateness: &LatenessTimer,
     ) -> Result<(), SendError> {
         let endpoint = &delivery.policy.callback.endpoint;
+        let target = UrlParts::new(endpoint.as_str()).origin();
         let (channel, _in_use) = self.channel(namespace, endpoint)?;
         let channel = TimedChannel { channel, lateness: lateness.clone() };
         let mut client =
@@ -106,14 +107,14 @@ impl GrpcTransport {
         // details it likes.
         let call = AssertUnwindSafe(client.on_task_expired(request)).catch_unwind();
         match timeout(time_limit, call).await {
-            Err(_) => Err(failures::response_timeout(endpoint.as_str(), time_limit).into()),
+            Err(_) => Err(failures::response_timeout(&target, time_limit).into()),
             Ok(Err(_)) => {
-                let text = format!("{endpoint}: the response is not valid gRPC");
+                let text = format!("{target}: the response is not valid gRPC");
                 Err(Failure::new(FailureClass::BadResponse, text).into())
             }
-            Ok(Ok(Err(status))) => Err(status_to_error(endpoint.as_str(), &status, time_limit)),
+            Ok(Ok(Err(status))) => Err(status_to_error(&target, &status, time_limit)),
             Ok(Ok(Ok(response))) => {
-                check_response(endpoint.as_str(), response.into_inner()).map_err(SendError::Other)
+                check_response(&target, response.into_inner()).map_err(SendError::Other)
             }
         }
     }
@@ -129,9 +130,9 @@ impl GrpcTransport {
             cached.last_used = Instant::now();
             return Ok((cached.channel.clone(), cached.users.clone()));
         }
-        let channel = self
-            .connect_lazy(namespace, endpoint)
-            .map_err(|error| failures::cannot_connect(endpoint.as_str(), &*error))?;
+        let channel = self.connect_lazy(namespace, endpoint).map_err(|error| {
+            failures::cannot_connect(&UrlParts::new(endpoint.as_str()).origin(), &*error)
+        })?;
         let users = Arc::default();
         let cached = CachedChannel {
             channel: channel.clone(),

@@ -28,7 +28,7 @@ use boomerang_base::metric_types::LatenessTimer;
 use boomerang_core::causes::find_cause;
 use boomerang_core::{
     CallbackOptions, Delivery, FailedResponse, Failure, FailureClass, Headers, HttpMethod,
-    NamespaceId, Secret,
+    NamespaceId, Secret, UrlParts,
 };
 use boomerang_schema::sealing::Keyring;
 use boomerang_workflow::VALUE_BYTES_MAX;
@@ -50,7 +50,10 @@ use crate::connect::Connector;
 use crate::failures::SendError;
 use crate::pool::{Pool, RequestError};
 use crate::trust::TrustStore;
-use crate::{AttemptResult, CallbackSettings, USER_AGENT_TEXT, envelope, failures, open_secret};
+use crate::{
+    AttemptResult, CallbackSettings, USER_AGENT_TEXT, cannot_decrypt, envelope, failures,
+    open_secret,
+};
 
 const REDIRECTS_MAX: usize = 5;
 /// Size and time limits for reading a response body.
@@ -118,9 +121,9 @@ impl HttpTransport {
         mut output: Option<&mut Bytes>,
     ) -> Result<(), SendError> {
         let callback = &delivery.policy.callback;
-        let target = redacted_url(callback.endpoint.as_str());
-        let mut url =
-            Url::parse(callback.endpoint.as_str()).map_err(|error| invalid_url(target, &error))?;
+        let endpoint = callback.endpoint.as_str();
+        let opened = self.keyring.open_url(endpoint).map_err(cannot_decrypt)?;
+        let mut url = Url::parse(&opened).map_err(|error| invalid_url(endpoint, &error))?;
         let (secrets, own_headers) = self.open_credentials(&callback.options)?;
         let method = callback.options.method.unwrap_or_default();
         let mut is_same_origin = true;
@@ -136,7 +139,8 @@ impl HttpTransport {
         }
         let deadline = Instant::now() + time_limit;
         for redirects in 0..=REDIRECTS_MAX {
-            let target = redacted_url(url.as_str());
+            let origin = UrlParts::new(url.as_str()).origin();
+            let target = origin.as_str();
             let timed_out = |_| failures::response_timeout(target, time_limit);
             let build_request = || {
                 let mut request = request(method, &url, &headers, &body, lateness)?;
@@ -177,7 +181,7 @@ impl HttpTransport {
             let next =
                 if callback.options.follow_redirects { redirect(&url, &response) } else { None };
             let Some(next) = next else {
-                return Ok(check_status(target, response, deadline, &own_headers).await?);
+                return Ok(check_status(&url, response, deadline, &own_headers).await?);
             };
             if url.scheme() == "https" && next.scheme() != "https" {
                 let text =
@@ -190,6 +194,7 @@ impl HttpTransport {
             is_same_origin &= next.origin() == url.origin();
             url = next;
         }
+        let target = UrlParts::new(endpoint).origin();
         let text = format!("{target}: more than {REDIRECTS_MAX} redirects");
         Err(Failure::new(FailureClass::BadStatus, text).into())
     }
@@ -223,13 +228,13 @@ fn request(
     payload: &Bytes,
     lateness: &LatenessTimer,
 ) -> Result<Request<TimedBody>, Failure> {
-    let target = redacted_url(url.as_str());
     // Strip the credentials, which go in a header, and the fragment, which is never sent.
     let mut request_url = url.clone();
     let _ = request_url.set_username("");
     let _ = request_url.set_password(None);
     request_url.set_fragment(None);
-    let uri: Uri = request_url.as_str().parse().map_err(|error| invalid_url(target, &error))?;
+    let uri: Uri =
+        request_url.as_str().parse().map_err(|error| invalid_url(url.as_str(), &error))?;
     let mut request =
         Request::new(TimedBody { body: Full::new(payload.clone()), lateness: lateness.clone() });
     let method = match method {
@@ -248,7 +253,8 @@ fn request(
     Ok(request)
 }
 
-fn invalid_url(target: &str, error: &dyn Display) -> Failure {
+fn invalid_url(url: &str, error: &dyn Display) -> Failure {
+    let target = UrlParts::new(url).origin();
     Failure::new(FailureClass::Unreachable, format!("{target}: invalid URL: {error}"))
 }
 
@@ -276,19 +282,6 @@ fn request_failure(target: &str, error: &RequestError) -> Failure {
     }
 }
 
-/// Strips the credentials, query and fragment from a URL, for use in messages.
-fn redacted_url(url: &str) -> &str {
-    let url = url.find(['?', '#']).map_or(url, |end| &url[..end]);
-    let Some((scheme, rest)) = url.split_once("://") else { return url };
-    let authority = rest.find('/').unwrap_or(rest.len());
-    match rest[..authority].rfind('@') {
-        // The scheme is dropped too, because it precedes the credentials and the result must be a
-        // contiguous slice of `url`.
-        Some(at) => &url[scheme.len() + "://".len() + at + 1..],
-        None => url,
-    }
-}
-
 /// Whether an HTTP/2 receiver guaranteed that it did not process the request, through
 /// `REFUSED_STREAM` or a graceful `GOAWAY`.
 fn was_not_processed(error: &hyper::Error) -> bool {
@@ -313,7 +306,7 @@ fn redirect(from: &Url, response: &Response<Incoming>) -> Option<Url> {
 }
 
 async fn check_status(
-    target: &str,
+    url: &Url,
     response: Response<Incoming>,
     deadline: Instant,
     own_headers: &HeaderMap,
@@ -324,22 +317,18 @@ async fn check_status(
     let retry_after_ms =
         response.headers().get(RETRY_AFTER).filter(|_| honors_retry_after).and_then(retry_after_ms);
     let location = response.headers().get(LOCATION).filter(|_| status.is_redirection());
-    // Strip the query and fragment, which may hold secrets. The location goes into the failure
-    // message, which is displayed to users and sent with dead letters.
-    let location =
-        location.map(|location| String::from_utf8_lossy(location.as_bytes()).into_owned());
-    let location =
-        location.map(|location| location.split(['?', '#']).next().unwrap_or_default().to_owned());
+    let location = location.and_then(|location| url.join(location.to_str().ok()?).ok());
     // Reading the body to its end lets the connection be reused.
     let body = read_body_prefix(response, deadline).await;
     if status.is_success() {
         return Ok(());
     }
     let body = redact_header_values(&String::from_utf8_lossy(&body), own_headers);
+    let target = UrlParts::new(url.as_str()).origin();
     let mut text = format!("{target}: the receiver returned {status}");
-    if let Some(location) = location {
-        let location = redact_header_values(&location, own_headers);
-        let _ = write!(text, ", a redirect to {location}, which was not followed");
+    if let Some(location) = location.filter(Url::has_host) {
+        let origin = UrlParts::new(location.as_str()).origin();
+        let _ = write!(text, ", a redirect to a URL on {origin}, which was not followed");
     }
     let response = Some(Box::new(FailedResponse::new(status.as_u16(), body.as_bytes())));
     let is_final = status == StatusCode::GONE;

@@ -55,7 +55,7 @@ use boomerang_core::{
 };
 use boomerang_faults::Fault;
 use boomerang_schema::rows::workflows::Delegation;
-use boomerang_schema::sealing::Keyring;
+use boomerang_schema::sealing::{Keyring, SealingError};
 use boomerang_wire::proto::{CallbackResponse, Status};
 use boomerang_workflow::NESTING_MAX;
 use broker::BrokerTransport;
@@ -646,8 +646,12 @@ impl SocketTransport {
 
 /// Failing to decrypt a secret is this node's problem. The failure has the class `CircuitOpen`,
 /// which does not count against the receiver's circuit breaker.
+fn cannot_decrypt(error: SealingError) -> Failure {
+    Failure::new(FailureClass::CircuitOpen, error.to_string())
+}
+
 fn open_secret(keyring: &Keyring, secret: &Secret) -> Result<Secret, Failure> {
-    keyring.open(secret).map_err(|error| Failure::new(FailureClass::CircuitOpen, error.to_string()))
+    keyring.open(secret).map_err(cannot_decrypt)
 }
 
 /// Converts a receiver's `CallbackResponse` to a result, for any transport.

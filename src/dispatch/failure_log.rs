@@ -8,7 +8,7 @@ use std::time::Duration;
 use boomerang_base::events::{Details, EventType, Subject};
 use boomerang_base::metrics::Metrics;
 use boomerang_core::locks::Mutex;
-use boomerang_core::{Failure, GroupId, Headers, NamespaceId, NamespaceName, Tags};
+use boomerang_core::{GroupId, Headers, NamespaceId, NamespaceName, Tags};
 use boomerang_raft::Observer;
 use boomerang_schema::rows::ShardMetaRow;
 use boomerang_schema::table;
@@ -58,7 +58,7 @@ impl FailureLog {
             trace_id = headers.and_then(Headers::trace_id),
             correlation_id = headers.and_then(Headers::correlation_id),
             cause = %dead_letter.failure.class,
-            error = Failure::strip_redirect(&dead_letter.failure.text),
+            error = dead_letter.failure.text.as_str(),
             "task dead-lettered"
         );
     }
@@ -72,7 +72,7 @@ impl FailureLog {
             workflow = run.workflow.as_str(),
             shard = %group,
             trace_id = run.trace.as_ref().and_then(|trace| Headers::trace_id_in(&trace.traceparent)),
-            error = Failure::strip_redirect(reason),
+            error = reason.as_str(),
             "workflow run failed"
         );
     }

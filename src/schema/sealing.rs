@@ -1,5 +1,5 @@
-//! Encrypts ("seals") webhook secrets and header values at rest, using envelope encryption with two
-//! keys:
+//! Encrypts ("seals") webhook secrets, header values and the credentials in URLs at rest, using
+//! envelope encryption with two keys:
 //!
 //! - The *operator key* is in a file on every node. It encrypts ("wraps") the cluster key.
 //! - The *cluster key* is stored in the system shard, only in wrapped form. It seals each secret
@@ -12,10 +12,11 @@
 //! caller reads the wrapped key from the system shard and passes it to
 //! [`Keyring::load_cluster_key`].
 
+use std::borrow::Cow;
 use std::fmt;
 
 use boomerang_core::locks::RwLock;
-use boomerang_core::{Callback, Secret};
+use boomerang_core::{Callback, Secret, UrlParts};
 use data_encoding::{BASE64, HEXLOWER, HEXLOWER_PERMISSIVE};
 use hmac::{Hmac, KeyInit, Mac};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -185,8 +186,8 @@ impl Keyring {
         }))
     }
 
-    /// Encrypts the callback's secrets, header values and broker credentials for storage, unless
-    /// they are already sealed. Does nothing if the cluster has no key.
+    /// Encrypts the callback's secrets, header values and credentials for storage, unless they are
+    /// already sealed. Does nothing if the cluster has no key.
     pub fn seal(&self, mut callback: Callback) -> Callback {
         for secret in callback.options.credentials_mut() {
             if secret.sealed_text().is_none()
@@ -196,7 +197,31 @@ impl Keyring {
                     Secret::from_sealed(&BASE64.encode(&key.seal(secret.expose().as_bytes())));
             }
         }
+        if let Some(url) = callback.http_url_mut() {
+            self.seal_url(url);
+        }
         callback
+    }
+
+    /// Like [`Self::seal`], for the user name and password in a URL. The result is still a URL.
+    pub fn seal_url(&self, url: &mut String) {
+        let parts = UrlParts::new(url);
+        if let Some(credentials) = parts.credentials
+            && parts.sealed_credentials().is_none()
+            && let Some(key) = &*self.cluster_key.read()
+        {
+            // A `/` would end the credentials.
+            let sealed = BASE64.encode(&key.seal(credentials.as_bytes())).replace('/', "_");
+            *url = parts.with_credentials(Secret::from_sealed(&sealed).expose());
+        }
+    }
+
+    /// Reverses [`Self::seal_url`].
+    pub fn open_url<'a>(&self, url: &'a str) -> Result<Cow<'a, str>, SealingError> {
+        let parts = UrlParts::new(url);
+        let Some(sealed) = parts.sealed_credentials() else { return Ok(url.into()) };
+        let credentials = self.open(&Secret::from_plaintext(sealed.replace('_', "/")))?;
+        Ok(parts.with_credentials(credentials.expose()).into())
     }
 
     /// Decrypts a secret for use in a request. Returns a plaintext secret unchanged.
@@ -239,6 +264,20 @@ mod tests {
             keyring.rewrap(None, || [9; KEY_BYTES]).unwrap().expect("a key should be created");
         keyring.load_cluster_key(&wrapped).unwrap();
         (keyring, wrapped)
+    }
+
+    #[test]
+    fn sealed_url_credentials_round_trip() {
+        let (keyring, _) = initialized_keyring(&key('a'));
+        // This is nearly the longest URL, and its ciphertext is certain to contain `/`.
+        let url = format!("https://me:{}@shop/a@b", "swordfish".repeat(225));
+        let sealed = keyring.seal(Callback::from_url(&url).unwrap().unwrap());
+        let stored = sealed.endpoint.as_str();
+        assert!(!stored.contains("swordfish"), "{stored}");
+        assert_eq!(UrlParts::new(stored).without_credentials(), "https://shop/a@b");
+        assert_eq!(keyring.seal(sealed.clone()), sealed, "sealing should be idempotent");
+        assert_eq!(Callback::from_dead_letter(stored).as_ref(), Some(&sealed));
+        assert_eq!(keyring.open_url(stored).unwrap(), url);
     }
 
     #[test]

@@ -159,12 +159,6 @@ impl FailedResponse {
 }
 
 impl Failure {
-    /// Cuts an error message before the target of an HTTP redirect, for readers other than the
-    /// task's owner. The target often repeats the callback's path, which may be a secret.
-    pub fn strip_redirect(text: &str) -> &str {
-        text.split_once(", a redirect to ").map_or(text, |(status, _)| status)
-    }
-
     /// Longer messages are truncated.
     pub const TEXT_CHARS_MAX: usize = 500;
 

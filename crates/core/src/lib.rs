@@ -58,6 +58,7 @@ mod slot;
 mod tags;
 pub mod time_format;
 pub mod timetable;
+mod url;
 
 pub use backoff::JitteredBackoff;
 pub use broker::{
@@ -87,6 +88,7 @@ pub use run_ref::{RunRef, run_placement_hash, run_placement_text};
 pub use slot::{GroupId, SHARDS_MAX, SLOTS, ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots};
 pub use tags::Tags;
 pub use timetable::Timetable;
+pub use url::UrlParts;
 
 /// Unix time in milliseconds, as assigned by a shard's leader.
 pub type InstantMs = u64;

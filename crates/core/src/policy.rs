@@ -16,7 +16,7 @@ use super::check::check_range;
 use super::destination::check_endpoint;
 use super::{
     BrokerOptions, BrokerUrl, DestinationUser, HttpHeaders, HttpMethod, InstantMs, Invalid,
-    QueueName, WorkflowName, check_limit,
+    QueueName, UrlParts, WorkflowName, check_limit,
 };
 
 const ENDPOINT_BYTES_MAX: usize = 2048;
@@ -217,7 +217,7 @@ impl Secret {
     }
 
     const BASE64_PREFIX: &str = "whsec_";
-    const SEALED_PREFIX: &str = "boomerang-sealed:";
+    pub(crate) const SEALED_PREFIX: &str = "boomerang-sealed:";
 
     /// Wraps text that has already been validated, such as a secret that a node has decrypted.
     pub fn from_plaintext(text: String) -> Self {
@@ -325,6 +325,11 @@ impl Callback {
         })
     }
 
+    /// The URL of an HTTP callback, for sealing its credentials.
+    pub fn http_url_mut(&mut self) -> Option<&mut String> {
+        (self.protocol == Protocol::Http).then_some(&mut self.endpoint.0)
+    }
+
     /// Sets the options. Fails if one is out of range or does not apply to the protocol.
     pub fn with_options(self, options: CallbackOptions) -> Result<Self, Invalid> {
         options.validate(self.protocol)?;
@@ -337,7 +342,14 @@ impl Callback {
         if endpoint.is_empty() {
             return reject("is empty");
         }
-        check_limit("callback.endpoint", endpoint.len(), ENDPOINT_BYTES_MAX, "bytes")?;
+        // Sealed credentials are longer than those that passed this check in the request.
+        let sealed_bytes = UrlParts::new(endpoint).sealed_credentials().map_or(0, str::len);
+        check_limit(
+            "callback.endpoint",
+            endpoint.len() - sealed_bytes,
+            ENDPOINT_BYTES_MAX,
+            "bytes",
+        )?;
         if endpoint.chars().any(|c| c.is_control() || c.is_whitespace()) {
             return reject("must not contain whitespace or control characters");
         }
@@ -363,12 +375,14 @@ impl Callback {
                 check_host_port(endpoint.strip_suffix(ENVELOPE_SUFFIX).unwrap_or(endpoint))?
             }
             Protocol::Http | Protocol::Grpc => {
-                let rest =
-                    endpoint.strip_prefix("http://").or_else(|| endpoint.strip_prefix("https://"));
-                match rest {
-                    Some(rest) => check_authority(rest)?,
-                    None if protocol == Protocol::Grpc => check_host_port(endpoint)?,
-                    None => return reject("must begin with http:// or https://"),
+                let url = UrlParts::new(endpoint);
+                if protocol == Protocol::Grpc && url.credentials.is_some() {
+                    return reject("only an HTTP callback can have a user name or password");
+                }
+                match url.scheme {
+                    "http://" | "https://" => check_url_host(url.host)?,
+                    _ if protocol == Protocol::Grpc => check_host_port(endpoint)?,
+                    _ => return reject("must begin with http:// or https://"),
                 }
             }
         }
@@ -380,10 +394,8 @@ impl Callback {
     }
 }
 
-/// Checks the host and optional port of a URL. `rest` is the text after `://`.
-fn check_authority(rest: &str) -> Result<(), Invalid> {
-    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    let host = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
+/// Checks the host and optional port of a URL.
+fn check_url_host(host: &str) -> Result<(), Invalid> {
     let port = host.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
     match port {
         Some(_) => check_host_port(host),
@@ -395,7 +407,8 @@ fn check_authority(rest: &str) -> Result<(), Invalid> {
 fn check_host_port(text: &str) -> Result<(), Invalid> {
     let port = text.rsplit_once(':').and_then(|(host, port)| {
         let bracketed = host.starts_with('[') && host.ends_with(']');
-        (!host.is_empty() && (bracketed || !host.contains(':')))
+        let has_url_parts = host.contains(['@', '/', '\\', '?', '#']);
+        (!host.is_empty() && !has_url_parts && (bracketed || !host.contains(':')))
             .then(|| u16::from_str(port).ok())?
     });
     match port {
@@ -758,6 +771,10 @@ mod tests {
             (Protocol::Http, "http://[::1]/hook", true),
             (Protocol::Http, "http://h:99999/hook", false),
             (Protocol::Http, "http://h:/hook", false),
+            (Protocol::Http, "http://\\user:secret@h/", false),
+            (Protocol::Tcp, "secret@h:80", false),
+            (Protocol::Udp, "h/secret:80", false),
+            (Protocol::Grpc, "https://user:secret@h", false),
             (Protocol::Grpc, "https://h:0", false),
             (Protocol::Grpc, "example.org:80", true),
         ] {

@@ -12,7 +12,8 @@ use prost::Message;
 use super::proto::{self, callback_config};
 use boomerang_core::{
     Backoff, Callback, CallbackOptions, Delivery, Failure, FailureClass, Headers, HttpHeaders,
-    HttpMethod, InstantMs, Invalid, Policy, Protocol, Recurrence, Retry, Secret, check_limit,
+    HttpMethod, InstantMs, Invalid, Policy, Protocol, Recurrence, Retry, Secret, UrlParts,
+    check_limit,
 };
 
 pub use enums::Mirrored;
@@ -40,6 +41,7 @@ pub fn callback_from(message: &proto::CallbackConfig) -> Result<Callback, Invali
         headers: HttpHeaders::new(&message.headers)?,
         ..CallbackOptions::default()
     };
+    reject_sealed_credentials("callback.endpoint", &message.endpoint)?;
     Callback::new(protocol, &message.endpoint)?.with_options(options)
 }
 
@@ -103,16 +105,18 @@ fn redacted_endpoint(callback: &Callback) -> String {
     if callback.is_long_running() || callback.protocol == Protocol::Destination {
         callback.endpoint.to_string()
     } else {
-        strip_credentials(callback.endpoint.as_str())
+        UrlParts::new(callback.endpoint.as_str()).without_credentials()
     }
 }
 
-/// Removes the user name and password from an address.
-fn strip_credentials(address: &str) -> String {
-    let (scheme, rest) = address.split_at(address.find("://").map_or(0, |at| at + "://".len()));
-    let authority = &rest[..rest.find(['/', '\\', '?', '#']).unwrap_or(rest.len())];
-    let host_at = authority.rfind('@').map_or(0, |at| at + 1);
-    format!("{scheme}{}", &rest[host_at..])
+/// A node would decrypt such credentials, and send the result to the caller's receiver.
+fn reject_sealed_credentials(field: &str, url: &str) -> Result<(), Invalid> {
+    match UrlParts::new(url).sealed_credentials() {
+        Some(_) => {
+            Err(Invalid::new(format!("{field}: the user name 'boomerang-sealed' is reserved")))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Parses and validates a retry policy. A zero field counts as unset, because proto3 cannot
@@ -160,10 +164,8 @@ pub fn dead_letter_to(destination: &str) -> proto::DlqPolicy {
 
 /// Encodes a dead-letter destination without its credentials, for display.
 pub fn redacted_dead_letter(destination: &str) -> proto::DlqPolicy {
-    if destination.starts_with("queue://") || destination.starts_with("workflow://") {
-        return dead_letter_to(destination);
-    }
-    proto::DlqPolicy { destination: strip_credentials(Callback::dead_letter_url(destination)) }
+    let url = UrlParts::new(Callback::dead_letter_url(destination));
+    proto::DlqPolicy { destination: url.without_credentials() }
 }
 
 /// Encodes a failure that occurred at `at_ms`.
@@ -261,6 +263,7 @@ pub fn callback_request(delivery: &Delivery) -> proto::CallbackRequest {
 pub fn dead_letter_from(message: &proto::DlqPolicy) -> Result<Option<String>, Invalid> {
     let bytes = message.destination.len();
     check_limit("dlq.destination", bytes, DESTINATION_BYTES_MAX, "bytes")?;
+    reject_sealed_credentials("dlq.destination", &message.destination)?;
     // The original protocol allows any identifier, so a broker's URL is stored like other text.
     let is_broker = boomerang_core::BrokerUrl::protocol_of(&message.destination).is_some();
     let callback = Callback::from_url(&message.destination).filter(|_| !is_broker).transpose();
@@ -524,6 +527,16 @@ mod tests {
         );
         let headers = headers_from(task.headers.as_ref()).unwrap();
         assert_eq!(job_from_payload(task.payload, headers.as_deref()).unwrap(), job());
+    }
+
+    #[test]
+    fn request_cannot_contain_sealed_credentials() {
+        let url = "http://boomerang-sealed:AAAA@h/";
+        let protocol = callback_config::Protocol::Http.into();
+        let message =
+            proto::CallbackConfig { protocol, endpoint: url.into(), ..Default::default() };
+        assert!(callback_from(&message).is_err());
+        assert!(dead_letter_from(&dead_letter_to(url)).is_err());
     }
 
     #[test]

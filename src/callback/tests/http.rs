@@ -381,14 +381,14 @@ async fn non_2xx_status_fails_with_status_and_body() {
     deliver_once(&callbacks, &webhook(address, "/created")).await.unwrap();
     let result = deliver_once(&callbacks, &webhook(address, "/none?secret=1")).await;
     let failure = assert_failed(result, FailureClass::BadStatus, &[]);
-    assert_eq!(failure.text, format!("http://{address}/none: the receiver returned 404 Not Found"));
+    assert_eq!(failure.text, format!("http://{address}: the receiver returned 404 Not Found"));
     let response = failure.response.unwrap();
     assert_eq!((response.status, &*response.body), (404, "no such\n\n  hook\u{7}"));
     let target = callback(&format!("http://user:password@{address}/x"));
     let failure = assert_failed(
         deliver_once(&callbacks, &target).await,
         FailureClass::BadStatus,
-        &["500", "/x"],
+        &[&format!("http://{address}: the receiver returned 500")],
     );
     assert!(!failure.text.contains("password") && failure.retry_after_ms.is_none());
 }
@@ -463,7 +463,7 @@ async fn redirects_are_followed_only_when_enabled() {
     assert_failed(
         result,
         FailureClass::BadStatus,
-        &["301", &format!("redirect to http://{target_address}/new"), "not followed"],
+        &["301", &format!("redirect to a URL on http://{target_address},"), "not followed"],
     );
     recorded.recv().await.unwrap();
 
@@ -492,7 +492,7 @@ async fn redirects_are_followed_only_when_enabled() {
     assert_failed(
         deliver_once(&callbacks, &follow("/ftp")).await,
         FailureClass::BadStatus,
-        &["302", "ftp://elsewhere/"],
+        &["302", "ftp://elsewhere,"],
     );
     assert_failed(
         deliver_once(&callbacks, &follow("/loop")).await,
@@ -510,7 +510,7 @@ async fn transport_errors_are_classified() {
     assert_failed(
         result,
         FailureClass::Refused,
-        &[&format!("http://{address}/x: cannot connect"), "refused"],
+        &[&format!("http://{address}: cannot connect"), "refused"],
     );
     let result = deliver_once(&callbacks, &callback("http://no-such-host.invalid/x")).await;
     assert_failed(

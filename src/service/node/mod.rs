@@ -152,8 +152,13 @@ impl Node {
         retry: Option<&RetryPolicy>,
         dlq: Option<&DlqPolicy>,
     ) -> Result<Option<Policy>, Problem> {
-        let policy = merge_policy(defaults, callback, retry, dlq)?;
-        Ok(policy.map(|policy| Policy { callback: self.keyring.seal(policy.callback), ..policy }))
+        let Some(mut policy) = merge_policy(defaults, callback, retry, dlq)? else {
+            return Ok(None);
+        };
+        if let Some(url) = &mut policy.dead_letter {
+            self.keyring.seal_url(url);
+        }
+        Ok(Some(Policy { callback: self.keyring.seal(policy.callback), ..policy }))
     }
 
     /// Fails unless this node can serve reads of `group`. A new leader first catches up.

@@ -92,6 +92,9 @@ pub(crate) async fn update(
         dead_letter: request.dlq.as_ref().map(dead_letter_from).transpose()?,
         headers: headers_from(request.headers.as_ref())?,
     };
+    if let Some(Some(url)) = &mut change.dead_letter {
+        service.node.keyring.seal_url(url);
+    }
     if due.is_none() && change == Change::default() {
         return Err(Invalid::new(
             "nothing to change: specify a due time, a payload or a policy field",

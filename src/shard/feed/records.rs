@@ -15,7 +15,6 @@ const ERROR_BYTES_MAX: usize = 512;
 /// Prepares an error message for export. A URL can hold a secret anywhere after its scheme, so
 /// only its scheme and host are kept. Query strings of relative URLs are removed too.
 fn sanitized(error: &str) -> String {
-    let error = Failure::strip_redirect(error);
     let mut text = String::new();
     let words = error.split(|c: char| c == ' ' || c.is_control()).filter(|word| !word.is_empty());
     for word in words {
@@ -250,7 +249,6 @@ mod tests {
             ("to 'postgres://me:s3cret@db/x' failed", "to 'postgres://db failed"),
             ("http://h?s3cret and http://h#s3cret", "http://h and http://h"),
             ("cannot get /in?token=s3cret&to=http://h/", "cannot get /in"),
-            ("returned 301, a redirect to /hooks/s3cret/, which was not followed", "returned 301"),
             ("why?\n\0\tbecause", "why? because"),
         ] {
             assert_eq!(sanitized(error), expected);
