@@ -229,7 +229,7 @@ impl RebindingDnsServer {
 
 /// Builds the DNS response to a single-question query (RFC 1035, section 4). An A query gets one
 /// record with a TTL of 0; other queries get none.
-fn dns_response(query: &[u8], ip: impl FnOnce(&[u8]) -> Ipv4Addr) -> Vec<u8> {
+pub(super) fn dns_response(query: &[u8], ip: impl FnOnce(&[u8]) -> Ipv4Addr) -> Vec<u8> {
     const HEADER_BYTES: usize = 12;
     let name_bytes = query[HEADER_BYTES..].iter().position(|byte| *byte == 0).unwrap() + 1;
     let (name, rest) = query[HEADER_BYTES..].split_at(name_bytes);

@@ -295,7 +295,7 @@ async fn audit_log_persists_admin_actions_and_rejected_logins() {
 }
 
 /// Returns whether any file under `dir` contains `bytes`.
-fn any_file_contains(dir: &Path, bytes: &[u8]) -> bool {
+pub(super) fn any_file_contains(dir: &Path, bytes: &[u8]) -> bool {
     let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     files.into_iter().any(|path| match path.is_dir() {
         true => any_file_contains(&path, bytes),

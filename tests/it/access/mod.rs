@@ -4,5 +4,6 @@ mod administration;
 mod callback_guard;
 mod control;
 mod quotas;
+mod tenants;
 mod tls;
 mod unauthenticated;

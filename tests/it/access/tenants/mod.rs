@@ -1,0 +1,3 @@
+//! One tenant must not be able to exhaust a node, or to starve or reach another tenant.
+
+mod network;
