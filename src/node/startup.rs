@@ -313,6 +313,7 @@ impl Host {
             None => PeerNetwork::single_node(&settings.cluster, settings.node_id),
         };
         network.set_failover_timeout(settings.failover_timeout);
+        network.limit_in_flight(self.budgets.replication, usize::from(settings.shards) + 1);
         network.run_urgent_on(self.runtimes.urgent.handle());
         let session_revoker = SessionRevoker {
             sessions: storage.sessions.clone(),

@@ -25,7 +25,7 @@ use boomerang_schema::rows::raft::VoteRow;
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::Batch;
 use boomerang_store::writer::Writer;
-use boomerang_store::{LogWrite, Store};
+use boomerang_store::{LogWrite, Row, Store};
 use bytes::Bytes;
 use futures::Stream;
 use openraft::OptionalSend;
@@ -43,7 +43,7 @@ use crate::types::{
 /// Cache size per group. Enough for the entries being replicated, and small relative to other
 /// memory use.
 pub(crate) const CACHE_BYTES_MAX: usize = 128 * 1024;
-/// Maximum number of entries per read.
+/// Maximum number of entries per read. A read from disk also ends at [`REPLICATED_BYTES_MAX`].
 const CHUNK_ENTRIES: usize = 64;
 /// At startup, the existing log is split into this many equal segments, and each is given the age
 /// of its last entry. The earlier entries of a segment are older than that, so at most one
@@ -53,9 +53,9 @@ const STARTUP_SAMPLES: u64 = 8;
 /// request always includes at least one entry.
 pub(crate) const REPLICATED_BYTES_MAX: usize = 1024 * 1024;
 /// openraft reads entries ahead of the state machine, and limits only their number. On a replica
-/// that is catching up, they could fill the memory. Larger commands are therefore omitted, and
-/// [`LogStore::load_command`] reads each one just before it is applied.
-const READ_AHEAD_COMMAND_BYTES_MAX: usize = 16 * 1024;
+/// that is catching up, they could fill the memory. Commands beyond this total size are therefore
+/// omitted, and [`LogStore::load_command`] reads each one just before it is applied.
+pub(crate) const READ_AHEAD_BYTES_MAX: usize = 256 * 1024;
 
 #[derive(Clone)]
 pub struct LogStore {
@@ -79,6 +79,8 @@ struct TailCache {
     synced: u64,
     /// Entries up to this one are purged, even if they are still on disk.
     purged: Option<LogId>,
+    /// Size of the commands that openraft has read and not applied yet.
+    read_ahead_bytes: usize,
 }
 
 pub(crate) fn payload_bytes(entry: &LogEntry) -> usize {
@@ -88,15 +90,18 @@ pub(crate) fn payload_bytes(entry: &LogEntry) -> usize {
     }
 }
 
-/// See [`READ_AHEAD_COMMAND_BYTES_MAX`]. A real command is never empty.
-fn omit_large_command(mut entry: LogEntry) -> LogEntry {
-    if payload_bytes(&entry) > READ_AHEAD_COMMAND_BYTES_MAX {
-        entry.payload = EntryPayload::Normal(Command(Bytes::new()));
-    }
-    entry
-}
-
 impl TailCache {
+    /// Counts the entry's command against [`READ_AHEAD_BYTES_MAX`], or omits it if it does not fit.
+    /// A real command is never empty.
+    fn read_ahead(&mut self, entry: &mut LogEntry) {
+        let bytes = self.read_ahead_bytes + payload_bytes(entry);
+        if bytes <= READ_AHEAD_BYTES_MAX {
+            self.read_ahead_bytes = bytes;
+        } else {
+            entry.payload = EntryPayload::Normal(Command(Bytes::new()));
+        }
+    }
+
     fn push(&mut self, entry: LogEntry) {
         if self.entries.back().is_some_and(|last| last.index() + 1 != entry.index()) {
             self.clear();
@@ -196,6 +201,9 @@ impl LogStore {
     /// Completes an entry from `entries_stream` if its command was omitted.
     pub(crate) fn load_command(&self, entry: LogEntry) -> Result<LogEntry, StoreError> {
         if !matches!(&entry.payload, EntryPayload::Normal(command) if command.0.is_empty()) {
+            // A truncation may have reset the count.
+            let mut cache = self.cache();
+            cache.read_ahead_bytes = cache.read_ahead_bytes.saturating_sub(payload_bytes(&entry));
             return Ok(entry);
         }
         let index = entry.index();
@@ -244,6 +252,12 @@ impl LogStore {
         self.cache.lock()
     }
 
+    /// Reads one chunk of encoded entries, starting at index `from`.
+    fn scan(&self, from: u64, until: &Key) -> Result<Vec<Row>, StoreError> {
+        let from = Key::log_entry(self.group, from);
+        self.store.scan_log_bytes(&from, until, CHUNK_ENTRIES, REPLICATED_BYTES_MAX)
+    }
+
     /// Like [`Self::chunk`], but reads only from disk.
     fn stored_chunk(&self, from: u64, until: u64) -> Result<Vec<LogEntry>, StoreError> {
         let until_key = if until == u64::MAX {
@@ -251,8 +265,7 @@ impl LogStore {
         } else {
             Key::log_entry(self.group, until).into()
         };
-        let rows =
-            self.store.scan_log(&Key::log_entry(self.group, from), &until_key, CHUNK_ENTRIES)?;
+        let rows = self.scan(from, &until_key)?;
         let mut entries: Vec<LogEntry> = Vec::with_capacity(rows.len());
         for (key, value) in rows {
             let entry = decode_entry(&value)?;
@@ -317,10 +330,10 @@ impl LogStore {
     }
 
     /// Estimates the total size of a log with `entries` entries, using the average entry size in
-    /// the chunk that ends at `last`.
+    /// a chunk near `last`.
     fn estimate_bytes(&self, last: u64, entries: u64) -> Result<u64, StoreError> {
-        let from = Key::log_entry(self.group, last.saturating_sub(CHUNK_ENTRIES as u64 - 1));
-        let rows = self.store.scan_log(&from, &Key::log_end(self.group), CHUNK_ENTRIES)?;
+        let from = last.saturating_sub(CHUNK_ENTRIES as u64 - 1);
+        let rows = self.scan(from, &Key::log_end(self.group))?;
         let bytes: usize = rows.iter().map(|(_, value)| value.len()).sum();
         Ok(entries * bytes as u64 / rows.len().max(1) as u64)
     }
@@ -403,8 +416,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(entries)
     }
 
-    /// Reads the entries that openraft is going to apply, without their large commands. See
-    /// [`READ_AHEAD_COMMAND_BYTES_MAX`].
+    /// Reads the entries that openraft is going to apply, possibly without their commands. See
+    /// [`READ_AHEAD_BYTES_MAX`].
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -418,14 +431,15 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 if next >= until {
                     return Ok::<_, io::Error>(None);
                 }
-                let chunk = if next == from {
+                let mut chunk = if next == from {
                     log.chunk(next, until)?
                 } else {
                     log.next_chunk(next, until)?
                 };
                 let Some(last) = chunk.last() else { return Ok(None) };
                 let next = last.index() + 1;
-                let entries = chunk.into_iter().map(omit_large_command).map(Ok);
+                chunk.iter_mut().for_each(|entry| log.cache().read_ahead(entry));
+                let entries = chunk.into_iter().map(Ok);
                 Ok(Some((futures::stream::iter(entries), (log, next))))
             });
         Box::pin(futures::TryStreamExt::try_flatten(chunks))

@@ -45,8 +45,8 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -113,6 +113,7 @@ const BYTES_PER_SECOND_MIN: u32 = 1024 * 1024;
 /// bounds the memory that a slow follower can tie up on the leader.
 const IN_FLIGHT_REQUESTS_MAX: usize = 64;
 /// No further request is sent on a stream while its in-flight requests total at least this size.
+/// [`PeerNetwork::limit_in_flight`] may lower it.
 const IN_FLIGHT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// How long a commit index update waits for the next entry, so that both can be sent in one
@@ -164,6 +165,8 @@ struct NetworkInner {
     runtimes: OnceLock<Runtimes>,
     /// Set by [`PeerNetwork::set_failover_timeout`].
     failover: OnceLock<FailoverTimeout>,
+    /// See [`IN_FLIGHT_BYTES_MAX`].
+    in_flight_bytes_max: AtomicUsize,
     /// Number of append, heartbeat, lease, vote and transfer requests sent. Responses are not
     /// counted.
     messages: Arc<AtomicU64>,
@@ -225,6 +228,7 @@ impl PeerNetwork {
                 dial,
                 runtimes: OnceLock::new(),
                 failover: OnceLock::new(),
+                in_flight_bytes_max: AtomicUsize::new(IN_FLIGHT_BYTES_MAX),
                 messages: Arc::default(),
                 remotes,
                 gate: RaftGate::default(),
@@ -259,6 +263,12 @@ impl PeerNetwork {
             self.inner.failover.set(failover).is_ok(),
             "the failover timeout is already in use"
         );
+    }
+
+    /// Divides `bytes` among the append streams of `groups` groups. A stream can always send one
+    /// request, so that no group waits for another.
+    pub fn limit_in_flight(&self, bytes: usize, groups: usize) {
+        self.inner.in_flight_bytes_max.fetch_min(bytes.div_ceil(groups), Relaxed);
     }
 
     pub fn failover_timeout(&self) -> FailoverTimeout {
@@ -633,13 +643,14 @@ struct SentRequest {
 struct InFlightRequests {
     requests: VecDeque<SentRequest>,
     bytes: usize,
+    bytes_max: usize,
     /// When the oldest request was sent or the previous response arrived, whichever is later.
     since: Instant,
 }
 
 impl InFlightRequests {
-    fn new() -> Self {
-        Self { requests: VecDeque::new(), bytes: 0, since: Instant::now() }
+    fn new(bytes_max: usize) -> Self {
+        Self { requests: VecDeque::new(), bytes: 0, bytes_max, since: Instant::now() }
     }
 
     fn push(&mut self, sent: SentRequest) {
@@ -668,7 +679,7 @@ impl InFlightRequests {
     }
 
     fn has_capacity(&self) -> bool {
-        self.requests.len() < IN_FLIGHT_REQUESTS_MAX && self.bytes < IN_FLIGHT_BYTES_MAX
+        self.requests.len() < IN_FLIGHT_REQUESTS_MAX && self.bytes < self.bytes_max
     }
 }
 
@@ -881,13 +892,14 @@ impl NetStreamAppend<TypeConfig> for ReplicaClient {
             let idle_slot = &mut self.idle_stream;
             let throttle = SendThrottle::new(self.last_index.clone());
             let messages = self.network.inner.messages.clone();
+            let bytes_max = self.network.inner.in_flight_bytes_max.load(Relaxed);
             let session = AppendSession {
                 idle_slot,
                 acked_index: &mut self.acked_index,
                 stream,
                 input,
                 input_ended: false,
-                in_flight: InFlightRequests::new(),
+                in_flight: InFlightRequests::new(bytes_max),
                 throttle,
                 commits: CommitBatcher::default(),
                 messages,

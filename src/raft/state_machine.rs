@@ -41,8 +41,10 @@ use crate::types::{
 };
 
 /// When many entries are applied at once, their changes are written each time this many requests
-/// have accumulated.
+/// or [`BYTES_PER_WRITE`] of changes have accumulated.
 const REQUESTS_PER_WRITE: usize = 8192;
+/// After a restart, all groups may hold this much at once, plus the changes of one entry.
+const BYTES_PER_WRITE: usize = 1024 * 1024;
 
 /// Receives the effects of entries applied on this node, after the changes are stored and before
 /// their replies are sent. Calls are made in log order and must not block.
@@ -349,7 +351,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let has_digest_marker = pending.effects[effects_before..]
                 .iter()
                 .any(|effect| matches!(effect, Effect::DigestRequested { .. }));
-            if has_digest_marker || pending.requests >= REQUESTS_PER_WRITE {
+            let is_full =
+                pending.requests >= REQUESTS_PER_WRITE || pending.rows.bytes() >= BYTES_PER_WRITE;
+            if has_digest_marker || is_full {
                 self.write_pending(std::mem::replace(&mut pending, Pending::new(&store))).await?;
             }
         }

@@ -18,6 +18,9 @@ use crate::format::Format;
 use crate::keys::{Key, KeyRange, RowKey};
 use crate::table::{Flags, StateRow};
 
+/// Approximate size of a buffered write's key and map entry.
+const WRITE_OVERHEAD_BYTES: usize = 96;
+
 /// Read access to stored rows.
 pub trait Rows: Send + Sync {
     fn get(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError>;
@@ -57,6 +60,8 @@ pub type Writes = KeyMap<Write>;
 pub struct Overlay<'a> {
     base: &'a dyn Rows,
     writes: Writes,
+    /// Total size of the values that were put, including overwritten ones.
+    value_bytes: usize,
     /// Values read from `base` by the last [`Overlay::prefetch`].
     prefetched: KeyMap<Option<Vec<u8>>>,
     /// Deleted key ranges, which hide the rows of `base`.
@@ -83,6 +88,7 @@ impl<'a> Overlay<'a> {
         Self {
             base,
             writes: Writes::default(),
+            value_bytes: 0,
             prefetched: KeyMap::default(),
             deleted_ranges: Vec::new(),
             format: Format::default(),
@@ -150,6 +156,7 @@ impl<'a> Overlay<'a> {
 
     /// Like [`Overlay::put`] for an already encoded value, which keeps its format.
     pub fn put_encoded(&mut self, key: Key, value: Vec<u8>, flags: Flags) {
+        self.value_bytes += value.len();
         if !flags.is_written_once() {
             self.writes.insert(key, Write::Put(value));
             return;
@@ -206,6 +213,11 @@ impl<'a> Overlay<'a> {
         self.writes.retain(|key, _| *key < from || *key >= until);
         self.deleted_ranges.push((from.clone(), until.clone()));
         self.writes.insert(from, Write::DeleteRange(previous_end.max(until)));
+    }
+
+    /// Approximate memory of the buffered writes.
+    pub fn bytes(&self) -> usize {
+        self.value_bytes + self.writes.len() * WRITE_OVERHEAD_BYTES
     }
 
     pub fn into_writes(self) -> Writes {

@@ -177,7 +177,7 @@ impl Store {
         until: &Key,
         limit: usize,
     ) -> Result<Vec<Row>, StoreError> {
-        self.scan(ColumnFamily::State, from, until, limit)
+        self.scan(ColumnFamily::State, from, until, limit, usize::MAX)
     }
 
     /// The last applied entry of `group` in the state that would survive a power loss now.
@@ -224,7 +224,19 @@ impl Store {
 
     /// Returns up to `limit` rows in `from..until`, in key order.
     pub fn scan_log(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<Row>, StoreError> {
-        self.scan(ColumnFamily::Log, from, until, limit)
+        self.scan_log_bytes(from, until, limit, usize::MAX)
+    }
+
+    /// Like [`Self::scan_log`], but also stops after the row with which the values reach
+    /// `bytes_max`.
+    pub fn scan_log_bytes(
+        &self,
+        from: &Key,
+        until: &Key,
+        limit: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<Row>, StoreError> {
+        self.scan(ColumnFamily::Log, from, until, limit, bytes_max)
     }
 
     fn scan(
@@ -233,12 +245,16 @@ impl Store {
         from: &Key,
         until: &Key,
         limit: usize,
+        bytes_max: usize,
     ) -> Result<Vec<Row>, StoreError> {
         let mut rows = Vec::new();
+        let mut bytes = 0;
         if limit > 0 {
             self.engine.scan(family, from, until, &mut |(key, value)| {
                 rows.push((key.to_vec(), value.to_vec()));
-                if rows.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                bytes += value.len();
+                let has_room = rows.len() < limit && bytes < bytes_max;
+                if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
         }
         Ok(rows)

@@ -150,6 +150,10 @@ resources! {
         /// flushes fall behind. When it is full, writes wait.
         write_buffers: bytes(7, 64 * MIB),
 
+        /// Raft log entries on their way to followers. When a shard's part is full, its leader
+        /// waits for an acknowledgment before it sends more.
+        replication: bytes(2, GIB),
+
         /// Timers of the tasks that are due soon.
         timers: items(6, 64, 4_000_000),
 

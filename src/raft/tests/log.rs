@@ -10,7 +10,7 @@ use std::time::Duration;
 use boomerang_core::GroupId;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
-use boomerang_shard::Batch;
+use boomerang_shard::{Batch, Request};
 use boomerang_store::LogWrite;
 use boomerang_testkit::seed;
 use futures::{StreamExt, TryStreamExt, poll};
@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use super::fixture::{PowerCut, StoreFixture, append, apply, copy_dir, wal_files};
 use super::model::{GroupModel, TERM, group_rows};
-use crate::log_store::{LogStore, payload_bytes};
+use crate::log_store::{LogStore, READ_AHEAD_BYTES_MAX, payload_bytes};
 use crate::types::{Command, LogEntry, TypeConfig, Vote, log_id};
 
 const GROUP: GroupId = GroupId(1);
@@ -391,8 +391,8 @@ async fn cached_entries_match_disk() {
             let stream: Vec<LogEntry> =
                 log.entries_stream(from..until).await.try_collect().await.unwrap();
             assert!(
-                stream.iter().all(|entry| payload_bytes(entry) < 60_000),
-                "large commands should not be read ahead"
+                stream.iter().map(payload_bytes).sum::<usize>() <= READ_AHEAD_BYTES_MAX,
+                "commands beyond the limit should not be read ahead"
             );
             let loaded = stream.into_iter().map(|entry| log.load_command(entry).unwrap());
             assert_eq!(Vec::from_iter(loaded), found);
@@ -441,4 +441,36 @@ async fn rows_match_applied_index() {
     let applied = fixture.state_machine(GROUP).applied_state().await.unwrap().0.unwrap().index;
     GroupModel::at(*seed, GROUP, applied + 1).assert_stored(&fixture.store);
     assert!(applied + 1 >= before);
+}
+
+/// A replica that is catching up gets any number of entries in one `apply` call.
+#[tokio::test]
+async fn large_entries_are_written_before_apply_ends() {
+    let temp = tempfile::tempdir().unwrap();
+    let fixture = StoreFixture::open(temp.path());
+    let mut model = GroupModel::new(1, GROUP);
+    let mut machine = fixture.state_machine(GROUP);
+    apply(&mut machine, model.next_entries(1)).await;
+    // The first request of the first batch creates a task.
+    let mut batch = model.next_batch();
+    let Request::Create(create) = &mut batch.requests[0] else { panic!("expected a new task") };
+    create.payload = vec![0; 2 << 20].into();
+    let payload = EntryPayload::Normal(Command(batch.encode(64)));
+    let entry = Entry { log_id: log_id(TERM, 1), payload };
+    let entries = [Ok((entry, None)), Err(std::io::Error::other("cut off"))];
+    machine.apply(futures::stream::iter(entries).boxed()).await.unwrap_err();
+    assert_eq!(fixture.state_machine(GROUP).applied(), Some(log_id(TERM, 1)));
+}
+
+#[tokio::test]
+async fn log_scan_ends_at_its_size_limit() {
+    let temp = tempfile::tempdir().unwrap();
+    let store = StoreFixture::open(temp.path()).store.clone();
+    let key = |index| Key::log_entry(GROUP, index);
+    let rows = (0..10).map(|index| LogWrite::Put(key(index).into(), vec![0; 400]));
+    store.write_log(rows.collect()).unwrap();
+    for (bytes_max, expected) in [(1, 1), (1_000, 3), (10_000, 10)] {
+        let rows = store.scan_log_bytes(&key(0), &Key::log_end(GROUP), 64, bytes_max).unwrap();
+        assert_eq!(rows.len(), expected, "with a limit of {bytes_max} bytes");
+    }
 }
