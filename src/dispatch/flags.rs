@@ -40,6 +40,10 @@ pub struct DispatchSettings {
     /// `--timers-max`.
     #[arg(skip = 4_000_000_usize)]
     pub timers_max: usize,
+    /// Size of the row caches of all led shards. The default holds about 60,000 tasks with 100-byte
+    /// payloads.
+    #[arg(skip = 16_usize << 20)]
+    pub row_cache_bytes: usize,
     /// Maximum number of callbacks in flight; reduced if 'ulimit -n' is low
     #[arg(long, value_name = "N", env = "BOOMERANG_IN_FLIGHT_MAX")]
     #[arg(default_value_t = 16_384, value_parser = range::<usize>(1, 1 << 20))]

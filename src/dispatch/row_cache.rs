@@ -11,9 +11,6 @@ use boomerang_schema::rows::TaskRow;
 
 use crate::ids::{IdMap, IdSet};
 
-/// Cache size for the node, split evenly among the shards that it leads. Holds about 60,000 tasks
-/// with 100-byte payloads. Rows that do not fit are read again.
-pub(crate) const CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Approximate overhead of one hash map entry.
 const ENTRY_BYTES: usize = 96;
 

@@ -109,6 +109,7 @@ impl MemoryFlags {
         store.write_buffers_bytes_max =
             self.write_buffers_max.unwrap_or(defaults.write_buffers / WRITE_BUFFERS_FACTOR);
         settings.dispatch.timers_max = self.timers_max.unwrap_or(defaults.timers);
+        settings.dispatch.row_cache_bytes = defaults.task_rows;
 
         let check = |flag: &str, value: usize, allowed: usize, unit: usize| {
             let reason = format!(

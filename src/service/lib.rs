@@ -169,7 +169,7 @@ impl Service {
                 throttle: Throttle::default(),
                 tracker: deps.jobs,
                 logs: deps.logs,
-                definition_cache: DefinitionCache::default(),
+                definition_cache: DefinitionCache::new(node.budgets.definitions),
                 bulk_changed: watch::Sender::default(),
                 backup: BackupService::new(node.clone(), audit),
                 control: deps.control,

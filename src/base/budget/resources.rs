@@ -161,7 +161,11 @@ resources! {
         /// names loses them.
         resolved_names: fixed(4_096),
 
-        /// Compiled workflow definitions.
+        /// Rows of due tasks that wait for their destination. Rows that do not fit are read again.
+        task_rows: bytes(1, 16 * MIB),
+
+        /// Compiled workflow definitions. The namespace that has the most loses its definitions
+        /// first, and compiles them again when it needs them.
         definitions: bytes(2, 64 * MIB),
     }
 }

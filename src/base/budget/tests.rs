@@ -158,3 +158,11 @@ fn random_use_stays_within_capacity_and_strands_no_waiter() {
         assert!(budget.usage().iter().all(|(_, usage)| usage.held + usage.waiting == 0));
     }
 }
+
+/// The rest is for the program, thread stacks, small fixed caches and the allocator's overhead.
+#[test]
+fn table_leaves_about_a_fifth_of_the_memory_unassigned() {
+    let rows = Budgets::BUDGETS.iter().chain(Budgets::CACHES);
+    let percent: usize = rows.map(|row| row.size.percent).sum();
+    assert!(percent <= 82, "the table assigns {percent}% of the memory");
+}

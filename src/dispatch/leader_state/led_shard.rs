@@ -19,7 +19,7 @@ use super::totals::NodeTotals;
 use super::watermark::{WATERMARK_LEAD_MS, Watermark};
 use crate::fair_queue::{BurstThrottle, Timer};
 use crate::held::HeldTasks;
-use crate::row_cache::{CACHE_BYTES_MAX, RowCache};
+use crate::row_cache::RowCache;
 
 /// Approximate limit on the backlog: the tasks that were passed to the dispatchers but not yet
 /// processed. The limit is split evenly among the shards that this node leads. However many tasks
@@ -279,7 +279,7 @@ impl LedShard {
     /// Caches the row of a task that must wait for its destination. Does nothing if the cache is
     /// full or the row may have changed since it was read.
     pub fn cache_row(&mut self, id: TaskId, row: Vec<u8>) {
-        self.rows.insert(id, row, self.totals.share_of(CACHE_BYTES_MAX));
+        self.rows.insert(id, row, self.totals.share_of(self.totals.settings.row_cache_bytes));
     }
 
     /// Marks an attempt as dispatched and returns its fencing token. `None` means that the attempt
