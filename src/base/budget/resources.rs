@@ -126,6 +126,11 @@ resources! {
         /// Job log text that is being written.
         job_log_appends: bytes(1, 64 * MIB),
 
+        /// The first waiting jobs of the queue partitions that workers poll. A partition whose
+        /// concurrency keys do not all fit serves them in turns. If a partition does not fit at
+        /// all, polls of it fail with `overloaded`.
+        ready_jobs: bytes(2, 512 * MIB),
+
         /// Callback attempts in flight, with their payloads.
         attempts: bytes(14, 4 * GIB),
 

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_base::budget::{Holder, Permit, Tenant};
 use boomerang_base::rate_limit::{Rate, TokenBucket};
 use boomerang_core::{GroupId, Owner, Partition, Resources};
 use boomerang_schema::keys::Key;
@@ -51,6 +52,14 @@ use crate::routing::pages::page_bytes;
 
 /// A matcher exits after this long without a poll.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Approximate memory of a matcher without lanes: its task, channel and state.
+const MATCHER_BYTES: usize = 6 * 1024;
+/// Capacity that the buffer for messages retains after a burst.
+const INBOX_CAPACITY: usize = 16;
+/// Number of lanes that are loaded before their memory is charged.
+const LANES_PER_READ: usize = 256;
+/// A matcher that loads its lanes in turns serves them this many times as long as loading took.
+const TURN_FACTOR: u32 = 10;
 /// Maximum time between rounds. It also bounds how long a loss of leadership goes unnoticed.
 const ROUND_INTERVAL_MAX: Duration = Duration::from_millis(250);
 /// After waking peeks, the matcher gives their workers this long to claim jobs before it wakes
@@ -158,6 +167,10 @@ struct PartitionContext {
 struct Matcher {
     context: PartitionContext,
     ready: ReadyJobs,
+    /// Covers [`MATCHER_BYTES`] and `ready`.
+    memory: Permit,
+    /// The lane at which the next load starts, and the earliest time for that load.
+    next_turn: (Hash, Instant),
     polls: WaitingPolls,
     /// When to examine all polls again, because workers disconnect and reservations start and end
     /// without a message.
@@ -199,6 +212,8 @@ pub(crate) async fn claim(
     {
         let mut matchers = service.tracker.matchers.lock();
         if matchers.get(&(group, partition)).is_none_or(mpsc::UnboundedSender::is_closed) {
+            let budget = &service.node.budgets.ready_jobs;
+            let memory = budget.try_acquire(memory_holder(partition), MATCHER_BYTES)?;
             // Subscribe to updates before the matcher loads its state, so that none is missed.
             let (sender, messages) = mpsc::unbounded_channel();
             matchers.insert((group, partition), sender);
@@ -206,6 +221,7 @@ pub(crate) async fn claim(
             let tracker = service.tracker.clone();
             service.tracker.runtime.spawn(run(
                 PartitionContext { node, tracker, group, partition, queue, number },
+                memory,
                 messages,
             ));
         }
@@ -215,16 +231,26 @@ pub(crate) async fn claim(
     receiver.await.unwrap_or_else(|_| Err(service.node.router.not_leader(group)))
 }
 
-async fn run(context: PartitionContext, messages: mpsc::UnboundedReceiver<Message>) {
+/// A namespace's memory is divided among its partitions, because clients share them.
+fn memory_holder(partition: Partition) -> Holder {
+    Holder { tenant: Tenant::Namespace(partition.namespace), client: partition.slot.0.into() }
+}
+
+async fn run(
+    context: PartitionContext,
+    memory: Permit,
+    messages: mpsc::UnboundedReceiver<Message>,
+) {
     let _panic_guard = context.node.cluster.groups().panic_guard("job matcher");
     let queue = context.queue.name.clone();
-    if let Err(problem) = serve(context, messages).await {
+    if let Err(problem) = serve(context, memory, messages).await {
         tracing::debug!(%queue, error = problem.text, "job matcher stopped");
     }
 }
 
 async fn serve(
     context: PartitionContext,
+    memory: Permit,
     mut messages: mpsc::UnboundedReceiver<Message>,
 ) -> Result<(), Problem> {
     let node = context.node.clone();
@@ -233,17 +259,20 @@ async fn serve(
     node.check_still_owned(group, context.partition.slot)?;
     let mut changes = context.tracker.registry_changes(context.partition.namespace);
     changes.mark_changed();
-    let ready = blocking::in_place(|| context.load())?;
     let rate_limiter = TokenBucket { full_at: node.rate_limit_time(started) };
     let mut matcher = Matcher {
         context,
-        ready,
+        ready: ReadyJobs::default(),
+        memory,
+        // Random, so that matchers that each serve only one turn still reach all lanes.
+        next_turn: (rand::random(), started),
         polls: WaitingPolls::default(),
         next_full_round: started,
         rate_limiter,
         next_peeks: (1, started),
         is_shard_paused: true,
     };
+    blocking::in_place(|| matcher.load())?;
     let mut inbox = Vec::new();
     let mut last_poll = started;
     while last_poll.elapsed() < IDLE_TIMEOUT
@@ -271,7 +300,16 @@ async fn serve(
         if messages.is_closed() || !node.router.may_serve(group, Access::Read) {
             break;
         }
-        if !matcher.polls.by_key.is_empty() && !changes.has_changed().unwrap_or(false) {
+        inbox.shrink_to(INBOX_CAPACITY);
+        let available_bytes = matcher.charge_memory();
+        if matcher.polls.by_key.is_empty() {
+            // Exit early if the namespace's other partitions could not start a matcher.
+            let is_rate_limited =
+                node.rate_limit_time(Instant::now()) < matcher.rate_limiter.full_at;
+            if available_bytes < MATCHER_BYTES && !is_rate_limited {
+                break;
+            }
+        } else if !changes.has_changed().unwrap_or(false) {
             matcher.run_round().await?;
         }
         matcher.publish_rate_limit();
@@ -280,6 +318,42 @@ async fn serve(
 }
 
 impl Matcher {
+    /// Charges the memory that is in use, and sets the limit for the lanes. Returns how much more
+    /// the partition may use.
+    fn charge_memory(&mut self) -> usize {
+        let PartitionContext { node, partition, .. } = &self.context;
+        self.memory.resize(MATCHER_BYTES + self.ready.bytes());
+        let available = node.budgets.ready_jobs.available(memory_holder(*partition));
+        // Leave an eighth free. The limit then falls below the usage when others need memory.
+        self.ready.bytes_max = (self.ready.bytes() + available) / 8 * 7;
+        available
+    }
+
+    /// Loads as many lanes as fit, starting with the one at which the previous load stopped.
+    fn load(&mut self) -> Result<(), StoreError> {
+        let started = Instant::now();
+        let PartitionContext { group, partition, .. } = self.context;
+        let lanes = || table::Lane::range(group).partition(partition);
+        let first = || Key::lane(group, partition, self.next_turn.0);
+        let ranges = [lanes().start_at(first()), lanes().end_before(first())];
+        self.ready = ReadyJobs::default();
+        self.polls.first_unchecked = 0;
+        'ranges: for mut range in ranges {
+            while !range.is_empty() {
+                self.charge_memory();
+                for (key, row) in range.scan(&self.context.node.store, LANES_PER_READ)? {
+                    if !self.ready.load_lane(key.lane, row, &self.context)? {
+                        self.next_turn.0 = key.lane;
+                        break 'ranges;
+                    }
+                }
+            }
+        }
+        self.charge_memory();
+        self.next_turn.1 = started + ROUND_INTERVAL_MAX.max(started.elapsed() * TURN_FACTOR);
+        Ok(())
+    }
+
     fn read_settings(&mut self) -> Result<(), Problem> {
         let PartitionContext { node, queue, .. } = &mut self.context;
         *queue = Queue::existing(node, queue.namespace, &queue.name)?;
@@ -343,6 +417,10 @@ impl Matcher {
     async fn run_round(&mut self) -> Result<(), Problem> {
         if self.is_shard_paused {
             self.is_shard_paused = is_shard_paused(&self.context.node, self.context.group)?;
+        }
+        let is_turn_over = self.ready.lane_count() == 0 || self.next_turn.1 <= Instant::now();
+        if self.ready.needs_reload() && is_turn_over {
+            blocking::in_place(|| self.load())?;
         }
         let now = Instant::now();
         let now_ms = self.context.node.clock.now_ms();
@@ -513,12 +591,6 @@ impl Matcher {
 type UnmatchedOffers = HashSet<(Resources, Resources)>;
 
 impl PartitionContext {
-    fn load(&self) -> Result<ReadyJobs, StoreError> {
-        let lanes =
-            table::Lane::range(self.group).partition(self.partition).all_rows(&self.node.store)?;
-        ReadyJobs::load(lanes.into_iter().map(|(key, row)| (key.lane, row)).collect(), self)
-    }
-
     /// Claims jobs and responds to the poll. After an error, the matcher must exit, because it no
     /// longer knows which of these jobs are still waiting.
     async fn claim(

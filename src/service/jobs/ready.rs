@@ -3,6 +3,7 @@
 //!
 //! A *flow* is a set of jobs with the same priority, client and concurrency key. Within a flow,
 //! jobs that need the same resources form a *lane*. Only the first jobs of each lane are in memory.
+//! If not all lanes fit, the matcher loads them in turns, and the order below applies to each turn.
 //!
 //! The highest priority is served first. Within a priority, clients are served round-robin, and so
 //! are the flows of each client. Within a flow, the oldest job that fits the worker is chosen.
@@ -24,8 +25,15 @@ use boomerang_shard::jobs::PartitionUpdate;
 
 /// Maximum number of jobs in memory per lane.
 const LANE_JOBS_MAX: usize = 256;
-/// Approximate limit on the jobs in memory across all lanes.
-const JOBS_MAX: usize = 200_000;
+/// Approximate memory of a lane, with its flow and its first few jobs.
+const LANE_BYTES: usize = 1_280;
+/// Approximate memory of a job, and of a label without its text.
+const JOB_BYTES: usize = 64;
+const LABEL_BYTES: usize = 512;
+/// The memory limit divided by this number is for the jobs in the lanes.
+const JOB_MEMORY_DIVISOR: usize = 4;
+/// This many lanes are loaded whatever the memory limit, so that the partition makes progress.
+const LANES_MIN: usize = 2;
 /// A job may reserve a worker once it has been due for this long.
 const RESERVE_AFTER_MS: u64 = 1_000;
 /// Time limit of the first reservation. Also the length of the cooldown: after a reservation
@@ -73,6 +81,14 @@ struct Lane {
     unloaded_from: Option<LanePosition>,
 }
 
+impl Lane {
+    /// Approximate memory, without the jobs.
+    fn bytes(&self) -> usize {
+        let labels = self.resources.labels.iter();
+        LANE_BYTES + labels.map(|(key, value)| LABEL_BYTES + key.len() + value.len()).sum::<usize>()
+    }
+}
+
 /// The position of a lane's first job, and the lane's ID.
 pub(super) type Head = (LanePosition, Hash);
 
@@ -104,6 +120,12 @@ struct Reservation {
 /// - A flow that has a round-robin position is in its client's [`ClientQueue`].
 #[derive(Default)]
 pub(super) struct ReadyJobs {
+    /// No lane is added once `bytes` reaches this limit.
+    pub bytes_max: usize,
+    /// Approximate memory of the lanes and their jobs.
+    bytes: usize,
+    /// Whether a lane was skipped because of `bytes_max`.
+    is_partial: bool,
     now_ms: InstantMs,
     /// Maximum number of running jobs per concurrency key. 0 means unlimited.
     concurrency_per_key: u32,
@@ -124,21 +146,40 @@ pub(super) struct ReadyJobs {
 }
 
 impl ReadyJobs {
-    /// Loads the first jobs of each lane. `lanes` must contain every lane of the partition.
-    pub fn load(
-        lanes: Vec<(Hash, LaneRow)>,
+    /// Loads the first jobs of a stored lane. Returns false if the lane does not fit.
+    pub fn load_lane(
+        &mut self,
+        id: Hash,
+        row: LaneRow,
         store: &impl PartitionStore,
-    ) -> Result<Self, StoreError> {
-        let mut ready = Self::default();
-        let first = LanePosition { due_ms: 0, number: 0, id: TaskId::from_stored([0; 16]) };
-        for (id, LaneRow { flow, resources, .. }) in lanes {
-            ready.lanes.insert(
-                id,
-                Lane { flow, resources, jobs: BTreeMap::new(), unloaded_from: Some(first) },
-            );
-            ready.update_lane(id, store, |_| {})?;
+    ) -> Result<bool, StoreError> {
+        let is_added = self.add_lane(id, row, true);
+        self.update_lane(id, store, |_| {})?;
+        Ok(is_added)
+    }
+
+    /// Adds a lane without jobs, if it fits. The caller must then call [`Self::update_lane`].
+    fn add_lane(&mut self, id: Hash, row: LaneRow, has_unloaded_jobs: bool) -> bool {
+        if self.bytes >= self.bytes_max && self.lanes.len() >= LANES_MIN {
+            self.is_partial = true;
+            return false;
         }
-        Ok(ready)
+        let first = LanePosition { due_ms: 0, number: 0, id: TaskId::from_stored([0; 16]) };
+        let unloaded_from = has_unloaded_jobs.then_some(first);
+        let lane =
+            Lane { flow: row.flow, resources: row.resources, jobs: BTreeMap::new(), unloaded_from };
+        self.bytes += lane.bytes();
+        self.lanes.insert(id, lane);
+        true
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Whether the lanes must be loaded again, because some are missing or too many are in memory.
+    pub fn needs_reload(&self) -> bool {
+        self.is_partial || (self.bytes > self.bytes_max && self.lanes.len() > LANES_MIN)
     }
 
     pub fn lane_count(&self) -> usize {
@@ -174,12 +215,10 @@ impl ReadyJobs {
         match update {
             PartitionUpdate::Enqueued(id, position, bytes) => {
                 if !self.lanes.contains_key(&id)
-                    && let Some(LaneRow { flow, resources, .. }) = store.lane(id)?
+                    && let Some(row) = store.lane(id)?
                 {
-                    self.lanes.insert(
-                        id,
-                        Lane { flow, resources, jobs: BTreeMap::new(), unloaded_from: None },
-                    );
+                    // The lane may have been skipped earlier.
+                    self.add_lane(id, row, self.is_partial);
                 }
                 self.update_lane(id, store, |lane| {
                     if lane.unloaded_from.is_none_or(|unloaded_from| position < unloaded_from) {
@@ -375,11 +414,13 @@ impl ReadyJobs {
         store: &impl PartitionStore,
         modify: impl FnOnce(&mut Lane),
     ) -> Result<(), StoreError> {
-        let cached_max = (JOBS_MAX / self.lanes.len().max(1)).clamp(2, LANE_JOBS_MAX);
+        let jobs_max = self.bytes_max / JOB_MEMORY_DIVISOR / JOB_BYTES;
+        let cached_max = (jobs_max / self.lanes.len().max(1)).clamp(2, LANE_JOBS_MAX);
         let Some(lane) = self.lanes.get_mut(&id) else { return Ok(()) };
         let head = |lane: &Lane| lane.jobs.first_key_value().map(|(position, _)| (*position, id));
         let flow = lane.flow;
         let old_head = head(lane);
+        self.bytes -= lane.jobs.len() * JOB_BYTES;
         modify(lane);
         if lane.jobs.is_empty()
             && let Some(unloaded_from) = lane.unloaded_from.take()
@@ -389,9 +430,10 @@ impl ReadyJobs {
         while lane.jobs.len() > cached_max {
             lane.unloaded_from = lane.jobs.pop_last().map(|(position, _)| position);
         }
+        self.bytes += lane.jobs.len() * JOB_BYTES;
         let new_head = head(lane);
         match new_head {
-            None => drop(self.lanes.remove(&id)),
+            None => self.remove_lane(id),
             Some(head) if new_head != old_head => self.index_head(head),
             Some(_) => {}
         }
@@ -401,6 +443,13 @@ impl ReadyJobs {
             self.unindex_head(flow, head);
         }
         Ok(())
+    }
+
+    fn remove_lane(&mut self, id: Hash) {
+        self.bytes -= self.lanes.remove(&id).map_or(0, |lane| lane.bytes());
+        if self.lanes.capacity() > 8 * self.lanes.len().max(LANES_MIN) {
+            self.lanes.shrink_to_fit();
+        }
     }
 
     fn index_head(&mut self, head: Head) {

@@ -269,6 +269,28 @@ async fn orders_by_priority_then_round_robins_clients_and_keys() {
 /// Compares against a sorted list as the reference model. Jobs arrive in random order, and there
 /// are more than a lane keeps in memory.
 #[tokio::test(start_paused = true)]
+async fn keys_beyond_the_memory_budget_are_served_in_turns() {
+    const KEYS: usize = 300;
+    const CAPACITY: usize = 64 * 1024;
+    let fixture = Fixture::start(QueueSettings { partitions: Some(1), ..Default::default() }).await;
+    let budget = &fixture.test_node.node.budgets.ready_jobs;
+    budget.set_capacity(CAPACITY);
+    let keyed = |key: usize| NewJob { concurrency_key: key.to_string(), ..named(&key.to_string()) };
+    // These keys never have a job that fits the worker, and must not hide the others.
+    fixture.submit((KEYS..2 * KEYS).map(|key| NewJob { resources: cores(9), ..keyed(key) })).await;
+    assert!(fixture.poll(poll_request(1, 0)).await.is_empty());
+    fixture.submit((0..KEYS).map(keyed)).await;
+    let mut claimed = std::collections::BTreeSet::new();
+    while claimed.len() < KEYS {
+        let lease = fixture.claim_one().await;
+        assert!(claimed.insert(job(&lease).name.clone()), "a job was leased twice");
+        fixture.finish(&lease, Outcome::Complete).await.unwrap();
+        let held: usize = budget.usage().iter().map(|(_, usage)| usage.held).sum();
+        assert!(held <= CAPACITY, "the matcher holds {held} bytes");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn worker_gets_oldest_jobs_that_fit() {
     for seed in rounds(2) {
         let fixture = Fixture::start(QueueSettings::default()).await;
