@@ -31,6 +31,7 @@ storage:
   size: 20Gi
   className: "" # default: the cluster's default class
 
+# A node sizes its budgets and caches from the memory limit.
 resources:
   requests: {cpu: 500m, memory: 1Gi}
   limits: {memory: 1Gi}
