@@ -19,7 +19,7 @@ logFormat: json
 # pass secrets in `env` instead. Callbacks to pods and Services are blocked until you list their
 # addresses and ports, for example:
 #   callback-allow: 10.96.12.7:8080
-# This applies to Boomerang's namespace 'default'. For others, see 'boomtool namespace allow --help'.
+# This applies to Boomerang's namespace 'default'. For others, use 'boomtool namespace allow'.
 config: {}
 # Added to the server's container as they are. Use `env` for the OTEL_* variables.
 env: []

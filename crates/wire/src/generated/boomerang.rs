@@ -2650,8 +2650,8 @@ pub struct PutNamespaceRequest {
     #[prost(message, optional, tag = "5")]
     pub history_feed: ::core::option::Option<FeedSettings>,
     /// Replaces the non-public networks that the namespace's callbacks may reach, in addition to those
-    /// in the server's `--callback-allow`. Each has an optional port, as in `10.1.2.0/24:8080`. At most
-    /// 16, with 400 bytes in total. If absent, they are left unchanged.
+    /// in the server's `--callback-allow`. Each has an optional port, as in `10.1.2.0/24:8080`. At
+    /// most 16, with 400 bytes in total. If absent, they are left unchanged.
     #[prost(message, optional, tag = "20")]
     pub callback_allow: ::core::option::Option<put_namespace_request::Networks>,
 }
