@@ -7,7 +7,6 @@
 
 use boomerang_base::flags::{InvalidFlag, invalid_flag};
 use boomerang_server::connection_limiter::ConnectionLimits;
-use boomerang_server::http;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::os;
@@ -30,11 +29,9 @@ const STORE_OTHER_FILES: usize = 64;
 const PEER_SOCKETS: usize = 400;
 /// The limit divided by this number stays unallocated.
 const SPARE_DIVISOR: usize = 16;
-/// Callbacks and TCP clients share a pool. Callbacks are guaranteed the pool's size divided by this
+/// Callbacks and clients share a pool. Callbacks are guaranteed the pool's size divided by this
 /// number, and also get any part that clients do not need.
 const CALLBACK_DIVISOR: usize = 3;
-/// HTTP clients get the descriptors that remain after the store and peers, divided by this number.
-const HTTP_DIVISOR: usize = 16;
 /// Minimum open file limits. Below these, some part of the node would get too few descriptors.
 const SINGLE_NODE_MIN: usize = 512;
 const CLUSTERED_MIN: usize = 1_024;
@@ -57,7 +54,6 @@ pub struct FileDemand {
 pub struct FileBudget {
     pub sst_files: usize,
     pub callbacks: usize,
-    pub http: ConnectionLimits,
     pub clients: ConnectionLimits,
 }
 
@@ -115,8 +111,6 @@ pub fn allocate(limit: usize, demand: FileDemand) -> Result<FileBudget, InvalidF
         - if demand.is_clustered { PEER_SOCKETS } else { 0 };
     let sst_files = (remaining / 4).clamp(SST_FILES_MIN, SST_FILES_MAX);
     remaining -= sst_files;
-    let http = (remaining / HTTP_DIVISOR).min(http::CONNECTIONS_MAX);
-    remaining -= http;
     let clients_max = remaining - (remaining / CALLBACK_DIVISOR).min(demand.callbacks);
     let ConnectionLimits { total, per_address } = demand.clients;
     if total > clients_max && demand.client_limit_is_explicit {
@@ -142,7 +136,6 @@ pub fn allocate(limit: usize, demand: FileDemand) -> Result<FileBudget, InvalidF
     Ok(FileBudget {
         sst_files,
         callbacks: (remaining - clients.total).min(demand.callbacks),
-        http: ConnectionLimits { total: http, per_address: http.div_ceil(2) },
         clients,
     })
 }
@@ -152,7 +145,7 @@ mod tests {
     use super::*;
 
     fn demand(is_clustered: bool, clients: Option<usize>) -> FileDemand {
-        let total = clients.unwrap_or(10_000);
+        let total = clients.unwrap_or(15_000);
         let client_limit_is_explicit = clients.is_some();
         let clients = ConnectionLimits { total, per_address: total.div_ceil(2) };
         FileDemand { is_clustered, callbacks: 16_384, clients, client_limit_is_explicit }
@@ -161,36 +154,28 @@ mod tests {
     #[test]
     fn store_is_allocated_first_and_clients_last() {
         for (limit, is_clustered, clients, expected) in [
-            // (limit, clustered, requested connections, (SST files, callbacks, HTTP, clients))
-            (512, false, None, (64, 60, 12, 120)),
-            (1_024, false, None, (184, 172, 34, 346)),
-            (1_024, true, None, (84, 79, 15, 158)),
-            (4_096, false, None, (512, 970, 194, 1_940)),
-            (4_096, false, Some(100), (512, 2_810, 194, 100)),
-            (20_000, false, None, (512, 6_889, 1_125, 10_000)),
-            (65_536, true, None, (512, 16_384, 3_769, 10_000)),
-            (usize::MAX, false, Some(1_000_000), (512, 16_384, 5_000, 1_000_000)),
+            // (limit, clustered, requested connections, (SST files, callbacks, clients))
+            (512, false, None, (64, 64, 128)),
+            (1_024, false, None, (184, 184, 368)),
+            (1_024, true, None, (84, 84, 168)),
+            (4_096, false, None, (512, 1_034, 2_070)),
+            (4_096, false, Some(100), (512, 3_004, 100)),
+            (20_000, false, None, (512, 6_004, 12_010)),
+            (65_536, true, None, (512, 16_384, 15_000)),
+            (usize::MAX, false, Some(1_000_000), (512, 16_384, 1_000_000)),
         ] {
             let demand = demand(is_clustered, clients);
             let budget = allocate(limit, demand).unwrap();
-            let FileBudget { sst_files, callbacks, http, clients } = budget;
+            let FileBudget { sst_files, callbacks, clients } = budget;
             assert_eq!(
-                (sst_files, callbacks, http.total, clients.total),
+                (sst_files, callbacks, clients.total),
                 expected,
                 "limit {limit}, {demand:?}"
             );
-            assert!(
-                clients.per_address <= clients.total && http.per_address <= http.total,
-                "{budget:?}"
-            );
+            assert!(clients.per_address <= clients.total, "{budget:?}");
             let peers = if is_clustered { PEER_SOCKETS } else { 0 };
-            let total = BASE_FILES
-                + STORE_OTHER_FILES
-                + peers
-                + sst_files
-                + callbacks
-                + http.total
-                + clients.total;
+            let total =
+                BASE_FILES + STORE_OTHER_FILES + peers + sst_files + callbacks + clients.total;
             assert!(total <= limit - limit / SPARE_DIVISOR, "{total} of {limit}: {budget:?}");
         }
     }
@@ -200,8 +185,8 @@ mod tests {
         for (limit, is_clustered, clients, expected) in [
             (511, false, None, "ulimit -n: the open file limit is 511, but a node needs 512"),
             (1_023, true, None, "a node needs 1024"),
-            (1_024, false, Some(347), "--connections-max: 347 connections"),
-            (1_024, false, Some(347), "the open file limit of 1024 allows only 346"),
+            (1_024, false, Some(369), "--connections-max: 369 connections"),
+            (1_024, false, Some(369), "the open file limit of 1024 allows only 368"),
         ] {
             let error = allocate(limit, demand(is_clustered, clients)).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");

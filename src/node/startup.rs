@@ -29,7 +29,7 @@ use boomerang_raft::peer_credentials::PeerCredentials;
 use boomerang_raft::{Groups, PeerNetwork, PeerService, peer_service};
 use boomerang_schema::rows::AuditRow;
 use boomerang_server::compat::faktory;
-use boomerang_server::connection_limiter::{ConnectionLimiter, ConnectionLimits};
+use boomerang_server::connection_limiter::ConnectionLimiter;
 use boomerang_server::http::{self, HttpSettings};
 use boomerang_server::peer::PeerRequestServer;
 use boomerang_server::tcp;
@@ -112,8 +112,7 @@ pub(crate) struct Host {
     tls: Tls,
     /// `None` on a single node.
     credentials: Option<PeerCredentials>,
-    http_connections: ConnectionLimits,
-    /// Shared by the TCP and Faktory listeners, and by HTTP connections beyond their own limit.
+    /// Shared by all client listeners.
     connection_limiter: ConnectionLimiter,
     /// HTTP requests other than health checks and metrics wait until this is set.
     http_service: Arc<SetOnce<Arc<Service>>>,
@@ -225,10 +224,12 @@ impl Host {
             credentials,
             probes: Arc::new(Probes::new(metrics.clone())),
             metrics,
+            connection_limiter: ConnectionLimiter::new(
+                files.clients,
+                budgets.clone(),
+                settings.server.proxies.clone(),
+            ),
             budgets,
-            http_connections: files.http,
-            connection_limiter: ConnectionLimiter::new(files.clients)
-                .with_proxies(settings.server.proxies.clone()),
             http_service: Arc::default(),
             listeners: ListenerGroup::default(),
             peers: ListenerGroup::default(),
@@ -265,14 +266,16 @@ impl Host {
     }
 
     fn serve_http(&mut self, listener: TcpListener) {
-        let limiter = ConnectionLimiter::new(self.http_connections)
-            .with_proxies(self.settings.server.proxies.clone())
-            .with_overflow(self.connection_limiter.clone());
+        let settings = HttpSettings {
+            limiter: self.connection_limiter.clone(),
+            rest: self.settings.server.rest.clone(),
+            write_timeout: self.settings.server.tcp.write_timeout,
+        };
         let server = http::serve(
             listener,
             self.probes.clone(),
             self.http_service.clone(),
-            HttpSettings { limiter, rest: self.settings.server.rest.clone() },
+            settings,
             self.tls.clone(),
             self.listeners.stop.clone(),
         );

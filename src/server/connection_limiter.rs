@@ -1,24 +1,23 @@
-//! Limits a listener's concurrent connections, in total and per source address.
+//! Limits the client connections of all listeners: their memory, their number, and their number per
+//! source address.
 //!
-//! When a limit is reached, a new connection evicts the oldest unauthenticated one. If the
-//! per-address limit is reached, the evicted connection is one from the same address. An attacker
-//! therefore cannot lock clients out just by holding connections open. Authenticated connections
-//! are protected from eviction, but one client's protected connections may make up at most half of
-//! the total limit.
-//!
-//! The HTTP listener has a small limiter of its own, so that TCP clients cannot lock out probes.
-//! When that is full, it borrows unused capacity from the TCP listener's limiter.
+//! A connection's memory includes whatever it holds outside the `requests` and `responses` budgets
+//! (see [`crate::memory`]). An authenticated connection is *protected* while that memory fits into
+//! its tenant's share of the `connections` budget. All other connections use what remains, and are
+//! evicted, oldest first, when a limit is exceeded. No tenant's share is the whole budget, so an
+//! attacker cannot lock callers out by holding connections open, with or without credentials.
 //!
 //! An evicted connection keeps its socket until its Tokio task runs and closes the socket. The
 //! listener stops accepting while too many evicted connections are still open, because a connection
 //! flood would otherwise exhaust the process's file descriptors.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use boomerang_core::ClientNumber;
+use boomerang_base::budget::{Budgets, Holder, Permit, Tenant};
 use boomerang_core::locks::Mutex;
 use boomerang_service::auth::source_network;
 use tokio::net::{TcpListener, TcpStream};
@@ -27,7 +26,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::proxy::TrustedProxies;
 
-/// Maximum evicted connections per listener that have not closed yet. They use spare file
+/// The buffers and Tokio tasks of a plaintext connection, and one small request.
+const CONNECTION_BYTES: usize = 24 * 1024;
+/// Further memory is counted in whole steps, so that most requests do not take the limiter's lock.
+pub(crate) const STEP_BYTES: usize = 16 * 1024;
+/// The per-address limit divided by this number is never protected, so that other tenants and
+/// administrators can still connect from an address that one tenant has filled.
+const ADDRESS_RESERVE_DIVISOR: usize = 16;
+/// Maximum evicted connections that have not closed yet. They use spare file
 /// descriptors; `node::file_limits` reserves at least 32 of those.
 const CLOSING_MAX: usize = 8;
 /// Delay after `accept` fails, most likely because the process is out of file descriptors.
@@ -44,9 +50,8 @@ pub struct ConnectionLimits {
 #[derive(Clone)]
 pub struct ConnectionLimiter {
     limits: ConnectionLimits,
+    budgets: Arc<Budgets>,
     state: Arc<Mutex<LimiterState>>,
-    /// Takes the connections that do not fit into `limits`, as long as it need not evict any.
-    overflow: Option<Arc<Self>>,
     /// Exempt from the per-address limit.
     proxies: TrustedProxies,
 }
@@ -54,49 +59,57 @@ pub struct ConnectionLimiter {
 #[derive(Default)]
 struct LimiterState {
     next_id: u64,
-    total: usize,
-    by_address: HashMap<IpAddr, AddressState>,
-    /// Number of protected connections per client.
-    by_client: HashMap<ClientNumber, usize>,
-    /// Connections that may be evicted, keyed by connection ID and therefore oldest first.
-    evictable: BTreeMap<u64, EvictableConnection>,
+    /// Has no evicted connections.
+    connections: HashMap<u64, OpenConnection>,
+    all: Usage,
+    by_address: HashMap<IpAddr, Usage>,
     /// Number of evicted connections that have not closed yet.
     closing: watch::Sender<usize>,
 }
 
 #[derive(Default)]
-struct AddressState {
-    total: usize,
+struct Usage {
+    count: usize,
+    bytes: usize,
+    /// Connection IDs, and therefore oldest first.
     evictable: BTreeSet<u64>,
+    evictable_bytes: usize,
 }
 
-struct EvictableConnection {
-    address: IpAddr,
+struct OpenConnection {
+    ip: IpAddr,
+    bytes: usize,
     eviction: CancellationToken,
+    /// Set while the connection is authenticated.
+    holder: Option<Holder>,
+    /// Set while the connection is protected.
+    protection: Option<Permit>,
 }
 
 /// Counts one open connection against the limits. Must be dropped after the socket is closed.
 pub struct ConnectionPermit {
+    account: Arc<ConnectionAccount>,
+    eviction: CancellationToken,
+}
+
+/// Records a connection's memory and caller. Changes have no effect once the connection is closed.
+pub(crate) struct ConnectionAccount {
     limiter: ConnectionLimiter,
     id: u64,
-    address: IpAddr,
-    eviction: CancellationToken,
-    /// Set while the connection is protected from eviction.
-    client: Option<ClientNumber>,
+    /// Memory beyond [`CONNECTION_BYTES`].
+    bytes: AtomicUsize,
+    holder: Mutex<Option<Holder>>,
+}
+
+/// Memory that counts against a connection until this is dropped.
+pub(crate) struct ConnectionCharge {
+    account: Arc<ConnectionAccount>,
+    bytes: usize,
 }
 
 impl ConnectionLimiter {
-    pub fn new(limits: ConnectionLimits) -> Self {
-        Self { limits, state: Arc::default(), overflow: None, proxies: TrustedProxies::default() }
-    }
-
-    pub fn with_proxies(self, proxies: TrustedProxies) -> Self {
-        Self { proxies, ..self }
-    }
-
-    /// Borrows unused capacity from `other` instead of evicting or rejecting a connection.
-    pub fn with_overflow(self, other: Self) -> Self {
-        Self { overflow: Some(Arc::new(other)), ..self }
+    pub fn new(limits: ConnectionLimits, budgets: Arc<Budgets>, proxies: TrustedProxies) -> Self {
+        Self { limits, budgets, state: Arc::default(), proxies }
     }
 
     /// Accepts the next connection that fits within the limits. Cancel safe.
@@ -126,134 +139,210 @@ impl ConnectionLimiter {
         }
     }
 
-    fn has_capacity(&self, ip: IpAddr) -> bool {
-        let state = self.state.lock();
-        state.total < self.limits.total && !self.is_address_full(&state, ip)
-    }
-
-    fn is_address_full(&self, state: &LimiterState, ip: IpAddr) -> bool {
-        let open = state.by_address.get(&source_network(ip)).map_or(0, |address| address.total);
-        open >= self.limits.per_address && !self.proxies.contains(ip)
-    }
-
-    /// Evicts a connection from `ip` if that address is at its limit. `None` if none is evictable.
-    fn enforce_address_limit(&self, state: &mut LimiterState, ip: IpAddr) -> Option<()> {
-        if self.is_address_full(state, ip) {
-            let oldest = *state.by_address[&source_network(ip)].evictable.first()?;
-            state.evict(oldest);
-        }
-        Some(())
-    }
-
-    /// Admits a new, unauthenticated connection, evicting another if necessary. Returns `None` if a
-    /// limit is reached and no connection can be evicted.
-    fn admit(&self, ip: IpAddr) -> Option<ConnectionPermit> {
-        let address = source_network(ip);
-        if let Some(overflow) = &self.overflow
-            && !self.has_capacity(ip)
-            && overflow.has_capacity(ip)
-        {
-            return overflow.admit(ip);
-        }
-        let mut state = self.state.lock();
-        self.enforce_address_limit(&mut state, ip)?;
-        if state.total >= self.limits.total {
-            let oldest = *state.evictable.first_key_value()?.0;
-            state.evict(oldest);
-        }
-        let id = state.next_id;
+    /// Admits a new, unauthenticated connection, evicting others if necessary. Returns `None` if a
+    /// limit is reached and no other connection can be evicted.
+    pub(crate) fn admit(&self, ip: IpAddr) -> Option<ConnectionPermit> {
         let eviction = CancellationToken::new();
+        let connection = OpenConnection {
+            ip,
+            bytes: CONNECTION_BYTES,
+            eviction: eviction.clone(),
+            holder: None,
+            protection: None,
+        };
+        let mut state = self.state.lock();
+        let id = state.next_id;
         state.next_id += 1;
-        state.insert(id, address, eviction.clone());
-        Some(ConnectionPermit { limiter: self.clone(), id, address, eviction, client: None })
+        self.insert(&mut state, id, connection);
+        drop(state);
+        let account = ConnectionAccount {
+            limiter: self.clone(),
+            id,
+            bytes: AtomicUsize::new(0),
+            holder: Mutex::default(),
+        };
+        let permit = ConnectionPermit { account: Arc::new(account), eviction };
+        (!permit.eviction.is_cancelled()).then_some(permit)
+    }
+
+    fn update(&self, id: u64, change: impl FnOnce(&mut OpenConnection)) {
+        let mut state = self.state.lock();
+        let Some(mut connection) = state.remove(id) else { return };
+        change(&mut connection);
+        connection.protection = self.protection(&state, &mut connection);
+        self.insert(&mut state, id, connection);
+    }
+
+    /// Resizes or acquires the permit of a connection that is not in `state`.
+    fn protection(&self, state: &LimiterState, connection: &mut OpenConnection) -> Option<Permit> {
+        let holder = connection.holder?;
+        let budget = &self.budgets.connections;
+        // The minimum divides the number of connections in the same way as their memory.
+        let amount = connection.bytes.max(budget.capacity() / self.limits.total);
+        if let Some(mut permit) = connection.protection.take()
+            && amount <= permit.amount() + budget.available(holder)
+        {
+            permit.resize(amount);
+            return Some(permit);
+        }
+        let usage = state.by_address.get(&source_network(connection.ip));
+        let protected = usage.map_or(0, |usage| usage.count - usage.evictable.len());
+        let limit = self.address_limit(connection.ip);
+        if protected >= limit - limit / ADDRESS_RESERVE_DIVISOR
+            && holder.tenant != Tenant::Administrators
+        {
+            return None;
+        }
+        budget.try_acquire(holder, amount).ok().filter(|permit| permit.amount() == amount)
+    }
+
+    fn address_limit(&self, ip: IpAddr) -> usize {
+        if self.proxies.contains(ip) { usize::MAX } else { self.limits.per_address }
+    }
+
+    /// Adds a connection, and evicts connections until all limits hold. These can include the added
+    /// one. An evicted connection stops counting immediately.
+    fn insert(&self, state: &mut LimiterState, id: u64, connection: OpenConnection) {
+        let ip = connection.ip;
+        state.all.add(id, &connection);
+        state.by_address.entry(source_network(ip)).or_default().add(id, &connection);
+        state.connections.insert(id, connection);
+        while let Some(evicted) = self.next_to_evict(state, ip).and_then(|id| state.remove(id)) {
+            evicted.eviction.cancel();
+            state.closing.send_modify(|closing| *closing += 1);
+        }
+    }
+
+    /// `ip` is the address whose usage has just grown.
+    fn next_to_evict(&self, state: &LimiterState, ip: IpAddr) -> Option<u64> {
+        let all = &state.all;
+        let is_full =
+            all.count > self.limits.total || all.bytes > self.budgets.connections.capacity();
+        let usage = match state.by_address.get(&source_network(ip)) {
+            Some(own) if own.count > self.address_limit(ip) => own,
+            _ if !is_full => return None,
+            // A flood from one address evicts only its own connections.
+            Some(own) if own.evictable_bytes > all.evictable_bytes / 2 => own,
+            _ => all,
+        };
+        usage.evictable.first().copied()
     }
 }
 
 impl LimiterState {
-    fn insert(&mut self, id: u64, address: IpAddr, eviction: CancellationToken) {
-        self.total += 1;
-        self.evictable.insert(id, EvictableConnection { address, eviction });
-        let address_state = self.by_address.entry(address).or_default();
-        address_state.total += 1;
-        address_state.evictable.insert(id);
+    fn remove(&mut self, id: u64) -> Option<OpenConnection> {
+        let connection = self.connections.remove(&id)?;
+        self.all.subtract(id, &connection);
+        let address = source_network(connection.ip);
+        let usage = self.by_address.get_mut(&address).expect("the connection was counted");
+        usage.subtract(id, &connection);
+        if usage.count == 0 {
+            self.by_address.remove(&address);
+        }
+        Some(connection)
     }
+}
 
-    /// Signals an evictable connection to close. It stops counting against the limits immediately.
-    fn evict(&mut self, id: u64) {
-        if let Some(connection) = self.evictable.remove(&id) {
-            connection.eviction.cancel();
-            self.closing.send_modify(|closing| *closing += 1);
-            self.release(id, connection.address);
+impl Usage {
+    fn add(&mut self, id: u64, connection: &OpenConnection) {
+        self.count += 1;
+        self.bytes += connection.bytes;
+        if connection.protection.is_none() {
+            self.evictable.insert(id);
+            self.evictable_bytes += connection.bytes;
         }
     }
 
-    fn release_client(&mut self, client: ClientNumber) {
-        if let Some(count) = self.by_client.get_mut(&client) {
-            *count -= 1;
-            if *count == 0 {
-                self.by_client.remove(&client);
-            }
-        }
-    }
-
-    fn release(&mut self, id: u64, address: IpAddr) {
-        self.total -= 1;
-        if let Some(address_state) = self.by_address.get_mut(&address) {
-            address_state.total -= 1;
-            address_state.evictable.remove(&id);
-            if address_state.total == 0 {
-                self.by_address.remove(&address);
-            }
+    fn subtract(&mut self, id: u64, connection: &OpenConnection) {
+        self.count -= 1;
+        self.bytes -= connection.bytes;
+        if self.evictable.remove(&id) {
+            self.evictable_bytes -= connection.bytes;
         }
     }
 }
 
+impl ConnectionAccount {
+    pub fn budgets(&self) -> &Budgets {
+        &self.limiter.budgets
+    }
+
+    /// The total of the connection's charges.
+    pub fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// `None` unless the connection is authenticated.
+    pub fn holder(&self) -> Option<Holder> {
+        *self.holder.lock()
+    }
+
+    /// Charges the connection to `holder`, unless it is authenticated already.
+    pub fn mark_authenticated(&self, holder: Holder) {
+        let mut current = self.holder.lock();
+        if current.is_none() {
+            *current = Some(holder);
+            self.limiter.update(self.id, |connection| connection.holder = Some(holder));
+        }
+    }
+
+    /// Makes the connection evictable again, for example after its session ends.
+    pub fn mark_unauthenticated(&self) {
+        *self.holder.lock() = None;
+        self.limiter.update(self.id, |connection| connection.holder = None);
+    }
+
+    /// Never fails, but may evict connections, including this one.
+    pub fn charge(self: &Arc<Self>, bytes: usize) -> ConnectionCharge {
+        let mut charge = ConnectionCharge { account: self.clone(), bytes: 0 };
+        charge.resize(bytes);
+        charge
+    }
+
+    /// Replaces `old` bytes of the connection's memory with `new` bytes.
+    pub fn replace(&self, old: usize, new: usize) {
+        let before = self.bytes.fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
+        if before / STEP_BYTES != (before + new - old) / STEP_BYTES {
+            self.limiter.update(self.id, |connection| {
+                connection.bytes = CONNECTION_BYTES + self.bytes() / STEP_BYTES * STEP_BYTES;
+            });
+        }
+    }
+}
+
+impl ConnectionCharge {
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn resize(&mut self, bytes: usize) {
+        if bytes != self.bytes {
+            self.account.replace(self.bytes, bytes);
+            self.bytes = bytes;
+        }
+    }
+}
+
+impl Drop for ConnectionCharge {
+    fn drop(&mut self) {
+        self.resize(0);
+    }
+}
+
 impl ConnectionPermit {
+    pub(crate) fn account(&self) -> &Arc<ConnectionAccount> {
+        &self.account
+    }
+
     pub(crate) fn proxies(&self) -> &TrustedProxies {
-        &self.limiter.proxies
+        &self.account.limiter.proxies
     }
 
     /// Counts a proxy's unauthenticated connection against the caller's address instead. Returns
     /// false if the connection must be closed.
-    pub(crate) fn move_to(&mut self, ip: IpAddr) -> bool {
-        let mut state = self.limiter.state.lock();
-        if self.limiter.enforce_address_limit(&mut state, ip).is_none()
-            || self.eviction.is_cancelled()
-        {
-            return false;
-        }
-        state.release(self.id, self.address);
-        self.address = source_network(ip);
-        state.insert(self.id, self.address, self.eviction.clone());
-        true
-    }
-
-    /// Protects the connection from eviction, unless the client's protected connections already
-    /// make up half of the total limit.
-    pub fn mark_authenticated(&mut self, client: ClientNumber) {
-        let mut state = self.limiter.state.lock();
-        let client_count = state.by_client.get(&client).copied().unwrap_or(0);
-        if client_count >= self.limiter.limits.total.div_ceil(2)
-            || state.evictable.remove(&self.id).is_none()
-        {
-            return;
-        }
-        if let Some(address_state) = state.by_address.get_mut(&self.address) {
-            address_state.evictable.remove(&self.id);
-        }
-        *state.by_client.entry(client).or_default() += 1;
-        self.client = Some(client);
-    }
-
-    /// Makes the connection evictable again, for example after its session ends.
-    pub fn mark_unauthenticated(&mut self) {
-        let mut state = self.limiter.state.lock();
-        let Some(client) = self.client.take() else { return };
-        state.release_client(client);
-        let connection =
-            EvictableConnection { address: self.address, eviction: self.eviction.clone() };
-        state.evictable.insert(self.id, connection);
-        state.by_address.entry(self.address).or_default().evictable.insert(self.id);
+    pub(crate) fn move_to(&self, ip: IpAddr) -> bool {
+        self.account.limiter.update(self.account.id, |connection| connection.ip = ip);
+        !self.eviction.is_cancelled()
     }
 
     /// Resolves when the connection is evicted. The caller must then close it immediately, because
@@ -265,36 +354,33 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut state = self.limiter.state.lock();
-        if self.eviction.is_cancelled() {
-            // Eviction already removed this connection from the other counts.
+        let mut state = self.account.limiter.state.lock();
+        if state.remove(self.account.id).is_none() {
             state.closing.send_modify(|closing| *closing -= 1);
-        } else {
-            state.evictable.remove(&self.id);
-            state.release(self.id, self.address);
-            if let Some(client) = self.client {
-                state.release_client(client);
-            }
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::NamespaceId;
     use futures::FutureExt;
 
     use super::*;
 
     fn new_limiter(total: usize, per_address: usize) -> ConnectionLimiter {
-        ConnectionLimiter::new(ConnectionLimits { total, per_address })
+        let limits = ConnectionLimits { total, per_address };
+        ConnectionLimiter::new(limits, Arc::default(), TrustedProxies::default())
     }
 
     fn admit(limiter: &ConnectionLimiter, address: &str) -> Option<ConnectionPermit> {
         limiter.admit(address.parse().unwrap())
     }
 
-    fn authenticate(permit: &mut ConnectionPermit, client: &str) {
-        permit.mark_authenticated(ClientNumber(client.as_bytes()[0].into()));
+    /// Each name is the only client of its own namespace.
+    fn authenticate(permit: &ConnectionPermit, name: &str) {
+        let tenant = Tenant::Namespace(NamespaceId(name.as_bytes()[0].into()));
+        permit.account().mark_authenticated(Holder { tenant, client: 1 });
     }
 
     fn is_evicted(permit: &ConnectionPermit) -> bool {
@@ -302,39 +388,35 @@ mod tests {
     }
 
     #[test]
-    fn overflow_uses_only_spare_capacity() {
-        let tcp = new_limiter(2, 2);
-        let http = new_limiter(1, 1).with_overflow(tcp.clone());
-        let native = admit(&tcp, "10.0.0.1").unwrap();
-        let own = admit(&http, "10.0.0.2").unwrap();
-        let borrowed = admit(&http, "10.0.0.2").unwrap();
-        assert!(![&native, &own, &borrowed].into_iter().any(is_evicted));
-        let _next = admit(&http, "10.0.0.2").unwrap();
-        assert!(is_evicted(&own) && !is_evicted(&native) && !is_evicted(&borrowed));
-        let _reclaiming = [admit(&tcp, "10.0.0.3").unwrap(), admit(&tcp, "10.0.0.3").unwrap()];
-        assert!(is_evicted(&borrowed));
-    }
-
-    #[test]
     fn evicts_oldest_unauthenticated_connection() {
         let limiter = new_limiter(3, 3);
-        let mut authenticated = admit(&limiter, "10.0.0.1").unwrap();
-        authenticate(&mut authenticated, "a");
+        let authenticated = admit(&limiter, "10.0.0.1").unwrap();
+        authenticate(&authenticated, "a");
         let first = admit(&limiter, "10.0.0.2").unwrap();
-        let mut second = admit(&limiter, "10.0.0.3").unwrap();
-        let mut third = admit(&limiter, "10.0.0.4").unwrap();
+        let second = admit(&limiter, "10.0.0.3").unwrap();
+        let third = admit(&limiter, "10.0.0.4").unwrap();
         assert!(is_evicted(&first) && !is_evicted(&second) && !is_evicted(&authenticated));
         // Dropping an evicted permit must not decrement the counts again.
         drop(first);
-        authenticate(&mut second, "b");
-        authenticate(&mut third, "b");
-        assert!(admit(&limiter, "10.0.0.5").is_none(), "no connection should be evictable");
         // Simulate the end of client a's session.
-        authenticated.mark_unauthenticated();
+        authenticated.account().mark_unauthenticated();
         assert!(admit(&limiter, "10.0.0.5").is_some());
-        assert!(is_evicted(&authenticated));
-        drop(second);
-        assert!(admit(&limiter, "10.0.0.5").is_some());
+        assert!(is_evicted(&authenticated) && !is_evicted(&second) && !is_evicted(&third));
+    }
+
+    #[test]
+    fn growing_connection_evicts_its_own_address_first() {
+        let limiter = new_limiter(1_000, 1_000);
+        let capacity = 100 * CONNECTION_BYTES;
+        limiter.budgets.connections.set_capacity(capacity);
+        let probe = admit(&limiter, "10.0.0.1").unwrap();
+        let attacker = admit(&limiter, "10.0.0.2").unwrap();
+        authenticate(&attacker, "a");
+        drop(attacker.account().charge(capacity / 2));
+        let _within_capacity = attacker.account().charge(capacity * 9 / 10);
+        assert!(!is_evicted(&attacker), "idle memory should be lent");
+        let _beyond_capacity = attacker.account().charge(capacity / 5);
+        assert!(is_evicted(&attacker) && !is_evicted(&probe));
     }
 
     #[tokio::test]
@@ -366,11 +448,11 @@ mod tests {
         let limiter = new_limiter(10, 2);
         let other_address = admit(&limiter, "10.0.0.9").unwrap();
         let first = admit(&limiter, "::ffff:10.0.0.1").unwrap();
-        let mut second = admit(&limiter, "10.0.0.1").unwrap();
-        let mut third = admit(&limiter, "10.0.0.1").unwrap();
+        let second = admit(&limiter, "10.0.0.1").unwrap();
+        let third = admit(&limiter, "10.0.0.1").unwrap();
         assert!(is_evicted(&first) && !is_evicted(&second) && !is_evicted(&other_address));
-        authenticate(&mut second, "a");
-        authenticate(&mut third, "a");
+        authenticate(&second, "a");
+        authenticate(&third, "a");
         assert!(admit(&limiter, "10.0.0.1").is_none(), "neither connection should be evictable");
         assert!(admit(&limiter, "10.0.0.2").is_some());
         let a = admit(&limiter, "2001:db8::1").unwrap();
@@ -385,49 +467,51 @@ mod tests {
     #[test]
     fn proxied_connections_count_against_their_callers() {
         let proxies = TrustedProxies(["10.0.0.1/32".parse().unwrap()].into());
-        let limiter = new_limiter(10, 1).with_proxies(proxies);
-        let [mut first, mut second, mut third] =
-            [(); 3].map(|()| admit(&limiter, "10.0.0.1").unwrap());
+        let limiter = ConnectionLimiter { proxies, ..new_limiter(10, 1) };
+        let [first, second, third] = [(); 3].map(|()| admit(&limiter, "10.0.0.1").unwrap());
         assert!(first.move_to([192, 0, 2, 1].into()), "the proxy should be exempt");
-        authenticate(&mut first, "a");
+        authenticate(&first, "a");
         assert!(!second.move_to([192, 0, 2, 1].into()), "the caller should be at its limit");
         assert!(third.move_to([192, 0, 2, 2].into()));
     }
 
     #[test]
-    fn one_client_protects_at_most_half_of_the_connections() {
-        let limiter = new_limiter(4, 4);
-        let mut client_a: Vec<ConnectionPermit> =
-            (0..4).map(|_| admit(&limiter, "10.0.0.1").unwrap()).collect();
-        client_a.iter_mut().for_each(|permit| authenticate(permit, "a"));
-        let mut b = admit(&limiter, "10.0.0.2").unwrap();
-        let mut c = admit(&limiter, "10.0.0.2").unwrap();
-        authenticate(&mut b, "b");
-        authenticate(&mut c, "c");
-        let evicted: Vec<bool> = client_a.iter().map(is_evicted).collect();
-        assert_eq!(
-            evicted,
-            [false, false, true, true],
-            "connections beyond half the limit should be evicted"
-        );
+    fn one_tenant_cannot_take_all_connections() {
+        for (per_address, addresses) in [(64, 64), (32, 1)] {
+            let limiter = new_limiter(64, per_address);
+            let connect = |client: u64| {
+                let permit = admit(&limiter, &format!("10.0.0.{}", client % addresses)).unwrap();
+                let tenant = Tenant::Namespace(NamespaceId(1));
+                permit.account().mark_authenticated(Holder { tenant, client });
+                permit
+            };
+            let flood: Vec<ConnectionPermit> = (0..100).map(connect).collect();
+            let open = flood.iter().filter(|permit| !is_evicted(permit)).count();
+            assert_eq!(open, per_address, "idle capacity should be lent");
+            let admin = admit(&limiter, "10.0.0.0").unwrap();
+            let holder = Holder { tenant: Tenant::Administrators, client: 1 };
+            admin.account().mark_authenticated(holder);
+            let _second_flood: Vec<ConnectionPermit> = (0..100).map(connect).collect();
+            assert!(!is_evicted(&admin) && !is_evicted(&flood[0]), "{addresses} addresses");
+        }
     }
 
     #[test]
     fn dropped_permits_leave_no_state() {
         let limiter = new_limiter(100, 100);
         for round in 0..1_000_u32 {
-            let mut one = admit(&limiter, "10.0.0.1").unwrap();
+            let one = admit(&limiter, "10.0.0.1").unwrap();
             let two = admit(&limiter, "10.0.0.2").unwrap();
             if round % 3 == 0 {
-                authenticate(&mut one, "a");
+                authenticate(&one, "a");
             }
             if round % 6 == 0 {
-                one.mark_unauthenticated();
+                one.account().mark_unauthenticated();
             }
             drop((one, two));
         }
         let state = limiter.state.lock();
-        assert!(state.total == 0 && state.by_address.is_empty() && state.by_client.is_empty());
-        assert!(state.evictable.is_empty());
+        assert!(state.connections.is_empty() && state.by_address.is_empty());
+        assert!(state.all.bytes == 0 && state.all.evictable.is_empty());
     }
 }

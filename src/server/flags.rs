@@ -27,7 +27,7 @@ use crate::tls::TlsSettings;
 /// The smallest allowed `--frame-max`. It leaves as many bytes for a task's payload as for its
 /// other fields.
 const FRAME_BYTES_MIN: usize = 2 * FRAME_OVERHEAD_BYTES;
-const CONNECTIONS_DEFAULT: usize = 10_000;
+const CONNECTIONS_DEFAULT: usize = 15_000;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Clients")]
@@ -63,15 +63,17 @@ pub struct ServerFlags {
     #[arg(long, value_name = "N", env = "BOOMERANG_CONNECTIONS_MAX")]
     #[arg(value_parser = range::<usize>(1, 1_000_000))]
     #[arg(help = format!(
-        "Maximum client connections; unauthenticated ones are evicted first \
-         [default: {CONNECTIONS_DEFAULT}, or as many as 'ulimit -n' allows]"
+        "Maximum client connections of all protocols, if --memory-max allows that many; \
+         unauthenticated ones are evicted first [default: {CONNECTIONS_DEFAULT}, or as many as \
+         'ulimit -n' allows]"
     ))]
     pub connections_max: Option<usize>,
     /// Maximum client connections per IP address or IPv6 network [default: half of
     /// --connections-max]
     #[arg(long, value_name = "N", env = "BOOMERANG_CONNECTIONS_PER_ADDRESS_MAX")]
     pub connections_per_address_max: Option<usize>,
-    /// Disconnect a client that does not read its responses for this long
+    /// Close a connection or an HTTP/2 stream whose client does not read its responses for this
+    /// long
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_WRITE_TIMEOUT")]
     #[arg(default_value = "10s", value_parser = duration("100ms", "1h"))]
     pub write_timeout: Duration,
@@ -112,7 +114,7 @@ pub struct ServerFlags {
 #[derive(Debug, Clone)]
 pub struct ServerSettings {
     pub tcp: TcpSettings,
-    /// Shared by the TCP and Faktory listeners.
+    /// Shared by all client listeners.
     pub connections: ConnectionLimits,
     /// `--connections-max` was set explicitly, so startup fails rather than lowering the limit to
     /// fit the file descriptor limit.

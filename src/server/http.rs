@@ -11,7 +11,9 @@
 //! requests from web pages on other hosts. Otherwise a web page in a developer's browser could
 //! control the node through CSRF or DNS rebinding.
 
-use std::collections::VecDeque;
+mod response;
+mod socket;
+
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -22,28 +24,32 @@ use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
+use boomerang_base::budget::Holder;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, ShardId};
 use boomerang_service::Service;
-use boomerang_service::auth::Origin;
+use boomerang_service::auth::{Origin, source_network};
 use boomerang_service::node::router::Router;
-use bytes::Bytes;
-use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use futures::{StreamExt, TryFutureExt};
 use hyper::service::{Service as _, service_fn};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, SetOnce, watch};
+use tokio::sync::{Semaphore, SetOnce};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub(crate) use self::response::StaticBody;
+use self::response::StreamExecutor;
+use self::socket::{Backlog, Socket, WINDOW_BYTES};
 use crate::connection_limiter::{ConnectionLimiter, ConnectionPermit};
 use crate::grpc::health;
+use crate::memory::RequestMemory;
 use crate::proxy;
 use crate::rest;
 use crate::rest::RestSettings;
@@ -52,18 +58,19 @@ use crate::tls::{AlpnProtocol, Tls};
 
 /// `Retry-After` for a shard without a leader. An election takes about a second.
 const RETRY_AFTER_SECONDS: &str = "1";
-/// Maximum connections reserved for HTTP. The listener also borrows what TCP clients leave unused.
-pub const CONNECTIONS_MAX: usize = 5_000;
 /// Timeout for receiving request headers, measured from the connection's first byte or from the end
 /// of the previous request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const HEADER_BYTES_MAX: usize = 16 * 1024;
-/// Each stream can buffer a full page of results that the client does not read.
+/// The Tokio task and the futures of a request, and the headers of its response.
+const REQUEST_BYTES: usize = 8 * 1024;
+/// An entry of a header map, without its name and value.
+const HEADER_ENTRY_BYTES: usize = 128;
 const STREAMS_PER_CONNECTION_MAX: u32 = 256;
 /// Further long polls on a connection wait only briefly, so that they cannot occupy all its streams
 /// and delay heartbeats.
 pub(crate) const LONG_POLLS_PER_CONNECTION_MAX: usize = STREAMS_PER_CONNECTION_MAX as usize / 2;
-/// A connection is closed at this age, so that unread responses are not buffered forever.
+/// A connection is closed at this age, which frees the memory that its buffers have grown to.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(15 * 60);
 /// An idle HTTP/2 connection is pinged after this long, and closed if it stays silent for the same
 /// time again.
@@ -72,8 +79,6 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long in-flight requests may take to finish when a connection is closed gracefully.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of `/metrics` responses that are buffered until their clients read them.
-const UNSENT_METRICS_MAX: usize = 64;
 /// How long `/metrics` waits for current values. After that, it responds with the previous ones.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Rendering the metrics takes at most about one part in this many of the time, however often they
@@ -104,6 +109,7 @@ pub trait NodeMonitor: Send + Sync + 'static {
 pub struct HttpSettings {
     pub limiter: ConnectionLimiter,
     pub rest: RestSettings,
+    pub write_timeout: Duration,
 }
 
 /// Serves connections until `stop` is cancelled. Health checks and metrics are served at once. All
@@ -112,7 +118,7 @@ pub async fn serve(
     listener: TcpListener,
     node: Arc<dyn NodeMonitor>,
     service: Arc<SetOnce<Arc<Service>>>,
-    HttpSettings { limiter, rest }: HttpSettings,
+    HttpSettings { limiter, rest, write_timeout }: HttpSettings,
     tls: Tls,
     stop: CancellationToken,
 ) {
@@ -149,6 +155,7 @@ pub async fn serve(
                 permit,
                 routers.clone(),
                 tls.clone(),
+                write_timeout,
                 stop.clone(),
             ));
         }
@@ -173,10 +180,7 @@ fn is_probe(path: &str) -> bool {
     matches!(path, "/healthz" | "/readyz" | "/metrics") || path.starts_with(health::PATH_PREFIX)
 }
 
-async fn route(
-    routers: Arc<Routers>,
-    request: hyper::Request<hyper::body::Incoming>,
-) -> Result<Response, Infallible> {
+async fn route(routers: Arc<Routers>, request: Request) -> Result<Response, Infallible> {
     let is_early_probe = !routers.started.initialized() && is_probe(request.uri().path());
     let router = if is_early_probe { &routers.starting } else { routers.started.wait().await };
     let response = TowerToHyperService::new(router.clone()).call(request);
@@ -187,46 +191,28 @@ async fn route(
 #[derive(Clone, Copy)]
 struct Scheme(&'static str);
 
-/// Cancelling the token closes the request's connection at once.
-#[derive(Clone)]
-struct Disconnect(CancellationToken);
-
-/// Bounds the memory of `/metrics` responses, which need no credentials and stay buffered until the
-/// client reads them. At [`UNSENT_METRICS_MAX`] responses, the connection of the oldest one is
-/// closed. Rejecting the new request instead would let a stalled client block all scrapes.
-#[derive(Default)]
-struct UnsentMetrics(Mutex<VecDeque<(Bytes, Disconnect)>>);
-
-impl UnsentMetrics {
-    fn track(&self, body: String, connection: Disconnect) -> Bytes {
-        let body = Bytes::from(body);
-        let mut unsent = self.0.lock();
-        // hyper drops its reference once it has written the body, so a body with no other reference
-        // has been sent.
-        unsent.retain(|(body, _)| !body.is_unique());
-        if unsent.len() >= UNSENT_METRICS_MAX
-            && let Some((_, Disconnect(oldest))) = unsent.pop_front()
-        {
-            oldest.cancel();
-        }
-        unsent.push_back((body.clone(), connection));
-        body
-    }
+/// The memory of a request without its body.
+fn head_bytes(request: &Request) -> usize {
+    let headers = request.headers().iter();
+    let headers =
+        headers.map(|(name, value)| HEADER_ENTRY_BYTES + name.as_str().len() + value.len());
+    let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
+    REQUEST_BYTES + target + headers.sum::<usize>()
 }
 
 async fn serve_connection(
     stream: TcpStream,
     peer: SocketAddr,
-    mut permit: ConnectionPermit,
+    permit: ConnectionPermit,
     routers: Arc<Routers>,
     tls: Tls,
+    write_timeout: Duration,
     stop: CancellationToken,
 ) {
     let _ = stream.set_nodelay(true);
-    let evicted = permit.evicted();
     let accepted = tokio::select! {
-        accepted = tokio::time::timeout(HEADER_TIMEOUT, proxy::accept(stream, peer, &mut permit, &tls, AlpnProtocol::Http)) => accepted,
-        () = evicted => return,
+        accepted = tokio::time::timeout(HEADER_TIMEOUT, proxy::accept(stream, peer, &permit, &tls, AlpnProtocol::Http)) => accepted,
+        () = permit.evicted() => return,
         () = stop.cancelled() => return,
     };
     let (stream, peer) = match accepted {
@@ -236,7 +222,7 @@ async fn serve_connection(
         }
         Err(_) => return,
     };
-    let mut builder = auto::Builder::new(TokioExecutor::new());
+    let mut builder = auto::Builder::new(StreamExecutor { write_timeout });
     builder
         .http1()
         .timer(TokioTimer::new())
@@ -245,6 +231,7 @@ async fn serve_connection(
     builder
         .http2()
         .timer(TokioTimer::new())
+        .initial_connection_window_size(WINDOW_BYTES)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
         .max_header_list_size(
             u32::try_from(HEADER_BYTES_MAX).expect("the header limit fits in u32"),
@@ -254,29 +241,33 @@ async fn serve_connection(
     let first_request = CancellationToken::new();
     let first_request_signal = first_request.clone();
     let scheme = Scheme(if stream.is_encrypted() { "https" } else { "http" });
-    let (client_tx, mut client_rx) = watch::channel(None);
     let closing = CancellationToken::new();
-    let origin = Origin { address: peer, cert_identity: stream.client_identity() };
-    let connection_info = ConnectionInfo {
-        origin,
-        scheme: scheme.0,
-        authenticated_client: client_tx,
-        closing: closing.clone(),
-        long_polls: Arc::new(Semaphore::new(LONG_POLLS_PER_CONNECTION_MAX)),
-    };
-    let disconnected = CancellationToken::new();
-    let disconnect = Disconnect(disconnected.clone());
+    let closing_signal = closing.clone();
+    let cert_identity = stream.client_identity();
+    let long_polls = Arc::new(Semaphore::new(LONG_POLLS_PER_CONNECTION_MAX));
     let proxies = permit.proxies().clone();
-    let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+    let account = permit.account().clone();
+    let backlog = Arc::new(Mutex::new(Backlog::new(account.charge(0))));
+    let socket = Socket::new(stream, backlog.clone(), write_timeout);
+    let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
         first_request_signal.cancel();
+        let (mut request, stream) = Backlog::track(&backlog, request);
+        let address = proxies.caller(peer, request.headers());
+        let holder = Holder::anonymous(source_network(address.ip()));
+        let memory = Arc::new(RequestMemory::new(&account, holder, head_bytes(&request)));
         request.extensions_mut().insert(scheme);
-        let mut connection_info = connection_info.clone();
-        connection_info.origin.address = proxies.caller(peer, request.headers());
-        request.extensions_mut().insert(connection_info);
-        request.extensions_mut().insert(disconnect.clone());
-        route(routers.clone(), request)
+        request.extensions_mut().insert(ConnectionInfo {
+            origin: Origin { address, cert_identity: cert_identity.clone() },
+            scheme: scheme.0,
+            memory: memory.clone(),
+            closing: closing_signal.clone(),
+            long_polls: long_polls.clone(),
+        });
+        // Boxed, so that a stream's Tokio task is small once it only sends the response.
+        Box::pin(route(routers.clone(), request))
+            .map_ok(move |response| response::charge(response, memory, stream))
     });
-    let connection = builder.serve_connection(TokioIo::new(stream), service);
+    let connection = builder.serve_connection(TokioIo::new(socket), service);
     let mut connection = std::pin::pin!(connection);
     // hyper applies no timeout before the first request, so enforce one here.
     let first_request_timeout = async {
@@ -284,23 +275,11 @@ async fn serve_connection(
             std::future::pending::<()>().await;
         }
     };
-    let eviction = permit.evicted();
-    // Protect the connection from eviction once a request has authenticated.
-    let track_authentication = async {
-        while client_rx.changed().await.is_ok() {
-            if let Some(client) = *client_rx.borrow_and_update() {
-                permit.mark_authenticated(client);
-            }
-        }
-        std::future::pending::<()>().await;
-    };
     // Resolves to true for a graceful close, or to false to drop the connection at once.
     let close_signal = async {
         tokio::select! {
-            () = eviction => false,
-            () = disconnected.cancelled() => false,
+            () = permit.evicted() => false,
             () = first_request_timeout => false,
-            () = track_authentication => false,
             () = tokio::time::sleep(CONNECTION_AGE_MAX) => true,
             () = stop.cancelled() => true,
         }
@@ -318,7 +297,6 @@ async fn serve_connection(
             connection.as_mut().graceful_shutdown();
             tokio::select! {
                 result = tokio::time::timeout(DRAIN_TIMEOUT, connection) => result.unwrap_or(Ok(())),
-                () = disconnected.cancelled() => return,
                 () = permit.evicted() => return,
             }
         }
@@ -393,7 +371,6 @@ async fn ready(State(node): State<Arc<dyn NodeMonitor>>) -> impl IntoResponse {
 /// State shared by all `/metrics` requests.
 #[derive(Default)]
 struct Scrapes {
-    unsent: UnsentMetrics,
     /// Held during a refresh, so that a hung one blocks one thread and not one per request.
     refreshing: Arc<tokio::sync::Mutex<()>>,
     /// Held while the next page is rendered.
@@ -461,7 +438,6 @@ impl Scrapes {
 /// uses OpenMetrics.
 async fn metrics(
     State((node, scrapes)): State<(Arc<dyn NodeMonitor>, Arc<Scrapes>)>,
-    Extension(connection): Extension<Disconnect>,
     headers: HeaderMap,
 ) -> Response {
     let Some(page) = scrapes.clone().page(node).await else {
@@ -473,7 +449,7 @@ async fn metrics(
     } else {
         ("application/openmetrics-text; version=1.0.0; charset=utf-8", page.openmetrics.clone())
     };
-    ([(header::CONTENT_TYPE, format)], scrapes.unsent.track(body, connection)).into_response()
+    ([(header::CONTENT_TYPE, format)], body).into_response()
 }
 
 /// Converts OpenMetrics text to the Prometheus text format, in which a counter's name includes the
@@ -566,22 +542,6 @@ mod tests {
         let expected = "# HELP a_total A.\n# TYPE a_total counter\na_total 1\n# HELP b_seconds \
                         B.\n# TYPE b_seconds gauge\nb_seconds 2\n";
         assert_eq!(to_prometheus_text(openmetrics), expected);
-    }
-
-    #[test]
-    fn unread_metrics_close_the_oldest_connection() {
-        let unsent = UnsentMetrics::default();
-        let scrape = || {
-            let evicted = CancellationToken::new();
-            (unsent.track("a 1\n".to_owned(), Disconnect(evicted.clone())), evicted)
-        };
-        let (_unread, oldest) = scrape();
-        (0..2 * UNSENT_METRICS_MAX).for_each(|_| drop(scrape()));
-        let mut stalled: Vec<_> = (1..UNSENT_METRICS_MAX).map(|_| scrape()).collect();
-        assert!(!oldest.is_cancelled(), "sent responses should not count against the limit");
-        stalled.push(scrape());
-        assert!(oldest.is_cancelled());
-        assert!(stalled.iter().all(|(_, evicted)| !evicted.is_cancelled()));
     }
 
     #[tokio::test]

@@ -5,6 +5,7 @@ pub mod connection_limiter;
 pub mod flags;
 mod grpc;
 pub mod http;
+mod memory;
 mod page_tokens;
 pub mod peer;
 pub mod proxy;

@@ -67,7 +67,7 @@ pub(crate) fn parse_network(text: &str) -> Result<IpNet, &'static str> {
 pub(crate) async fn accept(
     mut stream: TcpStream,
     peer: SocketAddr,
-    permit: &mut ConnectionPermit,
+    permit: &ConnectionPermit,
     tls: &Tls,
     protocol: AlpnProtocol,
 ) -> io::Result<(Stream, SocketAddr)> {
@@ -81,7 +81,7 @@ pub(crate) async fn accept(
         }
         caller = source;
     }
-    Ok((tls.accept(stream, protocol).await?, caller))
+    Ok((tls.accept(stream, protocol, permit.account()).await?, caller))
 }
 
 /// Returns `None` if there is no header, or if it has no address, as for a proxy's health checks.

@@ -27,7 +27,13 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
+use crate::connection_limiter::{ConnectionAccount, STEP_BYTES};
+
 const TLS_HANDSHAKE: u8 = 0x16;
+/// rustls buffers a handshake message of up to this size.
+const HANDSHAKE_BYTES: usize = 64 * 1024;
+/// The memory of an established TLS session, and the most output that it buffers.
+const SESSION_BYTES: usize = STEP_BYTES;
 /// A Faktory client that stays silent for this long is assumed to be waiting for a plaintext
 /// greeting, rather than about to send a TLS handshake or a PROXY header.
 pub(crate) const DETECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -81,7 +87,12 @@ impl Tls {
 
     /// Performs the TLS handshake if the client starts one. If TLS is configured, rejects plaintext
     /// connections unless they are explicitly allowed.
-    pub async fn accept(&self, stream: TcpStream, protocol: AlpnProtocol) -> io::Result<Stream> {
+    pub(crate) async fn accept(
+        &self,
+        stream: TcpStream,
+        protocol: AlpnProtocol,
+        account: &Arc<ConnectionAccount>,
+    ) -> io::Result<Stream> {
         let Some(configs) = &self.configs else { return Ok(Stream::Plain(stream)) };
         let mut first_byte = [0];
         let may_be_silent = self.plaintext && protocol == AlpnProtocol::Faktory;
@@ -107,7 +118,12 @@ impl Tls {
             AlpnProtocol::Frames | AlpnProtocol::Faktory => &configs.frames,
             AlpnProtocol::Http => &configs.http,
         };
-        Ok(Stream::Tls(Box::new(TlsAcceptor::from(config.clone()).accept(stream).await?)))
+        let handshake = account.charge(HANDSHAKE_BYTES);
+        let mut stream = Box::new(TlsAcceptor::from(config.clone()).accept(stream).await?);
+        stream.get_mut().1.set_buffer_limit(Some(SESSION_BYTES));
+        drop(handshake);
+        account.replace(0, SESSION_BYTES);
+        Ok(Stream::Tls(stream))
     }
 }
 

@@ -17,8 +17,8 @@ use prost_types::field_descriptor_proto::{Label, Type};
 use crate::methods::{api_methods, descriptors};
 use crate::proto::BoomerangEnvelope;
 
-/// A message up to this size cannot exceed its budget, so it is not scanned.
-const UNCHECKED_BYTES_MAX: usize = 4 * 1024;
+/// A message up to this size has too few elements to matter, so it is not scanned.
+const UNCHECKED_BYTES_MAX: usize = 256;
 /// Estimated inline sizes of fields.
 const SCALAR_BYTES: usize = 8;
 const STRING_BYTES: usize = 32;
@@ -42,14 +42,14 @@ pub const fn budget(encoded_bytes: usize) -> usize {
     4 * 1024 * 1024 + 2 * encoded_bytes
 }
 
-/// Checks an encoded [`BoomerangEnvelope`].
-pub fn check_envelope(frame: &[u8]) -> Result<(), Error> {
+/// Checks an encoded [`BoomerangEnvelope`], and returns how much of its [`budget`] it needs.
+pub fn check_envelope(frame: &[u8]) -> Result<usize, Error> {
     check(frame, || Some(&SHAPES.envelope))
 }
 
-/// Checks a request to the gRPC method at `path`. Methods outside `proto/api.proto` are not
-/// checked.
-pub fn check_request(path: &str, message: &[u8]) -> Result<(), Error> {
+/// Like [`check_envelope`], for a request to the gRPC method at `path`. Methods outside
+/// `proto/api.proto` are not checked.
+pub fn check_request(path: &str, message: &[u8]) -> Result<usize, Error> {
     check(message, || SHAPES.requests.get(path))
 }
 
@@ -68,13 +68,14 @@ pub fn envelope_outline(mut frame: Bytes) -> Result<BoomerangEnvelope, DecodeErr
     Ok(envelope)
 }
 
-fn check(message: &[u8], shape: impl FnOnce() -> Option<&'static Shape>) -> Result<(), Error> {
+fn check(message: &[u8], shape: impl FnOnce() -> Option<&'static Shape>) -> Result<usize, Error> {
+    let mut remaining = budget(message.len());
     if message.len() > UNCHECKED_BYTES_MAX
         && let Some(shape) = shape()
     {
-        return shape.charge(message, &mut budget(message.len()));
+        shape.charge(message, &mut remaining)?;
     }
-    Ok(())
+    Ok(budget(message.len()) - remaining)
 }
 
 /// The memory layout of a protobuf type. Shapes form a tree, so types must not be recursive.
@@ -277,7 +278,7 @@ mod tests {
                 ..Default::default()
             }),
         ] {
-            assert_eq!(check_envelope(&frame), Ok(()), "{} bytes", frame.len());
+            assert!(check_envelope(&frame).is_ok(), "{} bytes", frame.len());
         }
     }
 

@@ -32,7 +32,8 @@ pub enum TooLarge {
     Unauthenticated,
 }
 
-/// Frame decoder for one client connection.
+/// Frame decoder for one client connection. It never allocates, so that the reader can decide when
+/// a large frame gets its memory.
 pub struct FrameDecoder<K> {
     bytes_max: usize,
     is_authenticated: bool,
@@ -75,7 +76,6 @@ impl<K: FnMut(&str) -> bool> Decoder for FrameDecoder<K> {
             self.is_authenticated = true;
         }
         if buffer.len() < LENGTH_BYTES + bytes {
-            buffer.reserve(LENGTH_BYTES + bytes - buffer.len());
             return Ok(None);
         }
         buffer.advance(LENGTH_BYTES);

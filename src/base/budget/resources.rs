@@ -99,17 +99,22 @@ macro_rules! resources {
 
 resources! {
     budgets {
-        /// Client connections.
-        connections: items(10, 32 * KIB, 15_000),
+        /// Client connections, with their buffers, request headers, long polls and small responses.
+        /// When it is full, the node closes the oldest connections that are unauthenticated or
+        /// beyond their namespace's share.
+        connections: bytes(10, 32 * GIB),
 
-        /// Requests that are being received or handled.
+        /// Requests that are being received, decoded or handled. A request waits up to a second,
+        /// and then fails with `overloaded`. On TCP, a frame above 16 KiB waits without a limit.
         requests: bytes(8, GIB),
 
-        /// Responses that the caller has not read yet.
+        /// Responses above 16 KiB that are being built, or that the caller has not read yet. A
+        /// request that could have such a response waits up to a second, and then fails with
+        /// `overloaded`.
         responses: bytes(6, GIB),
 
-        /// Open event and log streams.
-        streams: items(1, 64 * KIB, 1_024),
+        /// Open event and log streams. Further streams fail with `limit_reached`.
+        streams: items(1, 32 * KIB, 1_024),
 
         /// Sessions.
         sessions: items(2, KIB, 100_000),

@@ -1,97 +1,113 @@
-//! Checks gRPC request bodies before tonic decodes them. tonic limits a message's encoded size but
-//! not its decoded size, and it waits for the rest of a message without a deadline.
+//! Reads the messages of a gRPC request. tonic's decoder does not limit a message's decoded size,
+//! waits for the rest of a message without a deadline, and keeps its largest buffer until the
+//! stream ends.
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream};
 use boomerang_wire::decoded_size;
-use bytes::{Bytes, BytesMut};
-use futures::{StreamExt, stream};
-use tokio::time::{Instant, timeout_at};
+use bytes::{Buf, Bytes};
+use futures::{Stream, StreamExt, stream};
+use tokio::time::timeout;
 use tonic::Status;
 
 use super::to_status;
+use crate::memory::{BUDGET_WAIT, RequestMemory};
 use crate::rest::error::Failure;
-use crate::rest::json::{BODY_TIMEOUT, read_body};
+use crate::rest::json::BODY_TIMEOUT;
 
 /// Each message starts with a compression flag and a four-byte length.
-const PREFIX_BYTES: usize = 5;
+pub(super) const PREFIX_BYTES: usize = 5;
 
-/// Reads a body that must consist of one message of at most `bytes_max`.
-pub(super) async fn unary(body: Body, path: &str, bytes_max: usize) -> Result<Body, Status> {
-    let bytes = read_body(body, bytes_max + PREFIX_BYTES)
-        .await
-        .map_err(|failure| to_status(failure, false))?;
-    // Reject further messages, which tonic would decode unchecked and then discard.
-    if announced_length(&bytes).is_none_or(|length| length != bytes.len() - PREFIX_BYTES) {
-        return Err(invalid("the request body must contain exactly one gRPC message"));
-    }
-    check(path, &bytes)?;
-    Ok(Body::from(bytes))
-}
-
-/// Forwards only complete, validated messages. A stream may be idle between messages, but each
-/// message must arrive within [`BODY_TIMEOUT`] of its first byte.
-pub(super) fn streaming(body: Body, path: &str, bytes_max: usize) -> Body {
-    let chunks = body.into_data_stream();
-    let reader =
-        MessageReader { chunks, buffer: BytesMut::new(), path: path.to_owned(), bytes_max };
-    Body::from_stream(stream::try_unfold(reader, MessageReader::read))
-}
-
-struct MessageReader {
+/// Returns only complete, validated messages, each with its prefix.
+pub(super) struct MessageReader {
     chunks: BodyDataStream,
-    buffer: BytesMut,
+    /// The unread part of the last chunk.
+    chunk: Bytes,
     path: String,
     bytes_max: usize,
 }
 
 impl MessageReader {
-    /// Returns the next message with its prefix, or `None` at the end of the body.
-    async fn read(mut self) -> Result<Option<(Bytes, Self)>, Status> {
-        let mut deadline = None;
-        loop {
-            if let Some(length) = announced_length(&self.buffer) {
-                if length > self.bytes_max {
-                    return Err(invalid(format!(
-                        "the message has {length} bytes, the limit is {}",
-                        self.bytes_max
-                    )));
-                }
-                if self.buffer.len() >= PREFIX_BYTES + length {
-                    let message = self.buffer.split_to(PREFIX_BYTES + length).freeze();
-                    check(&self.path, &message)?;
-                    return Ok(Some((message, self)));
-                }
+    pub fn new(body: Body, path: &str, bytes_max: usize) -> Self {
+        let chunks = body.into_data_stream();
+        Self { chunks, chunk: Bytes::new(), path: path.to_owned(), bytes_max }
+    }
+
+    /// Reads a body that must consist of one message.
+    pub async fn unary(mut self, memory: &RequestMemory) -> Result<Bytes, Status> {
+        within_timeout(async move {
+            let message = self.read(memory, BUDGET_WAIT).await?;
+            match self.has_more().await? {
+                true => Err(invalid("the request body must contain exactly one gRPC message")),
+                false => Ok(message),
             }
-            let chunk = if self.buffer.is_empty() {
-                // An idle stream must not keep the allocation of its last message.
-                self.buffer = BytesMut::new();
-                self.chunks.next().await
-            } else {
-                let until = *deadline.get_or_insert_with(|| Instant::now() + BODY_TIMEOUT);
-                let chunk = timeout_at(until, self.chunks.next()).await;
-                chunk.map_err(|_| {
-                    invalid(format!("the message was not complete within {BODY_TIMEOUT:?}"))
-                })?
-            };
-            match chunk {
-                Some(Ok(chunk)) => self.buffer.extend_from_slice(&chunk),
-                Some(Err(error)) => return Err(Status::from_error(Box::new(error))),
-                None if self.buffer.is_empty() => return Ok(None),
-                None => return Err(invalid("the request body ends inside a message")),
+        })
+        .await
+    }
+
+    /// A stream may be idle between messages, but each message must arrive within [`BODY_TIMEOUT`]
+    /// of its first byte.
+    pub fn streaming(
+        self,
+        memory: Arc<RequestMemory>,
+    ) -> impl Stream<Item = Result<(Bytes, RequestMemory), Status>> + Send {
+        stream::try_unfold((self, memory), |(mut reader, stream_memory)| async move {
+            if !reader.has_more().await? {
+                return Ok(None);
             }
+            let memory = stream_memory.for_message();
+            // An error ends the stream, so wait longer than a unary call does.
+            let message = within_timeout(reader.read(&memory, BODY_TIMEOUT / 2)).await?;
+            Ok(Some(((message, memory), (reader, stream_memory))))
+        })
+    }
+
+    async fn read(&mut self, memory: &RequestMemory, wait: Duration) -> Result<Bytes, Status> {
+        let mut message = Vec::new();
+        self.fill(&mut message, PREFIX_BYTES).await?;
+        if message[0] != 0 {
+            return Err(Status::unimplemented("compressed messages are not supported"));
         }
+        let length = (&message[1..]).get_u32() as usize;
+        if length > self.bytes_max {
+            let limit = self.bytes_max;
+            return Err(invalid(format!("the message has {length} bytes, the limit is {limit}")));
+        }
+        memory.reserve_body(length, wait).await.map_err(|error| to_status(error.into(), false))?;
+        self.fill(&mut message, PREFIX_BYTES + length).await?;
+        let elements = decoded_size::check_request(&self.path, &message[PREFIX_BYTES..]);
+        memory.set_decoded(length, elements.map_err(|error| invalid(error.to_string()))?);
+        Ok(message.into())
+    }
+
+    async fn fill(&mut self, message: &mut Vec<u8>, length: usize) -> Result<(), Status> {
+        message.reserve_exact(length - message.len());
+        while message.len() < length {
+            if !self.has_more().await? {
+                return Err(invalid("the request body ends inside a message"));
+            }
+            let part = self.chunk.len().min(length - message.len());
+            message.extend_from_slice(&self.chunk.split_to(part));
+        }
+        Ok(())
+    }
+
+    async fn has_more(&mut self) -> Result<bool, Status> {
+        while self.chunk.is_empty() {
+            let Some(chunk) = self.chunks.next().await else { return Ok(false) };
+            self.chunk = chunk.map_err(|error| Status::from_error(Box::new(error)))?;
+        }
+        Ok(true)
     }
 }
 
-/// The length of the first message without its prefix, or `None` if the prefix is incomplete.
-fn announced_length(bytes: &[u8]) -> Option<usize> {
-    let [_, length @ ..] = *bytes.first_chunk::<PREFIX_BYTES>()?;
-    Some(u32::from_be_bytes(length) as usize)
-}
-
-fn check(path: &str, prefixed: &[u8]) -> Result<(), Status> {
-    decoded_size::check_request(path, &prefixed[PREFIX_BYTES..])
-        .map_err(|error| invalid(error.to_string()))
+async fn within_timeout(
+    read: impl Future<Output = Result<Bytes, Status>>,
+) -> Result<Bytes, Status> {
+    let message = timeout(BODY_TIMEOUT, read).await;
+    message.map_err(|_| invalid(format!("the message was not complete within {BODY_TIMEOUT:?}")))?
 }
 
 fn invalid(text: impl Into<String>) -> Status {

@@ -1,24 +1,28 @@
 //! Serves all methods of `proto/api.proto` with one handler. See [`boomerang_wire::methods`].
 
+use std::convert::Infallible;
 use std::future::ready;
 
-use axum::extract;
-use axum::response::{IntoResponse, Response as HttpResponse};
+use axum::body::Body;
+use axum::extract::{Extension, Request};
+use axum::http::HeaderMap;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
 use boomerang_service::problem::Problem;
-use boomerang_wire::methods::{self, Decode};
+use boomerang_wire::methods::{self, Decode, Method};
 use boomerang_wire::operations::Request as Operation;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::proto::{ListEventsRequest, PollQueuesRequest, ReadJobLogRequest, Task};
 use boomerang_wire::responses::ResponseMessage;
-use bytes::{Buf, BufMut, Bytes};
-use futures::future::BoxFuture;
+use bytes::{BufMut, Bytes};
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
 use prost::Message;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic::server::{Grpc, ServerStreamingService, StreamingService};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::Status;
 
+use super::body::{MessageReader, PREFIX_BYTES};
 use super::to_status;
 use crate::rest::auth::caller::HttpCaller;
 use crate::rest::error::Failure;
@@ -29,106 +33,82 @@ use crate::rest::long_poll;
 /// Maximum create requests in flight per stream.
 const TASKS_IN_FLIGHT_MAX: usize = 256;
 
-/// Encoded response messages. An error ends the call.
-type Responses = BoxStream<'static, Result<Bytes, Status>>;
-type ResponseFuture = BoxFuture<'static, Result<Response<Responses>, Status>>;
-type RespondToEach = fn(HttpCaller, Streaming<Payload>) -> Result<Responses, Status>;
+/// Each item is a sequence of prefixed messages. An error ends the call.
+type Responses = BoxStream<'static, Result<Vec<u8>, Status>>;
 
-pub(super) async fn serve(mut request: extract::Request, bytes_max: usize) -> HttpResponse {
-    let path = request.uri().path();
+pub(super) async fn serve(
+    Extension(caller): Extension<HttpCaller>,
+    request: Request,
+    bytes_max: usize,
+) -> Response {
+    let (parts, body) = request.into_parts();
+    let path = parts.uri.path();
     let Some(method) = methods::find(path) else { return Status::unimplemented("").into_http() };
-    let respond: Option<RespondToEach> = match path.rsplit('/').next() {
-        _ if !method.streams_requests => None,
-        Some("PollQueuesStream") => Some(respond_to_each::<PollQueuesRequest, 1>),
-        Some("CreateTaskStream") => Some(respond_to_each::<Task, TASKS_IN_FLIGHT_MAX>),
-        _ => return Status::unimplemented("").into_http(),
+    let reader = MessageReader::new(body, path, bytes_max);
+    let responses = match path.rsplit('/').next() {
+        _ if !method.streams_requests => respond_to_one(caller, reader, method).await,
+        Some("PollQueuesStream") => respond_to_each::<PollQueuesRequest>(caller, reader, method, 1),
+        Some("CreateTaskStream") => {
+            respond_to_each::<Task>(caller, reader, method, TASKS_IN_FLIGHT_MAX)
+        }
+        _ => Err(Status::unimplemented("")),
     };
-    let caller = request.extensions_mut().remove();
-    let caller = caller.expect("the middleware has authenticated the caller");
-    let mut grpc = Grpc::new(PayloadCodec(method.decode)).max_decoding_message_size(bytes_max);
-    let response = if let Some(respond) = respond {
-        grpc.streaming(RequestStream { caller, respond }, request).await
-    } else {
-        // On the wire, a unary response is a stream of one message.
-        let call = SingleRequest { caller, streams_responses: method.streams_responses };
-        grpc.server_streaming(call, request).await
-    };
-    response.into_response()
+    responses.map_or_else(Status::into_http, to_response)
 }
 
-#[derive(Clone, Copy)]
-struct PayloadCodec(Decode);
-
-impl Codec for PayloadCodec {
-    type Encode = Bytes;
-    type Decode = Payload;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        *self
-    }
-
-    fn decoder(&mut self) -> Self {
-        *self
-    }
+/// Sends the messages, and then the status as trailers.
+fn to_response(responses: Responses) -> Response {
+    let responses = responses.filter(|item| ready(!item.as_ref().is_ok_and(Vec::is_empty)));
+    let frames = stream::unfold(Some(responses), |responses| async {
+        let mut responses = responses?;
+        let status = match responses.next().await {
+            Some(Ok(data)) => return Some((Frame::data(Bytes::from(data)), Some(responses))),
+            Some(Err(status)) => status,
+            None => Status::ok(""),
+        };
+        let mut trailers = HeaderMap::new();
+        status.add_header(&mut trailers).expect("the message is percent-encoded");
+        Some((Frame::trailers(trailers), None))
+    });
+    let body = StreamBody::new(frames.map(Ok::<_, Infallible>));
+    ([(CONTENT_TYPE, "application/grpc")], Body::new(body)).into_response()
 }
 
-impl Encoder for PayloadCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put_slice(&message);
-        Ok(())
-    }
+fn decode(decode: Decode, prefixed: Bytes) -> Result<Payload, Status> {
+    decode(prefixed.slice(PREFIX_BYTES..)).map_err(|error| Status::internal(error.to_string()))
 }
 
-impl Decoder for PayloadCodec {
-    type Item = Payload;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Payload>, Status> {
-        let message = buffer.copy_to_bytes(buffer.remaining());
-        self.0(message).map(Some).map_err(|error| Status::internal(error.to_string()))
-    }
+fn prefixed(message: &[u8]) -> Vec<u8> {
+    let mut encoded = Vec::with_capacity(PREFIX_BYTES + message.len());
+    encoded.put_u8(0);
+    encoded.put_u32(u32::try_from(message.len()).expect("a message is far below 4 GiB"));
+    encoded.put_slice(message);
+    encoded
 }
 
-struct SingleRequest {
+fn encode(response: &Payload) -> Vec<u8> {
+    prefixed(&methods::encode(response))
+}
+
+async fn respond_to_one(
     caller: HttpCaller,
-    streams_responses: bool,
-}
-
-impl ServerStreamingService<Payload> for SingleRequest {
-    type Response = Bytes;
-    type ResponseStream = Responses;
-    type Future = ResponseFuture;
-
-    fn call(&mut self, request: Request<Payload>) -> ResponseFuture {
-        let caller = self.caller.clone();
-        let streams_responses = self.streams_responses;
-        Box::pin(async move {
-            let responses = match request.into_inner() {
-                Payload::ListEventsRequest(query) if streams_responses => {
-                    watch_events(caller, query).await
-                }
-                Payload::ReadJobLogRequest(query) if streams_responses => {
-                    follow_log(caller, query).await
-                }
-                request => {
-                    let response = call(&caller, request).await;
-                    response.map(|response| stream::iter([Ok(response)]).boxed())
-                }
-            };
-            responses.map(Response::new).map_err(|failure| to_status(failure, false))
-        })
-    }
-}
-
-/// Executes a request and returns the encoded response.
-async fn call(caller: &HttpCaller, request: Payload) -> Result<Bytes, Failure> {
-    let response = long_poll::call_any(caller, request).await?;
-    Ok(methods::encode(&response))
+    reader: MessageReader,
+    method: Method,
+) -> Result<Responses, Status> {
+    let message = reader.unary(caller.memory()).await?;
+    let responses = match decode(method.decode, message)? {
+        Payload::ListEventsRequest(query) if method.streams_responses => {
+            Box::pin(watch_events(caller, query)).await
+        }
+        Payload::ReadJobLogRequest(query) if method.streams_responses => {
+            Box::pin(follow_log(caller, query)).await
+        }
+        request => {
+            let response = Box::pin(long_poll::call_any(&caller, request)).await;
+            response.map(|response| stream::iter([Ok(encode(&response))]).boxed())
+        }
+    };
+    responses.map_err(|failure| to_status(failure, false))
 }
 
 async fn watch_events(caller: HttpCaller, query: ListEventsRequest) -> Result<Responses, Failure> {
@@ -145,10 +125,9 @@ async fn watch_events(caller: HttpCaller, query: ListEventsRequest) -> Result<Re
         }
     });
     let pages = stream::iter([Ok(first)]).chain(pages.take_until(closed));
-    let events = pages.chain(stream::iter([Err(closing_status())])).flat_map(|page| {
-        stream::iter(match page {
-            Ok(events) => events.iter().map(|event| Ok(event.encode_to_vec().into())).collect(),
-            Err(status) => vec![Err(status)],
+    let events = pages.chain(stream::iter([Err(closing_status())])).map(|page| {
+        page.map(|events| {
+            events.iter().flat_map(|event| prefixed(&event.encode_to_vec())).collect()
         })
     });
     Ok(events.boxed())
@@ -158,7 +137,7 @@ async fn follow_log(caller: HttpCaller, query: ReadJobLogRequest) -> Result<Resp
     let parts = logs::follow(caller, query).await?;
     let parts = parts.filter(|part| ready(!part.as_ref().is_ok_and(logs::is_keepalive)));
     let parts = parts.map(|part| match part {
-        Ok(part) => Ok(methods::encode(&part.into())),
+        Ok(part) => Ok(encode(&part.into())),
         Err(failure) => Err(to_status(failure, false)),
     });
     Ok(parts.boxed())
@@ -166,41 +145,38 @@ async fn follow_log(caller: HttpCaller, query: ReadJobLogRequest) -> Result<Resp
 
 /// `PollQueuesStream` or `CreateTaskStream`. A rejected request produces a normal response with an
 /// error status, and the stream continues.
-struct RequestStream {
-    caller: HttpCaller,
-    respond: RespondToEach,
-}
-
-impl StreamingService<Payload> for RequestStream {
-    type Response = Bytes;
-    type ResponseStream = Responses;
-    type Future = ResponseFuture;
-
-    fn call(&mut self, request: Request<Streaming<Payload>>) -> ResponseFuture {
-        let responses = (self.respond)(self.caller.clone(), request.into_inner());
-        Box::pin(ready(responses.map(Response::new)))
-    }
-}
-
+///
 /// If the caller lacks the permission for `O`, rejects the stream before any message is read.
-fn respond_to_each<O: Operation, const IN_FLIGHT_MAX: usize>(
+fn respond_to_each<O: Operation>(
     caller: HttpCaller,
-    requests: Streaming<Payload>,
+    reader: MessageReader,
+    method: Method,
+    in_flight_max: usize,
 ) -> Result<Responses, Status> {
     let permitted = caller.session().caller.check(O::PERMISSION);
     permitted.map_err(|error| to_status(Problem::from(error).into(), false))?;
     let end = end_if_closing(&caller);
+    let requests = reader.streaming(caller.memory().clone());
     let responses = requests.take_until(caller.closing()).map(move |request| {
         let caller = caller.clone();
         async move {
-            let request = request?;
+            let (message, memory) = request?;
+            let caller = caller.with_memory(memory);
             caller.check_authenticated().map_err(|failure| to_status(failure, true))?;
-            Ok(call(&caller, request).await.unwrap_or_else(|failure| {
-                methods::encode(&O::Response::rejecting(failure.into_problem()).into())
-            }))
+            let request = decode(method.decode, message)?;
+            Ok::<_, Status>(match long_poll::call_any(&caller, request).await {
+                Ok(response) => encode(&response),
+                Err(failure) => encode(&O::Response::rejecting(failure.into_problem()).into()),
+            })
         }
     });
-    Ok(responses.buffered(IN_FLIGHT_MAX).chain(end).boxed())
+    // Send the responses that are ready in one frame.
+    let batches = responses.buffered(in_flight_max).ready_chunks(in_flight_max).flat_map(|batch| {
+        let mut messages = Vec::new();
+        let ended = batch.into_iter().try_for_each(|item| item.map(|next| messages.extend(next)));
+        stream::iter([Ok(messages), ended.map(|()| Vec::new())])
+    });
+    Ok(batches.chain(end).boxed())
 }
 
 /// The tail of a response stream: an error if the request stream ended because the connection is

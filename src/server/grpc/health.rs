@@ -13,14 +13,17 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{self, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
+use super::body::MessageReader;
 use crate::http::NodeMonitor;
-use crate::rest::auth::caller::ConnectionInfo;
+use crate::rest::auth::caller::{ConnectionInfo, request_memory};
 
 pub(crate) const PATH_PREFIX: &str = "/grpc.health.v1.Health/";
 /// Service names that can be checked. The empty name means the whole node.
 const SERVICE_NAMES: [&str; 4] =
     ["", "boomerang.v1.Boomerang", "boomerang.v1.Workers", "boomerang.v1.Workflows"];
 const NAME_BYTES_MAX: usize = 1024;
+/// The buffer that tonic allocates for each response.
+const CODEC_BYTES: usize = 8 * 1024;
 /// How often a `Watch` stream checks readiness.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -88,9 +91,14 @@ impl health_server::Health for Health {
 /// Health checks need no credentials, so limit the request's size and the time to receive it.
 async fn read_request(request: extract::Request, next: middleware::Next) -> HttpResponse {
     let (parts, body) = request.into_parts();
-    let body = super::body::unary(body, parts.uri.path(), NAME_BYTES_MAX).await;
-    match body {
-        Ok(body) => next.run(extract::Request::from_parts(parts, body)).await,
+    let memory = request_memory(&parts.extensions);
+    match MessageReader::new(body, parts.uri.path(), NAME_BYTES_MAX).unary(&memory).await {
+        Ok(message) => {
+            let response = next.run(extract::Request::from_parts(parts, message.into())).await;
+            // A `Watch` stream keeps tonic's buffers.
+            memory.set_decoded(0, CODEC_BYTES);
+            response
+        }
         Err(status) => status.into_http(),
     }
 }

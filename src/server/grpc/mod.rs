@@ -5,6 +5,7 @@ mod calls;
 pub(crate) mod health;
 
 use axum::Router;
+use axum::body::Body;
 use axum::extract::{self, FromRequestParts, State};
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
@@ -14,12 +15,14 @@ use axum::routing::any;
 use boomerang_service::problem::Problem;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
+use futures::TryStreamExt;
 use prost::Message;
 use tonic::Status;
 use tonic::metadata::{BinaryMetadataValue, MetadataMap, MetadataValue};
 
+use self::body::MessageReader;
 use crate::rest::Rest;
-use crate::rest::auth::caller::HttpCaller;
+use crate::rest::auth::caller::{HttpCaller, request_memory};
 use crate::rest::error::Failure;
 
 /// Error messages are truncated to this length because they are sent in size-limited HTTP headers.
@@ -29,33 +32,27 @@ const REFLECTION_BYTES_MAX: usize = 8 * 1024;
 const CODE_METADATA_KEY: &str = "boomerang-code";
 const DETAIL_METADATA_KEY: &str = "boomerang-detail-bin";
 
-/// Middleware that authenticates the caller before reading any of the body, then applies the checks
-/// in [`body`].
+/// Middleware that authenticates the caller before any of the body is read.
 async fn authenticate(
     State(rest): State<Rest>,
     request: extract::Request,
     next: Next,
 ) -> HttpResponse {
-    let authenticated = async {
-        let (mut parts, body) = request.into_parts();
-        let caller = HttpCaller::from_request_parts(&mut parts, &rest)
-            .await
-            .map_err(|failure| to_status(failure, true))?;
-        parts.extensions.insert(caller);
-        let path = parts.uri.path();
-        let bytes_max = rest.service.frame_bytes_max();
-        let streams_requests = path.ends_with("/ServerReflectionInfo")
-            || boomerang_wire::methods::find(path).is_some_and(|method| method.streams_requests);
-        let body = match streams_requests {
-            true => body::streaming(body, path, bytes_max),
-            false => body::unary(body, path, bytes_max).await?,
-        };
-        Ok::<_, Status>(extract::Request::from_parts(parts, body))
+    let (mut parts, body) = request.into_parts();
+    match HttpCaller::from_request_parts(&mut parts, &rest).await {
+        Ok(caller) => parts.extensions.insert(caller),
+        Err(failure) => return to_status(failure, true).into_http(),
     };
-    match authenticated.await {
-        Ok(request) => next.run(request).await,
-        Err(status) => status.into_http(),
-    }
+    next.run(extract::Request::from_parts(parts, body)).await
+}
+
+/// Applies the checks in [`body`] before tonic reads a reflection request.
+async fn check_reflection_body(request: extract::Request) -> extract::Request {
+    let memory = request_memory(request.extensions());
+    request.map(|body| {
+        let messages = MessageReader::new(body, "", REFLECTION_BYTES_MAX).streaming(memory);
+        Body::from_stream(messages.map_ok(|(message, _)| message))
+    })
 }
 
 /// Rejects non-gRPC content types, which a cross-site page could send without a CORS preflight.
@@ -105,15 +102,12 @@ fn to_status(failure: Failure, unauthenticated: bool) -> Status {
 /// them.
 pub(crate) fn routes(rest: Rest) -> Router {
     let bytes_max = rest.service.frame_bytes_max();
-    let serve = any(move |request| calls::serve(request, bytes_max));
+    let serve = any(move |caller, request| calls::serve(caller, request, bytes_max));
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(proto::FILE_DESCRIPTOR_SET)
     };
     Router::new()
-        .route("/boomerang.v1.Boomerang/{method}", serve.clone())
-        .route("/boomerang.v1.Workers/{method}", serve.clone())
-        .route("/boomerang.v1.Workflows/{method}", serve)
         .route_service(
             "/grpc.reflection.v1.ServerReflection/{method}",
             reflection()
@@ -128,6 +122,10 @@ pub(crate) fn routes(rest: Rest) -> Router {
                 .expect("the descriptor set is valid")
                 .max_decoding_message_size(REFLECTION_BYTES_MAX),
         )
+        .layer(middleware::map_request(check_reflection_body))
+        .route("/boomerang.v1.Boomerang/{method}", serve.clone())
+        .route("/boomerang.v1.Workers/{method}", serve.clone())
+        .route("/boomerang.v1.Workflows/{method}", serve)
         .layer(middleware::from_fn_with_state(rest, authenticate))
         .layer(middleware::from_fn(require_grpc_content_type))
 }

@@ -1,9 +1,11 @@
 //! Serves the API reference at `/docs`. The page renders `/v1/openapi.json` in the browser, and
 //! loads no external resource. `web/e2e/reference.mjs` tests it.
 
-use axum::Router;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::routing::get;
+use axum::{Extension, Router};
+
+use crate::http::StaticBody;
 
 /// The path, media type and content of each file.
 const FILES: [(&str, &str, &str); 3] = [
@@ -17,7 +19,8 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
     FILES.into_iter().fold(Router::new(), |router, (path, media_type, content)| {
         let serve = move || async move {
-            ([(CONTENT_TYPE, media_type), (CONTENT_SECURITY_POLICY, POLICY)], content)
+            let headers = [(CONTENT_TYPE, media_type), (CONTENT_SECURITY_POLICY, POLICY)];
+            (Extension(StaticBody), headers, content)
         };
         router.route(path, get(serve))
     })

@@ -3,7 +3,8 @@
 use axum::http::header::{CONTENT_TYPE, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use boomerang_core::{Invalid, QuotaResource};
+use boomerang_base::budget::Exhausted;
+use boomerang_core::{Invalid, QuotaResource, truncate_utf8};
 use boomerang_model::error::{ProblemDetails, field_path};
 use boomerang_service::problem::Problem;
 use boomerang_wire::problems::Code;
@@ -12,6 +13,9 @@ use boomerang_wire::proto::detail::UsedUp;
 
 pub(super) const RATE_LIMIT: HeaderName = HeaderName::from_static("ratelimit");
 pub(super) const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
+
+/// An error's text is truncated to this size, because it may quote the request.
+const TEXT_BYTES_MAX: usize = 8 * 1024;
 
 /// A [`Problem`] with its HTTP status.
 #[derive(Debug)]
@@ -122,6 +126,12 @@ impl From<Invalid> for Failure {
     }
 }
 
+impl From<Exhausted> for Failure {
+    fn from(error: Exhausted) -> Self {
+        Problem::from(error).into()
+    }
+}
+
 impl Failure {
     /// Converts an authentication error. Its status is 401 instead of 403.
     pub fn unauthenticated(problem: Problem) -> Self {
@@ -167,6 +177,10 @@ impl Failure {
         self.problem.code
     }
 
+    pub fn status(&self) -> StatusCode {
+        self.status
+    }
+
     pub fn text(&self) -> &str {
         &self.problem.text
     }
@@ -197,6 +211,7 @@ impl Failure {
 
 impl From<Failure> for ProblemDetails {
     fn from(Failure { problem: Problem { code, text, detail }, status }: Failure) -> Self {
+        let text = truncate_utf8(text, TEXT_BYTES_MAX);
         let text = if code == Code::InvalidRequest { rest_message(text) } else { text };
         let detail_if = |applies| detail.as_ref().filter(|_| applies);
         let is_retryable = matches!(code, Code::Overloaded | Code::NotLeader | Code::LimitReached);

@@ -8,6 +8,7 @@ use axum::body::{Body, Bytes};
 use axum::http::HeaderMap;
 use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
+use boomerang_base::budget::Permit;
 use boomerang_model::error::ProblemDetails;
 use boomerang_model::{Event, EventFilter, Events};
 use boomerang_openapi::endpoint;
@@ -22,7 +23,6 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use super::auth::caller::HttpCaller;
 use super::error::Failure;
 use super::json::{Query, ok};
-use super::stream_limiter::StreamPermit;
 use super::tasks::header;
 use super::{Endpoint, endpoints};
 
@@ -90,7 +90,7 @@ pub(crate) struct EventWatcher {
     request: ListEventsRequest,
     updates: watch::Receiver<u64>,
     last_poll: Moment,
-    _permit: StreamPermit,
+    _permit: Permit,
 }
 
 impl EventWatcher {
@@ -100,7 +100,7 @@ impl EventWatcher {
         caller: HttpCaller,
         request: ListEventsRequest,
     ) -> Result<(Vec<proto::Event>, Self), Failure> {
-        let _permit = StreamPermit::acquire(caller.stream_limiter(), caller.client())?;
+        let _permit = caller.stream_permit()?;
         let updates = caller.event_updates();
         let last_poll = Moment::now();
         let first = caller.call(request.clone()).await?;

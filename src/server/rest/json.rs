@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use axum::body::{Body, to_bytes};
+use axum::body::{Body, HttpBody};
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::header::{CONTENT_TYPE, LOCATION};
 use axum::http::request::Parts;
@@ -14,14 +14,17 @@ use boomerang_model::QueryParams;
 use boomerang_model::json::{Object, explain_error};
 use boomerang_wire::decoded_size;
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use url::form_urlencoded;
 
 use super::Rest;
+use super::auth::caller::request_memory;
 use super::error::Failure;
 use super::metered::Metered;
+use crate::memory::{BUDGET_WAIT, RequestMemory, SMALL_BYTES};
 
 /// Time limit for receiving an entire request body.
 pub(crate) const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -34,8 +37,9 @@ impl<T: DeserializeOwned> FromRequest<Rest> for Json<T> {
 
     async fn from_request(request: Request<Body>, rest: &Rest) -> Result<Self, Failure> {
         check_content_type(request.headers())?;
+        let memory = request_memory(request.extensions());
         let RawBody(body) = RawBody::from_request(request, rest).await?;
-        parse_json(&body).map(Self)
+        parse_json(&body, &memory).map(Self)
     }
 }
 
@@ -47,12 +51,13 @@ impl<T: DeserializeOwned + Default> FromRequest<Rest> for OptionalJson<T> {
 
     async fn from_request(request: Request<Body>, rest: &Rest) -> Result<Self, Failure> {
         let content_type = check_content_type(request.headers());
+        let memory = request_memory(request.extensions());
         let RawBody(body) = RawBody::from_request(request, rest).await?;
         if body.is_empty() {
             return Ok(Self(T::default()));
         }
         content_type?;
-        parse_json(&body).map(Self)
+        parse_json(&body, &memory).map(Self)
     }
 }
 
@@ -70,14 +75,16 @@ fn check_content_type(headers: &HeaderMap) -> Result<(), Failure> {
     Ok(())
 }
 
-fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
-    let budget = Cell::new(decoded_size::budget(body.len()));
+fn parse_json<T: DeserializeOwned>(body: &[u8], memory: &RequestMemory) -> Result<T, Failure> {
+    let length = body.len();
+    let budget = Cell::new(decoded_size::budget(length));
     let mut body = serde_json::Deserializer::from_slice(body);
     let parsed = serde_path_to_error::deserialize(Metered::new(&mut body, &budget));
     let Object(value) = parsed.map_err(|error| {
         Failure::invalid_body(error_with_path(&error.path().to_string(), error.inner()))
     })?;
     body.end().map_err(|error| Failure::invalid(format!("invalid request body: {error}")))?;
+    memory.set_decoded(length, decoded_size::budget(length) - budget.get());
     Ok(value)
 }
 
@@ -88,24 +95,54 @@ impl FromRequest<Rest> for RawBody {
     type Rejection = Failure;
 
     async fn from_request(request: Request<Body>, rest: &Rest) -> Result<Self, Failure> {
-        read_body(request.into_body(), rest.service.frame_bytes_max()).await.map(Self)
+        let memory = request_memory(request.extensions());
+        read_body(request.into_body(), rest.service.frame_bytes_max(), &memory).await.map(Self)
     }
 }
 
 pub(crate) fn read_body(
     body: Body,
     bytes_max: usize,
-) -> BoxFuture<'static, Result<Bytes, Failure>> {
+    memory: &RequestMemory,
+) -> BoxFuture<'_, Result<Bytes, Failure>> {
     Box::pin(async move {
-        let body = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, bytes_max)).await;
-        let body = body.map_err(|_| {
+        let read = read_untimed(body, bytes_max, memory, BUDGET_WAIT);
+        tokio::time::timeout(BODY_TIMEOUT, read).await.map_err(|_| {
             Failure::invalid(format!("request body not received within {BODY_TIMEOUT:?}"))
-        })?;
-        body.map_err(|_| {
-            let text = format!("request body exceeds {bytes_max} bytes or was interrupted");
-            Failure::invalid(text).with_status(StatusCode::PAYLOAD_TOO_LARGE)
-        })
+        })?
     })
+}
+
+/// Waits up to `wait` for the body's memory. Copies the chunks, because even a chunk of one byte
+/// keeps one of hyper's buffers allocated.
+pub(crate) async fn read_untimed(
+    body: Body,
+    bytes_max: usize,
+    memory: &RequestMemory,
+    wait: Duration,
+) -> Result<Bytes, Failure> {
+    let declared = HttpBody::size_hint(&body).exact().map(|length| length as usize);
+    let mut chunks = body.into_data_stream();
+    let mut bytes = Vec::new();
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|_| Failure::invalid("the request body is incomplete"))?;
+        let length = bytes.len() + chunk.len();
+        if length > bytes_max {
+            let text = format!("request body exceeds {bytes_max} bytes");
+            return Err(Failure::invalid(text).with_status(StatusCode::PAYLOAD_TOO_LARGE));
+        }
+        if length > bytes.capacity() {
+            let assumed =
+                if length <= SMALL_BYTES { length.next_power_of_two() } else { bytes_max };
+            let capacity = declared.unwrap_or(assumed).clamp(length, bytes_max);
+            memory.reserve_body(capacity, wait).await?;
+            bytes.reserve_exact(capacity - bytes.len());
+        }
+        bytes.extend_from_slice(&chunk);
+    }
+    memory.set_decoded(bytes.len(), 0);
+    // Free the unused capacity, which is no longer charged.
+    Ok(bytes.into_boxed_slice().into())
 }
 
 /// Extracts path parameters.

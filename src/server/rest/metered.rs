@@ -16,7 +16,7 @@ const CONTAINER_BYTES: usize = 128;
 
 /// Wraps a deserializer, and each visitor, accessor and seed derived from it, to subtract the size
 /// of every array element and object member from a memory budget.
-pub(super) struct Metered<'a, T> {
+pub(crate) struct Metered<'a, T> {
     inner: T,
     remaining: &'a Cell<usize>,
 }

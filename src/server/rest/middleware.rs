@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use axum::Router;
+use axum::body::to_bytes;
 use axum::extract::Request;
 use axum::http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, COOKIE, ETAG, LOCATION, REFERER, RETRY_AFTER,
-    WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
+    CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLICY, COOKIE, ETAG, LOCATION, REFERER,
+    RETRY_AFTER, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
 };
-use axum::http::{HeaderName, HeaderValue, Method};
+use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version};
 use axum::middleware::{self, Next};
 use axum::response::Response;
 use boomerang_service::auth::authenticator::random_hex;
@@ -71,9 +72,27 @@ pub(super) fn with_security_headers<S: Clone + Send + Sync + 'static>(
     routes.layer(middleware::from_fn(add_security_headers))
 }
 
+/// Compresses the whole body at once. An encoder takes about 300 KiB, and would otherwise stay in
+/// memory until the client has read the response.
+async fn finish_compression(response: Response) -> Result<Response, StatusCode> {
+    if !response.headers().contains_key(CONTENT_ENCODING) {
+        return Ok(response);
+    }
+    let (parts, body) = response.into_parts();
+    let body = to_bytes(body, usize::MAX).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
+    Ok(Response::from_parts(parts, body.into()))
+}
+
+/// Errors are not compressed, because callers without credentials can cause them. Neither are event
+/// streams.
 pub(super) fn with_compression<S: Clone + Send + Sync + 'static>(routes: Router<S>) -> Router<S> {
-    let predicate = DefaultPredicate::new().and(SizeAbove::new(COMPRESSION_MIN_BYTES));
-    routes.layer(CompressionLayer::new().compress_when(predicate))
+    let is_success =
+        |status: StatusCode, _: Version, _: &HeaderMap, _: &Extensions| status.is_success();
+    let predicate =
+        DefaultPredicate::new().and(SizeAbove::new(COMPRESSION_MIN_BYTES)).and(is_success);
+    routes
+        .layer(CompressionLayer::new().compress_when(predicate))
+        .layer(middleware::map_response(finish_compression))
 }
 
 pub(crate) fn with_request_ids(routes: Router) -> Router {

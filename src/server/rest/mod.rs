@@ -20,13 +20,12 @@ mod generated;
 pub(crate) mod jobs;
 pub(crate) mod json;
 pub(crate) mod long_poll;
-mod metered;
+pub(crate) mod metered;
 pub(crate) mod middleware;
 #[cfg(test)]
 mod openapi;
 pub mod panel;
 mod schedules;
-mod stream_limiter;
 pub(crate) mod tasks;
 #[cfg(test)]
 mod tests;
@@ -37,11 +36,12 @@ use std::sync::Arc;
 
 use auth::caller::HttpAuthenticator;
 use axum::Router;
-use axum::extract::{Path, Request, State};
+use axum::extract::{Extension, Path, Request, State};
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, get, on};
 use boomerang_base::opaque::Opaque;
+use boomerang_core::truncated;
 use boomerang_service::Service;
 use boomerang_service::login::oidc::Provider;
 use boomerang_service::problem::Problem;
@@ -49,7 +49,11 @@ use boomerang_wire::problems::Code;
 use error::Failure;
 use futures::future::BoxFuture;
 use panel::flags::PanelSettings;
-use stream_limiter::StreamLimiter;
+
+use crate::http::StaticBody;
+
+/// An error quotes at most this much of a request's path.
+const QUOTED_PATH_BYTES_MAX: usize = 256;
 
 /// Access control and optional features of the HTTP API.
 #[derive(Debug, Clone, Default)]
@@ -82,7 +86,6 @@ pub(crate) struct RestState {
     pub(crate) service: Arc<Service>,
     authenticator: Arc<HttpAuthenticator>,
     origins: Arc<[HeaderValue]>,
-    stream_limiter: Arc<StreamLimiter>,
     panel: Arc<PanelSettings>,
     oidc_provider: Option<Arc<Provider>>,
 }
@@ -137,14 +140,14 @@ async fn error_page(Path(name): Path<String>) -> Response {
 
 /// Fallback handler for unknown paths.
 pub(crate) async fn not_found(uri: Uri) -> Response {
-    let text =
-        format!("no endpoint at {}; see /v1/openapi.json for the available endpoints", uri.path());
+    let path = truncated(uri.path(), QUOTED_PATH_BYTES_MAX);
+    let text = format!("no endpoint at {path}; see /v1/openapi.json for the available endpoints");
     Failure::from(Problem::new(Code::NotFound, text)).into_response()
 }
 
 /// Fallback handler for a known path with an unsupported method. axum adds the `Allow` header.
 async fn method_not_allowed(method: Method, uri: Uri) -> Failure {
-    let path = uri.path();
+    let path = truncated(uri.path(), QUOTED_PATH_BYTES_MAX);
     let is_item = ["/v1/tasks/", "/v1/jobs/", "/v1/runs/"]
         .iter()
         .any(|prefix| path.strip_prefix(prefix).is_some_and(|id| !id.contains('/')));
@@ -165,7 +168,9 @@ pub(crate) fn routes(service: Arc<Service>, settings: RestSettings) -> Router {
         routes.route(endpoint.path, on(endpoint.method, handler))
     });
     let routes = routes.method_not_allowed_fallback(method_not_allowed);
-    let serve_openapi = || async { ([(header::CONTENT_TYPE, "application/json")], OPENAPI_JSON) };
+    let serve_openapi = || async {
+        (Extension(StaticBody), [(header::CONTENT_TYPE, "application/json")], OPENAPI_JSON)
+    };
     let routes = middleware::with_compression(middleware::with_security_headers(routes));
     // Added after the compression layer, so that these pages are not compressed: they need no
     // credentials, so anyone could use them to waste CPU time.
@@ -187,7 +192,6 @@ pub(crate) fn routes(service: Arc<Service>, settings: RestSettings) -> Router {
         service,
         authenticator: Arc::new(HttpAuthenticator::new(open)),
         origins,
-        stream_limiter: Arc::default(),
         panel: Arc::new(panel),
         oidc_provider,
     })));

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use boomerang_base::budget::Exhausted;
 use boomerang_service::auth::Origin;
 use boomerang_service::login::handshake::{SessionOptions, authenticate};
 use boomerang_service::problem::Problem;
@@ -16,16 +17,23 @@ use tokio_util::sync::CancellationToken;
 
 use super::malformed_request;
 use crate::compat::original::{session_options, tcp};
+use crate::memory::RequestMemory;
 use crate::page_tokens::FilterHash;
 
 /// Decodes a client's frame. On failure, returns the request ID (0 if unknown) and the response
 /// that rejects the frame.
-pub(super) fn decode(frame: Bytes) -> Result<proto::BoomerangEnvelope, (u64, Box<Payload>)> {
+pub(super) fn decode(
+    frame: Bytes,
+    memory: &RequestMemory,
+) -> Result<proto::BoomerangEnvelope, (u64, Box<Payload>)> {
     let malformed = |error: prost::DecodeError| {
         (0_u64, malformed_request(format!("the frame does not hold a BoomerangEnvelope: {error}")))
     };
     match decoded_size::check_envelope(&frame) {
-        Ok(()) => decode_envelope(frame).map_err(malformed),
+        Ok(elements) => {
+            memory.set_decoded(frame.len(), elements);
+            decode_envelope(frame).map_err(malformed)
+        }
         Err(decoded_size::Error::Malformed(error)) => Err(malformed(error)),
         Err(error @ decoded_size::Error::TooManyElements) => {
             let outline = decoded_size::envelope_outline(frame).map_err(malformed)?;
@@ -42,11 +50,12 @@ pub(super) fn decode(frame: Bytes) -> Result<proto::BoomerangEnvelope, (u64, Box
 
 /// Handles one envelope and passes its response to `respond`. If this returns a future, the caller
 /// must await it before reading the next envelope. For requests that change state, the future may
-/// complete before the response is sent.
+/// complete before the response is sent. If `admitted` is an error, the request is rejected.
 #[must_use]
 pub(super) fn handle<'a>(
     service: &'a Arc<Service>,
     envelope: &mut proto::BoomerangEnvelope,
+    admitted: Result<(), Exhausted>,
     origin: &'a Origin,
     closed: &'a CancellationToken,
     respond: impl FnOnce(Box<Payload>) + Send + 'static,
@@ -87,7 +96,7 @@ pub(super) fn handle<'a>(
                 response.unwrap_or_else(proto::SessionRefreshResponse::rejecting),
             )
         }
-        Some(mut payload) => match session {
+        Some(mut payload) => match admitted.map_err(Problem::from).and_then(|()| Ok(session?)) {
             Ok(session) if is_original => {
                 tcp::adapt_request(&mut payload, service.now_ms());
                 let respond = tcp::with_timeout(&payload, respond);
@@ -102,7 +111,7 @@ pub(super) fn handle<'a>(
                 }
                 Err(problem) => api::rejection(&payload, problem),
             },
-            Err(error) => api::rejection(&payload, error.into()),
+            Err(problem) => api::rejection(&payload, problem),
         },
     };
     respond(Box::new(response));

@@ -11,7 +11,8 @@
 //!
 //! Each connection has limits on in-flight requests and on unwritten response bytes, enforced by
 //! semaphore permits. If a client stops reading responses, the server stops reading its requests,
-//! and disconnects it after [`TcpSettings::write_timeout`].
+//! and disconnects it after [`TcpSettings::write_timeout`]. [`crate::memory`] bounds the total of
+//! all connections.
 //!
 //! An unauthenticated connection may send only one small frame at a time, must authenticate within
 //! [`HANDSHAKE_TIMEOUT`], and is the first to be evicted when the node reaches its
@@ -21,6 +22,7 @@
 //! original protocol.
 
 mod envelopes;
+mod frame_reader;
 mod quick_ack;
 
 use std::collections::BTreeMap;
@@ -33,12 +35,13 @@ use boomerang_service::problem::Problem;
 use boomerang_service::{Service, api};
 use boomerang_wire::encode_parts;
 use boomerang_wire::frames::{FrameDecoder, TooLarge};
-use boomerang_wire::operations::wait_ms;
+use boomerang_wire::operations::{operation, wait_ms};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::Status;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use bytes::BytesMut;
 use envelopes::{decode, handle};
+use frame_reader::FrameReader;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use quick_ack::QuickAckReader;
@@ -47,16 +50,19 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
-use tokio_util::codec::FramedRead;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::connection_limiter::{ConnectionLimiter, ConnectionPermit};
+use crate::memory::{BUDGET_WAIT, Charge, RequestMemory, is_poll};
 use crate::proxy;
 use crate::tls::{AlpnProtocol, Stream, Tls};
 
 /// Initial size of the write buffer. Fits a typical response, except to a list or get request.
 const SMALL_RESPONSE_BYTES: usize = 1024;
+/// The most that an idle connection keeps of its write buffer, and of its list of permits.
+const IDLE_BUFFER_BYTES: usize = 4 * 1024;
+const IDLE_PERMITS: usize = 16;
 /// Responses are batched into one write until the buffer reaches this size.
 const WRITE_BYTES: usize = 64 * 1024;
 
@@ -120,9 +126,28 @@ enum ResponseOrder {
 struct PendingResponse {
     order: ResponseOrder,
     payload: Box<Payload>,
-    /// The request's in-flight permit, and an optional second permit for either its response bytes
-    /// or its long poll. Both are released once the response is written.
-    permits: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
+    permits: Permits,
+}
+
+/// Released once the response is written.
+struct Permits {
+    _in_flight: OwnedSemaphorePermit,
+    /// For either the response's bytes or the long poll.
+    _extra: Option<OwnedSemaphorePermit>,
+    _memory: [Charge; 2],
+}
+
+impl PendingResponse {
+    fn new(
+        order: ResponseOrder,
+        payload: Box<Payload>,
+        memory: RequestMemory,
+        _in_flight: OwnedSemaphorePermit,
+        _extra: Option<OwnedSemaphorePermit>,
+    ) -> Self {
+        let _memory = memory.finish(payload.encoded_len());
+        Self { order, payload, permits: Permits { _in_flight, _extra, _memory } }
+    }
 }
 
 /// Sets the socket options for a client connection.
@@ -137,7 +162,7 @@ pub(crate) fn configure_socket(stream: &TcpStream) {
 async fn serve_connection(
     stream: TcpStream,
     peer: SocketAddr,
-    mut permit: ConnectionPermit,
+    permit: ConnectionPermit,
     service: &Arc<Service>,
     settings: TcpSettings,
     tls: Tls,
@@ -145,11 +170,10 @@ async fn serve_connection(
 ) {
     configure_socket(&stream);
     let handshake_deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-    let evicted = permit.evicted();
     let accepted = tokio::select! {
-        accepted = tokio::time::timeout_at(handshake_deadline, proxy::accept(stream, peer, &mut permit, &tls, AlpnProtocol::Frames)) => accepted,
+        accepted = tokio::time::timeout_at(handshake_deadline, proxy::accept(stream, peer, &permit, &tls, AlpnProtocol::Frames)) => accepted,
         () = stop.cancelled() => return,
-        () = evicted => return,
+        () = permit.evicted() => return,
     };
     let (stream, peer) = match accepted {
         Ok(Ok(accepted)) => accepted,
@@ -186,7 +210,7 @@ struct Connection<'a> {
 async fn serve_frames(
     reader: impl AsyncRead + Send + Unpin + 'static,
     writer: impl AsyncWrite + Send + Unpin + 'static,
-    mut connection: Connection<'_>,
+    connection: Connection<'_>,
     stop: CancellationToken,
 ) {
     let peer = connection.origin.address;
@@ -208,7 +232,7 @@ async fn serve_frames(
         writer_stopped.cancelled().boxed(),
     ]);
     tokio::select! {
-        () = read_loop(reader, &mut connection, responses) => {}
+        () = read_loop(reader, &connection, responses) => {}
         // Stop reading. Requests that were already read still get their responses.
         _ = stop_signals.next() => {}
     }
@@ -227,19 +251,23 @@ async fn serve_frames(
 
 async fn read_loop(
     reader: impl AsyncRead + Unpin,
-    connection: &mut Connection<'_>,
+    connection: &Connection<'_>,
     responses: mpsc::UnboundedSender<PendingResponse>,
 ) {
-    let Connection { service, settings, ref origin, ref mut permit, handshake_deadline } =
-        *connection;
+    let Connection { service, settings, ref origin, ref permit, handshake_deadline } = *connection;
     let peer = origin.address;
-    let reject = |order, payload, request_permit| {
-        let _ = responses.send(PendingResponse { order, payload, permits: (request_permit, None) });
+    let account = permit.account();
+    let reject = |order, payload, memory, request_permit| {
+        let _ = responses.send(PendingResponse::new(order, payload, memory, request_permit, None));
     };
     let session = |id: &str| service.sessions().get(id, service.real_ms()).ok();
     let is_session = |id: &str| session(id).is_some();
-    let mut frames =
-        FramedRead::new(reader, FrameDecoder::new(settings.frame_bytes_max, is_session));
+    // A large first frame is charged to the session that it starts with.
+    let authenticate = |id: &str| {
+        session(id).map(|session| account.mark_authenticated(session.caller.holder())).is_some()
+    };
+    let decoder = FrameDecoder::new(settings.frame_bytes_max, authenticate);
+    let mut frames = FrameReader::new(reader, decoder, account.clone(), peer.ip());
     let in_flight = Arc::new(Semaphore::new(REQUESTS_MAX));
     let response_bytes = Arc::new(Semaphore::new(RESPONSE_BYTES_MAX));
     let long_polls = Arc::new(Semaphore::new(LONG_POLLS_MAX));
@@ -250,6 +278,7 @@ async fn read_loop(
     // ID of the session that currently authenticates this connection.
     let mut auth_session: Option<String> = None;
     let mut ever_authenticated = false;
+    let mut budget_wait = BUDGET_WAIT;
     let mut session_checks = tokio::time::interval(SESSION_CHECK_INTERVAL);
     loop {
         let request_permit =
@@ -269,8 +298,8 @@ async fn read_loop(
                 // for longer than their session lasts and never reconnect. The connection is
                 // evictable until the client authenticates again.
                 auth_session = None;
-                permit.mark_unauthenticated();
-                frames.decoder_mut().set_authenticated(false);
+                account.mark_unauthenticated();
+                frames.decoder.set_authenticated(false);
                 continue;
             };
             frame
@@ -292,18 +321,20 @@ async fn read_loop(
             request_id => ResponseOrder::ById(request_id),
         };
         match frame {
-            None => return,
-            Some(Err(error)) => {
+            Ok(None) => return,
+            Err(error) => {
                 // After a framing error the next frame cannot be located, so send one last response
                 // and close the connection.
                 if let Some(text) = frame_error_message(&error) {
-                    reject(order(0), malformed_request(text), request_permit);
+                    reject(order(0), malformed_request(text), frames.new_request(), request_permit);
                 }
                 tracing::debug!(%peer, %error, "connection closed");
                 return;
             }
-            Some(Ok(frame)) => match decode(frame) {
-                Err((request_id, payload)) => reject(order(request_id), payload, request_permit),
+            Ok(Some((frame, memory))) => match decode(frame, &memory) {
+                Err((request_id, payload)) => {
+                    reject(order(request_id), payload, memory, request_permit)
+                }
                 Ok(mut envelope) => {
                     let was_authenticated = auth_session.is_some();
                     if !was_authenticated && is_session(&envelope.session_id) {
@@ -333,6 +364,7 @@ async fn read_loop(
                                     reject(
                                         order,
                                         Box::new(api::rejection(payload, problem)),
+                                        memory,
                                         request_permit,
                                     );
                                     continue;
@@ -345,23 +377,44 @@ async fn read_loop(
                                 Some(permit.expect("the semaphore is never closed"))
                             }
                         };
+                    let admitted = match &envelope.payload {
+                        Some(payload) => memory.admit(payload, budget_wait).await,
+                        None => Ok(()),
+                    };
+                    // Waiting for each of many pipelined requests would delay the heartbeats behind
+                    // them.
+                    budget_wait = if admitted.is_ok() { BUDGET_WAIT } else { Duration::ZERO };
+                    let poll = envelope.payload.as_ref().filter(|payload| is_poll(payload));
+                    let poll = poll.and_then(|payload| {
+                        Some((service.clone(), session(&envelope.session_id)?, operation(payload)?))
+                    });
                     let response_tx = responses.clone();
                     let (login_tx, login_rx) =
                         auth_session.is_none().then(oneshot::channel).unzip();
-                    let respond = move |payload: Box<Payload>| {
+                    let respond = move |mut payload: Box<Payload>| {
+                        if let Some((service, session, operation)) = poll
+                            && let Err(error) =
+                                memory.reserve_poll_response(&service, &session, &payload)
+                        {
+                            *payload = (operation.reject)(Problem::from(error).into());
+                        }
                         if let Some(login_tx) = login_tx
                             && let Payload::AuthResponse(response) = &*payload
                             && response.status == Status::Ok as i32
                         {
                             let _ = login_tx.send(response.session_id.clone());
                         }
-                        let _ = response_tx.send(PendingResponse {
+                        let _ = response_tx.send(PendingResponse::new(
                             order,
                             payload,
-                            permits: (request_permit, extra_permit),
-                        });
+                            memory,
+                            request_permit,
+                            extra_permit,
+                        ));
                     };
-                    if let Some(work) = handle(service, &mut envelope, origin, &closed, respond) {
+                    if let Some(work) =
+                        handle(service, &mut envelope, admitted, origin, &closed, respond)
+                    {
                         work.await;
                     }
                     // An unauthenticated connection handles one request at a time.
@@ -370,9 +423,9 @@ async fn read_loop(
                             auth_session = login_rx.await.ok();
                         }
                         if let Some(session) = auth_session.as_ref().and_then(|id| session(id)) {
-                            frames.decoder_mut().set_authenticated(true);
+                            frames.decoder.set_authenticated(true);
                             ever_authenticated = true;
-                            permit.mark_authenticated(session.caller.owner.client);
+                            account.mark_authenticated(session.caller.holder());
                         }
                     }
                 }
@@ -436,7 +489,11 @@ async fn write_loop(
         }
         held_permits.clear();
         buffer.clear();
-        if buffer.capacity() > 4 * WRITE_BYTES {
+        let is_idle = queue.is_empty();
+        if is_idle {
+            held_permits.shrink_to(IDLE_PERMITS);
+        }
+        if buffer.capacity() > if is_idle { IDLE_BUFFER_BYTES } else { 2 * WRITE_BYTES } {
             buffer = BytesMut::with_capacity(SMALL_RESPONSE_BYTES);
         }
     }
@@ -449,7 +506,7 @@ fn append_response(
     response: PendingResponse,
     request_id: u64,
     buffer: &mut BytesMut,
-    held_permits: &mut Vec<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>)>,
+    held_permits: &mut Vec<Permits>,
 ) {
     encode_parts("", request_id, Some(&response.payload), buffer);
     held_permits.push(response.permits);

@@ -1361,7 +1361,7 @@ fn connection_limit_evicts_unauthenticated_connections() {
     // The authenticated client keeps its connection, and the oldest unauthenticated one is evicted.
     open_connections[0].assert_closed();
     fixture.client.register_once(b"x", HOUR_MS);
-    fixture.node.wait_for_metric("boomerang_connections", 3.0);
+    fixture.admin_session(&mut open_connections[2]);
     drop(open_connections);
     fixture.assert_healthy();
 }

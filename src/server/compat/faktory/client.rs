@@ -11,10 +11,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use boomerang_base::budget::Holder;
 use boomerang_base::certs::contents::CertIdentity;
 use boomerang_core::time_format::format_instant;
 use boomerang_core::truncate_utf8;
-use boomerang_core::{ClientNumber, InstantMs, Permission, QueueName, WorkerId};
+use boomerang_core::{InstantMs, Permission, QueueName, WorkerId};
 use boomerang_service::api;
 use boomerang_service::auth::Origin;
 use boomerang_service::auth::sessions::Session;
@@ -87,8 +88,8 @@ impl Client {
         Ok(Self { shared, peer, session_id, session, worker_id, host })
     }
 
-    pub fn client_number(&self) -> ClientNumber {
-        self.session.caller.owner.client
+    pub fn holder(&self) -> Holder {
+        self.session.caller.holder()
     }
 
     /// Refreshes the session, or opens a new one if it has ended. Removing the registered client or

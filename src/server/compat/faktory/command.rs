@@ -1,11 +1,15 @@
 //! Parses Faktory commands. Unknown JSON fields are ignored, and `null` is treated as an absent
 //! field.
 
+use std::cell::Cell;
+
 use boomerang_service::problem::Problem;
+use boomerang_wire::decoded_size;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::job::{DEFAULT_QUEUE, PushedJob, enterprise_only};
+use crate::rest::metered::Metered;
 
 /// Maximum number of queue names per command. Equals the limit on queues per namespace.
 const QUEUES_MAX: usize = 1_000;
@@ -69,7 +73,7 @@ impl Hello {
                 "this port serves the Faktory protocol; the first command must be HELLO",
             ));
         };
-        let hello: Self = parse_json("HELLO", rest)?;
+        let hello: Self = parse_json("HELLO", rest, &Cell::new(decoded_size::budget(0)))?;
         match hello.v {
             None | Some(2) => Ok(hello),
             Some(version) => {
@@ -80,17 +84,19 @@ impl Hello {
 }
 
 impl Command {
-    pub fn parse(line: &[u8]) -> Result<Self, Problem> {
+    /// Also returns the memory of the command's list and map elements.
+    pub fn parse(line: &[u8]) -> Result<(Self, usize), Problem> {
         let (verb, rest) = first_word(decode_line(line)?);
-        Ok(match verb {
-            "PUSH" => Self::Push(parse_json(verb, rest)?),
-            "PUSHB" => Self::PushBulk(parse_json(verb, rest)?),
+        let budget = &Cell::new(decoded_size::budget(line.len()));
+        let command = match verb {
+            "PUSH" => Self::Push(parse_json(verb, rest, budget)?),
+            "PUSHB" => Self::PushBulk(parse_json(verb, rest, budget)?),
             "FETCH" => {
                 Self::Fetch(parse_queues(if rest.is_empty() { DEFAULT_QUEUE } else { rest })?)
             }
-            "ACK" => Self::Ack(parse_json(verb, rest)?),
-            "FAIL" => Self::Fail(parse_json(verb, rest)?),
-            "BEAT" => Self::Beat(parse_json(verb, rest)?),
+            "ACK" => Self::Ack(parse_json(verb, rest, budget)?),
+            "FAIL" => Self::Fail(parse_json(verb, rest, budget)?),
+            "BEAT" => Self::Beat(parse_json(verb, rest, budget)?),
             // Reject arguments, so that `FLUSH mail` does not flush all queues.
             "INFO" | "FLUSH" | "END" if !rest.is_empty() => {
                 return Err(Problem::invalid(format!("{verb} takes no arguments")));
@@ -114,7 +120,8 @@ impl Command {
             }
             "HELLO" => return Err(Problem::invalid("HELLO was already sent")),
             _ => return Err(Problem::invalid(format!("unknown command '{verb}'"))),
-        })
+        };
+        Ok((command, decoded_size::budget(line.len()) - budget.get()))
     }
 }
 
@@ -127,8 +134,15 @@ fn first_word(text: &str) -> (&str, &str) {
     text.split_once(' ').unwrap_or((text, ""))
 }
 
-fn parse_json<T: DeserializeOwned>(verb: &str, text: &str) -> Result<T, Problem> {
-    serde_json::from_str(text).map_err(|error| Problem::invalid(format!("{verb}: {error}")))
+fn parse_json<T: DeserializeOwned>(
+    verb: &str,
+    text: &str,
+    budget: &Cell<usize>,
+) -> Result<T, Problem> {
+    let mut json = serde_json::Deserializer::from_str(text);
+    let parsed = T::deserialize(Metered::new(&mut json, budget));
+    let parsed = parsed.and_then(|value| json.end().map(|()| value));
+    parsed.map_err(|error| Problem::invalid(format!("{verb}: {error}")))
 }
 
 /// Parses queue names, keeping only the first occurrence of each. Workers repeat a name to give
@@ -156,7 +170,7 @@ mod tests {
             (r#"BEAT {"wid":"w","rss_kb":12}"#, r#"Beat(Beat { wid: "w""#),
             ("PUSHB []", "PushBulk([])"),
         ] {
-            let command = format!("{:?}", Command::parse(line.as_bytes()).unwrap());
+            let command = format!("{:?}", Command::parse(line.as_bytes()).unwrap().0);
             assert!(command.starts_with(expected), "{line:?} should not parse as {command}");
         }
     }
@@ -177,6 +191,15 @@ mod tests {
             let text = Command::parse(line).unwrap_err().text;
             assert!(text.contains(expected), "{text:?} should contain {expected:?}");
         }
+    }
+
+    #[test]
+    fn floods_of_elements_are_rejected() {
+        let bulk = |job: &str, count| format!("PUSHB [{}]", vec![job; count].join(","));
+        let text = Command::parse(bulk(r#"{"jid":""}"#, 90_000).as_bytes()).unwrap_err().text;
+        assert!(text.contains("too many list or map elements"), "{text}");
+        let job = r#"{"jid":"0123456789","jobtype":"Mail","args":[1,2,3],"queue":"default"}"#;
+        assert!(Command::parse(bulk(job, 5_000).as_bytes()).is_ok());
     }
 
     #[test]

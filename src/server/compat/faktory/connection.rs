@@ -18,7 +18,9 @@ use super::command::{Command, Hello};
 use super::framing::{Lines, Reply};
 use super::{Claim, Shared};
 use crate::connection_limiter::ConnectionPermit;
+use crate::memory::{MESSAGE_BYTES, RequestMemory, SMALL_BYTES};
 use crate::proxy;
+use crate::rest::json::BODY_TIMEOUT;
 use crate::tls::{AlpnProtocol, Stream};
 
 /// Maximum line length before authentication.
@@ -27,18 +29,20 @@ const SALT_BYTES: usize = 16;
 /// Number of SHA-256 iterations in the password hash. Kept low because any unauthenticated peer can
 /// make the node compute them. The minimum secret length compensates for the weak hash.
 const HASH_ROUNDS: u32 = 256;
+/// A pushed job takes up to this multiple of its parsed size while it is translated and submitted.
+const TRANSLATION_FACTOR: usize = 4;
 
 pub(super) async fn serve(
     shared: Arc<Shared>,
     stream: TcpStream,
     peer: SocketAddr,
-    mut permit: ConnectionPermit,
+    permit: ConnectionPermit,
 ) {
     shared.service.metrics().connections.inc();
     let evicted = permit.evicted();
     tokio::select! {
         () = evicted => tracing::debug!(%peer, "connection evicted: connection limit reached"),
-        result = Box::pin(run_connection(&shared, stream, peer, &mut permit)) => if let Err(error) = result {
+        result = Box::pin(run_connection(&shared, stream, peer, &permit)) => if let Err(error) = result {
             tracing::debug!(%peer, %error, "connection closed");
         },
     }
@@ -49,7 +53,7 @@ async fn run_connection(
     shared: &Arc<Shared>,
     stream: TcpStream,
     peer: SocketAddr,
-    permit: &mut ConnectionPermit,
+    permit: &ConnectionPermit,
 ) -> io::Result<()> {
     let handshake_result = tokio::time::timeout(
         crate::tcp::HANDSHAKE_TIMEOUT,
@@ -59,12 +63,14 @@ async fn run_connection(
         return Ok(());
     };
     let (mut lines, mut client) = handshake_result??;
-    permit.mark_authenticated(client.client_number());
+    permit.account().mark_authenticated(client.holder());
     lines.write(Reply::Ok).await?;
-    while let Some(line) =
-        shared.stop.run_until_cancelled(lines.read(shared.limits.frame_bytes_max)).await
-    {
-        let command = Command::parse(&line?);
+    loop {
+        let memory = RequestMemory::new(permit.account(), client.holder(), MESSAGE_BYTES);
+        let read = read_command(&mut lines, &memory, shared.limits.frame_bytes_max);
+        let Some(command) = shared.stop.run_until_cancelled(read).await.transpose()? else {
+            return Ok(());
+        };
         shared.commands.fetch_add(1, Ordering::Relaxed);
         if let Err(problem) = client.renew().await {
             return Err(lines.reject(problem).await);
@@ -80,13 +86,30 @@ async fn run_connection(
             }
             _ => None,
         };
+        let _charges = memory.finish(reply.as_ref().map_or(0, Reply::memory_bytes));
         let write_result = lines.write(reply.unwrap_or_else(Reply::Error)).await;
         if let Some(claim) = claim.filter(|_| write_result.is_err()) {
             Box::pin(client.release(claim, None)).await;
         }
         write_result?;
     }
-    Ok(())
+}
+
+/// The outer error closes the connection, and the inner one is the reply to an invalid command.
+async fn read_command(
+    lines: &mut Lines<Stream>,
+    memory: &RequestMemory,
+    bytes_max: usize,
+) -> io::Result<Result<Command, Problem>> {
+    // A line does not announce its length, so a long one reserves the maximum.
+    if lines.buffer_line(SMALL_BYTES / 2).await?.is_none() {
+        memory.reserve_body(bytes_max, BODY_TIMEOUT).await.map_err(io::Error::other)?;
+    }
+    let line = tokio::time::timeout(BODY_TIMEOUT, lines.read(bytes_max)).await??;
+    Ok(Command::parse(&line).map(|(command, elements)| {
+        memory.set_decoded(line.len(), TRANSLATION_FACTOR * elements);
+        command
+    }))
 }
 
 /// Sends the greeting and authenticates the client. Any line other than a valid `HELLO` closes the
@@ -96,7 +119,7 @@ async fn handshake(
     shared: &Arc<Shared>,
     stream: TcpStream,
     peer: SocketAddr,
-    permit: &mut ConnectionPermit,
+    permit: &ConnectionPermit,
 ) -> io::Result<(Lines<Stream>, Client)> {
     let (stream, peer) =
         proxy::accept(stream, peer, permit, &shared.tls, AlpnProtocol::Faktory).await?;

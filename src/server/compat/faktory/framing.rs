@@ -30,6 +30,14 @@ pub(super) enum Reply {
 }
 
 impl Reply {
+    /// The memory that writing the reply takes, unless that is small.
+    pub fn memory_bytes(&self) -> usize {
+        match self {
+            Self::Json(json) | Self::Job { json, .. } => 2 * json.len(),
+            _ => 0,
+        }
+    }
+
     fn encode(&self) -> String {
         match self {
             Self::Ok => "+OK\r\n".to_owned(),
@@ -66,21 +74,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Lines<S> {
     /// Reads the next line, including its terminator. If the line exceeds `bytes_max`, sends an
     /// error reply, closes the connection and returns an error.
     pub async fn read(&mut self, bytes_max: usize) -> io::Result<Vec<u8>> {
+        let Some(length) = self.buffer_line(bytes_max).await? else {
+            let problem = Problem::invalid(format!("the line is longer than {bytes_max} bytes"));
+            return Err(self.reject(problem).await);
+        };
+        // The returned line takes over the allocation, so an idle connection does not hold a large
+        // buffer.
+        let rest = self.buffer.split_off(length);
+        Ok(std::mem::replace(&mut self.buffer, rest))
+    }
+
+    /// Buffers the next line and returns its length, or `None` if it exceeds `bytes_max`.
+    pub async fn buffer_line(&mut self, bytes_max: usize) -> io::Result<Option<usize>> {
         let mut searched = 0;
         loop {
             let allowed = self.buffer.len().min(bytes_max);
-            if let Some(offset) =
-                self.buffer[searched..allowed].iter().position(|byte| *byte == b'\n')
-            {
-                // The returned line takes over the allocation, so an idle connection does not hold
-                // a large buffer.
-                let rest = self.buffer.split_off(searched + offset + 1);
-                return Ok(std::mem::replace(&mut self.buffer, rest));
-            }
-            if allowed == bytes_max {
-                return Err(self
-                    .reject(Problem::invalid(format!("the line is longer than {bytes_max} bytes")))
-                    .await);
+            let end = self.buffer[searched..allowed].iter().position(|byte| *byte == b'\n');
+            if end.is_some() || allowed == bytes_max {
+                return Ok(end.map(|offset| searched + offset + 1));
             }
             searched = allowed;
             self.fill().await?;

@@ -58,9 +58,7 @@ struct Claim {
     token: String,
 }
 
-/// Serves connections until `stop` is cancelled, then completes the commands in progress. `limiter`
-/// is shared with the native TCP listener, so that the two listeners together stay within the file
-/// descriptor budget for clients.
+/// Serves connections until `stop` is cancelled, then completes the commands in progress.
 pub async fn serve(
     listener: TcpListener,
     limiter: ConnectionLimiter,

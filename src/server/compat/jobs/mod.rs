@@ -43,6 +43,5 @@ pub(crate) fn routes(timeout_ms: u64) -> Router<Rest> {
         // Reject HEAD: it would claim a job and then discard the response body.
         .route("/workers/{id}/next", get(workers::next).head(method_not_allowed))
         .method_not_allowed_fallback(method_not_allowed)
-        .layer(Extension(workers::LargeReports::default()))
         .layer(Extension(clients::RunTimeout(timeout_ms)))
 }

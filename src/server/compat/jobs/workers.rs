@@ -2,10 +2,8 @@
 //! other than `200` as a failure. An *open run* is a job run that has not ended. A *report* is the
 //! request with which a worker sends a run's status and logs.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Extension;
 use axum::extract::State;
 use axum::http::header::CACHE_CONTROL;
 use axum::http::{HeaderMap, StatusCode};
@@ -21,11 +19,9 @@ use boomerang_wire::proto::{
     ListJobsRequest, PollQueuesRequest, job, job_attempt,
 };
 use bytes::Bytes;
-use futures::StreamExt;
 use futures::future::join_all;
 use serde::Deserialize;
 use serde_json::json;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::model::{
@@ -35,7 +31,7 @@ use super::recurring;
 use super::requests::{Body, Caller, CompatError, Id, QUEUE, parse_body, required};
 use crate::rest::Rest;
 use crate::rest::error::Failure;
-use crate::rest::json::{Path, ok};
+use crate::rest::json::{Path, ok, read_untimed};
 
 /// Maximum number of open runs looked up per worker. Any further runs get no heartbeats, so their
 /// leases expire.
@@ -52,10 +48,10 @@ const APPEND_BYTES_MAX: usize = 256 * 1024;
 const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// A report larger than this fails its job.
 const REPORT_BYTES_MAX: usize = 32 << 20;
-/// Maximum number of large reports that a node buffers at once. Further large reports wait. A
-/// report is large if it exceeds the node's frame size limit.
-const LARGE_REPORTS_MAX: usize = 4;
-/// Timeout for reading a report's body, including the wait for a [`LargeReports`] permit.
+/// So does a report larger than the `requests` budget divided by this number, because it is copied
+/// while it is parsed.
+const REPORT_BUDGET_DIVISOR: usize = 4;
+/// Timeout for reading a report's body, including the wait for its memory.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// If a job was claimed but never delivered to its worker, the worker's first heartbeat after this
 /// delay releases it. Until then, the `/next` request that claimed the job may still be in
@@ -243,16 +239,6 @@ struct Report {
     exit_code: Option<i32>,
 }
 
-/// Enforces [`LARGE_REPORTS_MAX`].
-#[derive(Clone)]
-pub(super) struct LargeReports(Arc<Semaphore>);
-
-impl Default for LargeReports {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new(LARGE_REPORTS_MAX)))
-    }
-}
-
 /// Returns the job ID and lease token of a job's open run. Sends a heartbeat to verify that the
 /// calling client holds the lease.
 async fn verify_open_run(caller: &Caller, id: i64) -> Result<(String, String), Failure> {
@@ -277,43 +263,26 @@ async fn verify_open_run(caller: &Caller, id: i64) -> Result<(String, String), F
     Ok((job_id, token))
 }
 
-/// Reads a report for job `id`. A report larger than `small_bytes` needs a permit from
-/// `large_reports`, and the permit is returned with the report.
+/// Reads a report for job `id`.
 async fn read_report(
     caller: &Caller,
+    rest: &Rest,
     id: i64,
     body: axum::body::Body,
-    small_bytes: usize,
-    large_reports: LargeReports,
-) -> Result<(Report, Option<OwnedSemaphorePermit>), Failure> {
-    let mut chunks = body.into_data_stream();
-    let mut bytes = Vec::<u8>::new();
-    let mut permit = None;
-    let bytes_max = REPORT_BYTES_MAX.max(small_bytes);
-    while let Some(chunk) = chunks.next().await {
-        let chunk = chunk.map_err(|_| Failure::invalid("the request body is incomplete"))?;
-        let length = bytes.len() + chunk.len();
-        if length > bytes_max {
-            // Fail permanently: the command has already run, and a retry would produce the same
-            // oversized report.
-            let message =
-                format!("the report exceeds {bytes_max} bytes, so the job's outcome is unknown");
-            let (job_id, token) = verify_open_run(caller, id).await?;
-            caller
-                .retry_request(FinishJobRequest {
-                    permanent: true,
-                    ..fail_request(job_id, token, &message)
-                })
-                .await?;
-            return Err(Failure::invalid(message).with_status(StatusCode::PAYLOAD_TOO_LARGE));
-        }
-        if length > small_bytes && permit.is_none() {
-            verify_open_run(caller, id).await?;
-            permit = large_reports.0.clone().acquire_owned().await.ok();
-        }
-        bytes.extend_from_slice(&chunk);
+) -> Result<Report, Failure> {
+    let affordable = rest.service.budgets().requests.capacity() / REPORT_BUDGET_DIVISOR;
+    let bytes_max = REPORT_BYTES_MAX.min(affordable).max(rest.service.frame_bytes_max());
+    match read_untimed(body, bytes_max, caller.0.memory(), REPORT_TIMEOUT).await {
+        Err(failure) if failure.status() == StatusCode::PAYLOAD_TOO_LARGE => {}
+        result => return parse_body(&result?),
     }
-    Ok((parse_body(&bytes)?, permit))
+    // Fail permanently: the command has already run, and a retry would produce the same oversized
+    // report.
+    let message = format!("the report exceeds {bytes_max} bytes, so the job's outcome is unknown");
+    let (job_id, token) = verify_open_run(caller, id).await?;
+    let failed = FinishJobRequest { permanent: true, ..fail_request(job_id, token, &message) };
+    caller.retry_request(failed).await?;
+    Err(Failure::invalid(message).with_status(StatusCode::PAYLOAD_TOO_LARGE))
 }
 
 /// Finds the open run that a report refers to, and its job.
@@ -360,15 +329,10 @@ pub(super) async fn report(
     caller: Caller,
     State(rest): State<Rest>,
     Id(id): Id,
-    Extension(large_reports): Extension<LargeReports>,
     body: axum::body::Body,
 ) -> Result<Response, CompatError> {
-    let read = timeout(
-        REPORT_TIMEOUT,
-        Box::pin(read_report(&caller, id, body, rest.service.frame_bytes_max(), large_reports)),
-    )
-    .await;
-    let (report, _permit) = read.map_err(|_| {
+    let read = timeout(REPORT_TIMEOUT, Box::pin(read_report(&caller, &rest, id, body))).await;
+    let report = read.map_err(|_| {
         Failure::invalid(format!("the request body was not received within {REPORT_TIMEOUT:?}"))
     })??;
     let missing_message = "Worker ID and status are required";

@@ -19,10 +19,10 @@ use axum::routing::{get, post};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
+use boomerang_service::Service;
 use boomerang_service::auth::sessions::Session;
 use boomerang_service::login::handshake::authenticate;
 use boomerang_service::problem::Problem;
-use boomerang_service::{Service, api};
 use boomerang_wire::operations::Request as Operation;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
@@ -33,8 +33,9 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
 use super::{finished_task_error, session_options};
+use crate::memory::RequestMemory;
 use crate::rest::Rest;
-use crate::rest::auth::caller::ConnectionInfo;
+use crate::rest::auth::caller::{ConnectionInfo, request_memory};
 use crate::rest::error::{Failure, http_status};
 use crate::rest::json::{Json, Query, json_response, ok};
 
@@ -79,6 +80,7 @@ impl From<Failure> for CompatError {
 struct PanelCaller {
     service: Arc<Service>,
     session: Arc<Session>,
+    memory: Arc<RequestMemory>,
 }
 
 impl FromRequestParts<Rest> for PanelCaller {
@@ -93,13 +95,16 @@ impl FromRequestParts<Rest> for PanelCaller {
         let found = rest.service.sessions().get(id, rest.service.real_ms());
         let session =
             found.map_err(|error| CompatError(StatusCode::UNAUTHORIZED, error.to_string()))?;
-        Ok(Self { service: rest.service.clone(), session })
+        let memory = request_memory(&parts.extensions);
+        memory.mark_authenticated(session.caller.holder());
+        Ok(Self { service: rest.service.clone(), session, memory })
     }
 }
 
 impl PanelCaller {
     async fn call<O: Operation>(&self, request: O) -> Result<O::Response, Problem> {
-        api::call(&self.service, self.session.clone(), request).await
+        let response = self.memory.call(&self.service, &self.session, request.into(), None).await?;
+        Ok(O::response_in(*response).expect("the response type matches the request type"))
     }
 }
 

@@ -12,24 +12,26 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::{FromRequestParts, Query};
-use axum::http::HeaderValue;
 use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
 use axum::http::request::Parts;
+use axum::http::{Extensions, HeaderValue};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use boomerang_base::budget::Permit;
 use boomerang_base::trace::TraceContext;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{ClientId, ClientNumber, InstantMs, NamespaceId};
 #[cfg(not(test))]
 use boomerang_openapi::IntoParams;
+use boomerang_service::Service;
 use boomerang_service::auth::Origin;
 use boomerang_service::auth::sessions::{Counts, Session, Sessions};
 use boomerang_service::login::handshake::{SessionOptions, authenticate};
 use boomerang_service::login::logins::Login;
 use boomerang_service::problem::Problem;
-use boomerang_service::{Service, api};
 use boomerang_wire::PROTOCOL;
 use boomerang_wire::operations::Request as Operation;
+use boomerang_wire::problems::Code;
 use boomerang_wire::proto::AuthHandshake;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use futures::future::BoxFuture;
@@ -43,10 +45,10 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use utoipa::IntoParams;
 
 use super::cookies::{CookieJar, check_same_origin};
+use crate::memory::RequestMemory;
 use crate::page_tokens::FilterHash;
 use crate::rest::Rest;
 use crate::rest::error::Failure;
-use crate::rest::stream_limiter::StreamLimiter;
 
 /// Header that selects the namespace, as an alternative to the query parameter.
 pub(crate) const NAMESPACE: &str = "boomerang-namespace";
@@ -60,18 +62,22 @@ pub(crate) const PUBLISH_PREFIX: &str = "/v1/publish/";
 const CACHED_PER_CLIENT_MAX: usize = 10_000;
 
 /// The connection on which a request arrived.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(crate) struct ConnectionInfo {
     pub origin: Origin,
     /// URL scheme: "http" or "https".
     pub scheme: &'static str,
-    /// The client that authenticated on this connection. When the node must evict connections, it
-    /// keeps the authenticated ones.
-    pub authenticated_client: watch::Sender<Option<ClientNumber>>,
+    /// The memory of this request.
+    pub memory: Arc<RequestMemory>,
     /// Cancelled shortly before the connection closes, so that streams and long polls can finish.
     pub closing: CancellationToken,
     /// Permits for long polls that may wait for their full duration.
     pub long_polls: Arc<Semaphore>,
+}
+
+pub(crate) fn request_memory(extensions: &Extensions) -> Arc<RequestMemory> {
+    let connection = extensions.get::<ConnectionInfo>();
+    connection.expect("the listener attaches the connection info").memory.clone()
 }
 
 pub(crate) struct HttpAuthenticator {
@@ -304,6 +310,7 @@ pub(crate) struct HttpCaller {
     auth_source: AuthSource,
     closing: CancellationToken,
     long_polls: Arc<Semaphore>,
+    memory: Arc<RequestMemory>,
     /// Set if the request has `Prefer: redirect`.
     redirect: Option<RedirectPreference>,
     /// The request's `traceparent` header, if it is valid.
@@ -414,15 +421,14 @@ impl HttpCaller {
         session: Arc<Session>,
         auth_source: AuthSource,
     ) -> Self {
-        connection
-            .authenticated_client
-            .send_if_modified(|client| client.replace(session.caller.owner.client).is_none());
+        connection.memory.mark_authenticated(session.caller.holder());
         Self {
             rest: rest.clone(),
             session,
             auth_source,
             closing: connection.closing.clone(),
             long_polls: connection.long_polls.clone(),
+            memory: connection.memory.clone(),
             redirect: None,
             trace: None,
         }
@@ -467,16 +473,26 @@ impl HttpCaller {
         result.map_err(Failure::unauthenticated)
     }
 
-    pub fn client(&self) -> ClientNumber {
-        self.session.caller.owner.client
-    }
-
     pub fn namespace(&self) -> NamespaceId {
         self.session.caller.owner.namespace
     }
 
-    pub fn stream_limiter(&self) -> Arc<StreamLimiter> {
-        self.rest.stream_limiter.clone()
+    pub fn memory(&self) -> &Arc<RequestMemory> {
+        &self.memory
+    }
+
+    /// For one message of a request that is a stream.
+    pub fn with_memory(self, memory: RequestMemory) -> Self {
+        Self { memory: Arc::new(memory), ..self }
+    }
+
+    /// Event and log streams are limited, because each one polls for updates.
+    pub fn stream_permit(&self) -> Result<Permit, Failure> {
+        let streams = &self.rest.service.budgets().streams;
+        streams.try_acquire(self.session.caller.holder(), 1).map_err(|error| {
+            let text = format!("{error}; close another event or log stream");
+            Problem::new(Code::LimitReached, text).into()
+        })
     }
 
     /// Resolves when the connection is about to close.
@@ -505,8 +521,7 @@ impl HttpCaller {
 
     pub async fn call_any(&self, mut request: Payload) -> Result<Box<Payload>, Failure> {
         let filter = FilterHash::unbind(&self.session, &mut request)?;
-        let result =
-            api::call_in_trace(&self.rest.service, self.session.clone(), request, self.trace).await;
+        let result = self.memory.call(&self.rest.service, &self.session, request, self.trace).await;
         let mut response = result.map_err(|problem| match self.redirect_location(&problem) {
             Some(location) => Failure::redirect(problem, location),
             None => problem.into(),

@@ -112,7 +112,7 @@ pub(super) async fn log_in(
     let (parts, body) = request.into_parts();
     check_logins_enabled(&rest)?;
     check_same_origin(&rest, &parts)?;
-    let body = read_body(body, CREDENTIALS_BYTES_MAX).await?;
+    let body = read_body(body, CREDENTIALS_BYTES_MAX, &connection.memory).await?;
     let Json(credentials) = Json::<LoginCredentials>::from_request(
         Request::from_parts(parts.clone(), body.into()),
         &rest,

@@ -7,6 +7,7 @@ use axum::body::Body;
 use axum::http::HeaderMap;
 use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
+use boomerang_base::budget::Permit;
 use boomerang_model::convert::job_reference;
 use boomerang_model::error::ProblemDetails;
 use boomerang_model::{JobLog, JobPath, JobQuery, KEY_PREFIX, LogRange};
@@ -23,7 +24,6 @@ use crate::rest::error::Failure;
 use crate::rest::events::{EVENT_STREAM, LAST_EVENT_ID};
 use crate::rest::json::{Path, QueryString, ok};
 use crate::rest::long_poll;
-use crate::rest::stream_limiter::StreamPermit;
 use crate::rest::tasks::header;
 
 /// An idle stream sends a keepalive after this time, so that the connection is not considered dead.
@@ -101,7 +101,7 @@ pub(crate) async fn follow(
     caller: HttpCaller,
     mut request: ReadJobLogRequest,
 ) -> Result<BoxStream<'static, Result<ReadJobLogResponse, Failure>>, Failure> {
-    let _permit = StreamPermit::acquire(caller.stream_limiter(), caller.client())?;
+    let _permit = caller.stream_permit()?;
     // Resolve a key once: it can pass to another job while the stream is open.
     if request.job_id.starts_with(KEY_PREFIX) {
         let get = GetJobRequest { job_id: request.job_id.clone(), ..Default::default() };
@@ -126,7 +126,7 @@ pub(crate) async fn follow(
 struct LogFollower {
     caller: HttpCaller,
     request: ReadJobLogRequest,
-    _permit: StreamPermit,
+    _permit: Permit,
 }
 
 impl LogFollower {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use axum::Router;
-use axum::extract::State;
+use axum::extract::{Extension, State};
 use axum::http::header::{
     ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_NONE_MATCH,
 };
@@ -21,6 +21,8 @@ use data_encoding::HEXLOWER;
 use flags::PanelSettings;
 use flate2::read::GzDecoder;
 use sha2::{Digest, Sha256};
+
+use crate::http::StaticBody;
 
 const INDEX: &str = "index.html";
 const POLICY: &str = "default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; \
@@ -130,6 +132,7 @@ async fn serve(State(files): State<Arc<Files>>, uri: Uri, headers: HeaderMap) ->
         return (StatusCode::NOT_MODIFIED, HEADERS, cache_headers).into_response();
     }
     (
+        files.dir.is_none().then_some(Extension(StaticBody)),
         HEADERS,
         cache_headers,
         [(CONTENT_TYPE, content_type(name))],

@@ -6,11 +6,13 @@ mod overview;
 mod resource_limits;
 
 use std::path::Path;
+use std::sync::Arc;
 
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use boomerang_base::budget::Holder;
 use boomerang_service::auth::Origin;
 use boomerang_service::test_util::{ReceiverBehavior, TestNode};
 use boomerang_wire::problems::Code;
@@ -18,7 +20,6 @@ use boomerang_wire::proto::{ClientRegistrationRequest, GetTaskRequest};
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 use serde_json::{Value, json};
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::auth::caller::ConnectionInfo;
@@ -27,6 +28,8 @@ use super::middleware::with_request_ids;
 use super::openapi::generate_openapi;
 use super::panel::flags::PanelSettings;
 use super::{RestSettings, routes};
+use crate::connection_limiter::{ConnectionLimiter, ConnectionLimits, ConnectionPermit};
+use crate::memory::{MESSAGE_BYTES, RequestMemory};
 
 const UPDATE_ENV_VAR: &str = "UPDATE_OPENAPI";
 const PASSWORD: &str = "a password";
@@ -65,6 +68,7 @@ struct TestServer {
     routes: TowerToHyperService<axum::Router>,
     /// Closing signal of the connection that all requests share.
     closing: CancellationToken,
+    connection: ConnectionPermit,
 }
 
 impl TestServer {
@@ -93,17 +97,22 @@ impl TestServer {
         };
         let routes =
             TowerToHyperService::new(with_request_ids(routes(node.service.clone(), settings)));
-        Self { node, routes, closing: CancellationToken::new() }
+        let limits = ConnectionLimits { total: 100, per_address: 100 };
+        let limiter =
+            ConnectionLimiter::new(limits, node.service.budgets().clone(), Default::default());
+        let connection = limiter.admit([10, 0, 0, 1].into()).unwrap();
+        Self { node, routes, closing: CancellationToken::new(), connection }
     }
 
     /// Returns the response without reading its body, which may be a stream.
     async fn send_raw(&self, mut request: Request<Body>) -> Response<Body> {
         let origin = Origin { address: ([10, 0, 0, 1], 5_000).into(), cert_identity: None };
-        let authenticated_client = watch::Sender::new(None);
+        let holder = Holder::anonymous(origin.address.ip());
+        let memory = RequestMemory::new(self.connection.account(), holder, MESSAGE_BYTES);
         request.extensions_mut().insert(ConnectionInfo {
             origin,
             scheme: "http",
-            authenticated_client,
+            memory: Arc::new(memory),
             closing: self.closing.clone(),
             long_polls: tokio::sync::Semaphore::new(1).into(),
         });
@@ -544,6 +553,7 @@ async fn events_are_paged_and_streamed() {
 #[tokio::test(start_paused = true)]
 async fn event_streams_are_limited_per_client_and_end_with_connection() {
     let server = TestServer::start().await;
+    server.node.service.budgets().streams.set_capacity(64);
     let watch = async |client: &str| {
         let authorization = format!("Basic {}", BASE64.encode(format!("{client}:{PASSWORD}")));
         let request = Request::get("/v1/events")
@@ -560,7 +570,7 @@ async fn event_streams_are_limited_per_client_and_end_with_connection() {
         }
         streams.push(response);
     }
-    assert_eq!(streams.len(), 64);
+    assert!((32..64).contains(&streams.len()), "{} of 64 streams", streams.len());
     assert_eq!(
         watch("shop").await.status(),
         StatusCode::OK,

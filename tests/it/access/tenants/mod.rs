@@ -1,3 +1,4 @@
 //! One tenant must not be able to exhaust a node, or to starve or reach another tenant.
 
+mod listeners;
 mod network;

@@ -1,0 +1,259 @@
+//! Charges the memory of a request and of its response, in the same way for every transport.
+//!
+//! A request is charged to the `requests` budget, and a large response to the `responses` budget.
+//! What must not wait for these, or cannot be rejected any more, is charged to the connection:
+//!
+//! - Requests without credentials. Rejecting them would let a flood block probes and logins.
+//! - Long polls, which would take the share that their tenant's short requests need.
+//! - Requests that finish or remove work.
+//! - Small responses, and the part of a request or response that exceeds its estimate.
+//!
+//! [`crate::connection_limiter`] bounds that memory by evicting connections.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use boomerang_base::budget::{Exhausted, Holder, Permit, Tenant};
+use boomerang_base::trace::TraceContext;
+use boomerang_core::locks::Mutex;
+use boomerang_service::auth::sessions::Session;
+use boomerang_service::problem::Problem;
+use boomerang_service::{Service, api};
+use boomerang_wire::FRAME_BYTES_MAX;
+use boomerang_wire::operations::{effect, wait_ms};
+use boomerang_wire::proto::FinishJobRequest;
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use boomerang_wire::proto::finish_job_request::Outcome;
+use boomerang_wire::routing::Effect;
+
+use crate::connection_limiter::{ConnectionAccount, ConnectionCharge};
+
+/// How long a request waits for a budget before it is rejected.
+pub(crate) const BUDGET_WAIT: Duration = Duration::from_secs(1);
+/// A body or response up to this size needs no reservation.
+pub(crate) const SMALL_BYTES: usize = 16 * 1024;
+/// A request that is in flight on a connection or stream that carries many, with its futures.
+pub(crate) const MESSAGE_BYTES: usize = 2 * 1024;
+const LONG_POLL_BYTES: usize = 16 * 1024;
+/// A request is in memory as it was received, and again once it is decoded.
+const REQUEST_COPIES: usize = 2;
+/// Until a body is decoded, its list and map elements are assumed to need this multiple of its
+/// size, up to [`ELEMENTS_ESTIMATE_MAX`].
+const ELEMENTS_FACTOR: usize = 16;
+const ELEMENTS_ESTIMATE_MAX: usize = 1024 * 1024;
+/// Once a connection holds this much, its requests that finish work need the budgets too. The long
+/// polls of an HTTP/2 connection take up to half of it.
+const FINISHING_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Once a connection holds this much, large responses without credentials need the budget too.
+const ANONYMOUS_BYTES_MAX: usize = 256 * 1024;
+
+/// Memory that is charged to a budget as far as it was reserved, and otherwise to a connection.
+pub(crate) struct Charge {
+    permit: Option<Permit>,
+    excess: ConnectionCharge,
+}
+
+impl Charge {
+    fn resize(&mut self, bytes: usize) {
+        if let Some(permit) = self.permit.as_mut().filter(|permit| permit.amount() > bytes) {
+            permit.resize(bytes);
+        }
+        self.excess.resize(bytes - self.permit.as_ref().map_or(0, Permit::amount));
+    }
+}
+
+/// The memory of one request, from its first byte until it is dropped.
+pub(crate) struct RequestMemory {
+    connection: Arc<ConnectionAccount>,
+    /// What the request costs without its body.
+    fixed_bytes: usize,
+    state: Mutex<State>,
+}
+
+struct State {
+    holder: Holder,
+    request: Charge,
+    /// Reserved for the response, or for the next part of a stream.
+    response: Option<Permit>,
+    /// An operation of this request may have changed something, so `overloaded` would be wrong.
+    has_effect: bool,
+}
+
+impl RequestMemory {
+    pub fn new(connection: &Arc<ConnectionAccount>, holder: Holder, fixed_bytes: usize) -> Self {
+        let request = Charge { permit: None, excess: connection.charge(fixed_bytes) };
+        let state = State { holder, request, response: None, has_effect: false };
+        Self { connection: connection.clone(), fixed_bytes, state: Mutex::new(state) }
+    }
+
+    /// For one message of a request that is a stream.
+    pub fn for_message(&self) -> Self {
+        Self::new(&self.connection, self.holder(), MESSAGE_BYTES)
+    }
+
+    pub fn mark_authenticated(&self, holder: Holder) {
+        self.state.lock().holder = holder;
+        self.connection.mark_authenticated(holder);
+    }
+
+    fn holder(&self) -> Holder {
+        self.state.lock().holder
+    }
+
+    /// Call this before buffering a body of `length` bytes. The caller must limit the length of a
+    /// body without credentials, and the time in which any body arrives.
+    pub async fn reserve_body(&self, length: usize, wait: Duration) -> Result<(), Exhausted> {
+        if length <= SMALL_BYTES || self.holder().tenant == Tenant::Anonymous {
+            self.state.lock().request.resize(self.fixed_bytes + length);
+            return Ok(());
+        }
+        let elements = (ELEMENTS_FACTOR * length).min(ELEMENTS_ESTIMATE_MAX);
+        self.reserve_request(self.fixed_bytes + REQUEST_COPIES * length + elements, wait).await
+    }
+
+    /// Replaces the estimate for a body. `elements` is the memory of its list and map elements.
+    pub fn set_decoded(&self, length: usize, elements: usize) {
+        self.state.lock().request.resize(self.fixed_bytes + REQUEST_COPIES * length + elements);
+    }
+
+    async fn reserve_request(&self, bytes: usize, wait: Duration) -> Result<(), Exhausted> {
+        let budget = &self.connection.budgets().requests;
+        let permit = budget.acquire_within(self.holder(), bytes, wait).await?;
+        let request = &mut self.state.lock().request;
+        request.permit = Some(permit);
+        request.resize(bytes);
+        Ok(())
+    }
+
+    /// Call this before executing an operation. If [`is_poll`] is true of it, call
+    /// [`Self::reserve_poll_response`] afterwards.
+    pub async fn admit(&self, request: &Payload, wait: Duration) -> Result<(), Exhausted> {
+        let (holder, unreserved) = {
+            let mut state = self.state.lock();
+            let had_effect = state.has_effect;
+            state.has_effect |= effect(request) != Effect::ReadOnly;
+            let unreserved = state.request.permit.is_none().then(|| state.request.excess.bytes());
+            if let Some(bytes) = unreserved.filter(|_| wait_ms(request) > 0) {
+                state.request.resize(bytes.max(LONG_POLL_BYTES));
+            }
+            if had_effect
+                || is_poll(request)
+                || state.holder.tenant == Tenant::Anonymous
+                || finishes_work(request) && self.connection.bytes() < FINISHING_BYTES_MAX
+            {
+                return Ok(());
+            }
+            state.response = None;
+            (state.holder, unreserved)
+        };
+        if let Some(bytes) = unreserved {
+            self.reserve_request(bytes, wait).await?;
+        }
+        let estimate = api::response_bytes_max(request, FRAME_BYTES_MAX);
+        if estimate > SMALL_BYTES {
+            let budget = &self.connection.budgets().responses;
+            // Half as much again allows for JSON and base64.
+            let permit = budget.acquire_within(holder, estimate + estimate / 2, wait).await?;
+            self.state.lock().response = Some(permit);
+        }
+        Ok(())
+    }
+
+    /// Executes one of the request's operations.
+    pub async fn call(
+        &self,
+        service: &Arc<Service>,
+        session: &Arc<Session>,
+        request: Payload,
+        trace: Option<TraceContext>,
+    ) -> Result<Box<Payload>, Problem> {
+        self.admit(&request, BUDGET_WAIT).await?;
+        let is_poll = is_poll(&request);
+        let result = api::call_in_trace(service, session.clone(), request, trace).await;
+        match &result {
+            Ok(response) if is_poll => self.reserve_poll_response(service, session, response)?,
+            Ok(response) if response.encoded_len() > SMALL_BYTES => {}
+            // An idle stream must not keep its reservation.
+            _ => self.state.lock().response = None,
+        }
+        result
+    }
+
+    /// Polls are too many to each reserve a response in advance, so the response must fit when it
+    /// is ready. If it does not, it must be discarded, and its jobs return to their queues.
+    pub fn reserve_poll_response(
+        &self,
+        service: &Arc<Service>,
+        session: &Arc<Session>,
+        response: &Payload,
+    ) -> Result<(), Exhausted> {
+        let reserved = self.reserve_response(response.encoded_len());
+        if let (Err(_), Payload::PollQueuesResponse(claimed)) = (reserved, response) {
+            for lease in &claimed.leases {
+                let release = FinishJobRequest {
+                    job_id: lease.job.as_ref().map(|job| job.job_id.clone()).unwrap_or_default(),
+                    token: lease.token.clone(),
+                    outcome: Outcome::Release.into(),
+                    ..Default::default()
+                };
+                let service = service.clone();
+                let session = session.clone();
+                // If this fails, the lease expires.
+                tokio::spawn(async move { drop(api::call(&service, session, release).await) });
+            }
+        }
+        reserved
+    }
+
+    /// Fails if a response to a caller without credentials must be discarded.
+    pub fn reserve_anonymous_response(&self, bytes: usize) -> Result<(), Exhausted> {
+        let is_limited = self.holder().tenant == Tenant::Anonymous
+            && self.connection.bytes() >= ANONYMOUS_BYTES_MAX;
+        if is_limited { self.reserve_response(bytes) } else { Ok(()) }
+    }
+
+    fn reserve_response(&self, bytes: usize) -> Result<(), Exhausted> {
+        if bytes > SMALL_BYTES {
+            let permit = self.connection.budgets().responses.try_acquire(self.holder(), bytes)?;
+            self.state.lock().response = Some(permit);
+        }
+        Ok(())
+    }
+
+    /// Charges the response, or the next part of a stream. Drop the result once it is written.
+    pub fn charge_response(&self, bytes: usize) -> Charge {
+        if self.state.lock().response.is_none() {
+            let _ = self.reserve_response(bytes);
+        }
+        let permit = self.state.lock().response.take();
+        let mut charge = Charge { permit, excess: self.connection.charge(0) };
+        charge.resize(bytes);
+        charge
+    }
+
+    /// The charges of the response and of the request, which also covers the decoded response.
+    pub fn finish(self, response_bytes: usize) -> [Charge; 2] {
+        [self.charge_response(response_bytes), self.state.into_inner().request]
+    }
+}
+
+/// Whether the request claims jobs or may wait.
+pub(crate) fn is_poll(request: &Payload) -> bool {
+    matches!(request, Payload::PollQueuesRequest(_)) || wait_ms(request) > 0
+}
+
+/// Whether the request must succeed even if its tenant's budgets are used up.
+fn finishes_work(request: &Payload) -> bool {
+    matches!(
+        request,
+        Payload::HeartbeatJobRequest(_)
+            | Payload::HeartbeatWorkerRequest(_)
+            | Payload::FinishJobRequest(_)
+            | Payload::CompleteStepRequest(_)
+            | Payload::CancellationRequest(_)
+            | Payload::CancelTasksRequest(_)
+            | Payload::CancelJobRequest(_)
+            | Payload::CancelRunRequest(_)
+            | Payload::SessionRefresh(_)
+    )
+}
