@@ -28,6 +28,8 @@ jobs:
           - soak
           - overload
           - logins
+          - attacks
+          - attacks-quota
           - damaged-frames
           - fuzz
           - rest-full
