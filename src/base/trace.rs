@@ -6,10 +6,12 @@
 //!
 //! Spans leave the cluster, so they must not contain payloads, credentials, URLs or error messages.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::OnceLock;
 
-use boomerang_core::{Headers, TaskId};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{Headers, NamespaceId, TaskId};
 use prometheus_client::metrics::counter::Counter;
 use rand::RngExt;
 use tokio::sync::mpsc;
@@ -235,6 +237,8 @@ impl Span {
 #[derive(Default)]
 pub struct Tracer {
     enabled: OnceLock<(Sampler, mpsc::Sender<Span>)>,
+    /// The spans that each namespace has queued since the queue became half full.
+    excess: Mutex<BTreeMap<NamespaceId, usize>>,
     pub exported: Counter,
     /// Spans lost because the queue was full or the export failed.
     pub dropped: Counter,
@@ -255,16 +259,31 @@ impl Tracer {
         self.enabled.get().map(|(sampler, _)| *sampler)
     }
 
-    /// Ends a sampled span and queues it for export. Never waits: drops the span if the queue is
-    /// full.
-    pub fn record(&self, span: Span, end_us: u64) {
+    /// Ends a sampled span and queues it for export. Never waits: drops the span if its
+    /// namespace's share of the queue is full.
+    pub fn record(&self, namespace: NamespaceId, span: Span, end_us: u64) {
         // The two times may come from the clocks of different nodes.
         let span = Span { end_us: end_us.max(span.start_us), ..span };
         if let Some((_, queue)) = self.enabled.get()
-            && queue.try_send(span).is_err()
+            && (!self.admit(namespace, queue) || queue.try_send(span).is_err())
         {
             self.dropped.inc();
         }
+    }
+
+    /// The first half of the queue is open to all. Of the rest, a namespace may take as much as it
+    /// leaves free.
+    fn admit(&self, namespace: NamespaceId, queue: &mpsc::Sender<Span>) -> bool {
+        let free = queue.capacity();
+        let mut excess = self.excess.lock();
+        if 2 * free > queue.max_capacity() {
+            excess.clear();
+            return true;
+        }
+        let queued = excess.entry(namespace).or_default();
+        let is_admitted = *queued < free;
+        *queued += usize::from(is_admitted);
+        is_admitted
     }
 }
 
@@ -325,7 +344,18 @@ mod tests {
         let tracer = Tracer::default();
         let queue = tracer.enable(ALWAYS, 2);
         let span = Span::new(ALWAYS.root(key(1), None), key(1), "a".into(), SpanKind::Internal, 0);
-        (0..5).for_each(|_| tracer.record(span.clone(), 1));
+        (0..5).for_each(|_| tracer.record(NamespaceId::DEFAULT, span.clone(), 1));
         assert_eq!((queue.len(), tracer.dropped.get()), (2, 3));
+    }
+
+    #[test]
+    fn flood_of_spans_leaves_a_share_for_other_namespaces() {
+        let tracer = Tracer::default();
+        let queue = tracer.enable(ALWAYS, 100);
+        let span = Span::new(ALWAYS.root(key(1), None), key(1), "a".into(), SpanKind::Internal, 0);
+        (0..1_000).for_each(|_| tracer.record(NamespaceId(1), span.clone(), 1));
+        assert_eq!(queue.len(), 75);
+        (0..10).for_each(|_| tracer.record(NamespaceId(2), span.clone(), 1));
+        assert_eq!(queue.len(), 85);
     }
 }

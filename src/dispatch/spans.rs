@@ -2,7 +2,7 @@
 
 use boomerang_base::trace::{Position, Sampler, Span, SpanKey, SpanKind, TraceContext, Tracer};
 use boomerang_callback::DestinationName;
-use boomerang_core::{BrokerUrl, Fence, Headers, InstantMs, Outcome, TaskId};
+use boomerang_core::{BrokerUrl, Fence, Headers, InstantMs, NamespaceId, Outcome, TaskId};
 use boomerang_schema::rows::workflows::WorkflowTaskKind;
 use boomerang_schema::rows::{CursorRow, TaskKind};
 use boomerang_shard::workflows::RunUpdate;
@@ -13,6 +13,7 @@ use crate::steps::ReadyTask;
 /// The spans of a sampled attempt. Both are recorded when the attempt ends, so that a leader that
 /// repeats an unfinished attempt records no duplicates.
 pub(crate) struct AttemptSpans {
+    namespace: NamespaceId,
     wait: Span,
     attempt: Span,
 }
@@ -70,16 +71,17 @@ impl AttemptSpans {
             with_server(span, DestinationName::new(callback).address())
         };
         let attempt = attempt.with_text("boomerang.fencing_token", fence);
-        Some(Box::new(Self { wait: describe(wait), attempt: describe(attempt) }))
+        let namespace = task.owner.namespace;
+        Some(Box::new(Self { namespace, wait: describe(wait), attempt: describe(attempt) }))
     }
 
     pub fn finish(self, tracer: &Tracer, outcome: &Outcome, now_us: u64) {
-        let Self { wait, mut attempt } = self;
+        let Self { namespace, wait, mut attempt } = self;
         if let Outcome::Failed(failure) = outcome {
             attempt.error = Some(failure.class.to_string().replace(' ', "_"));
         }
-        tracer.record(wait, attempt.start_us);
-        tracer.record(attempt, now_us);
+        tracer.record(namespace, wait, attempt.start_us);
+        tracer.record(namespace, attempt, now_us);
     }
 }
 
@@ -155,7 +157,7 @@ pub(crate) fn record_run(tracer: &Tracer, update: &RunUpdate) {
             .with_text("boomerang.run.id", update.id)
             .with_text("boomerang.outcome", state.name());
         span.error = (state == StepState::Failed).then(|| state.name().to_owned());
-        tracer.record(span, trace.now_ms.saturating_mul(1000));
+        tracer.record(update.owner.namespace, span, trace.now_ms.saturating_mul(1000));
     };
     let created_ms = update.id.created_at();
     // Each retry of the run has its own span. The first span includes the wait for a concurrency

@@ -651,7 +651,7 @@ mod tests {
     fn record_spans(tracer: &Tracer, count: usize) {
         let key = SpanKey::random();
         let span = Span::new(SAMPLER.root(key, None), key, "a".into(), SpanKind::Internal, 0);
-        (0..count).for_each(|_| tracer.record(span.clone(), 1));
+        (0..count).for_each(|_| tracer.record(Default::default(), span.clone(), 1));
     }
 
     /// Takes this long to accept a batch.

@@ -71,8 +71,8 @@ pub(crate) fn read_part(
     // `until_ms`, and is moved back to the page's last event if the page fills up.
     let mut scanned_to = event_position(until_ms, u64::MAX, u64::MAX)
         .max(from.iter().copied().take(POSITION_BYTES).collect());
-    for event in node.metrics.events.since(now_ms, (from_ms.saturating_sub(1), u64::MAX), until_ms)
-    {
+    let after = (from_ms.saturating_sub(1), u64::MAX);
+    for event in node.metrics.events.since(filter.caller.namespace, now_ms, after, until_ms) {
         let position = event_position(event.at_ms, node_id, event.number);
         if position < from || !filter.matches(&event) {
             continue;

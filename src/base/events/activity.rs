@@ -2,15 +2,17 @@
 //! namespace).
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
-use boomerang_core::{AccessScope, InstantMs, Owner};
+use boomerang_core::{AccessScope, ClientNumber, InstantMs, NamespaceId, Owner};
 
 use super::{EventType, SECOND_MS};
 
 /// How many complete seconds can be queried.
 pub const SECONDS: u64 = 60;
-/// Maximum number of owners tracked per second. Further owners count only towards their namespace.
-const OWNERS_MAX: usize = 1_000;
+/// Maximum number of clients tracked per namespace and second. Further clients count only towards
+/// their namespace.
+const CLIENTS_MAX: usize = 200;
 
 /// Counts for one second.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -20,9 +22,16 @@ pub struct Tally {
     pub lateness_us: BTreeMap<u64, u64>,
 }
 
+/// An owner that sorts by namespace first.
+type OwnerKey = (NamespaceId, ClientNumber);
+
+fn keys_of(namespace: NamespaceId) -> RangeInclusive<OwnerKey> {
+    (namespace, ClientNumber(0))..=(namespace, ClientNumber(u64::MAX))
+}
+
 /// Tallies by Unix second and owner.
 #[derive(Default)]
-pub(super) struct Activity(BTreeMap<u64, BTreeMap<Owner, Tally>>);
+pub(super) struct Activity(BTreeMap<u64, BTreeMap<OwnerKey, Tally>>);
 
 impl Activity {
     fn tally(&mut self, now_ms: InstantMs, owner: Owner) -> &mut Tally {
@@ -31,10 +40,10 @@ impl Activity {
             self.0.retain(|stored_second, _| stored_second.abs_diff(second) <= SECONDS + 1);
         }
         let owners = self.0.entry(second).or_default();
-        let has_capacity = owners.len() < OWNERS_MAX || owners.contains_key(&owner);
-        owners
-            .entry(if has_capacity { owner } else { Owner::whole_namespace(owner.namespace) })
-            .or_default()
+        let has_capacity = owners.contains_key(&(owner.namespace, owner.client))
+            || owners.range(keys_of(owner.namespace)).count() < CLIENTS_MAX;
+        let owner = if has_capacity { owner } else { Owner::whole_namespace(owner.namespace) };
+        owners.entry((owner.namespace, owner.client)).or_default()
     }
 
     pub fn count(&mut self, now_ms: InstantMs, owner: Owner, event_type: EventType, count: u64) {
@@ -52,8 +61,14 @@ impl Activity {
 
     pub fn sum_at(&self, at_ms: InstantMs, access_scope: AccessScope) -> Tally {
         let mut sum = Tally::default();
-        let owners = self.0.get(&(at_ms / SECOND_MS)).into_iter().flatten();
-        for (_, tally) in owners.filter(|(owner, _)| access_scope.contains(**owner)) {
+        let Some(owners) = self.0.get(&(at_ms / SECOND_MS)) else { return sum };
+        let keys = match access_scope {
+            AccessScope::Own(Owner { client, namespace }) => {
+                (namespace, client)..=(namespace, client)
+            }
+            AccessScope::Namespace(namespace) => keys_of(namespace),
+        };
+        for (_, tally) in owners.range(keys) {
             for (event_type, count) in &tally.events {
                 *sum.events.entry(*event_type).or_default() += count;
             }

@@ -1,10 +1,11 @@
-//! A ring buffer of a node's recent events, for live monitoring.
+//! A node's recent events, for live monitoring.
 //!
 //! Events are best effort: the oldest are evicted, emitters never wait for readers, and correctness
-//! never depends on them. A task's history is the authoritative record.
+//! never depends on them. A task's history is the authoritative record. Each namespace has its own
+//! buffer, and the largest buffer is evicted from first.
 //!
-//! Individual events are rate limited per client and second. The excess is reported as one summary
-//! event per type, with a count.
+//! Individual events are rate limited per namespace and per client. The excess is reported as one
+//! summary event per second and type, with a count.
 
 pub mod activity;
 
@@ -13,15 +14,21 @@ use std::sync::Arc;
 
 use activity::{Activity, Tally};
 use boomerang_core::locks::Mutex;
-use boomerang_core::{AccessScope, ClientId, GroupId, InstantMs, Owner, Tags, TaskId, WorkerId};
+use boomerang_core::{
+    AccessScope, ClientId, GroupId, InstantMs, NamespaceId, Owner, Tags, TaskId, WorkerId,
+};
 use tokio::sync::watch;
 
-/// Number of events retained.
-const CAPACITY: usize = 10_000;
+/// Applies until [`Events::set_capacity`] is called.
+const DEFAULT_BYTES_MAX: usize = 1 << 20;
+/// Estimated memory that an event or a label uses beyond its fields: pointers and padding.
+const OVERHEAD_BYTES: usize = 64;
+/// An eviction drops this fraction of the largest buffer, so that few events pay for the search.
+const EVICTION_DIVISOR: usize = 8;
 /// Maximum number of individual events per client and second.
 const PER_CLIENT_MAX: u32 = 200;
-/// Maximum number of individual events per second, across all clients.
-const TOTAL_MAX: u32 = 2_000;
+/// Maximum number of individual events per namespace and second.
+const PER_NAMESPACE_MAX: u32 = 2_000;
 const SECOND_MS: u64 = 1_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -133,20 +140,58 @@ pub struct Event {
     pub target: EventTarget,
 }
 
-/// The event buffer of one node.
+impl Event {
+    /// `None` for an event about the cluster.
+    fn namespace(&self) -> Option<NamespaceId> {
+        match &self.target {
+            EventTarget::Task(audience, ..) | EventTarget::Summary(audience, _) => {
+                Some(audience.owner.namespace)
+            }
+            EventTarget::Worker(owner, _) => Some(owner.namespace),
+            EventTarget::Group(_) | EventTarget::Node(_) => None,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        let target_bytes = match &self.target {
+            EventTarget::Task(_, subject, details) => {
+                size_of::<Subject>()
+                    + subject.client.as_str().len()
+                    + subject.tags.bytes()
+                    + subject.tags.labels().len() * OVERHEAD_BYTES
+                    + details.failure.capacity()
+                    + details.correlation_id.capacity()
+            }
+            EventTarget::Worker(_, id) => id.as_str().len(),
+            _ => 0,
+        };
+        size_of::<Self>() + OVERHEAD_BYTES + target_bytes
+    }
+}
+
+/// The events of one node.
 pub struct Events {
     ring: Mutex<Ring>,
     last: watch::Sender<u64>,
 }
 
 #[derive(Default)]
-struct Ring {
+struct Buffer {
     events: VecDeque<Arc<Event>>,
+    bytes: usize,
+}
+
+#[derive(Default)]
+struct Ring {
+    /// By [`Event::namespace`].
+    buffers: BTreeMap<Option<NamespaceId>, Buffer>,
+    bytes: usize,
+    bytes_max: usize,
     last_ms: InstantMs,
     number: u64,
     /// The Unix second that the rate limit counters below apply to.
     second: u64,
-    emitted: u32,
+    emitted_by_namespace: BTreeMap<NamespaceId, u32>,
     emitted_by_owner: BTreeMap<Owner, u32>,
     omitted: BTreeMap<(Audience, EventType), u64>,
     activity: Activity,
@@ -160,22 +205,33 @@ impl Subject {
 
 impl Ring {
     fn has_capacity(&self, owner: Owner) -> bool {
-        self.emitted < TOTAL_MAX
+        let in_namespace = self.emitted_by_namespace.get(&owner.namespace);
+        in_namespace.is_none_or(|emitted| *emitted < PER_NAMESPACE_MAX)
             && self.emitted_by_owner.get(&owner).is_none_or(|emitted| *emitted < PER_CLIENT_MAX)
     }
 
     fn push(&mut self, at_ms: InstantMs, event_type: EventType, target: EventTarget) {
         self.last_ms = self.last_ms.max(at_ms);
         self.number += 1;
-        if self.events.len() == CAPACITY {
-            self.events.pop_front();
+        let event = Event { at_ms: self.last_ms, number: self.number, event_type, target };
+        let bytes = event.bytes();
+        let buffer = self.buffers.entry(event.namespace()).or_default();
+        buffer.events.push_back(Arc::new(event));
+        buffer.bytes += bytes;
+        self.bytes += bytes;
+        while self.bytes > self.bytes_max {
+            self.evict();
         }
-        self.events.push_back(Arc::new(Event {
-            at_ms: self.last_ms,
-            number: self.number,
-            event_type,
-            target,
-        }));
+    }
+
+    fn evict(&mut self) {
+        let largest = self.buffers.values_mut().max_by_key(|buffer| buffer.bytes);
+        let Buffer { events, bytes } = largest.expect("only a full ring evicts");
+        let evicted = events.drain(..events.len().div_ceil(EVICTION_DIVISOR));
+        let freed: usize = evicted.map(|event| event.bytes()).sum();
+        events.shrink_to(2 * events.len());
+        *bytes -= freed;
+        self.bytes -= freed;
     }
 
     /// When a new second begins, resets the rate limits and emits summaries of the omitted events.
@@ -185,7 +241,7 @@ impl Ring {
             return;
         }
         self.second = second;
-        self.emitted = 0;
+        self.emitted_by_namespace.clear();
         self.emitted_by_owner.clear();
         for ((audience, event_type), count) in std::mem::take(&mut self.omitted) {
             self.push(now_ms, event_type, EventTarget::Summary(audience, count));
@@ -195,11 +251,16 @@ impl Ring {
 
 impl Default for Events {
     fn default() -> Self {
-        Self { ring: Mutex::default(), last: watch::Sender::new(0) }
+        let ring = Ring { bytes_max: DEFAULT_BYTES_MAX, ..Ring::default() };
+        Self { ring: Mutex::new(ring), last: watch::Sender::new(0) }
     }
 }
 
 impl Events {
+    pub fn set_capacity(&self, bytes: usize) {
+        self.ring.lock().bytes_max = bytes;
+    }
+
     /// Whether the next event of `owner` would be recorded individually. If not, the caller can
     /// skip building its [`Subject`].
     pub fn has_capacity(&self, now_ms: InstantMs, owner: Owner) -> bool {
@@ -227,7 +288,7 @@ impl Events {
             *ring.omitted.entry((audience, event_type)).or_default() += 1;
             return;
         };
-        ring.emitted += 1;
+        *ring.emitted_by_namespace.entry(owner.namespace).or_default() += 1;
         *ring.emitted_by_owner.entry(owner).or_default() += 1;
         ring.push(now_ms, event_type, EventTarget::Task(audience, Box::new(subject), details));
         let number = ring.number;
@@ -271,10 +332,11 @@ impl Events {
         self.last.send_replace(number);
     }
 
-    /// Returns, in order, the events that follow `after` and have a time of at most `until_ms`.
-    /// `after` is a position: (time, sequence number).
+    /// Returns, in order, the events of `namespace` and of the cluster that follow `after` and have
+    /// a time of at most `until_ms`. `after` is a position: (time, sequence number).
     pub fn since(
         &self,
+        namespace: NamespaceId,
         now_ms: InstantMs,
         after: (InstantMs, u64),
         until_ms: InstantMs,
@@ -283,10 +345,17 @@ impl Events {
         ring.roll_over(now_ms);
         // Stamp future events later than `until_ms`, so that this reader cannot miss them.
         ring.last_ms = ring.last_ms.max(until_ms.saturating_add(1));
-        let first = ring.events.partition_point(|event| (event.at_ms, event.number) <= after);
-        let end = ring.events.partition_point(|event| event.at_ms <= until_ms);
         // Return copies, so that the caller can filter them without holding the lock.
-        ring.events.range(first..end.max(first)).cloned().collect()
+        let mut found = Vec::new();
+        for key in [None, Some(namespace)] {
+            let Some(Buffer { events, .. }) = ring.buffers.get(&key) else { continue };
+            let first = events.partition_point(|event| (event.at_ms, event.number) <= after);
+            let end = events.partition_point(|event| event.at_ms <= until_ms);
+            found.extend(events.range(first..end.max(first)).cloned());
+        }
+        drop(ring);
+        found.sort_by_key(|event| event.number);
+        found
     }
 
     /// Subscribes to the latest sequence number. Summary events do not trigger a notification.
@@ -297,7 +366,7 @@ impl Events {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_core::{ClientNumber, NamespaceId, Slot};
+    use boomerang_core::{ClientNumber, Slot};
 
     use super::*;
 
@@ -315,7 +384,7 @@ mod tests {
         after: (InstantMs, u64),
         now_ms: InstantMs,
     ) -> Vec<Arc<Event>> {
-        events.since(now_ms, after, now_ms)
+        events.since(NamespaceId::DEFAULT, now_ms, after, now_ms)
     }
 
     #[test]
@@ -368,9 +437,32 @@ mod tests {
     }
 
     #[test]
+    fn namespace_with_many_clients_suppresses_and_evicts_only_its_own_events() {
+        let events = Events::default();
+        let attacker = |client| Owner { client: ClientNumber(client), namespace: NamespaceId(7) };
+        events.emit(4_000, EventType::Created, owner(1), subject(), Details::default());
+        for client in 1..=3_000 {
+            let details = Details { failure: "x".repeat(1_000), ..Details::default() };
+            events.emit(5_000, EventType::Dead, attacker(client), subject(), details);
+        }
+        assert!(!events.has_capacity(5_000, attacker(9_999)));
+        events.emit(5_000, EventType::Cancelled, owner(1), subject(), Details::default());
+        let kept = events_after(&events, (0, 0), 5_000);
+        let types: Vec<EventType> = kept.iter().map(|event| event.event_type).collect();
+        assert_eq!(types, [EventType::Created, EventType::Cancelled]);
+        let activity = events.activity(5_000, AccessScope::Own(owner(1)));
+        assert_eq!(activity.events.get(&EventType::Cancelled), Some(&1));
+
+        let retained = events.since(NamespaceId(7), 5_000, (0, 0), 5_000).len();
+        assert!((1..DEFAULT_BYTES_MAX / 1_000).contains(&retained), "{retained} large events");
+        let activity = events.activity(5_000, AccessScope::Namespace(NamespaceId(7)));
+        assert_eq!(activity.events[&EventType::Dead], 3_000);
+    }
+
+    #[test]
     fn oldest_events_are_evicted_and_time_is_monotonic() {
         let events = Events::default();
-        for n in 0..=CAPACITY as u64 {
+        for n in 0..10_000 {
             events.emit_unthrottled(
                 7_000 - n % 2,
                 EventType::LeadershipGained,
@@ -378,7 +470,8 @@ mod tests {
             );
         }
         let all = events_after(&events, (0, 0), 9_000);
-        assert_eq!((all.len(), all[0].number), (CAPACITY, 2));
+        assert!(all[0].number > 1, "the oldest events should be evicted");
+        assert_eq!(all[0].number + all.len() as u64, 10_001, "the newest should all remain");
         assert!(
             all.windows(2)
                 .all(|pair| (pair[0].at_ms, pair[0].number) < (pair[1].at_ms, pair[1].number))

@@ -50,7 +50,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![list_events];
 /// now, or after `Last-Event-ID`. The stream ends after one minute, and standard clients reconnect
 /// automatically. If the stream cannot continue, a `problem` event gives the reason.
 ///
-/// Each node retains only its last 10,000 events. For the authoritative outcome of a task, read its
+/// Each node retains only its most recent events. For the authoritative outcome of a task, read its
 /// history.
 #[endpoint(
     get, path = "/v1/events", tag = "events",

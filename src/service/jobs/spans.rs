@@ -59,7 +59,8 @@ pub(super) fn start_attempt(node: &Node, id: TaskId, job: &mut JobRow, queue: &Q
         let start_us = job.due_ms.max(since_ms).min(attempt.started_ms) * 1000;
         let name = format!("wait {queue}");
         let span = Span::new(wait, key.wait(), name, SpanKind::Internal, start_us);
-        tracer.record(describe(span, id, job, attempt, queue), attempt.started_ms * 1000);
+        let span = describe(span, id, job, attempt, queue);
+        tracer.record(job.owner.namespace, span, attempt.started_ms * 1000);
     }
     if wait.sampled || wait.link.is_some() {
         Headers::set_traceparent(&mut job.spec.headers, process.context(key));
@@ -97,5 +98,5 @@ pub(super) fn end_attempt(node: &Node, id: TaskId, job: &JobRow) {
         .with_text("boomerang.worker.id", &attempt.worker)
         .with_text("boomerang.outcome", outcome);
     span.error = is_error.then(|| outcome.to_owned());
-    tracer.record(span, attempt.ended_ms * 1000);
+    tracer.record(job.owner.namespace, span, attempt.ended_ms * 1000);
 }

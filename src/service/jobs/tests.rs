@@ -602,6 +602,7 @@ async fn dead_or_draining_worker_keeps_leases_but_gets_no_new_jobs() {
     assert_eq!((response.worker_state(), response.leases.len()), (worker::State::Dead, 0));
     fixture.finish(&lease, Outcome::Complete).await.unwrap();
     let events = fixture.test_node.node.metrics.events.since(
+        fixture.worker.caller.owner.namespace,
         0,
         (0, 0),
         fixture.test_node.node.clock.now_ms(),

@@ -8,6 +8,7 @@ mod tests;
 use std::sync::Arc;
 
 use boomerang_base::trace::{Span, SpanKey, SpanKind, TraceContext};
+use boomerang_core::NamespaceId;
 use boomerang_wire::operations::{Operation, operation};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
@@ -23,6 +24,7 @@ use crate::problem::Problem;
 /// request may have created work that refers to it.
 pub(crate) struct RequestSpan {
     node: Arc<Node>,
+    namespace: NamespaceId,
     /// `None` once recorded.
     span: Option<Span>,
 }
@@ -75,7 +77,8 @@ impl RequestSpan {
             .with_text("rpc.method", method)
             .with_text("client.address", session.caller.address)
             .with_text("boomerang.client", &session.caller.client);
-        Some(Box::new(Self { node: node.clone(), span: Some(span) }))
+        let namespace = session.caller.owner.namespace;
+        Some(Box::new(Self { node: node.clone(), namespace, span: Some(span) }))
     }
 
     pub fn finish(&mut self, response: &AnyResponse) {
@@ -97,7 +100,7 @@ impl RequestSpan {
     fn record(&mut self, error: Option<&str>) {
         if let Some(span) = self.span.take() {
             let span = Span { error: error.map(str::to_owned), ..span };
-            self.node.metrics.tracer.record(span, self.node.clock.now_us());
+            self.node.metrics.tracer.record(self.namespace, span, self.node.clock.now_us());
         }
     }
 }
