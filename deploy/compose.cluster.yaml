@@ -168,9 +168,24 @@ services:
     volumes:
       - worker-secrets:/etc/boomerang:ro
 
+  # Creates the API key with which Prometheus sees namespace and queue names, then exits.
+  prometheus-key:
+    <<: *init
+    command: [prometheus-key]
+    depends_on:
+      worker-key: {condition: service_completed_successfully}
+    environment:
+      BOOMERANG_PROFILES: /etc/boomerang/profiles.toml
+    volumes:
+      - ./docker/compose-init.sh:/compose-init.sh:ro
+      - node-secrets:/etc/boomerang:ro
+      - prometheus-secrets:/secrets/prometheus
+
   prometheus:
     <<: *defaults
     image: docker.io/prom/prometheus:v3.5.0
+    depends_on:
+      prometheus-key: {condition: service_completed_successfully}
     ports: ["127.0.0.1:9090:9090"]
     volumes:
       - ./prometheus:/etc/prometheus:ro

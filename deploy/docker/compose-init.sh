@@ -6,6 +6,7 @@
 #   compose-init.sh standalone       the administrator's password
 #   compose-init.sh cluster NODE...  the same, plus certificates and Grafana's password
 #   compose-init.sh worker-key       an API key for the workers; needs a running node
+#   compose-init.sh prometheus-key   the same for Prometheus
 #
 # Each directory under /secrets is a volume that only the services that need it mount.
 set -eu
@@ -65,6 +66,7 @@ cluster() {
         certificate "$nodes_ca" "$node" "$node,localhost,127.0.0.1"
         copy /secrets/node "$nodes_ca/$node.key" "$nodes_ca/$node.pem"
     done
+    chown "$BOOMERANG_UID:$BOOMERANG_UID" /secrets/prometheus
     for volume in node worker prometheus; do
         copy "/secrets/$volume" "$nodes_ca/ca.pem"
         chmod 644 "/secrets/$volume/ca.pem"
@@ -81,31 +83,32 @@ cluster() {
     chown -R "$GRAFANA_UID" /secrets/grafana
 }
 
-new_key() {
+new_key() { # new_key <client> <role>
     # A client must have a password. Nothing uses this one.
-    random | boomtool client add compose-worker --role worker --new-password - >&2 &&
-        boomtool client key compose-worker --label compose | grep -o 'bmr_[0-9a-f_]*'
+    random | boomtool client add "$1" --role "$2" --new-password - >&2 &&
+        boomtool client key "$1" --label compose | grep -o 'bmr_[0-9a-f_]*'
 }
 
-worker_key() {
-    config=/secrets/worker/worker.toml
+store_key() { # store_key <client> <role> <file> <text before the key> <text after it>
     # Replace a key that was revoked, or that belongs to data that has since been deleted.
-    key=$(grep -os 'bmr_[0-9a-f_]*' "$config" || true)
+    key=$(grep -os 'bmr_[0-9a-f_]*' "$3" || true)
     if [ -n "$key" ] && BOOMERANG_TOKEN=$key boomtool namespace list >/dev/null; then return; fi
     # Retry, because a request can time out while a new cluster balances its leaders.
     attempt=1
-    until key=$(new_key); do
+    until key=$(new_key "$1" "$2"); do
         [ "$attempt" -lt "$ATTEMPTS_MAX" ] || exit 1
         attempt=$((attempt + 1))
         sleep 2
     done
-    rm -f "$config"
-    create "$config" "token = \"$key\""
+    rm -f "$3"
+    create "$3" "${4:-}$key${5:-}"
 }
 
 case ${1:-} in
     standalone) administrator ;;
     cluster) shift && cluster "$@" ;;
-    worker-key) worker_key ;;
-    *) echo "usage: compose-init.sh standalone | cluster NODE... | worker-key" >&2 && exit 2 ;;
+    worker-key) store_key compose-worker worker /secrets/worker/worker.toml 'token = "' '"' ;;
+    # Prometheus runs as another user. No other service mounts its volume.
+    prometheus-key) umask 022 && store_key compose-prometheus 'viewer@*' /secrets/prometheus/api-key ;;
+    *) echo "usage: compose-init.sh standalone | cluster NODE... | worker-key | prometheus-key" >&2 && exit 2 ;;
 esac

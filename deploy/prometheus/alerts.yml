@@ -296,6 +296,14 @@ groups:
         annotations:
           summary: A {{ $labels.resource }} quota is {{ $value | humanizePercentage }} used.
           runbook_url: docs/operations/runbooks.md#quota-nearly-used
+      - alert: BoomerangBudgetExhausted
+        expr: boomerang_budget_exhausted > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $labels.instance }} lacks {{ $labels.resource }} for {{ $labels.namespace }}.
+          runbook_url: docs/operations/runbooks.md#exhausted-budget
       - alert: BoomerangQueueBacklog
         expr: max by (job, namespace, queue) (boomerang_queue_oldest_ready_job_age_seconds) > 900
         for: 5m

@@ -781,6 +781,24 @@ tests:
               summary: A tasks quota is 90% used.
               runbook_url: docs/operations/runbooks.md#quota-nearly-used
 
+  - name: BoomerangBudgetExhausted
+    interval: 1m
+    input_series:
+      - series: boomerang_budget_exhausted{job="boomerang", instance="a", resource="attempts", namespace="shop"}
+        values: 1x70
+      # A short burst.
+      - series: boomerang_budget_exhausted{job="boomerang-ok", instance="a", resource="attempts", namespace="shop"}
+        values: 1 1 0x70
+    alert_rule_test:
+      - {alertname: BoomerangBudgetExhausted, eval_time: 4m, exp_alerts: []}
+      - alertname: BoomerangBudgetExhausted
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: boomerang, instance: a, resource: attempts, namespace: shop}
+            exp_annotations:
+              summary: a lacks attempts for shop.
+              runbook_url: docs/operations/runbooks.md#exhausted-budget
+
   - name: BoomerangQueueBacklog
     interval: 1m
     input_series:

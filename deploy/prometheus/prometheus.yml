@@ -12,5 +12,8 @@ scrape_configs:
     scheme: https
     tls_config:
       ca_file: /etc/boomerang/ca.pem
+    # Without a key, the metrics have no namespace or queue names.
+    authorization:
+      credentials_file: /etc/boomerang/api-key
     static_configs:
       - targets: ["node-1:9974", "node-2:9974", "node-3:9974"]

@@ -281,6 +281,7 @@ class ComposeTest(unittest.TestCase):
 
         until("Prometheus to scrape", lambda: nodes_up() == {f"{name}:9974" for name in NODES})
         self.assertTrue(prometheus("rules")["groups"])
+        until("a namespace's name", lambda: "default" in prometheus("label/namespace/values"))
 
         # Recreate a node, as in an upgrade.
         ok_to_stop = ["boomtool", "cluster", "ok-to-stop"]

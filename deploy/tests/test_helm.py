@@ -163,7 +163,7 @@ class HelmTest(unittest.TestCase):
         values = {key: own for key in ["credentials", "tls", "peerTls", "etcd"]}
         values |= {key: ENABLED for key in ["prometheusRule", "dashboards", "networkPolicy"]}
         values |= {
-            "serviceMonitor": {**ENABLED, "labels": {"release": "prometheus"}},
+            "serviceMonitor": {**ENABLED, "keySecret": "own", "labels": {"release": "prometheus"}},
             "worker": {**WORKER, **own},
             "backup": {"to": "s3://a/b", "credentialsSecret": "aws"},
             "env": [{"name": "OTEL_EXPORTER_OTLP_ENDPOINT", "value": "http://collector:4318"}],
@@ -181,6 +181,8 @@ class HelmTest(unittest.TestCase):
 
         (monitor,) = self.get("servicemonitors", "-l", "release=prometheus")["items"]
         self.assertIs(monitor["spec"]["endpoints"][0]["honorLabels"], True)
+        credentials = monitor["spec"]["endpoints"][0]["authorization"]["credentials"]
+        self.assertEqual(credentials, {"name": "own", "key": "api-key"})
         rule = monitor["spec"]["endpoints"][0]["relabelings"][0]
         self.assertEqual([rule["targetLabel"], rule["replacement"]], ["job", "boomerang"])
         labels = ",".join(map("=".join, monitor["spec"]["selector"]["matchLabels"].items()))

@@ -28,6 +28,7 @@ DASHBOARDS = {
 # Alerts that the test's load may leave pending, depending on the speed of the machine.
 LOAD_DEPENDENT_ALERTS = {
     "BoomerangAttemptsFailing",
+    "BoomerangBudgetExhausted",
     "BoomerangDiskFilling",
     "BoomerangDiskSlow",
     "BoomerangLeadershipUnstable",
@@ -183,7 +184,7 @@ class MonitoredCluster(Cluster):
         )
 
     def start_worker(self):
-        self._key = self.boomtool("client", "key", "admin")["key"]
+        self.key = self.boomtool("client", "key", "admin")["key"]
         self.start_process(
             "worker",
             BIN / "boomerang-worker",
@@ -191,7 +192,7 @@ class MonitoredCluster(Cluster):
             f"--ca={self.ca}",
             "--allow-shell",
             "--concurrency=4",
-            BOOMERANG_WORKER_TOKEN=self._key,
+            BOOMERANG_WORKER_TOKEN=self.key,
         )
 
     def boomtool(self, *arguments):
@@ -202,7 +203,7 @@ class MonitoredCluster(Cluster):
     def request(self, node, method, path, body=None):
         """Returns the response's status."""
         url = f"https://{self.http_addresses[node - 1]}{path}"
-        headers = {"Content-Type": "application/json", "Authorization": f"Bearer {self._key}"}
+        headers = {"Content-Type": "application/json", "Authorization": f"Bearer {self.key}"}
         request = urllib.request.Request(url, body and json.dumps(body).encode(), headers)
         request.method = method
         try:
@@ -269,6 +270,7 @@ class ClusterTests(unittest.TestCase):
                 "job_name": "boomerang",
                 "scheme": "https",
                 "tls_config": {"ca_file": str(cluster.ca)},
+                "authorization": {"credentials": cluster.key},
                 "static_configs": [{"targets": cluster.http_addresses}],
             }
             config = {

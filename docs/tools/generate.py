@@ -113,6 +113,23 @@ def metrics():
     return table
 
 
+def budgets(kind):
+    """Renders the rows of src/base/budget/resources.rs. `kind` is "Budget" or "Cache"."""
+
+    def size(count):
+        unit, shift = ("GiB", 30) if count >= 1 << 30 else ("MiB", 20)
+        return f"{round(count / (1 << shift), 1):g} {unit}"
+
+    memories = [512 << 20, 1 << 30, 4 << 30]
+    columns = [kind, "Description", "Share of memory", *(f"With {size(memory)}" for memory in memories), "Maximum"]
+    lines = [columns, ["---"] * len(columns)]
+    for row in json.loads(run("boomerang", "budgets", *map(str, memories)))[kind]:
+        description = re.sub(r"(?<!`)--[a-z][a-z-]+", r"`\g<0>`", row["description"])
+        amounts = [size(amount) if row["is_bytes"] else f"{amount:,}" for amount in [*row["capacities"], row["max"]]]
+        lines.append([f"`{row['name']}`", description, f"{row['percent']}%" if row["percent"] else "", *amounts])
+    return "".join(f"| {' | '.join(line)} |\n" for line in lines)
+
+
 def errors():
     index, pages = "| Code | Meaning |\n| --- | --- |\n", ""
     for path in sorted(Path("docs/errors").glob("*.md")):
@@ -144,6 +161,8 @@ pages = {
     "worker": command_pages("boomerang-worker"),
     "boomtool": command_pages("boomtool"),
     "metrics": metrics(),
+    "budgets": budgets("Budget"),
+    "caches": budgets("Cache"),
     "errors": errors(),
     "messages": messages(),
 }

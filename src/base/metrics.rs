@@ -4,6 +4,7 @@
 //! help text of a gauge that must not be summed says how to combine it. No label takes an unbounded
 //! set of values.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 
 use boomerang_core::Protocol;
@@ -15,8 +16,13 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Metric, Registry, Unit};
 
 use crate::events::Events;
-use crate::metric_types::{Histogram, LabeledGauge, RequestDurations, Requests};
+use crate::metric_types::{Histogram, LabeledGauge, Labels, RequestDurations, Requests};
 use crate::trace::Tracer;
+
+/// The label value of a series that combines several names. It is not a valid name.
+pub const OTHER: &str = "(other)";
+/// The labels whose values belong to a tenant. See [`without_names`].
+const NAME_LABELS: [&str; 4] = ["namespace", "queue", "client", "destination"];
 
 type FloatGauge = Gauge<f64, AtomicU64>;
 
@@ -212,6 +218,18 @@ metrics! {
     pub workflow_runs_active: Gauge,
     /// Highest usage of any client or namespace quota; 0 unless this node leads the system shard
     pub quota_usage_ratio: LabeledGauge<f64>,
+    /// Capacity of a budget, in bytes or items
+    pub budget_capacity: LabeledGauge,
+    /// Amount of a budget that is in use, in the unit of its capacity
+    pub budget_held: LabeledGauge,
+    /// Requests for a part of a budget that are waiting
+    pub budget_waiters: LabeledGauge,
+    /// Requests for a part of a budget that had to wait
+    pub budget_waits: Family<Labels, Counter>,
+    /// Requests for a part of a budget that were rejected or timed out
+    pub budget_rejections: Family<Labels, Counter>,
+    /// Namespaces whose work a budget has rejected, or delayed for 5 s, in the last 30 s
+    pub budget_exhausted: LabeledGauge,
     /// The value of --backup-interval, or 0 if scheduled backups are off
     pub backup_interval_seconds: Gauge,
     /// Shards in the cluster, including the system shard. Use max() across nodes
@@ -293,6 +311,44 @@ impl Metrics {
     }
 }
 
+/// Replaces the tenants' names in [`Metrics::text`] with [`OTHER`], and combines the series that
+/// become equal: durations and ratios by their maximum, and all others by their sum.
+pub fn without_names(text: &str) -> String {
+    let mut out = String::new();
+    let mut combined: BTreeMap<String, f64> = BTreeMap::new();
+    for line in text.lines() {
+        if let Some((series, value)) = sample_without_names(line) {
+            let is_maximum = series.contains("_seconds{") || series.contains("_ratio{");
+            let total = combined.entry(series).or_default();
+            *total = if is_maximum { total.max(value) } else { *total + value };
+            continue;
+        }
+        // A comment follows the samples of each metric, including the last.
+        for (series, total) in std::mem::take(&mut combined) {
+            out += &format!("{series} {total}\n");
+        }
+        out += line;
+        out.push('\n');
+    }
+    out
+}
+
+/// Returns the series and its value, or `None` unless the line is a sample with names.
+fn sample_without_names(line: &str) -> Option<(String, f64)> {
+    let (metric, rest) = line.split_once('{')?;
+    let (labels, value) = rest.rsplit_once("} ")?;
+    let mut has_names = false;
+    let hide = |label: &str| match label.split_once('=') {
+        Some((key, _)) if NAME_LABELS.contains(&key) => {
+            has_names = true;
+            format!("{key}=\"{OTHER}\"")
+        }
+        _ => label.to_owned(),
+    };
+    let labels = labels.split(',').map(hide).collect::<Vec<_>>().join(",");
+    has_names.then(|| (format!("{metric}{{{labels}}}"), value.parse().unwrap_or_default()))
+}
+
 /// Converts a count to a gauge's value, saturating.
 pub fn to_gauge(number: impl TryInto<i64>) -> i64 {
     number.try_into().unwrap_or(i64::MAX)
@@ -307,5 +363,38 @@ fn register(registry: &mut Registry, name: &str, help: &str, metric: impl Metric
             registry.register_with_unit(name, help.trim(), Unit::Seconds, metric);
         }
         _ => registry.register(name, help.trim(), metric),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn series_with_names_are_combined() {
+        let metrics = Metrics::new();
+        let queue = |name: &str| vec![("namespace", name.to_owned()), ("queue", name.to_owned())];
+        let jobs = |name: &str, state: &str| [queue(name), vec![("state", state.into())]].concat();
+        metrics.queue_jobs.replace([
+            (jobs("alpha", "waiting"), 1),
+            (jobs("alpha", "running"), 2),
+            (jobs("beta", "waiting"), 4),
+        ]);
+        let ages = [(queue("alpha"), 1.5), (queue("beta"), 7.5)];
+        metrics.queue_oldest_ready_job_age_seconds.replace(ages);
+        metrics.budget_waits.get_or_create(&vec![("namespace", "alpha".to_owned())]).inc();
+        metrics.peer_up.replace([(vec![("peer", "2".to_owned())], 1)]);
+        let text = without_names(&metrics.text());
+        for sample in [
+            r#"queue_jobs{namespace="(other)",queue="(other)",state="waiting"} 5"#,
+            r#"queue_jobs{namespace="(other)",queue="(other)",state="running"} 2"#,
+            r#"queue_oldest_ready_job_age_seconds{namespace="(other)",queue="(other)"} 7.5"#,
+            r#"budget_waits_total{namespace="(other)"} 1"#,
+            r#"peer_up{peer="2"} 1"#,
+        ] {
+            assert!(text.contains(&format!("\nboomerang_{sample}\n")), "no {sample} in {text}");
+        }
+        assert!(!text.contains("alpha") && !text.contains("beta"), "{text}");
+        assert!(text.ends_with("# EOF\n"), "{text}");
     }
 }

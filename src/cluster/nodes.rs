@@ -189,6 +189,7 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
         initial_nodes: bootstrap_info.initial_dir_ids.into_iter().map(initial_node).collect(),
         sealing_keys: cluster.sealing_keys(),
         destinations_relayed: cluster.destinations_relayed().load(Ordering::Relaxed),
+        budget_shortages: cluster.budget_shortages(),
         paused_shards: cluster.leader_state().paused_shards(),
         supported_format: cluster.groups().formats().supported().0.into(),
         written_format: cluster.groups().formats().write_format().0.into(),

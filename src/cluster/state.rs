@@ -15,6 +15,7 @@ use boomerang_core::locks::RwLock;
 use boomerang_dispatch::LeaderState;
 use boomerang_raft::identity::{ClusterId, PeerChannel};
 use boomerang_raft::{Groups, PeerNetwork, ReplicaId};
+use boomerang_wire::peer::BudgetShortage;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -89,6 +90,7 @@ struct ClusterInner {
     /// Names of the operator's encryption keys that this node can use to decrypt webhook secrets.
     sealing_keys: OnceLock<Vec<String>>,
     destinations_relayed: AtomicU32,
+    budget_shortages: RwLock<Vec<BudgetShortage>>,
     stopping: AtomicBool,
     /// Whether startup has finished and the node serves clients.
     started: AtomicBool,
@@ -124,6 +126,7 @@ impl Cluster {
             bootstrap_info: RwLock::default(),
             sealing_keys: OnceLock::new(),
             destinations_relayed: AtomicU32::new(0),
+            budget_shortages: RwLock::default(),
             stopping: AtomicBool::new(false),
             started: AtomicBool::new(false),
             avoids_leadership: AtomicBool::new(false),
@@ -405,6 +408,14 @@ impl Cluster {
     /// Counts the callback destinations that this node reaches only through another node.
     pub(crate) fn destinations_relayed(&self) -> &AtomicU32 {
         &self.inner.destinations_relayed
+    }
+
+    pub(crate) fn budget_shortages(&self) -> Vec<BudgetShortage> {
+        self.inner.budget_shortages.read().clone()
+    }
+
+    pub fn set_budget_shortages(&self, shortages: Vec<BudgetShortage>) {
+        *self.inner.budget_shortages.write() = shortages;
     }
 
     pub fn set_started(&self) {

@@ -10,6 +10,7 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use boomerang_base::budget::{Budgets, Resource};
 use boomerang_base::certs::generate as certs;
 use boomerang_base::flags::{InvalidFlag, invalid_flag};
 use boomerang_base::threads::lower_priority;
@@ -167,6 +168,9 @@ Examples:
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<OsString>,
     },
+    /// Print the table of budgets and caches as JSON, for the documentation
+    #[command(hide = true)]
+    Budgets { memory_bytes: Vec<usize> },
     #[command(flatten)]
     HelpFiles(HelpFiles),
 }
@@ -264,9 +268,28 @@ fn run_command(panel: EmbeddedFiles) -> Result<ExitCode, CommandError> {
         Command::Postgres { .. } => {
             return Err(invalid_flag("postgres", "put all flags after 'postgres'").into());
         }
+        Command::Budgets { memory_bytes } => show(&budget_table(&memory_bytes)),
         Command::HelpFiles(files) => files.write(Cli::command())?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Each row has one capacity for each size in `memory_bytes`.
+fn budget_table(memory_bytes: &[usize]) -> String {
+    let row = |resource: &Resource| {
+        let capacities = memory_bytes.iter().map(|bytes| resource.capacity(*bytes));
+        serde_json::json!({
+            "name": resource.name,
+            "description": resource.description.trim(),
+            "percent": resource.size.percent,
+            "is_bytes": resource.is_bytes(),
+            "capacities": capacities.collect::<Vec<_>>(),
+            "max": resource.size.max,
+        })
+    };
+    let rows = |table: &[Resource]| table.iter().map(row).collect::<Vec<_>>();
+    serde_json::json!({"Budget": rows(Budgets::BUDGETS), "Cache": rows(Budgets::CACHES)})
+        .to_string()
 }
 
 /// Parses the command line merged with the `--config` file.

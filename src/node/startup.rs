@@ -590,6 +590,8 @@ impl Host {
         for task in service.background_tasks(settings.server.service.audit, audit_receiver) {
             tasks.spawn(task);
         }
+        let budget_monitor = service.monitor_budgets(settings.server.service.metrics_names_max);
+        tasks.spawn(groups.panic_guarded("budget monitor", budget_monitor));
         if let Some(backups) = settings.backups.clone() {
             let scheduler = BackupScheduler {
                 settings: backups,

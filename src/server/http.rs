@@ -3,7 +3,8 @@
 //! - `/healthz`: fails only if a restart would help. Intended for liveness probes.
 //! - `/readyz`: succeeds if this node can serve requests, itself or by forwarding them. Otherwise
 //!   it reports the reason. Intended for load balancers.
-//! - `/metrics`: metrics in the Prometheus or OpenMetrics text format.
+//! - `/metrics`: metrics in the Prometheus or OpenMetrics text format. The tenants' names in them
+//!   require a role in all namespaces.
 //! - `/v1/shards`: the leader of each shard.
 //! - `/v1/shards/{n}/leader`: served by the shard's leader. Other nodes redirect to it with `307`.
 //!
@@ -25,11 +26,13 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use boomerang_base::budget::Holder;
+use boomerang_base::metrics::without_names;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, ShardId};
 use boomerang_service::Service;
 use boomerang_service::auth::{Origin, source_network};
 use boomerang_service::node::router::Router;
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, TryFutureExt};
@@ -54,6 +57,7 @@ use crate::proxy;
 use crate::rest;
 use crate::rest::RestSettings;
 use crate::rest::auth::caller::ConnectionInfo;
+use crate::rest::auth::metrics::ShowNames;
 use crate::tls::{AlpnProtocol, Tls};
 
 /// `Retry-After` for a shard without a leader. An election takes about a second.
@@ -123,14 +127,15 @@ pub async fn serve(
     stop: CancellationToken,
 ) {
     let open = rest.open;
+    let scrapes = (node.clone(), Arc::new(Scrapes::default()));
+    let scrape = axum::Router::new().route("/metrics", get(metrics)).with_state(scrapes);
     let probes = axum::Router::new()
         .route("/healthz", get(healthy))
         .route("/readyz", get(ready))
-        .route("/metrics", get(metrics).with_state((node.clone(), Arc::new(Scrapes::default()))))
         .with_state(node.clone())
         .merge(health::routes(node));
     let routers = Arc::new(Routers {
-        starting: with_middleware(probes.clone(), open),
+        starting: with_middleware(probes.clone().merge(scrape.clone()), open),
         started: SetOnce::new(),
     });
     let add_api = async {
@@ -140,7 +145,7 @@ pub async fn serve(
             .route("/v1/shards/{shard}/leader", get(leader))
             .with_state(service.clone())
             .merge(probes)
-            .merge(rest::routes(service, rest))
+            .merge(rest::routes(service, rest, scrape))
             .fallback(rest::not_found);
         assert!(routers.started.set(with_middleware(router, open)).is_ok(), "only set here");
     };
@@ -377,14 +382,28 @@ struct Scrapes {
     last_page: Arc<tokio::sync::Mutex<Option<Arc<MetricsPage>>>>,
 }
 
-/// The metrics in both formats.
 struct MetricsPage {
     /// No value is older than this.
     refreshed_at: Instant,
     /// When the cost of this page and of the earlier ones is paid off. See [`RENDER_COST_FACTOR`].
     paid_off_at: Instant,
-    openmetrics: String,
-    prometheus: String,
+    with_names: MetricsText,
+    without_names: MetricsText,
+}
+
+/// The metrics in both formats.
+struct MetricsText {
+    openmetrics: Bytes,
+    prometheus: Bytes,
+}
+
+impl MetricsText {
+    fn new(openmetrics: String) -> Self {
+        Self {
+            prometheus: to_prometheus_text(&openmetrics).into(),
+            openmetrics: openmetrics.into(),
+        }
+    }
 }
 
 impl Scrapes {
@@ -407,12 +426,14 @@ impl Scrapes {
             node.survey_store().await;
             let refreshed_at = Instant::now();
             self.refresh(node.clone()).await;
-            let openmetrics = node.metrics();
-            let prometheus = to_prometheus_text(&openmetrics);
+            let text = node.metrics();
+            let without_names = MetricsText::new(without_names(&text));
+            let with_names = MetricsText::new(text);
             let cost = refreshed_at.elapsed() * RENDER_COST_FACTOR;
             let paid_off_at =
                 (paid_off_at.max(refreshed_at) + cost).min(Instant::now() + RENDER_BURST * 2);
-            let page = Arc::new(MetricsPage { refreshed_at, paid_off_at, openmetrics, prometheus });
+            let page =
+                Arc::new(MetricsPage { refreshed_at, paid_off_at, with_names, without_names });
             *last_page = Some(page.clone());
             page
         });
@@ -438,11 +459,13 @@ impl Scrapes {
 /// uses OpenMetrics.
 async fn metrics(
     State((node, scrapes)): State<(Arc<dyn NodeMonitor>, Arc<Scrapes>)>,
+    show_names: Option<Extension<ShowNames>>,
     headers: HeaderMap,
 ) -> Response {
     let Some(page) = scrapes.clone().page(node).await else {
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
     };
+    let page = if show_names.is_some() { &page.with_names } else { &page.without_names };
     let accept = header_text(&headers, header::ACCEPT).unwrap_or_default();
     let (format, body) = if accept.contains("text/plain") && !accept.contains("openmetrics") {
         ("text/plain; version=0.0.4; charset=utf-8", page.prometheus.clone())
@@ -602,9 +625,9 @@ mod tests {
         let scrapes = Arc::new(Scrapes::default());
         let scrape = || scrapes.clone().page(node.clone());
         for page in futures::future::join_all((0..20).map(|_| scrape())).await {
-            assert_eq!(page.unwrap().openmetrics, "1");
+            assert_eq!(page.unwrap().with_names.openmetrics, "1");
         }
-        assert_eq!(scrape().await.unwrap().openmetrics, "2");
+        assert_eq!(scrape().await.unwrap().with_names.openmetrics, "2");
     }
 
     #[test]

@@ -43,8 +43,8 @@ pub struct ServiceSettings {
     #[arg(long = "session-timeout", value_name = "DURATION", env = "BOOMERANG_SESSION_TIMEOUT")]
     #[arg(default_value = "30m", value_parser = millis("100ms", "365d"))]
     pub session_lifetime_ms: u64,
-    /// Number of queues, and of namespaces, that /metrics names; the busiest are chosen and the
-    /// rest are combined. /metrics needs no credentials, so use 0 to keep all names private
+    /// Number of queues, of namespaces, and of their shares of budgets, that /metrics names; the
+    /// rest are combined. Only a client with a role such as viewer@* sees names
     #[arg(long, value_name = "N", env = "BOOMERANG_METRICS_NAMES_MAX")]
     #[arg(default_value_t = 100, value_parser = range::<usize>(0, 1_000))]
     pub metrics_names_max: usize,

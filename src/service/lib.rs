@@ -138,6 +138,7 @@ pub struct Service {
 impl Service {
     pub fn new(deps: ServiceDeps) -> Arc<Self> {
         metrics::requests::define(&deps.metrics);
+        deps.metrics.events.set_capacity(deps.budgets.events);
         Arc::new_cyclic(|this: &Weak<Self>| {
             let node = Arc::new(Node {
                 directory: Directory::new(deps.store.clone()),
@@ -297,6 +298,11 @@ impl Service {
     /// namespaces and as many queues get their own series.
     pub fn refresh_metrics(&self, names_max: usize) {
         metrics::refresh(self, &self.surveyor, names_max);
+    }
+
+    /// Returns the loop that reports the budgets' metrics and alarms.
+    pub fn monitor_budgets(&self, names_max: usize) -> BoxFuture<'static, ()> {
+        metrics::budgets::run(self.node.clone(), names_max).boxed()
     }
 
     /// Reads a queue's settings from the local replica.

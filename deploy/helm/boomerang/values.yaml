@@ -136,6 +136,9 @@ serviceMonitor:
   enabled: false
   # The alerts and dashboards need one job per cluster, with "boomerang" in its name.
   job: boomerang
+  # A Secret whose entry api-key belongs to a client with the role viewer@*. Without it, the metrics
+  # have no namespace or queue names.
+  keySecret: ""
   labels: {}
 prometheusRule:
   enabled: false

@@ -42,6 +42,8 @@ pub struct TenantUsage {
     pub waits: u64,
     /// How many acquisitions have failed since the node started.
     pub rejections: u64,
+    /// The latest wait or rejection was due to what other tenants held, not to the tenant's use.
+    pub is_crowded_out: bool,
 }
 
 pub(super) struct Grant<W> {
@@ -148,6 +150,13 @@ impl<W> Ledger<W> {
 
     pub fn count_rejection(&mut self, tenant: Tenant) {
         self.account(tenant).usage.rejections += 1;
+        self.record_cause(tenant);
+    }
+
+    fn record_cause(&mut self, tenant: Tenant) {
+        let held = self.held_by(tenant);
+        let is_crowded_out = held < self.used - held && 2 * held < self.capacity_for(tenant);
+        self.account(tenant).usage.is_crowded_out = is_crowded_out;
     }
 
     fn account(&mut self, tenant: Tenant) -> &mut Account<W> {
@@ -232,6 +241,7 @@ impl<W> Ledger<W> {
         self.sequence += 1;
         let ticket = self.sequence;
         self.waiting.insert(holder.tenant);
+        self.record_cause(holder.tenant);
         let account = self.account(holder.tenant);
         account.usage.waiting += 1;
         account.usage.waits += 1;

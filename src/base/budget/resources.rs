@@ -164,6 +164,9 @@ resources! {
         /// waits for an acknowledgment before it sends more.
         replication: bytes(2, GIB),
 
+        /// Recent events. The namespace that has the most loses its oldest.
+        events: bytes(1, 4 * MIB),
+
         /// Timers of the tasks that are due soon.
         timers: items(6, 64, 4_000_000),
 

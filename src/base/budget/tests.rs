@@ -118,7 +118,7 @@ async fn timeout_leaves_the_queue_and_counts_as_a_rejection() {
     let _held = budget.try_acquire(ADMIN, 1).unwrap();
     let error = budget.acquire_within(ADMIN, 1, Duration::from_secs(1)).await.unwrap_err();
     assert_eq!(error.resource, "responses");
-    let expected = TenantUsage { held: 1, waiting: 0, waits: 1, rejections: 1 };
+    let expected = TenantUsage { held: 1, waits: 1, rejections: 1, ..TenantUsage::default() };
     assert_eq!(budget.usage(), [(Tenant::Administrators, expected)]);
 }
 

@@ -38,6 +38,7 @@ use auth::caller::HttpAuthenticator;
 use axum::Router;
 use axum::extract::{Extension, Path, Request, State};
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
+use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, get, on};
 use boomerang_base::opaque::Opaque;
@@ -160,8 +161,8 @@ async fn method_not_allowed(method: Method, uri: Uri) -> Failure {
 }
 
 /// Builds the router for `/v1`, its documentation, the gRPC API and, if enabled, the panel and the
-/// compatibility APIs.
-pub(crate) fn routes(service: Arc<Service>, settings: RestSettings) -> Router {
+/// compatibility APIs. Adds authentication to `metrics`, which serves `/metrics`.
+pub(crate) fn routes(service: Arc<Service>, settings: RestSettings, metrics: Router) -> Router {
     let RestSettings { open, original_web, compat_jobs_timeout_ms, origins, panel } = settings;
     let routes = ENDPOINTS.into_iter().flatten().fold(Router::new(), |routes, endpoint| {
         let handler = |State(rest), request| (endpoint.call)(request, rest);
@@ -195,5 +196,9 @@ pub(crate) fn routes(service: Arc<Service>, settings: RestSettings) -> Router {
         panel: Arc::new(panel),
         oidc_provider,
     })));
-    routes.with_state(rest.clone()).merge(crate::grpc::routes(rest))
+    let metrics = match open {
+        true => metrics.layer(Extension(auth::metrics::ShowNames)),
+        false => metrics.layer(from_fn_with_state(rest.clone(), auth::metrics::authorize)),
+    };
+    routes.with_state(rest.clone()).merge(metrics).merge(crate::grpc::routes(rest))
 }

@@ -10,7 +10,7 @@ use boomerang_cluster::PlacementControl;
 use boomerang_cluster::etcd::EtcdControl;
 use boomerang_core::time_format::format_instant;
 use boomerang_core::{GroupId, Permission};
-use boomerang_wire::peer::ShardComparison;
+use boomerang_wire::peer::{BudgetShortage, ShardComparison};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::cluster_request::Action;
@@ -20,6 +20,7 @@ use tokio::time::timeout;
 
 use super::cluster::LIVENESS_TIMEOUT;
 use crate::auth::sessions::Session;
+use crate::metrics::budgets::{ADMINISTRATORS, ANONYMOUS};
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::erased::call;
@@ -41,7 +42,7 @@ pub struct Alarm {
 
 /// Returns the alarms that the caller may see. Every caller sees the alarms for shards that are
 /// paused or have no leader. Node and replica alarms require [`Permission::ManageCluster`] (cluster
-/// administration), and task and quota alarms require [`Permission::Read`].
+/// administration), and task, quota and budget alarms require [`Permission::Read`].
 pub(crate) async fn list(
     node: &Node,
     control: &PlacementControl,
@@ -88,6 +89,7 @@ pub(crate) async fn list(
         }
     }
     if session.caller.check(Permission::Read).is_ok() {
+        collector.check_budgets(node, session);
         let result = timeout(SHARD_TIMEOUT, Box::pin(collector.check_tasks(node, session))).await;
         if !matches!(result, Ok(Ok(()))) {
             collector.raise(
@@ -144,6 +146,23 @@ fn name_all(noun: &str, names: &[String]) -> String {
     format!("{noun}{} {}", if names.len() == 1 { "" } else { "s" }, names.join(", "))
 }
 
+fn describe_tenant(label: &str) -> String {
+    match label {
+        ADMINISTRATORS => "cluster administrators".to_owned(),
+        ANONYMOUS => "callers without credentials".to_owned(),
+        name => format!("namespace '{name}'"),
+    }
+}
+
+/// Names no tenant other than the affected one.
+fn describe_shortage(node_id: u64, shortage: &BudgetShortage) -> String {
+    let BudgetShortage { resource, namespace, is_rejected, is_crowded_out, .. } = shortage;
+    let effect = if *is_rejected { "rejected" } else { "delayed" };
+    let tenant = describe_tenant(namespace);
+    let cause = if *is_crowded_out { "Others hold most of it" } else { "Its own share is used up" };
+    format!("The '{resource}' budget of node {node_id} has {effect} work of {tenant}. {cause}.")
+}
+
 #[derive(Default)]
 struct AlarmCollector {
     alarms: Vec<Alarm>,
@@ -183,6 +202,10 @@ impl AlarmCollector {
             AlarmKind::NoController => (Warning, "Check etcd's health, and the nodes' logs."),
             AlarmKind::Overdue => (Warning, "Check whether their receivers are slow or down."),
             AlarmKind::DeadLetters => (Warning, "Fix the cause, then replay or purge them."),
+            AlarmKind::BudgetExhausted => (
+                Warning,
+                "Reduce the load, or have an administrator follow the runbook 'Exhausted budget'.",
+            ),
             AlarmKind::BackupFailing => (Warning, "Check the nodes' logs and --backup-to."),
             AlarmKind::Quota => (Warning, "Raise the quota or reduce usage."),
             AlarmKind::Incomplete => (Warning, "Try again in a moment."),
@@ -227,6 +250,22 @@ impl AlarmCollector {
                 AlarmKind::ClockSkew,
                 format!("The clock of node {id} differs from this node's by {skew_ms} ms."),
             );
+        }
+    }
+
+    /// Only a cluster administrator learns about other namespaces.
+    fn check_budgets(&mut self, node: &Node, session: &Session) {
+        let sees_all = session.caller.check(Permission::ManageCluster).is_ok();
+        let own_namespace = node.directory.namespace_label(session.caller.owner.namespace);
+        for (node_id, status) in super::cluster::statuses(node) {
+            let shortages = status.budget_shortages.iter();
+            for shortage in shortages.filter(|found| sees_all || found.namespace == own_namespace) {
+                let mut text = describe_shortage(node_id, shortage);
+                if sees_all && let Some(holder) = &shortage.largest_holder {
+                    text += &format!(" Largest holder: {}.", describe_tenant(holder));
+                }
+                self.raise(AlarmKind::BudgetExhausted, Some(node_id.to_string()), text);
+            }
         }
     }
 

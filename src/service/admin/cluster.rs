@@ -289,7 +289,7 @@ fn verdict_to_proto(
 }
 
 /// The statuses of this node and of the peers that reported within [`LIVENESS_TIMEOUT`].
-fn statuses(node: &Node) -> BTreeMap<u64, NodeStatus> {
+pub(super) fn statuses(node: &Node) -> BTreeMap<u64, NodeStatus> {
     let live_peers = node
         .cluster
         .statuses()

@@ -8,6 +8,7 @@
 //! totals. A survey keeps its values by shard, so a node stops reporting a shard as soon as it
 //! loses the leadership, however old the survey is.
 
+pub(crate) mod budgets;
 pub(crate) mod requests;
 mod survey;
 #[cfg(test)]
@@ -20,7 +21,7 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::metric_types::Labels;
-use boomerang_base::metrics::to_gauge;
+use boomerang_base::metrics::{OTHER, to_gauge};
 use boomerang_cluster::PlacementControl;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, InstantMs, NamespaceId};
@@ -43,8 +44,6 @@ const SURVEY_PAUSE_FACTOR: u32 = 20;
 const SURVEY_WAIT: Duration = Duration::from_secs(1);
 /// A task is overdue if it has not been sent this long after its due time.
 const OVERDUE_AFTER_MS: u64 = 1_000;
-/// The label value of the series that combines all names beyond the limit. It is not a valid name.
-const OTHER: &str = "(other)";
 /// In the order of [`boomerang_core::JobState`].
 const JOB_STATES: [&str; 5] = ["waiting", "running", "succeeded", "failed", "cancelled"];
 
@@ -241,6 +240,8 @@ fn set_namespace_gauges(node: &Node, survey: &Survey, shards: &[&ShardSurvey], n
 struct QueueTotals {
     jobs: [u64; 5],
     oldest_ready_seconds: f64,
+    /// 1 for the queue with the most unfinished jobs in its namespace.
+    position: u64,
 }
 
 impl QueueTotals {
@@ -268,11 +269,17 @@ fn set_queue_gauges(
         let oldest_ready_seconds =
             seconds_between(partition.first_ready_ms.unwrap_or(at_ms), at_ms);
         let totals = queues.entry((namespace, partition.queue.as_str())).or_default();
-        totals.merge(&QueueTotals { jobs: partition.jobs, oldest_ready_seconds });
+        totals.merge(&QueueTotals { jobs: partition.jobs, oldest_ready_seconds, position: 0 });
     }
-    let queues: Vec<((&str, &str), QueueTotals)> = queues.into_iter().collect();
-    let unfinished = |totals: &QueueTotals| totals.jobs[0] + totals.jobs[1];
-    let queues = limit_names(queues, names_max, (OTHER, OTHER), unfinished, QueueTotals::merge);
+    let mut queues: Vec<((&str, &str), QueueTotals)> = queues.into_iter().collect();
+    queues.sort_by_key(|(_, totals)| Reverse(totals.jobs[0] + totals.jobs[1]));
+    // Namespaces take turns, so that one with many queues cannot use up the names.
+    let mut counts: HashMap<&str, u64> = HashMap::new();
+    for ((namespace, _), totals) in &mut queues {
+        totals.position = *counts.entry(*namespace).and_modify(|count| *count += 1).or_insert(1);
+    }
+    let rank = |totals: &QueueTotals| u64::MAX - totals.position;
+    let queues = limit_names(queues, names_max, (OTHER, OTHER), rank, QueueTotals::merge);
     let mut jobs = Vec::new();
     let mut ages = Vec::new();
     for ((namespace, queue), totals) in queues {

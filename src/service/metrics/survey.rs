@@ -5,6 +5,7 @@ use boomerang_core::{GroupId, InstantMs, NamespaceId, Owner, Partition, QueueNam
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::UsageRow;
+use boomerang_schema::rows::jobs::PartitionRow;
 use boomerang_schema::table;
 use boomerang_wire::proto::worker::State;
 
@@ -84,11 +85,12 @@ pub(super) fn read(node: &Node) -> Result<Survey, StoreError> {
         let usage_key = |id: NamespaceId| Key::usage(group, Owner::whole_namespace(id));
         let keys = survey.namespaces.iter().map(|(id, _)| usage_key(*id));
         let usage = RowKey::read_many(keys, &node.store)?;
+        let partitions = scan_partitions(node, group, &survey.namespaces, share(PARTITIONS_MAX))?;
         survey.shards.push(ShardSurvey {
             group,
             unsent_due_ms: read_unsent(node, group, taken_ms, share(DUE_TASKS_MAX))?,
             usage: usage.into_iter().map(Option::unwrap_or_default).collect(),
-            partitions: read_partitions(node, group, share(PARTITIONS_MAX), share(LANES_MAX))?,
+            partitions: read_partitions(node, group, partitions, share(LANES_MAX))?,
         });
     }
     Ok(survey)
@@ -126,14 +128,32 @@ pub(super) fn read_unsent(
     Ok(due_times)
 }
 
+/// Returns about `limit` rows at most. If there are more, each namespace gets half of the rows that
+/// remain, so that one with many queues does not hide the others.
+fn scan_partitions(
+    node: &Node,
+    group: GroupId,
+    namespaces: &[(NamespaceId, String)],
+    limit: usize,
+) -> Result<Vec<(table::QueuePartition, PartitionRow)>, StoreError> {
+    let mut rows = table::QueuePartition::range(group).scan(&node.store, limit)?;
+    if rows.len() == limit {
+        rows.clear();
+        for (id, _) in namespaces {
+            let mut range = table::QueuePartition::range(group).with::<NamespaceId>(*id);
+            rows.extend(range.scan(&node.store, limit.saturating_sub(rows.len()) / 2 + 1)?);
+        }
+    }
+    Ok(rows)
+}
+
 fn read_partitions(
     node: &Node,
     group: GroupId,
-    limit: usize,
+    rows: Vec<(table::QueuePartition, PartitionRow)>,
     lanes_max: usize,
 ) -> Result<Vec<PartitionSurvey>, StoreError> {
     let owned = node.proposer.slots().owned(group)?;
-    let rows = table::QueuePartition::range(group).scan(&node.store, limit)?;
     let with_lanes = rows.iter().filter(|(_, row)| row.lanes > 0).count();
     let lanes_max = (lanes_max / with_lanes.max(1)).clamp(1, LANES_PER_PARTITION_MAX);
     let mut partitions = Vec::new();

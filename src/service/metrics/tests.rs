@@ -1,6 +1,8 @@
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::budget::{Holder, Tenant};
 use boomerang_core::{GroupId, Role};
 use boomerang_dispatch::DispatchSettings;
 use boomerang_wire::proto;
@@ -9,6 +11,7 @@ use tokio::time::sleep;
 
 use super::{SURVEY_PAUSE_MIN, ShardSurvey, count_overdue, survey};
 use crate::auth::Origin;
+use crate::auth::sessions::Session;
 use crate::login::handshake::authenticate;
 use crate::test_util::{
     LOCAL_SHARD, ReceiverBehavior, ScriptedResponse, TestNode, local_task, remote_task,
@@ -157,6 +160,92 @@ async fn busiest_queues_are_named_and_the_rest_are_merged() {
     let page = Page::scrape(&fixture, 0).await;
     page.assert(r#"namespace_tasks{namespace="(other)"}"#, Some(5.0));
     assert!(!page.0.contains("\"default\""), "no name should be disclosed:\n{}", page.0);
+}
+
+/// Creates the namespace, and returns a session of its administrator.
+async fn tenant(fixture: &TestNode, name: &str) -> Arc<Session> {
+    let request = proto::PutNamespaceRequest { name: name.into(), ..Default::default() };
+    fixture.call(&fixture.admin(), request).await.unwrap();
+    fixture.admin_of(name)
+}
+
+#[tokio::test(start_paused = true)]
+async fn namespace_with_many_queues_leaves_names_for_others() {
+    let fixture = TestNode::start().await.with_all_shards().await;
+    for queue in ["a", "b", "c"] {
+        submit(&fixture, queue, &[0, 0]).await;
+    }
+    let request = proto::CreateJobsRequest { queue: "mail".into(), jobs: vec![Default::default()] };
+    fixture.call(&tenant(&fixture, "shop").await, request).await.unwrap();
+    let page = Page::scrape(&fixture, 2).await;
+    page.assert(&waiting("shop", "mail"), Some(1.0));
+    page.assert(&waiting("(other)", "(other)"), Some(4.0));
+}
+
+async fn budget_alarms(fixture: &TestNode, session: &Arc<Session>) -> Vec<String> {
+    let alarms = fixture.service.alarms(session).await.unwrap().into_iter();
+    let alarms = alarms.filter(|alarm| alarm.kind == proto::AlarmKind::BudgetExhausted);
+    let node = format!("node {}", fixture.node.cluster.node_id());
+    alarms.map(|alarm| alarm.text.replace(&node, "node N")).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_wait_is_an_alarm_that_shows_a_tenant_only_its_own_name() {
+    let fixture = TestNode::start().await.with_all_shards().await;
+    let noisy = tenant(&fixture, "noisy").await;
+    let quiet = tenant(&fixture, "quiet").await;
+    tokio::spawn(fixture.service.monitor_budgets(100));
+    let budget = &fixture.node.budgets.responses;
+    let held = budget.charge(noisy.caller.holder(), budget.capacity());
+    assert!(budget.acquire_or_notify(quiet.caller.holder(), 1, drop).is_none());
+    sleep(2 * SECOND).await;
+    assert!(budget_alarms(&fixture, &fixture.admin()).await.is_empty(), "a short wait");
+    sleep(4 * SECOND).await;
+    let text = "The 'responses' budget of node N has delayed work of namespace 'quiet'. Others \
+                hold most of it.";
+    assert_eq!(budget_alarms(&fixture, &quiet).await, [text]);
+    let full_text = format!("{text} Largest holder: namespace 'noisy'.");
+    assert_eq!(budget_alarms(&fixture, &fixture.admin()).await, [full_text]);
+    assert!(budget_alarms(&fixture, &noisy).await.is_empty());
+    let page = Page::scrape(&fixture, 100).await;
+    for metric in ["budget_waiters", "budget_waits_total", "budget_exhausted"] {
+        page.assert(&format!(r#"{metric}{{resource="responses",namespace="quiet"}}"#), Some(1.0));
+    }
+    let capacity = Some(budget.capacity() as f64);
+    page.assert(r#"budget_capacity{resource="responses"}"#, capacity);
+    page.assert(r#"budget_held{resource="responses",namespace="noisy"}"#, capacity);
+
+    budget.try_acquire(noisy.caller.holder(), 1).unwrap_err();
+    sleep(SECOND).await;
+    let text = "The 'responses' budget of node N has rejected work of namespace 'noisy'. Its own \
+                share is used up.";
+    assert_eq!(budget_alarms(&fixture, &noisy).await, [text]);
+    drop(held);
+    sleep(31 * SECOND).await;
+    assert!(budget_alarms(&fixture, &fixture.admin()).await.is_empty(), "the alarms should end");
+}
+
+#[tokio::test(start_paused = true)]
+async fn budget_series_beyond_the_limit_are_combined() {
+    let fixture = TestNode::start().await;
+    tokio::spawn(fixture.service.monitor_budgets(1));
+    let budget = &fixture.node.budgets.responses;
+    let holder = |tenant| Holder { tenant, client: 1 };
+    let _held = budget.charge(holder(Tenant::Administrators), budget.capacity());
+    for tenant in [Tenant::Administrators, Tenant::Anonymous, Tenant::Anonymous] {
+        budget.try_acquire(holder(tenant), 1).unwrap_err();
+    }
+    sleep(SECOND).await;
+    let page = Page::scrape(&fixture, 1).await;
+    for (namespace, rejections, exhausted) in [
+        ("(administrators)", Some(1.0), Some(1.0)),
+        ("(anonymous)", None, None),
+        ("(other)", Some(2.0), Some(1.0)),
+    ] {
+        let labels = format!(r#"{{resource="responses",namespace="{namespace}"}}"#);
+        page.assert(&format!("budget_rejections_total{labels}"), rejections);
+        page.assert(&format!("budget_exhausted{labels}"), exhausted);
+    }
 }
 
 #[tokio::test(start_paused = true)]

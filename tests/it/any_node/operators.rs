@@ -152,7 +152,7 @@ async fn total(nodes: &Nodes<'_>, metric: &str) -> u64 {
     let mut sum = 0;
     for _ in nodes.all {
         let response =
-            send(nodes.client.get(nodes.url("/metrics")).header("accept", "text/plain")).await;
+            send(nodes.request(Method::GET, "/metrics").header("accept", "text/plain")).await;
         assert_eq!(response.headers()["content-type"], "text/plain; version=0.0.4; charset=utf-8");
         let page = response.text().await.unwrap();
         let is_plain = page.contains("# TYPE boomerang_tasks_created_total counter\n")

@@ -94,7 +94,7 @@ fn cluster_sums_are_true_totals_and_show_failures() {
     cluster.ok(&["workflow", "apply", file.to_str().unwrap()]);
     cluster.ok(&["run", "create", "--workflow", "waits"]);
     let stored = [
-        (r#"queue_jobs{namespace="default",queue="mail",state="waiting"}"#, 1),
+        (r#"queue_jobs{namespace="(other)",queue="(other)",state="waiting"}"#, 1),
         ("workflow_runs_active", 1),
         ("shards_led", SHARDS),
         ("shards_leaderless", 0),

@@ -116,6 +116,15 @@ register >tasks
 run 'Grow from one node to three'
 check_cluster
 
+has_clients() { boomtool client list --json | jq -se "map(.name) - [\"admin\"] == $1"; }
+boomtool namespace add trial
+wait_until boomtool client add trial-admin --new-password trial-admin --role admin@trial
+wait_until boomtool client add trial-app --new-password trial-app --role producer@trial
+wait_until has_clients '["trial-admin", "trial-app"]'
+run 'Remove an abusive tenant'
+wait_until has_clients '[]'
+check_cluster
+
 destroy 3 node-3/data
 run 'Replace a node'
 check_cluster

@@ -447,6 +447,8 @@ impl From<proto::ActivitySecond> for ActivitySecond {
 /// - `backup_failing`: The scheduled backup has failed or is an hour overdue.
 /// - `quota`: At least 90% of a quota is in use.
 /// - `incomplete`: Some shards did not respond, so other alarms may be missing from the list.
+/// - `budget_exhausted`: A node's budget for a shared resource has rejected a namespace's work, or
+///   has kept it waiting.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum AlarmKind {
@@ -470,6 +472,7 @@ pub enum AlarmKind {
     BackupFailing,
     Quota,
     Incomplete,
+    BudgetExhausted,
 }
 
 impl AlarmKind {
@@ -495,6 +498,7 @@ impl AlarmKind {
             16 => Some(Self::BackupFailing),
             17 => Some(Self::Quota),
             18 => Some(Self::Incomplete),
+            20 => Some(Self::BudgetExhausted),
             _ => None,
         }
     }
@@ -521,6 +525,7 @@ impl AlarmKind {
             Self::BackupFailing => 16,
             Self::Quota => 17,
             Self::Incomplete => 18,
+            Self::BudgetExhausted => 20,
         }
     }
 }

@@ -385,6 +385,27 @@ pub struct NodeStatus {
     /// The latest comparison that the node knows of, for each shard that has had one.
     #[prost(message, repeated, tag = "26")]
     pub comparisons: ::prost::alloc::vec::Vec<ShardComparison>,
+    #[prost(message, repeated, tag = "61")]
+    pub budget_shortages: ::prost::alloc::vec::Vec<BudgetShortage>,
+}
+/// A budget has recently rejected a namespace's work, or has kept it waiting.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BudgetShortage {
+    #[prost(string, tag = "1")]
+    pub resource: ::prost::alloc::string::String,
+    /// The namespace's name, or a label in parentheses for callers that are charged to no namespace.
+    #[prost(string, tag = "2")]
+    pub namespace: ::prost::alloc::string::String,
+    /// False if the work only waited.
+    #[prost(bool, tag = "3")]
+    pub is_rejected: bool,
+    /// False if the namespace has used up its own share.
+    #[prost(bool, tag = "4")]
+    pub is_crowded_out: bool,
+    /// Has the form of `namespace`. Absent if the resource was idle again when it was sampled.
+    #[prost(string, optional, tag = "5")]
+    pub largest_holder: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// The result and progress of comparing a shard's replicas. See `cluster::comparisons`.
 #[allow(clippy::all)]

@@ -8064,6 +8064,8 @@ pub enum AlarmKind {
     DeadLetters = 15,
     /// The scheduled backup has failed or is an hour overdue.
     BackupFailing = 16,
+    /// A node's budget for a shared resource has rejected a namespace's work, or has kept it waiting.
+    BudgetExhausted = 20,
     /// At least 90% of a quota is in use.
     Quota = 17,
     /// Some shards did not respond, so other alarms may be missing from the list.
@@ -8093,6 +8095,7 @@ impl AlarmKind {
             Self::Overdue => "ALARM_KIND_OVERDUE",
             Self::DeadLetters => "ALARM_KIND_DEAD_LETTERS",
             Self::BackupFailing => "ALARM_KIND_BACKUP_FAILING",
+            Self::BudgetExhausted => "ALARM_KIND_BUDGET_EXHAUSTED",
             Self::Quota => "ALARM_KIND_QUOTA",
             Self::Incomplete => "ALARM_KIND_INCOMPLETE",
         }
@@ -8117,6 +8120,7 @@ impl AlarmKind {
             "ALARM_KIND_OVERDUE" => Some(Self::Overdue),
             "ALARM_KIND_DEAD_LETTERS" => Some(Self::DeadLetters),
             "ALARM_KIND_BACKUP_FAILING" => Some(Self::BackupFailing),
+            "ALARM_KIND_BUDGET_EXHAUSTED" => Some(Self::BudgetExhausted),
             "ALARM_KIND_QUOTA" => Some(Self::Quota),
             "ALARM_KIND_INCOMPLETE" => Some(Self::Incomplete),
             _ => None,

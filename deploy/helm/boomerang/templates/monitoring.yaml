@@ -15,6 +15,10 @@ spec:
       interval: 15s
       # Otherwise the pod's namespace replaces the label that names a Boomerang namespace.
       honorLabels: true
+      {{- with .Values.serviceMonitor.keySecret }}
+      authorization:
+        credentials: {name: {{ quote . }}, key: api-key}
+      {{- end }}
       tlsConfig:
         serverName: {{ include "boomerang.host" . }}
         ca:

@@ -2,6 +2,7 @@
 
 pub(crate) mod caller;
 mod cookies;
+pub(crate) mod metrics;
 mod session;
 
 use axum::response::Response;

@@ -95,8 +95,8 @@ impl TestServer {
             panel,
             ..RestSettings::default()
         };
-        let routes =
-            TowerToHyperService::new(with_request_ids(routes(node.service.clone(), settings)));
+        let routes = routes(node.service.clone(), settings, axum::Router::new());
+        let routes = TowerToHyperService::new(with_request_ids(routes));
         let limits = ConnectionLimits { total: 100, per_address: 100 };
         let limiter =
             ConnectionLimiter::new(limits, node.service.budgets().clone(), Default::default());

@@ -190,6 +190,7 @@ async fn panel_files_negotiate_gzip_and_reject_path_traversal() {
         let router = routes(
             node.service.clone(),
             RestSettings { panel: panel.clone(), ..Default::default() },
+            axum::Router::new(),
         );
         let request = Request::get(path).header(name, value).body(Body::empty()).unwrap();
         let (parts, body) =
