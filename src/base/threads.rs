@@ -15,8 +15,9 @@
 //!   nodes are also coordinated here.
 //! - `delivery`: sends due attempts and awaits their responses. Storing the outcomes, which is most
 //!   of the work, happens on other threads.
-//! - `readers`: reads list pages, verifies passwords, takes scheduled backups and scrubs the store.
-//!   This is slow and not urgent, so it runs at a lower priority than the main runtime.
+//! - `readers`: takes scheduled backups and scrubs the store. Its blocking threads read list pages,
+//!   compile workflows and verify passwords. This is slow and not urgent, so it runs at a lower
+//!   priority than the main runtime.
 
 use std::io;
 use std::num::NonZeroUsize;
@@ -37,11 +38,11 @@ const URGENT_THREADS: usize = 2;
 const URGENT_THREAD_NAME: &str = "urgent";
 /// Minimum size of the runtimes that scale with the number of cores.
 const THREADS_MIN: usize = 2;
-pub const READER_THREADS: usize = 2;
+const READER_THREADS: usize = 2;
 /// Additional threads for disk reads, per `frontend` worker. They have the same priority as the
 /// `urgent` threads. Under Tokio's default limit of 512, a flood of requests that read the store
-/// starts hundreds of them, which delays heartbeats. Once all are busy, further reads block the
-/// workers, so that other client requests wait too.
+/// starts hundreds of them, which delays heartbeats. If all were busy, further reads would block
+/// the workers, so the `record_readers` budget divides them among tenants.
 const FRONTEND_BLOCKING_THREADS_PER_WORKER: usize = 8;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Niceness added per priority level. Under contention, a thread gets half the CPU time of a thread
@@ -107,6 +108,10 @@ fn half_of_the_cores() -> usize {
     THREADS_MIN.max(available_parallelism().map_or(1, NonZeroUsize::get) / 2)
 }
 
+pub fn frontend_blocking_threads() -> usize {
+    half_of_the_cores() * FRONTEND_BLOCKING_THREADS_PER_WORKER
+}
+
 fn builder(thread_name: &str, workers: usize) -> Builder {
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(workers).thread_name(thread_name).enable_all();
@@ -129,9 +134,8 @@ impl Threads {
     }
 
     pub fn frontend() -> io::Result<Self> {
-        let workers = half_of_the_cores();
-        let blocking_threads = workers * FRONTEND_BLOCKING_THREADS_PER_WORKER;
-        Self::start(builder("frontend", workers).max_blocking_threads(blocking_threads))
+        let mut builder = builder("frontend", half_of_the_cores());
+        Self::start(builder.max_blocking_threads(frontend_blocking_threads()))
     }
 
     pub fn delivery() -> io::Result<Self> {

@@ -191,6 +191,7 @@ impl NodeCore {
             disk,
             store: store.clone(),
             slots,
+            budget: budgets.proposals.clone(),
             history_per_client_max: if dispatch.history_ms > 0 {
                 dispatch.history_per_client_max.unwrap_or(u64::MAX)
             } else {

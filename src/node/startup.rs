@@ -8,7 +8,7 @@ use boomerang_base::budget::Budgets;
 use boomerang_base::clock::{Clock, SystemClock};
 use boomerang_base::critical;
 use boomerang_base::metrics::{Metrics, to_gauge};
-use boomerang_base::threads::{READER_THREADS, Threads};
+use boomerang_base::threads::{Threads, frontend_blocking_threads};
 use boomerang_callback::Callbacks;
 use boomerang_callback::guard::AddressGuard;
 use boomerang_cluster::assembly::{Components, NodeCore, NodeDeps};
@@ -41,7 +41,6 @@ use boomerang_service::flags::SESSIONS_MAX;
 use boomerang_service::jobs::JobTracker;
 use boomerang_service::jobs::logs::local::Logs;
 use boomerang_service::node::Config;
-use boomerang_service::node::read_pool::ReadPool;
 use boomerang_service::quotas::Quotas;
 use boomerang_service::{Service, ServiceDeps};
 use boomerang_store::data_dir::DataDir;
@@ -196,6 +195,7 @@ impl Host {
         let budgets = Arc::new(Budgets::new(settings.memory.bytes));
         let lookups = &budgets.name_lookups;
         lookups.set_capacity(lookups.capacity().min(file_limits::name_lookups_max(file_limit)));
+        budgets.record_readers.set_capacity(frontend_blocking_threads());
         process_metrics::init(&metrics, &settings.cluster, settings.node_id);
         let identity = settings.identity();
         DataDir::validate(&settings.data_dir, &identity, settings.known_format)?;
@@ -498,7 +498,7 @@ impl Host {
                 address_guard: Some(guard),
             },
             store: store.clone(),
-            readers: ReadPool::new(readers.clone(), READER_THREADS),
+            low_priority: readers.clone(),
             logs,
             clock: self.clock.clone(),
             proposer: proposer.clone(),

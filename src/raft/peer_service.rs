@@ -24,6 +24,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_base::budget::Permit;
 use boomerang_core::GroupId;
 use boomerang_core::locks::Mutex;
 use boomerang_schema::format::{Format, FormatError};
@@ -35,7 +36,9 @@ use boomerang_store::export::{Staged, Staging};
 use boomerang_wire::peer;
 use boomerang_wire::peer::peer_server::{Peer, PeerServer};
 use boomerang_wire::peer::snapshot_request::Part;
+use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt};
+use http_body_util::BodyExt;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteResponse};
 use openraft::storage::Snapshot;
 use tokio::net::TcpListener;
@@ -124,6 +127,7 @@ pub async fn serve(
     let connections = futures::stream::poll_fn(move |context| connections.poll_recv(context))
         .map(std::io::Result::Ok);
     let server = server(&service)
+        .layer(MapResponseLayer::new(hold_permit_until_sent))
         .add_routes(routes(service, other_routes))
         .serve_with_incoming_shutdown(connections, stop);
     let grace_period = async {
@@ -134,6 +138,25 @@ pub async fn serve(
         served = server => served,
         () = grace_period => Ok(()),
     }
+}
+
+/// Moves the `Arc<Permit>` in a response's extensions, if any, into its data. The HTTP/2 connection
+/// drops the response as soon as it has queued the data, which can be long before it is sent.
+fn hold_permit_until_sent(mut response: http::Response<Body>) -> http::Response<Body> {
+    struct Charged {
+        data: Bytes,
+        _permit: Arc<Permit>,
+    }
+
+    impl AsRef<[u8]> for Charged {
+        fn as_ref(&self) -> &[u8] {
+            &self.data
+        }
+    }
+
+    let Some(permit) = response.extensions_mut().remove::<Arc<Permit>>() else { return response };
+    let charge = move |data| Bytes::from_owner(Charged { data, _permit: permit.clone() });
+    response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(&charge))))
 }
 
 /// Serves peers on simulated connections until the future is dropped.

@@ -78,12 +78,12 @@ impl Requests for PeerRequestServer {
         &self,
         request: Request<peer::ForwardRequest>,
     ) -> Result<Response<peer::ForwardResponse>, Status> {
-        let response = |result| peer::ForwardResponse { result: Some(result) };
-        let redirect = response(forward_response::Result::NotLeader(not_started()));
-        self.serve(Some(redirect), |handler| async move {
-            handler.forward(request.into_inner()).await.map(response)
-        })
-        .await
+        let result = Some(forward_response::Result::NotLeader(not_started()));
+        let redirect = Response::new(peer::ForwardResponse { result });
+        let response = self.serve(Some(redirect), |handler| async move {
+            handler.forward(request.into_inner()).await
+        });
+        response.await.map(Response::into_inner)
     }
 
     async fn list_partial(
@@ -91,9 +91,6 @@ impl Requests for PeerRequestServer {
         request: Request<peer::ListPartialRequest>,
     ) -> Result<Response<peer::ListPartialResponse>, Status> {
         let response = |result| peer::ListPartialResponse { result: Some(result) };
-        if let Some(rejection) = self.handler().and_then(|handler| handler.shed_load()) {
-            return Ok(Response::new(response(rejection)));
-        }
         let redirect = response(list_partial_response::Result::NotLeader(not_started()));
         self.serve(Some(redirect), |handler| async move {
             handler.list_partial(request.into_inner()).await.map(response)

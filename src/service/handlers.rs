@@ -3,11 +3,11 @@
 //! By the time a handler runs, [`crate::api`] has checked the caller's role and chosen the node.
 //! The handler validates the request and checks access to individual resources. Most handlers are
 //! `async fn(&Service, &Session, Request) -> Result<Response, Problem>`, and are run by one of the
-//! methods of [`Call`]: `in_order`, `spawned`, `self_routed`, `gathered` or `long_poll`. The other
-//! modes have their own signatures:
+//! methods of [`Call`]: `in_order`, `spawned` or `long_poll`. The other modes have their own
+//! signatures:
 //!
 //! - `blocking`: a plain `fn` that borrows its request and reads the store. Runs in order.
-//! - `pooled`: the same for a slow read. Runs on the read pool, and the connection does not wait.
+//! - `pooled`: the same for a slow read. Runs on a reader thread, and the connection does not wait.
 //! - `pipelined`: returns a [`Pending`](crate::operation::Pending) response once its write is
 //!   proposed. The connection waits only until then.
 //! - `callback`: like `pipelined`, but passes its response to a
@@ -21,7 +21,6 @@
 //! - `parts`: the [`ReadPart`](crate::routing::pages::ReadPart) of a scatter-gather request.
 //! - `response`: an upper bound on the size of the response, unless it is always small.
 
-use boomerang_base::blocking;
 use boomerang_core::GroupId;
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto::boomerang_envelope::Payload;
@@ -76,14 +75,23 @@ macro_rules! runner {
     };
     (blocking, $handler:path) => {
         runner!(in_order, |service, session, request| {
-            blocking::in_place(|| $handler(&service, &session, &request))
+            let read = || $handler(&service, &session, &request);
+            service.node.read_record(session.caller.holder(), read).await
         })
     };
     (pooled, $handler:path) => {
         runner!(spawned, |service, session, request| {
-            let readers = service.node.readers.clone();
-            readers.read(move || $handler(&service, &session, &request)).await
+            let node = service.node.clone();
+            node.read_page(session, move |_, session| $handler(&service, session, &request)).await
         })
+    };
+    (spawned, |$service:ident, $session:ident, $request:ident| $response:expr) => {
+        |call, $request, erase| {
+            let $service = call.service.clone();
+            let $session = call.session.clone();
+            let request_bytes = prost::Message::encoded_len(&$request);
+            call.spawned(request_bytes, Box::pin(async move { erase($response) }))
+        }
     };
     ($mode:ident, |$service:ident, $session:ident, $request:ident| $response:expr) => {
         |call, $request, erase| {
@@ -185,12 +193,12 @@ handlers! {
     RetryTaskRequest: pipelined(tasks::control::retry);
     BackfillTaskRequest: pipelined(tasks::control::backfill);
     GetTaskRequest: in_order(tasks::get::get), response: large;
-    ListTasksRequest: gathered(tasks::list::list), parts: tasks::list::read_part, response: large;
-    ListLabelsRequest: gathered(tasks::list_labels::list),
+    ListTasksRequest: spawned(tasks::list::list), parts: tasks::list::read_part, response: large;
+    ListLabelsRequest: spawned(tasks::list_labels::list),
         parts: tasks::list_labels::read_part, response: large;
-    CountTasksRequest: self_routed(tasks::count::count_all),
+    CountTasksRequest: spawned(tasks::count::count_all),
         parts: tasks::count::read_part, response: large;
-    GetActivityRequest: self_routed(tasks::activity::get),
+    GetActivityRequest: spawned(tasks::activity::get),
         parts: tasks::activity::read_part, response: large;
 
     // Schedules
@@ -203,22 +211,22 @@ handlers! {
 
     // Dead letters
     GetDeadLetterRequest: blocking(dead_letters::read::get), response: large;
-    ListDeadLettersRequest: gathered(dead_letters::read::list),
+    ListDeadLettersRequest: spawned(dead_letters::read::list),
         parts: dead_letters::read::read_part, response: large;
-    GroupDeadLettersRequest: self_routed(dead_letters::group::group),
+    GroupDeadLettersRequest: spawned(dead_letters::group::group),
         parts: dead_letters::group::read_part, response: large;
     ReplayDeadLettersRequest: in_order(dead_letters::change::replay),
         validate: dead_letters::change::validate,
-        in_cluster: self_routed(dead_letters::change::replay_in_cluster), response: large;
+        in_cluster: spawned(dead_letters::change::replay_in_cluster), response: large;
     PurgeDeadLettersRequest: in_order(dead_letters::change::purge),
-        in_cluster: self_routed(dead_letters::change::purge_in_cluster),
+        in_cluster: spawned(dead_letters::change::purge_in_cluster),
         parts: dead_letters::read_positions;
     DeleteDeadLetterRequest: in_order(dead_letters::change::delete);
 
     // Jobs
-    CreateJobsRequest: self_routed(jobs::submit::create), response: jobs::submit::response_bytes;
+    CreateJobsRequest: spawned(jobs::submit::create), response: jobs::submit::response_bytes;
     GetJobRequest: in_order(jobs::read::get_local), waiting: jobs::read::wait, response: large;
-    ListJobsRequest: gathered(jobs::list::list), parts: jobs::list::read_part, response: large;
+    ListJobsRequest: spawned(jobs::list::list), parts: jobs::list::read_part, response: large;
     CancelJobRequest: callback(jobs::control::cancel);
     RetryJobRequest: callback(jobs::control::retry);
     UpdateJobRequest: callback(jobs::control::update);
@@ -229,10 +237,10 @@ handlers! {
     ReadJobLogRequest: long_poll(jobs::logs::requests::read), response: large;
 
     // Queues and workers
-    PutQueueRequest: self_routed(jobs::queue_admin::put);
-    PauseQueueRequest: self_routed(jobs::queue_admin::pause);
-    ListQueuesRequest: self_routed(jobs::queue_admin::list), response: large;
-    PurgeQueueRequest: self_routed(jobs::queue_admin::purge);
+    PutQueueRequest: spawned(jobs::queue_admin::put);
+    PauseQueueRequest: spawned(jobs::queue_admin::pause);
+    ListQueuesRequest: spawned(jobs::queue_admin::list), response: large;
+    PurgeQueueRequest: spawned(jobs::queue_admin::purge);
     DeleteQueueRequest: in_order(jobs::queue_admin::delete);
     HeartbeatWorkerRequest: pipelined(jobs::workers::heartbeat);
     DrainWorkerRequest: pipelined(jobs::workers::drain);
@@ -240,14 +248,14 @@ handlers! {
 
     // Workflows
     PutWorkflowRequest: in_order(workflows::definitions::put), response: large;
-    GetWorkflowRequest: pooled(workflows::definitions::get), response: large;
+    GetWorkflowRequest: spawned(workflows::definitions::get), response: large;
     ListWorkflowsRequest: pooled(workflows::definitions::list), response: large;
     DeleteWorkflowRequest: in_order(workflows::definitions::delete);
-    CreateRunRequest: self_routed(workflows::start::by_request);
-    PublishWorkflowEventRequest: self_routed(workflows::start::by_event);
+    CreateRunRequest: spawned(workflows::start::by_request);
+    PublishWorkflowEventRequest: spawned(workflows::start::by_event);
     GetRunRequest: in_order(workflows::read::get_local),
         waiting: workflows::read::get, response: workflows::read::response_bytes;
-    ListRunsRequest: gathered(workflows::list_runs::list),
+    ListRunsRequest: spawned(workflows::list_runs::list),
         parts: workflows::list_runs::read_part, response: large;
     ListRunStepsRequest: pooled(workflows::read::steps), response: large;
     GetRunHistoryRequest: pooled(workflows::read::history), response: large;
@@ -263,8 +271,8 @@ handlers! {
     StartBulkChangeRequest: in_order(bulk::start::start);
     ListBulkChangesRequest: blocking(bulk::list), response: large;
     StopBulkChangeRequest: in_order(bulk::stop);
-    ListEventsRequest: gathered(events::list), parts: events::read_part, response: large;
-    ReadHistoryFeedRequest: self_routed(feed::read), response: large;
+    ListEventsRequest: spawned(events::list), parts: events::read_part, response: large;
+    ReadHistoryFeedRequest: spawned(feed::read), response: large;
 
     // Clients and namespaces
     ClientRegistration: in_order(admin::clients::register), validate: admin::clients::validate;

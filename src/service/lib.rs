@@ -61,6 +61,7 @@ use boomerang_wire::proto::{BackupRequest, BackupResponse, GetJobRequest, Job};
 use boomerang_wire::responses::ResponseMessage;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -79,7 +80,6 @@ use crate::jobs::JobTracker;
 use crate::jobs::logs::local::Logs;
 use crate::login::LoginService;
 use crate::metrics::Surveyor;
-use crate::node::read_pool::ReadPool;
 use crate::node::router::Router;
 use crate::node::{Config, Node};
 use crate::problem::Problem;
@@ -98,7 +98,8 @@ pub struct ServiceDeps {
     pub metrics: Arc<Metrics>,
     pub budgets: Arc<Budgets>,
     pub store: Store,
-    pub readers: ReadPool,
+    /// A runtime whose blocking threads have a low priority.
+    pub low_priority: Handle,
     pub proposer: Proposer,
     pub dispatches: Arc<dyn DispatchTracker>,
     pub cluster: Cluster,
@@ -118,8 +119,6 @@ pub struct Service {
     node: Arc<Node>,
     login: Arc<LoginService>,
     quotas: Arc<Quotas>,
-    /// Limits the rate of changes that each add an entry to the audit log.
-    throttle: Throttle,
     tracker: Arc<JobTracker>,
     logs: Logs,
     definition_cache: DefinitionCache,
@@ -150,7 +149,8 @@ impl Service {
                 metrics: deps.metrics,
                 budgets: deps.budgets,
                 store: deps.store,
-                readers: deps.readers,
+                low_priority: deps.low_priority,
+                throttle: Throttle::default(),
                 keyring: deps.keyring,
                 proposer: deps.proposer,
                 dispatches: deps.dispatches,
@@ -167,7 +167,6 @@ impl Service {
             Self {
                 login,
                 quotas: deps.quotas,
-                throttle: Throttle::default(),
                 tracker: deps.jobs,
                 logs: deps.logs,
                 definition_cache: DefinitionCache::new(node.budgets.definitions),

@@ -53,24 +53,15 @@ impl<'a> Call<'a> {
         Some(Box::pin(async { (self.respond)(work.await) }))
     }
 
-    /// For slow work that must not delay the connection's next request.
-    pub fn spawned(self, work: Pending<Box<Payload>>) -> Turn<'a> {
-        tokio::spawn(async { (self.respond)(work.await) });
-        None
-    }
-
-    /// Like [`Self::spawned`], for a handler that calls the shard leaders itself and so needs a
-    /// forwarding permit. Its request must never be forwarded: see [`respond_in_background`].
-    pub fn self_routed(self, work: Pending<Box<Payload>>) -> Turn<'a> {
-        Some(respond_in_background(&self.service.node, self.respond, work))
-    }
-
-    /// For a list that is [collected](crate::routing::pages::collect) from all shards.
-    pub fn gathered(self, work: Pending<Box<Payload>>) -> Turn<'a> {
-        match self.service.node.router.is_single_node() {
-            true => self.spawned(work),
-            false => self.self_routed(work),
+    /// For slow work that must not delay the connection's next request, such as calling the shard
+    /// leaders.
+    pub fn spawned(self, request_bytes: usize, work: Pending<Box<Payload>>) -> Turn<'a> {
+        // A request that has been routed delays no connection, and may already hold a permit.
+        if self.disconnected.is_none() {
+            return self.in_order(work);
         }
+        let holder = self.session.caller.holder();
+        Some(respond_in_background(&self.service.node, holder, request_bytes, self.respond, work))
     }
 
     /// Like [`Self::spawned`], but drops `work` when the client disconnects. The handler calls the

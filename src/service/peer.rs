@@ -8,7 +8,7 @@ use std::sync::Arc;
 use boomerang_base::blocking;
 use boomerang_core::{GroupId, Invalid, NamespaceId, Owner, Partition, QueueName, SLOTS, Slot};
 use boomerang_schema::{StoreError, codec};
-use boomerang_wire::operations::{is_not_leader, target};
+use boomerang_wire::operations::{effect, is_not_leader, operation, target};
 use boomerang_wire::peer::{
     forward_request, forward_response, grant_quota_response, identify_request, identify_response,
     list_partial_response, log_response, partition_request, place_run_request, poll_ends_response,
@@ -19,16 +19,19 @@ use boomerang_wire::routing::{Access, RoutingContext, Target};
 use boomerang_wire::{decode_envelope, encode_envelope, peer};
 use bytes::Bytes;
 use futures::{FutureExt, TryFutureExt};
+use prost::Message;
 use tonic::Status;
 
 use crate::auth::authenticator::ClaimedIdentity;
 use crate::auth::sessions::Session;
 use crate::jobs::logs::local;
 use crate::login::handshake::applied_index;
+use crate::problem::Problem;
 use crate::quotas::messages::{QuotaDemand, owner_from_proto};
 use crate::quotas::usage;
 use crate::routing::erased::Forwardable;
 use crate::routing::forward::{CallerRow, encode_problem};
+use crate::routing::leader::CALL_BYTES;
 use crate::routing::pages::read_local_part;
 use crate::scan::Part;
 use crate::{Service, api, audit};
@@ -76,13 +79,6 @@ impl PeerHandler {
         Self { service }
     }
 
-    /// Returns the rejection for a [`Self::list_partial`] request if the read pool is overloaded.
-    /// Cheap enough to call on any thread.
-    pub fn shed_load(&self) -> Option<list_partial_response::Result> {
-        let problem = self.service.node.readers.overload_error()?;
-        Some(list_partial_response::Result::Problem(encode_problem(problem)))
-    }
-
     fn leader_hint(&self, group: GroupId) -> peer::NotLeader {
         let cluster = self.service.node.router.cluster();
         // Never name this node as the leader: it is rejecting the request because it cannot act as
@@ -105,14 +101,35 @@ impl PeerHandler {
         None
     }
 
-    /// Executes a forwarded request.
+    /// Executes a forwarded request, and charges its caller for the request and the response. The
+    /// permit of a large response is in its extensions, for the peer listener to hold.
+    ///
+    /// Neither waits for its budget. Both are already in memory, and the sending node limits the
+    /// caller's requests in flight.
     pub async fn forward(
         &self,
+        request: peer::ForwardRequest,
+    ) -> Result<tonic::Response<peer::ForwardResponse>, Status> {
+        let session = decode_session(&request.caller)?;
+        let holder = session.caller.holder();
+        let budgets = &self.service.node.budgets;
+        let _permit = budgets.requests.charge(holder, CALL_BYTES + request.encoded_len());
+        let result = self.execute(&session, request).await?;
+        let bytes = result.encoded_len();
+        let mut response = tonic::Response::new(peer::ForwardResponse { result: Some(result) });
+        if bytes > CALL_BYTES {
+            response.extensions_mut().insert(Arc::new(budgets.responses.charge(holder, bytes)));
+        }
+        Ok(response)
+    }
+
+    async fn execute(
+        &self,
+        session: &Arc<Session>,
         request: peer::ForwardRequest,
     ) -> Result<forward_response::Result, Status> {
         use forward_request::Request;
         use forward_response::Result as Response;
-        let session = &decode_session(&request.caller)?;
         let service = &self.service;
         let senders_group = decode_group(request.group)?;
         let request =
@@ -160,7 +177,17 @@ impl PeerHandler {
         {
             return Ok(forward_response::Result::NotLeader(self.leader_hint(group)));
         }
-        let response = api::execute_forwarded(&self.service, session, payload).await;
+        let holder = session.caller.holder();
+        let read = operation(&payload).filter(|_| !effect(&payload).is_write());
+        let mut response = api::execute_forwarded(&self.service, session, payload).await;
+        // A small read can have a large response. Drop one that does not fit: reads can be retried.
+        if let Some(read) = read
+            && let bytes = response.encoded_len()
+            && bytes > CALL_BYTES
+            && let Err(exhausted) = self.service.node.budgets.responses.try_acquire(holder, bytes)
+        {
+            response = (read.reject)(Problem::from(exhausted).into());
+        }
         Ok(match target {
             Target::Leader(group, _) if is_not_leader(&response) => {
                 forward_response::Result::NotLeader(self.leader_hint(group))

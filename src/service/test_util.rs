@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use boomerang_base::budget::{Budget, Holder, Permit};
 use boomerang_base::clock::Clock;
 use boomerang_base::metrics::Metrics;
 use boomerang_callback::{CallbackSettings, CallbackTransport, Callbacks};
@@ -64,7 +65,6 @@ use crate::auth::sessions::{Session, SessionRevoker, Sessions};
 use crate::jobs::JobTracker;
 use crate::jobs::logs::LogSettings;
 use crate::jobs::logs::local::Logs;
-use crate::node::read_pool::ReadPool;
 use crate::node::{Config, Node};
 use crate::peer::PeerHandler;
 use crate::problem::Problem;
@@ -196,8 +196,7 @@ impl Requests for FakePeer {
             self.requests.lock().push(forwarded);
         }
         if let Some(service) = self.service.clone() {
-            let result = PeerHandler::new(service).forward(request).boxed().await?;
-            return Ok(tonic::Response::new(peer::ForwardResponse { result: Some(result) }));
+            return PeerHandler::new(service).forward(request).boxed().await;
         }
         let scripted = self.script.lock().pop_front();
         let result = match scripted.expect("each request should have a scripted response") {
@@ -381,6 +380,16 @@ impl TestNode {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 
+    /// Makes compaction fall behind, and uses up what the default namespace may write meanwhile.
+    pub async fn fall_behind_with_compaction(&self) {
+        self.node.cluster.groups().disks().set_compaction_behind(true);
+        let large_task = || proto::Task { payload: vec![0; 500_000].into(), ..local_task() };
+        // Two tasks exceed the allowance. They are rejected if it is used up already.
+        for _ in 0..2 {
+            let _ = self.call(&self.client(), large_task()).await;
+        }
+    }
+
     pub fn spawn_bulk_runner(&self) {
         tokio::spawn(crate::bulk::runner::run(self.service.clone()));
     }
@@ -500,7 +509,7 @@ impl TestNode {
         let service = Service::new(ServiceDeps {
             budgets: components.budgets.clone(),
             config: Config::with_history(dispatch.history_ms),
-            readers: ReadPool::new(Handle::current(), 1),
+            low_priority: Handle::current(),
             logs,
             clock,
             proposer: components.proposer.clone(),
@@ -807,6 +816,16 @@ pub(crate) fn session_for_owner(name: &str, owner: Owner, grants: &Grants) -> Ar
     let policy = merge_policy(None, Some(&callback), Some(&retry), None).unwrap();
     let caller = Caller::new(client, owner, grants, [127, 0, 0, 1].into());
     Arc::new(Session::for_caller(caller, policy, ClientLimits::default()))
+}
+
+/// Acquires all of `budget` that `holder` can get.
+pub fn take_share(budget: &Budget, holder: Holder) -> Vec<Permit> {
+    let step = budget.capacity().div_ceil(1_000);
+    let mut permits = Vec::new();
+    while budget.available(holder) > 0 {
+        permits.extend(budget.try_acquire(holder, budget.available(holder).min(step)));
+    }
+    permits
 }
 
 /// A task for the local shard, due in an hour.

@@ -106,7 +106,8 @@ impl fmt::Display for Types {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Schema {
     types: Types,
-    properties: BTreeMap<String, Schema>,
+    /// Boxed, because even a map with one entry allocates space for eleven values.
+    properties: BTreeMap<String, Box<Schema>>,
     required: BTreeSet<String>,
     additional: Option<bool>,
     items: Option<Box<Schema>>,
@@ -131,7 +132,9 @@ impl Schema {
         };
         Ok(Self {
             types: fields.or_default("type", Types::read)?,
-            properties: fields.or_default("properties", |all| all.map(Self::read))?,
+            properties: fields.or_default("properties", |all| {
+                all.map(|property| Self::read(property).map(Box::new))
+            })?,
             required: fields.or_default("required", |all| all.each(ENTRIES_MAX, Reader::string))?,
             additional: fields.read("additionalProperties", Reader::boolean)?,
             items: fields.read("items", Self::read)?.map(Box::new),

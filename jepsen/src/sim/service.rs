@@ -18,7 +18,6 @@ use boomerang_service::jobs::JobTracker;
 use boomerang_service::jobs::logs::LogSettings;
 use boomerang_service::jobs::logs::local::Logs;
 use boomerang_service::node::Config;
-use boomerang_service::node::read_pool::ReadPool;
 use boomerang_service::quotas::Quotas;
 use boomerang_service::{Service, ServiceDeps};
 use boomerang_store::Store;
@@ -59,7 +58,7 @@ impl ServiceBuilder {
         );
         let service = Service::new(ServiceDeps {
             config: Config::with_history(history_ms),
-            readers: ReadPool::new(Handle::current(), 1),
+            low_priority: Handle::current(),
             logs: logs.expect("a missing log directory opens as empty"),
             clock,
             proposer: components.proposer.clone(),

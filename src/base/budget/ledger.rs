@@ -21,7 +21,7 @@ const RESERVE_DIVISOR: usize = 16;
 /// [`Tenant::Anonymous`] may hold the capacity divided by this number, if the capacity is in bytes.
 const ANONYMOUS_DIVISOR: usize = 16;
 /// The capacity divided by this number is not lent.
-const PROTECTED_DIVISOR: usize = 8;
+pub(super) const PROTECTED_DIVISOR: usize = 8;
 
 /// How much more a holder that has `held` may take, if `free` out of `capacity` is unused.
 fn share(capacity: usize, free: usize, held: usize) -> usize {
@@ -55,6 +55,8 @@ pub(super) struct Grant<W> {
 pub(super) struct Ledger<W> {
     capacity: usize,
     is_bytes: bool,
+    /// The amount that only a tenant that holds nothing may take.
+    spare: usize,
     used: usize,
     /// Never shrinks, because the usage has counters. Only administrators can create namespaces.
     accounts: BTreeMap<Tenant, Account<W>>,
@@ -125,10 +127,11 @@ impl<W> Account<W> {
 }
 
 impl<W> Ledger<W> {
-    pub fn new(capacity: usize, is_bytes: bool) -> Self {
+    pub fn new(capacity: usize, is_bytes: bool, spare: usize) -> Self {
         Self {
             capacity,
             is_bytes,
+            spare,
             used: 0,
             accounts: BTreeMap::new(),
             waiting: BTreeSet::new(),
@@ -185,7 +188,8 @@ impl<W> Ledger<W> {
             free = free.saturating_sub(unused_reserve);
         }
         let unused = self.capacity_for(tenant).saturating_sub(held);
-        let share = share(self.capacity, free, held).min(unused);
+        let share =
+            share(self.capacity, free, held).min(free.saturating_sub(self.spare)).min(unused);
         TenantRoom { held, share, free: free.min(unused) }
     }
 

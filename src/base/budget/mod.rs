@@ -16,11 +16,11 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use boomerang_core::locks::{Mutex, MutexGuard};
-use boomerang_core::{NamespaceId, Owner};
+use boomerang_core::{AccessScope, NamespaceId, Owner};
 use tokio::sync::oneshot;
 
 pub use self::ledger::TenantUsage;
-use self::ledger::{Grant, Ledger, Ticket};
+use self::ledger::{Grant, Ledger, PROTECTED_DIVISOR, Ticket};
 pub use self::resources::{Budgets, Resource};
 
 /// The first level by which a budget is divided.
@@ -55,6 +55,22 @@ impl From<Owner> for Holder {
     }
 }
 
+/// Work for a whole namespace counts as one more client of that namespace.
+impl From<NamespaceId> for Holder {
+    fn from(namespace: NamespaceId) -> Self {
+        Owner::whole_namespace(namespace).into()
+    }
+}
+
+impl From<AccessScope> for Holder {
+    fn from(access_scope: AccessScope) -> Self {
+        match access_scope {
+            AccessScope::Own(owner) => owner.into(),
+            AccessScope::Namespace(namespace) => namespace.into(),
+        }
+    }
+}
+
 /// The holder's share of a resource is in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the caller's share of this node's '{resource}' budget is in use")]
@@ -84,7 +100,7 @@ struct State {
 
 impl Budget {
     fn new(resource: &'static Resource, capacity: usize) -> Self {
-        let ledger = Ledger::new(capacity, resource.is_bytes());
+        let ledger = Ledger::new(capacity, resource.is_bytes(), resource.size.spare);
         let state = State { ledger, granted: VecDeque::new(), is_notifying: false };
         Self(Arc::new(Shared { resource, state: Mutex::new(state) }))
     }
@@ -102,6 +118,12 @@ impl Budget {
         let mut state = self.0.state.lock();
         state.ledger.set_capacity(capacity);
         self.grant_waiting(state);
+    }
+
+    /// Limits `amount` to the part of the capacity that is never lent. A larger amount could wait
+    /// for as long as another tenant keeps using the rest.
+    pub fn at_most_unlent(&self, amount: usize) -> usize {
+        amount.min(self.capacity().div_ceil(PROTECTED_DIVISOR))
     }
 
     /// How much more `holder` could acquire now.
@@ -184,7 +206,8 @@ impl Budget {
         Permit { budget: self.clone(), holder, amount }
     }
 
-    fn reject(&self, holder: Holder) -> Exhausted {
+    /// Counts a rejection. For a caller that detects overload of the resource by other means.
+    pub fn reject(&self, holder: Holder) -> Exhausted {
         self.0.state.lock().ledger.count_rejection(holder.tenant);
         Exhausted { resource: self.0.resource.name }
     }
@@ -235,6 +258,12 @@ pub struct Permit {
 impl Permit {
     pub fn amount(&self) -> usize {
         self.amount
+    }
+
+    /// Takes over the amount of `other`, which must have the same budget and holder.
+    pub fn merge(&mut self, mut other: Permit) {
+        debug_assert!(Arc::ptr_eq(&self.budget.0, &other.budget.0) && self.holder == other.holder);
+        self.amount += std::mem::take(&mut other.amount);
     }
 
     /// Replaces an estimate with the actual amount. An increase works like [`Budget::charge`].

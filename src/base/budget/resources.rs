@@ -24,18 +24,21 @@ pub struct Size {
     pub unit_bytes: usize,
     /// More memory does not raise the capacity above this.
     pub max: usize,
+    /// The units that are kept for a tenant that holds none. Only for a capacity so small that all
+    /// of it would otherwise be lent.
+    pub spare: usize,
 }
 
 const fn bytes(percent: usize, max: usize) -> Size {
-    Size { percent, unit_bytes: 1, max }
+    Size { percent, unit_bytes: 1, max, spare: 0 }
 }
 
 const fn items(percent: usize, unit_bytes: usize, max: usize) -> Size {
-    Size { percent, unit_bytes, max }
+    Size { percent, unit_bytes, max, spare: 0 }
 }
 
 const fn fixed(count: usize) -> Size {
-    Size { percent: 0, unit_bytes: 0, max: count }
+    Size { percent: 0, unit_bytes: 0, max: count, spare: 0 }
 }
 
 impl Resource {
@@ -49,7 +52,7 @@ impl Resource {
 
     /// How many units fit in the resource's part of the memory.
     pub fn part_of(&self, memory_bytes: usize) -> usize {
-        let Size { percent, unit_bytes, max } = self.size;
+        let Size { percent, unit_bytes, max, .. } = self.size;
         match percent {
             0 => max,
             _ => memory_bytes / 100 * percent / unit_bytes,
@@ -122,11 +125,32 @@ resources! {
         /// Threads that hash passwords.
         password_hashes: items(4, 20 * MIB, 4),
 
-        /// Threads that read lists.
-        readers: fixed(2),
+        /// Threads that read lists and counts. One is kept for a namespace that is using none. A
+        /// request waits for up to 1 second, and then fails with `overloaded`.
+        readers: Size { spare: 1, ..fixed(3) },
 
-        /// Threads that compile workflow definitions.
-        compilers: items(4, 20 * MIB, 2),
+        /// Threads that read single records: 16, or 4 per core if that is more. A request waits for
+        /// up to 5 seconds, and then fails with `overloaded`.
+        record_readers: fixed(16),
+
+        /// Threads that compile workflow definitions and preview schedules. A request waits for up
+        /// to 5 seconds, and then fails with `overloaded`. Even the smallest node has one thread.
+        compilers: items(2, 48 * MIB, 2),
+
+        /// Requests that a connection does not wait for, such as lists, job submissions and
+        /// forwarded requests. Each counts as 4 KiB plus its size. The connection waits for up to
+        /// 10 seconds, and the request then fails with `overloaded`.
+        background_requests: bytes(1, 20 * MIB),
+
+        /// Calls to other nodes for queues and workflow runs (4 KiB each), and lists that are being
+        /// collected from all nodes (up to 1 MiB each). A request waits for up to 5 seconds, and
+        /// then fails with `overloaded`.
+        peer_calls: bytes(1, 20 * MIB),
+
+        /// Polls that wait on several partitions (2 KiB per partition), and requests that wait on
+        /// another node (at most 6,144). Further polls check for jobs every 100 ms instead of
+        /// waiting. Other requests fail with `overloaded` after 5 seconds.
+        long_polls: bytes(1, 256 * MIB),
 
         /// Job log text that is being written.
         job_log_appends: bytes(1, 64 * MIB),
@@ -148,8 +172,10 @@ resources! {
         /// fails as `UNREACHABLE`.
         name_lookups: fixed(64),
 
-        /// Writes that wait to be replicated.
-        proposals: bytes(3, 128 * MIB),
+        /// Writes that wait to be replicated. Each counts as 1 KiB plus its payload. New work fails
+        /// with `overloaded`, while cancellations, heartbeats and outcomes wait. The rejections
+        /// include those of an overloaded node.
+        proposals: bytes(2, 128 * MIB),
     }
     caches {
         /// Blocks that the store has read from disk (`--cache-max`). The largest size holds the

@@ -49,6 +49,15 @@ fn more_clients_do_not_enlarge_a_namespace() {
 }
 
 #[test]
+fn spare_unit_is_kept_for_a_tenant_that_holds_nothing() {
+    let budget = Budgets::default().readers;
+    let held = take_all(&budget, holder(1, 1));
+    assert_eq!(held.len(), 2);
+    assert_eq!(take_all(&budget, holder(1, 2)).len(), 0);
+    assert_eq!(take_all(&budget, holder(2, 1)).len(), 1);
+}
+
+#[test]
 fn greedy_client_leaves_capacity_for_its_namespace() {
     let budget = budget(1_600);
     let _held = take_all(&budget, holder(1, 1));

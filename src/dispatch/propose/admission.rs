@@ -6,65 +6,53 @@
 //! would have to wait until the admitted proposals had committed. The admitted proposals are queued
 //! together, which takes one channel send and yields one log entry.
 //!
-//! Existing work, such as settling an attempt, is not rejected under load; it waits for a queue
-//! permit. Before it waits, the proposals admitted so far are queued. Otherwise two messages could
-//! deadlock, each holding the permits that the other needs.
+//! A tenant's proposals are charged to the `proposals` budget. Existing work, such as a
+//! cancellation, is not rejected under load; it waits for the budget. Before it waits, the
+//! proposals admitted so far are queued. Otherwise two messages could deadlock, each holding the
+//! permits that the other needs.
+//!
+//! The node's own proposals, such as settling an attempt, are not charged and never wait. The code
+//! that makes them limits their number.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 
+use boomerang_base::budget::{Holder, Permit};
 use boomerang_base::held_clock::HELD_CLOCK_ADVICE;
 use boomerang_core::GroupId;
 use boomerang_shard::Request;
 use boomerang_shard::workflows::{RunAction, RunRequest};
+use futures::FutureExt;
+use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendError;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::backpressure::{QueueLoad, QueuedGuard};
+use super::backpressure::{OverloadReason, QueueLoad, holds_little};
 use super::batch_builder::Submission;
+use super::message::Message;
 use super::{
-    DiskState, FULL_DISK_RETRY_MS, FULL_QUEUE_RETRY, Proposal, ProposeError, Proposer,
-    ReplyCallback, overloaded,
+    DiskState, FULL_DISK_RETRY_MS, FULL_QUEUE_RETRY, PROPOSAL_BYTES, Proposal, ProposeError,
+    Proposer, ReplyCallback, overloaded,
 };
 
-/// Maximum number of queued proposals per group. New work and existing work each have this limit.
-const QUEUED_PROPOSALS_MAX: usize = 8_192;
-
-/// The proposals of one client message for one group.
-pub(super) type Message = Vec<QueuedProposal>;
-
-pub(super) struct QueuedProposal {
-    pub submission: Submission,
-    /// Released when the proposal is added to an entry or fails.
-    pub _guards: (QueuedGuard, OwnedSemaphorePermit),
-}
+/// A message's permit doubles whenever it is used up, but grows by at most this many bytes.
+const PERMIT_STEP_MAX: usize = 64 * 1024;
 
 /// The proposal queue of one group.
 pub(super) struct Queue {
-    /// Unbounded by type, but limited in practice, because every message holds a queue permit.
-    sender: mpsc::UnboundedSender<Message>,
-    load: Arc<QueueLoad>,
-    /// One permit per queued proposal of new work.
-    new_work_permits: Arc<Semaphore>,
-    /// One permit per queued proposal of existing work.
-    existing_work_permits: Arc<Semaphore>,
+    /// Unbounded by type, but limited in practice: see the module's comment.
+    pub sender: mpsc::UnboundedSender<Message>,
+    pub load: Arc<QueueLoad>,
 }
 
 impl Queue {
-    pub fn new(sender: mpsc::UnboundedSender<Message>, load: Arc<QueueLoad>) -> Self {
-        let semaphore = || Arc::new(Semaphore::new(QUEUED_PROPOSALS_MAX));
-        Self { sender, load, new_work_permits: semaphore(), existing_work_permits: semaphore() }
-    }
-
-    pub fn load(&self) -> &QueueLoad {
-        &self.load
-    }
-
-    fn send(&self, message: Message) {
+    fn send(&self, mut message: Message) {
+        let count = message.submissions.len();
+        message.queued = Some(QueueLoad::track(&self.load, count, message.payload_bytes));
         if let Err(SendError(message)) = self.sender.send(message) {
-            message
-                .into_iter()
-                .for_each(|queued| (queued.submission.on_reply)(Err(ProposeError::Stopping)));
+            for submission in message.submissions {
+                (submission.on_reply)(Err(ProposeError::Stopping));
+            }
         }
     }
 }
@@ -73,30 +61,66 @@ impl Queue {
 /// value is dropped.
 pub struct Admission<'a> {
     proposer: &'a Proposer,
+    /// `None` for the node's own proposals.
+    holder: Option<Holder>,
     /// The result of each group's backpressure check. `None` means that new work is accepted.
     rejections: BTreeMap<GroupId, Option<ProposeError>>,
     admitted: BTreeMap<GroupId, Message>,
+    /// The node is overloaded, and accepts this message only out of the tenant's allowance.
+    uses_allowance: bool,
     /// Initial capacity of the next `Message`.
     capacity_hint: usize,
 }
 
 impl<'a> Admission<'a> {
-    pub(super) fn new(proposer: &'a Proposer) -> Self {
-        Self { proposer, rejections: BTreeMap::new(), admitted: BTreeMap::new(), capacity_hint: 1 }
+    pub(super) fn new(proposer: &'a Proposer, holder: Option<Holder>) -> Self {
+        Self {
+            proposer,
+            holder,
+            rejections: BTreeMap::new(),
+            admitted: BTreeMap::new(),
+            uses_allowance: false,
+            capacity_hint: 1,
+        }
     }
 
     /// Returns an error if backpressure rejects new work for `group`. The result is cached for this
     /// message.
     pub fn check_backpressure(&mut self, group: GroupId) -> Option<ProposeError> {
-        self.rejections
-            .entry(group)
-            .or_insert_with(|| self.proposer.check_backpressure(group))
-            .clone()
+        if let Some(rejection) = self.rejections.get(&group) {
+            return rejection.clone();
+        }
+        let reason = self.proposer.overload_reason(group).filter(|reason| self.is_shed(*reason));
+        let rejection = reason.map(|reason| overloaded(reason.to_string(), reason.retry_after()));
+        self.rejections.insert(group, rejection.clone());
+        rejection
     }
 
-    /// Admits or rejects `proposal`. If the queue is full, new work is rejected and existing work
-    /// waits. `on_reply` is called exactly once, possibly immediately or on another Tokio task, and
-    /// must not block.
+    /// Whether an overloaded node rejects this message, which depends on its tenant's part in the
+    /// load.
+    fn is_shed(&mut self, reason: OverloadReason) -> bool {
+        let inner = &self.proposer.inner;
+        let holder = match (self.holder, reason) {
+            (None, _) | (_, OverloadReason::StaleLease(_)) => return true,
+            (Some(holder), _) => holder,
+        };
+        // Compaction falls behind because of earlier writes, not the queued ones.
+        if reason != OverloadReason::CompactionBehind
+            && holds_little(&inner.deps.budget, holder.tenant)
+        {
+            return false;
+        }
+        if inner.allowance.is_left(holder.tenant) {
+            self.uses_allowance = true;
+            return false;
+        }
+        inner.deps.budget.reject(holder);
+        true
+    }
+
+    /// Admits or rejects `proposal`. If the holder's share of the budget is in use, new work is
+    /// rejected and existing work waits. `on_reply` is called exactly once, possibly immediately or
+    /// on another Tokio task, and must not block.
     pub async fn put(&mut self, group: GroupId, proposal: Proposal, on_reply: ReplyCallback) {
         if proposal.is_new_work() {
             return self.put_new(group, proposal, on_reply);
@@ -106,10 +130,12 @@ impl<'a> Admission<'a> {
         {
             return on_reply(Err(error));
         }
-        let inner = &self.proposer.inner;
-        let queue_permit = self.acquire(&inner.queue(group).existing_work_permits, 1).await;
-        let payload_permit = self.acquire(&inner.payload_budget, payload_permits(&proposal)).await;
-        self.admit(group, proposal, on_reply, queue_permit, payload_permit);
+        let payload_bytes = proposal.payload_bytes();
+        let permit = match self.prepare_message(group, payload_bytes) {
+            Some((holder, amount)) => Some(self.acquire(holder, amount).await),
+            None => None,
+        };
+        self.admit(group, Submission { proposal, on_reply }, payload_bytes, permit);
     }
 
     /// Like [`Admission::put`] for a proposal that is known to be new work. Never waits.
@@ -125,23 +151,22 @@ impl<'a> Admission<'a> {
         {
             return on_reply(Err(error));
         }
-        let inner = &self.proposer.inner;
-        let Ok(queue_permit) = inner.queue(group).new_work_permits.clone().try_acquire_owned()
-        else {
-            return on_reply(Err(overloaded(
-                "the shard's proposal queue is full".into(),
-                FULL_QUEUE_RETRY,
-            )));
-        };
-        let Ok(payload_permit) =
-            inner.payload_budget.clone().try_acquire_many_owned(payload_permits(&proposal))
-        else {
-            return on_reply(Err(overloaded(
-                "this node's buffer for queued payloads is full".into(),
-                FULL_QUEUE_RETRY,
-            )));
-        };
-        self.admit(group, proposal, on_reply, queue_permit, payload_permit);
+        let payload_bytes = proposal.payload_bytes();
+        let needed = self.prepare_message(group, payload_bytes);
+        let budget = &self.proposer.inner.deps.budget;
+        match needed.map(|(holder, amount)| budget.try_acquire(holder, amount)).transpose() {
+            Ok(permit) => {
+                self.admit(group, Submission { proposal, on_reply }, payload_bytes, permit);
+            }
+            Err(exhausted) => {
+                let error = overloaded(
+                    format!("{exhausted}; nothing was stored, retry later"),
+                    FULL_QUEUE_RETRY,
+                );
+                self.rejections.insert(group, Some(error.clone()));
+                on_reply(Err(error));
+            }
+        }
     }
 
     /// Hints that `count` proposals for one group follow, so that their buffer is allocated once.
@@ -182,41 +207,62 @@ impl<'a> Admission<'a> {
         Some(ProposeError::Overloaded { reason, retry_after_ms: FULL_DISK_RETRY_MS })
     }
 
+    /// Ensures that the group's message can take a proposal with `payload_bytes` and still fit into
+    /// an entry. Returns what to acquire first, unless the message's permit covers the proposal.
+    fn prepare_message(&mut self, group: GroupId, payload_bytes: usize) -> Option<(Holder, usize)> {
+        if self.admitted.get(&group).is_some_and(|message| !message.fits_with(1, payload_bytes)) {
+            self.flush();
+        }
+        let holder = self.holder?;
+        let message = self.admitted.get(&group);
+        let used = message.map_or(0, Message::cost);
+        let acquired =
+            message.and_then(|message| message.permit.as_ref()).map_or(0, Permit::amount);
+        let cost = payload_bytes + PROPOSAL_BYTES;
+        (used + cost > acquired).then(|| (holder, cost.max(acquired.min(PERMIT_STEP_MAX))))
+    }
+
     fn admit(
         &mut self,
         group: GroupId,
-        proposal: Proposal,
-        on_reply: ReplyCallback,
-        queue_permit: OwnedSemaphorePermit,
-        payload_permit: OwnedSemaphorePermit,
+        submission: Submission,
+        payload_bytes: usize,
+        permit: Option<Permit>,
     ) {
-        let load_guard = QueueLoad::track_request(
-            &self.proposer.inner.queue(group).load,
-            payload_permit.num_permits(),
-        );
-        let message = self
-            .admitted
-            .entry(group)
-            .or_insert_with(|| Vec::with_capacity(std::mem::replace(&mut self.capacity_hint, 1)));
-        message.push(QueuedProposal {
-            submission: Submission { proposal, on_reply, payload_permit: Some(payload_permit) },
-            _guards: (load_guard, queue_permit),
+        let message = self.admitted.entry(group).or_insert_with(|| Message {
+            tenant: self.holder.map(|holder| holder.tenant),
+            submissions: Vec::with_capacity(std::mem::replace(&mut self.capacity_hint, 1)),
+            ..Message::default()
         });
+        message.submissions.push(submission);
+        message.payload_bytes += payload_bytes;
+        if let Some(permit) = permit {
+            match &mut message.permit {
+                Some(earlier) => earlier.merge(permit),
+                None => message.permit = Some(permit),
+            }
+        }
     }
 
-    async fn acquire(&mut self, semaphore: &Arc<Semaphore>, count: u32) -> OwnedSemaphorePermit {
-        if let Ok(permits) = semaphore.clone().try_acquire_many_owned(count) {
-            return permits;
+    async fn acquire(&mut self, holder: Holder, amount: usize) -> Permit {
+        let proposer = self.proposer;
+        let mut acquired = pin!(proposer.inner.deps.budget.acquire(holder, amount));
+        if let Some(permit) = acquired.as_mut().now_or_never() {
+            return permit;
         }
         // Queue the admitted proposals before waiting. They hold permits that other callers may be
         // waiting for, and release them only after being queued.
         self.flush();
-        semaphore.clone().acquire_many_owned(count).await.expect("the semaphore is never closed")
+        acquired.await
     }
 
     fn flush(&mut self) {
+        let inner = &self.proposer.inner;
         for (group, message) in std::mem::take(&mut self.admitted) {
-            self.proposer.inner.queue(group).send(message);
+            if let Some(tenant) = message.tenant.filter(|_| self.uses_allowance) {
+                inner.allowance.spend(tenant, message.cost());
+            }
+            inner.queue(group).send(message);
         }
     }
 
@@ -224,11 +270,6 @@ impl<'a> Admission<'a> {
     pub fn send(self) {
         drop(self);
     }
-}
-
-/// The number of payload permits that `proposal` needs: one per byte.
-fn payload_permits(proposal: &Proposal) -> u32 {
-    u32::try_from(proposal.payload_bytes()).expect("payloads are far below 4 GiB")
 }
 
 impl Drop for Admission<'_> {

@@ -5,17 +5,24 @@
 //! queues grow. The signals are the expected queueing delay, the async runtime's scheduling lag,
 //! the age of the leader leases, and whether compaction is behind. Existing work continues: due
 //! tasks are dispatched and settled, and cancellations are accepted.
+//!
+//! The rejections go to the tenants that cause the load. A tenant is exempt while it has far less
+//! queued than the others ([`holds_little`]). The load may also have another source than queued
+//! writes, so every tenant can write a little in any case ([`Allowance`]).
+//! No tenant is exempt while a lease is stale.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use boomerang_base::budget::{Budget, Tenant};
 use boomerang_core::locks::Mutex;
 use boomerang_faults::Fault;
 use boomerang_raft::{FailoverTimeout, Groups};
 use tokio::time::Instant;
 
-use super::{BYTES_PER_ENTRY_MAX, REQUESTS_PER_ENTRY_MAX};
+use super::{BYTES_PER_ENTRY_MAX, PROPOSAL_BYTES, REQUESTS_PER_ENTRY_MAX};
 
 /// New work is rejected if it would wait longer than this for its log entry to commit.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(75);
@@ -42,6 +49,50 @@ const PEAK_LAG_TTL: Duration = Duration::from_millis(100);
 /// predicted.
 const COMPACTION_RETRY: Duration = Duration::from_millis(250);
 const RETRY_ADVICE: &str = "nothing was stored, retry later";
+/// The new work that an overloaded node accepts from all tenants together: about 2,000 small tasks.
+const ALLOWANCE_BYTES_PER_SECOND: f64 = 2.0 * 1024.0 * 1024.0;
+/// How far a tenant may run ahead of its part of that rate.
+const ALLOWANCE_BURST: Duration = Duration::from_millis(250);
+
+/// Whether `tenant` holds less than a quarter of the average of the other tenants in `budget`, even
+/// after adding a short queue.
+pub(super) fn holds_little(budget: &Budget, tenant: Tenant) -> bool {
+    let mut own = SHORT_QUEUE_LEN * PROPOSAL_BYTES;
+    let mut others_total = 0;
+    let mut others = 0;
+    for (holder, usage) in budget.usage() {
+        if holder == tenant {
+            own += usage.held;
+        } else if usage.held > 0 {
+            others_total += usage.held;
+            others += 1;
+        }
+    }
+    4 * own * others < others_total
+}
+
+/// Divides [`ALLOWANCE_BYTES_PER_SECOND`] equally among the tenants that use it. Holds the time at
+/// which each of them will have its full allowance again.
+#[derive(Default)]
+pub(super) struct Allowance(Mutex<BTreeMap<Tenant, Instant>>);
+
+impl Allowance {
+    pub fn is_left(&self, tenant: Tenant) -> bool {
+        self.0
+            .lock()
+            .get(&tenant)
+            .is_none_or(|full_at| *full_at <= Instant::now() + ALLOWANCE_BURST)
+    }
+
+    pub fn spend(&self, tenant: Tenant, bytes: usize) {
+        let now = Instant::now();
+        let mut tenants = self.0.lock();
+        tenants.retain(|_, full_at| *full_at > now);
+        let count = tenants.len() + usize::from(!tenants.contains_key(&tenant));
+        let seconds = (bytes * count) as f64 / ALLOWANCE_BYTES_PER_SECOND;
+        *tenants.entry(tenant).or_insert(now) += Duration::from_secs_f64(seconds);
+    }
+}
 
 /// Monitors the load of this node. Cheap to clone.
 #[derive(Clone)]
@@ -84,16 +135,17 @@ struct RoundTimes {
     last_ended: Instant,
 }
 
-/// Counts a request as queued until this guard is dropped.
+/// Counts requests as queued until this guard is dropped.
 pub struct QueuedGuard {
     load: Arc<QueueLoad>,
+    count: usize,
     bytes: usize,
 }
 
 impl Drop for QueuedGuard {
     fn drop(&mut self) {
-        self.load.queued_total.fetch_sub(1, Ordering::Relaxed);
-        self.load.queued.fetch_sub(1, Ordering::Relaxed);
+        self.load.queued_total.fetch_sub(self.count, Ordering::Relaxed);
+        self.load.queued.fetch_sub(self.count, Ordering::Relaxed);
         self.load.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
@@ -123,12 +175,12 @@ impl QueueLoad {
         Self { queued_total: queued_total.clone(), ..Self::default() }
     }
 
-    /// Counts a request with `bytes` bytes of payload as queued.
-    pub fn track_request(load: &Arc<Self>, bytes: usize) -> QueuedGuard {
-        load.queued_total.fetch_add(1, Ordering::Relaxed);
-        load.queued.fetch_add(1, Ordering::Relaxed);
+    /// Counts `count` requests with `bytes` bytes of payload in total as queued.
+    pub fn track(load: &Arc<Self>, count: usize, bytes: usize) -> QueuedGuard {
+        load.queued_total.fetch_add(count, Ordering::Relaxed);
+        load.queued.fetch_add(count, Ordering::Relaxed);
         load.bytes.fetch_add(bytes, Ordering::Relaxed);
-        QueuedGuard { load: load.clone(), bytes }
+        QueuedGuard { load: load.clone(), count, bytes }
     }
 
     pub fn start_round(&self) -> RoundGuard<'_> {
@@ -186,14 +238,14 @@ impl OverloadReason {
         load: &QueueLoad,
         failover: FailoverTimeout,
     ) -> Option<Self> {
+        if lease_age > failover.scale(LEASE_AGE_MAX) {
+            return Some(OverloadReason::StaleLease(lease_age));
+        }
         let is_low_load = load.queued_total.load(Ordering::Relaxed) < SHORT_QUEUE_LEN;
         let lag_max =
             if is_low_load { failover.scale(LOW_LOAD_RUNTIME_LAG_MAX) } else { RUNTIME_LAG_MAX };
         if lag > lag_max {
             return Some(OverloadReason::RuntimeLag(lag));
-        }
-        if lease_age > failover.scale(LEASE_AGE_MAX) {
-            return Some(OverloadReason::StaleLease(lease_age));
         }
         if load.is_short() {
             return None;
@@ -238,12 +290,14 @@ impl Backpressure {
         if Fault::QueueHeartbeats.is_on() {
             return None;
         }
-        if self.inner.groups.disks().compaction_behind() {
-            return Some(OverloadReason::CompactionBehind);
-        }
         let groups = &self.inner.groups;
         let lag = self.inner.runtime_lag();
-        OverloadReason::detect(lag, groups.lease_age(), load, groups.failover_timeout())
+        // Prefer the reason from which the fewest tenants are exempt.
+        match OverloadReason::detect(lag, groups.lease_age(), load, groups.failover_timeout()) {
+            stale @ Some(OverloadReason::StaleLease(_)) => stale,
+            _ if groups.disks().compaction_behind() => Some(OverloadReason::CompactionBehind),
+            reason => reason,
+        }
     }
 }
 
@@ -295,7 +349,39 @@ impl BackpressureInner {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_base::budget::{Budgets, Holder};
+    use boomerang_core::NamespaceId;
+
     use super::*;
+
+    #[test]
+    fn only_a_tenant_far_below_the_others_holds_little() {
+        let budget = Budgets::default().proposals;
+        let [flooding, quiet] = [1, 2].map(|namespace| Holder::from(NamespaceId(namespace)));
+        assert!(!holds_little(&budget, flooding.tenant), "a lone tenant should not be exempt");
+        let _flood = budget.charge(flooding, 2_000 * PROPOSAL_BYTES);
+        let mut queued = budget.charge(quiet, 100 * PROPOSAL_BYTES);
+        assert!(holds_little(&budget, quiet.tenant) && !holds_little(&budget, flooding.tenant));
+        queued.resize(1_000 * PROPOSAL_BYTES);
+        assert!(!holds_little(&budget, quiet.tenant));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flood_uses_up_only_its_own_allowance() {
+        let allowance = Allowance::default();
+        let [flooding, quiet] = [1, 2].map(|namespace| Tenant::Namespace(NamespaceId(namespace)));
+        let mut flood_admitted = 0;
+        for _ in 0..1_000 {
+            while allowance.is_left(flooding) {
+                allowance.spend(flooding, PROPOSAL_BYTES);
+                flood_admitted += 1;
+            }
+            assert!(allowance.is_left(quiet));
+            allowance.spend(quiet, PROPOSAL_BYTES);
+            tokio::time::advance(Duration::from_millis(10)).await;
+        }
+        assert!((10_000..22_000).contains(&flood_admitted), "{flood_admitted} in ten seconds");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn estimated_delay_counts_current_and_queued_rounds() {
@@ -311,7 +397,7 @@ mod tests {
         );
         drop(round);
         let queued: Vec<QueuedGuard> =
-            (0..REQUESTS_PER_ENTRY_MAX).map(|_| QueueLoad::track_request(&load, 0)).collect();
+            (0..REQUESTS_PER_ENTRY_MAX).map(|_| QueueLoad::track(&load, 1, 0)).collect();
         assert_eq!(load.estimated_delay(), millis(40));
         let round = load.start_round();
         drop(queued);
@@ -353,7 +439,7 @@ mod tests {
             Some(OverloadReason::StaleLease(millis(251)))
         );
         let other_queued: Vec<QueuedGuard> =
-            (0..SHORT_QUEUE_LEN).map(|_| QueueLoad::track_request(&other_load, 1)).collect();
+            (0..SHORT_QUEUE_LEN).map(|_| QueueLoad::track(&other_load, 1, 1)).collect();
         assert_eq!(OverloadReason::detect(RUNTIME_LAG_MAX, LEASE_AGE_MAX, &load, failover), None);
         assert_eq!(
             OverloadReason::detect(millis(51), LEASE_AGE_MAX, &load, failover),
@@ -364,10 +450,10 @@ mod tests {
         tokio::time::advance(millis(60)).await;
         drop(slow_round);
         let mut queued: Vec<QueuedGuard> =
-            (1..SHORT_QUEUE_LEN).map(|_| QueueLoad::track_request(&load, 1)).collect();
+            (1..SHORT_QUEUE_LEN).map(|_| QueueLoad::track(&load, 1, 1)).collect();
         let detect = |load| OverloadReason::detect(Duration::ZERO, Duration::ZERO, load, failover);
         assert_eq!(detect(&load), None, "a short queue with 60 ms rounds should accept new work");
-        let large_request = QueueLoad::track_request(&load, BYTES_PER_ENTRY_MAX);
+        let large_request = QueueLoad::track(&load, 1, BYTES_PER_ENTRY_MAX);
         assert_eq!(
             detect(&load),
             Some(OverloadReason::QueueDelay(millis(120))),
@@ -378,7 +464,7 @@ mod tests {
         let round = load.start_round();
         tokio::time::advance(millis(101)).await;
         assert_eq!(detect(&load), None, "a short queue should accept new work at any delay");
-        queued.push(QueueLoad::track_request(&load, 1));
+        queued.push(QueueLoad::track(&load, 1, 1));
         assert_eq!(detect(&load), Some(OverloadReason::QueueDelay(millis(101))));
         let slow_network = FailoverTimeout::new(millis(2_000));
         assert_eq!(OverloadReason::detect(Duration::ZERO, millis(500), &load, slow_network), None);

@@ -19,7 +19,6 @@ use boomerang_store::Store;
 use bytes::Bytes;
 use rand::Rng;
 use rand::rngs::SmallRng;
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::slots::SlotOwners;
 use super::{
@@ -30,14 +29,10 @@ use super::{
 /// takes to commit a few entries.
 const MIGRATING_RETRY_MS: u64 = 50;
 
-/// A share of the node's budget for queued payloads, released after the reply is delivered.
-type PayloadPermit = Option<OwnedSemaphorePermit>;
-
 /// A proposal and the callback for its reply.
 pub(crate) struct Submission {
     pub proposal: Proposal,
     pub on_reply: ReplyCallback,
-    pub payload_permit: PayloadPermit,
 }
 
 /// An encoded log entry and the callbacks that wait for its replies.
@@ -57,7 +52,6 @@ pub(crate) struct Entry {
 /// The caller that waits for the reply to one request.
 struct Waiter {
     on_reply: ReplyCallback,
-    payload_permit: PayloadPermit,
     /// The task that this request has put on hold. It is not dispatched until the reply is known.
     held_task: Option<TaskId>,
 }
@@ -79,9 +73,7 @@ impl Entry {
         match result {
             Ok(replies) => {
                 assert_eq!(replies.len(), waiters.len(), "one reply per request");
-                for (Waiter { on_reply, payload_permit, held_task }, reply) in
-                    waiters.into_iter().zip(replies)
-                {
+                for (Waiter { on_reply, held_task }, reply) in waiters.into_iter().zip(replies) {
                     // Applying a cancellation has already released the hold.
                     if let Some(id) = held_task.filter(|_| reply != Reply::Cancelled) {
                         tracker.release(group, term, id);
@@ -91,7 +83,6 @@ impl Entry {
                     } else {
                         Ok(reply)
                     });
-                    drop(payload_permit);
                 }
                 for on_reply in watermark_callbacks {
                     on_reply(Ok(Reply::Done));
@@ -99,14 +90,13 @@ impl Entry {
                 true
             }
             Err(error) => {
-                for Waiter { on_reply, payload_permit, held_task } in waiters {
+                for Waiter { on_reply, held_task } in waiters {
                     // If the entry may have been stored, keep the hold until it is applied or the
                     // term ends.
                     if let Some(id) = held_task.filter(|_| error != ProposeError::Unknown) {
                         tracker.release(group, term, id);
                     }
                     on_reply(Err(error.clone()));
-                    drop(payload_permit);
                 }
                 for on_reply in watermark_callbacks {
                     on_reply(Err(error.clone()));
@@ -252,7 +242,7 @@ impl BatchBuilder {
         // The `can_encode` checks are costly, because they encode each request a second time. They
         // are needed only during a rolling upgrade, while `format` is older than this release's.
         let is_upgrading = format < self.known_format;
-        for Submission { proposal, on_reply, payload_permit } in submissions {
+        for Submission { proposal, on_reply } in submissions {
             size += proposal.payload_bytes() + REQUEST_BYTES;
             let mut held_task = None;
             let request = match proposal {
@@ -420,7 +410,7 @@ impl BatchBuilder {
                 continue;
             }
             batch.requests.push(request);
-            entry.waiters.push(Waiter { on_reply, payload_permit, held_task });
+            entry.waiters.push(Waiter { on_reply, held_task });
         }
         if batch.requests.is_empty() && requested_watermark_ms <= self.watermark_ms {
             for on_reply in entry.watermark_callbacks {

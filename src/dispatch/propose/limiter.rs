@@ -3,6 +3,9 @@
 //! [`backpressure`](super::backpressure) applies only to client requests, but one accepted request
 //! can start thousands of workflow steps. The proposals for those steps wait here instead of in the
 //! shards' queues, so log entries stay small and other namespaces are served in between.
+//!
+//! These limits are not a budget, because no namespace takes anything from another: they only pace
+//! each namespace's own work.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -34,8 +37,6 @@ pub enum WorkKind {
     CancelJob,
     /// Removes one page of jobs from a queue.
     Purge,
-    /// Searches the history for a task that a cancellation or an edit did not find.
-    FindFinished,
 }
 
 impl WorkKind {
@@ -44,7 +45,7 @@ impl WorkKind {
         match self {
             Self::FallbackPoll => 1,
             Self::Advance | Self::Purge => 4,
-            Self::EndStep | Self::Target | Self::CancelJob | Self::FindFinished => 32,
+            Self::EndStep | Self::Target | Self::CancelJob => 32,
         }
     }
 }

@@ -6,11 +6,11 @@
 //! group commit: batches grow with the load. Proposals become commands only here, because
 //! timestamps and IDs must come from the leader and must be fixed before they enter the log.
 //!
-//! The proposer limits the number of queued proposals per group, the queued payload bytes per node
-//! (see [`admission`]), and the expected queueing delay (see [`backpressure`]). When one of these
-//! limits is reached, *new work* (such as a create request) is rejected, while *existing work*
-//! (such as settling an attempt) waits for capacity. An entry is limited in size too, and proposals
-//! that do not fit wait for the next entry.
+//! The proposer limits the memory of each tenant's queued proposals (see [`admission`]) and the
+//! expected queueing delay (see [`backpressure`]). When one of these limits is reached, *new work*
+//! (such as a create request) is rejected, while *existing work* (such as a cancellation) waits for
+//! capacity. An entry is limited in size too. Proposals that do not fit wait for a later entry, and
+//! tenants take turns (see [`message`]).
 //!
 //! A failed request may still have been stored if the error is [`ProposeError::Unknown`], or if it
 //! is [`ProposeError::Stopping`] and the request was already queued. After any other error it was
@@ -22,6 +22,7 @@ pub mod barrier;
 pub(crate) mod batch_builder;
 pub mod calendar;
 pub mod limiter;
+mod message;
 pub mod planner;
 pub mod slots;
 #[cfg(test)]
@@ -32,10 +33,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 pub use admission::Admission;
-use admission::{Message, Queue, QueuedProposal};
-use backpressure::{Backpressure, OverloadReason, QueueLoad};
+use admission::Queue;
+use backpressure::{Allowance, Backpressure, OverloadReason, QueueLoad};
 pub use batch_builder::shard_share;
 use batch_builder::{BatchBuilder, Entry};
+use boomerang_base::budget::{Budget, Holder};
 use boomerang_base::clock::Clock;
 use boomerang_base::opaque::Opaque;
 use boomerang_base::random;
@@ -55,12 +57,13 @@ use boomerang_store::Store;
 use bytes::Bytes;
 use calendar::Calendar;
 use limiter::WorkLimiter;
+use message::{Message, MessageQueue};
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::rt::WatchReceiver as _;
 use slots::SlotOwners;
 use tokio::runtime::Handle;
-use tokio::sync::{RwLock, RwLockReadGuard, Semaphore, mpsc, watch};
+use tokio::sync::{RwLock, RwLockReadGuard, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -73,8 +76,8 @@ use tokio_util::task::TaskTracker;
 /// more often, which costs log entries on an otherwise idle shard.
 pub const WATERMARK_AHEAD_MS: u64 = 1_000;
 
-/// Maximum total payload size of the proposals that await a reply on this node.
-const QUEUED_PAYLOAD_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Estimated memory of a queued proposal and its reply callback, excluding its payload.
+pub const PROPOSAL_BYTES: usize = 1024;
 const REQUESTS_PER_ENTRY_MAX: usize = 1_024;
 const BYTES_PER_ENTRY_MAX: usize = 1024 * 1024;
 /// How long to wait for an entry to be applied. After a timeout the outcome is unknown, because the
@@ -89,7 +92,7 @@ const REQUEST_BYTES: usize = 64;
 /// Retry delay when disk space is low. Clients retry automatically only if the delay is short. This
 /// delay is deliberately too long for that, because an operator has to free space first.
 const FULL_DISK_RETRY_MS: u64 = 5_000;
-/// Retry delay when a proposal queue is full.
+/// Retry delay when a proposal cannot be queued.
 const FULL_QUEUE_RETRY: Duration = Duration::from_millis(250);
 /// Length of a turn in [`ShardRotation`], during which one shard receives all new tasks. It spans
 /// several commits of a busy shard, so that tasks accumulate for that shard's next entry. Only the
@@ -344,8 +347,7 @@ struct ProposerInner {
     shutdown: CancellationToken,
     deps: Arc<ProposerDeps>,
     backpressure: Backpressure,
-    /// One permit per payload byte, [`QUEUED_PAYLOAD_BYTES_MAX`] in total.
-    payload_budget: Arc<Semaphore>,
+    allowance: Allowance,
     disk: watch::Receiver<DiskState>,
     rotation: ShardRotation,
     calendar: Calendar,
@@ -401,6 +403,8 @@ pub struct ProposerDeps {
     pub disk: watch::Receiver<DiskState>,
     pub store: Store,
     pub slots: Arc<SlotOwners>,
+    /// The `proposals` budget.
+    pub budget: Budget,
     /// Maximum number of occurrences recorded in the task history per client and hour, summed over
     /// all shards. A value of 0 disables history.
     pub history_per_client_max: u64,
@@ -415,7 +419,7 @@ impl ProposerInner {
             let shutdown = self.shutdown.clone();
             let task = run(group, self.deps.clone(), receiver, load.clone(), barrier, shutdown);
             self.tasks.spawn_on(task, &self.runtime);
-            Queue::new(sender, load)
+            Queue { sender, load }
         })
     }
 }
@@ -433,7 +437,7 @@ impl Proposer {
             runtime: Handle::current(),
             tasks: TaskTracker::new(),
             shutdown: CancellationToken::new(),
-            payload_budget: Arc::new(Semaphore::new(QUEUED_PAYLOAD_BYTES_MAX)),
+            allowance: Allowance::default(),
             disk: deps.disk.clone(),
             rotation: ShardRotation::starting_at(0),
             calendar: Calendar::new(deps.store.clone()),
@@ -467,29 +471,41 @@ impl Proposer {
         slots::round_robin_owner(&self.slots().slot_map(), self.inner.rotation.take(tasks))
     }
 
-    /// Starts admitting the proposals of one client message.
+    /// Starts admitting a batch of the node's own proposals.
     pub fn admission(&self) -> Admission<'_> {
-        Admission::new(self)
+        Admission::new(self, None)
     }
 
-    /// Queues `proposal` or rejects it. Existing work waits for capacity. `on_reply` is called
-    /// exactly once, possibly on another Tokio task, and must not block.
-    pub async fn submit(&self, group: GroupId, proposal: Proposal, on_reply: ReplyCallback) {
-        let mut admission = self.admission();
+    /// Starts admitting the proposals of one client message.
+    pub fn admission_for(&self, holder: Holder) -> Admission<'_> {
+        Admission::new(self, Some(holder))
+    }
+
+    /// Queues `proposal` or rejects it. Existing work waits for capacity. `holder` is `None` for
+    /// the node's own work. `on_reply` is called exactly once, possibly on another Tokio task, and
+    /// must not block.
+    pub async fn submit(
+        &self,
+        holder: Option<Holder>,
+        group: GroupId,
+        proposal: Proposal,
+        on_reply: ReplyCallback,
+    ) {
+        let mut admission = Admission::new(self, holder);
         admission.put(group, proposal, on_reply).await;
         admission.send();
     }
 
-    /// Returns an error if backpressure currently rejects new work for `group`.
-    fn check_backpressure(&self, group: GroupId) -> Option<ProposeError> {
-        let reason = self.inner.backpressure.overload_reason(self.inner.queue(group).load())?;
+    /// Why this node is too busy for new work for `group`, if it is.
+    fn overload_reason(&self, group: GroupId) -> Option<OverloadReason> {
+        let reason = self.inner.backpressure.overload_reason(&self.inner.queue(group).load)?;
         // These two limits depend on the length of the queues, which a write barrier inflates.
         if matches!(reason, OverloadReason::QueueDelay(_) | OverloadReason::RuntimeLag(_))
             && self.inner.barrier.try_read().is_err()
         {
             return None;
         }
-        Some(overloaded(reason.to_string(), reason.retry_after()))
+        Some(reason)
     }
 
     /// Stops accepting proposals, then waits up to `timeout` for all queued ones to complete,
@@ -500,9 +516,19 @@ impl Proposer {
         let _ = tokio::time::timeout(timeout, self.inner.tasks.wait()).await;
     }
 
-    /// Like [`Proposer::submit`], but waits for the reply.
-    pub async fn submit_and_wait(
+    /// Like [`Proposer::submit_and_wait_for`], for the node's own work.
+    pub fn submit_and_wait(
         &self,
+        group: GroupId,
+        proposal: Proposal,
+    ) -> impl Future<Output = Result<Reply, ProposeError>> {
+        self.submit_and_wait_for(None, group, proposal)
+    }
+
+    /// Like [`Proposer::submit`], but waits for the reply.
+    pub async fn submit_and_wait_for(
+        &self,
+        holder: Option<Holder>,
         group: GroupId,
         proposal: Proposal,
     ) -> Result<Reply, ProposeError> {
@@ -510,7 +536,7 @@ impl Proposer {
         let on_reply = Box::new(move |result| {
             let _ = reply_tx.send(result);
         });
-        self.submit(group, proposal, on_reply).await;
+        self.submit(holder, group, proposal, on_reply).await;
         reply.await.unwrap_or(Err(ProposeError::Stopping))
     }
 }
@@ -535,34 +561,23 @@ async fn run(
         random::new_rng(),
     );
     let mut disk = deps.disk.clone();
-    // Between iterations, `queued` holds the proposals that did not fit into the last entry. `next`
-    // holds a message that was already received but did not fit into `queued`.
-    let mut queued = Message::new();
-    let mut next: Option<Message> = None;
+    let mut queued = MessageQueue::default();
     loop {
         if queued.is_empty() {
-            let first = match next.take() {
-                Some(message) => Some(message),
-                None => tokio::select! {
-                    biased;
-                    // Messages that are already queued can still be received after closing.
-                    () = shutdown.cancelled(), if !receiver.is_closed() => {
-                        receiver.close();
-                        continue;
-                    }
-                    first = receiver.recv() => first,
-                },
+            let first = tokio::select! {
+                biased;
+                // Messages that are already queued can still be received after closing.
+                () = shutdown.cancelled(), if !receiver.is_closed() => {
+                    receiver.close();
+                    continue;
+                }
+                first = receiver.recv() => first,
             };
             let Some(first) = first else { return };
-            queued = first;
+            queued.push(first);
         }
-        while let Some(more) = next.take().or_else(|| receiver.try_recv().ok()) {
-            // Keep the proposals of one message in the same entry if they fit.
-            if queued.len() + more.len() > REQUESTS_PER_ENTRY_MAX {
-                next = Some(more);
-                break;
-            }
-            queued.extend(more);
+        while let Ok(message) = receiver.try_recv() {
+            queued.push(message);
         }
         if disk.wait_for(|state| !matches!(state, DiskState::Full(_))).await.is_err() {
             return;
@@ -570,7 +585,8 @@ async fn run(
         let (replica, term) = match ready_leader(&deps.groups, group).await {
             Ok(leader) => leader,
             Err(error) => {
-                queued.drain(..).for_each(|item| (item.submission.on_reply)(Err(error.clone())));
+                let (batch, _permits) = queued.take_entry();
+                batch.into_iter().for_each(|submission| (submission.on_reply)(Err(error.clone())));
                 continue;
             }
         };
@@ -579,12 +595,7 @@ async fn run(
             drop(barrier.read().await);
             continue;
         };
-        let fitting_count = count_fitting(&queued);
-        let rest = queued.split_off(fitting_count);
-        // Replace the vector instead of draining it, so that an idle shard does not keep the buffer
-        // of its last batch.
-        let batch =
-            std::mem::replace(&mut queued, rest).into_iter().map(|queued| queued.submission);
+        let (batch, _permits) = queued.take_entry();
         let round = load.start_round();
         builder.begin(term, &deps.store);
         if let Some(entry) = builder.build(deps.store.formats().write_format(), batch) {
@@ -630,16 +641,6 @@ async fn ready_leader(groups: &Groups, group: GroupId) -> Result<(Group, u64), P
             return Err(ProposeError::NotLeader { group });
         }
     }
-}
-
-/// How many of the queued proposals fit into one entry. Always at least one.
-fn count_fitting(queued: &[QueuedProposal]) -> usize {
-    let mut bytes = 0;
-    let fit = queued.iter().take_while(|item| {
-        bytes += item.submission.proposal.payload_bytes() + REQUEST_BYTES;
-        bytes <= BYTES_PER_ENTRY_MAX
-    });
-    fit.count().clamp(1, REQUESTS_PER_ENTRY_MAX.min(queued.len()))
 }
 
 /// Replicates one entry and delivers its replies. Returns whether it is known to be committed.

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::budget::{Budgets, Holder, Tenant};
 use boomerang_base::clock::{ManualClock, SystemClock};
 use boomerang_core::{
-    AccessScope, Callback, DeadLetterId, Due, GroupId, IdempotencyHash, InstantMs, Owner, Policy,
-    Protocol, Retry, Slot, SlotSet, TaskId,
+    AccessScope, Callback, DeadLetterId, Due, GroupId, IdempotencyHash, InstantMs, NamespaceId,
+    Owner, Policy, Protocol, Retry, Slot, SlotSet, TaskId,
 };
 use boomerang_raft::groups::{GroupsDeps, ReplicaInit};
 use boomerang_raft::log_retention::LogRetention;
@@ -20,17 +21,16 @@ use boomerang_store::Store;
 use boomerang_store::memory::MemoryDisk;
 use boomerang_store::writer::Writer;
 use futures::FutureExt;
-use tokio::sync::{Barrier, Semaphore, mpsc, watch};
+use tokio::sync::{Barrier, mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::admission::QueuedProposal;
-use super::backpressure::QueueLoad;
 use super::batch_builder::Submission;
+use super::message::{Message, MessageQueue};
 use super::slots::SlotOwners;
 use super::{
     BYTES_PER_ENTRY_MAX, DiskState, DispatchTracker, Proposal, ProposeError, Proposer,
-    ProposerDeps, count_fitting,
+    ProposerDeps, REQUESTS_PER_ENTRY_MAX,
 };
 
 /// A tracker that never puts a task on hold.
@@ -76,6 +76,7 @@ impl TestNode {
             disk,
             store: replica.store(),
             slots: SlotOwners::new(replica.store(), 1).unwrap(),
+            budget: Budgets::default().proposals,
             history_per_client_max: u64::MAX,
         });
         Self { replica, proposer, disk: disk_tx }
@@ -123,13 +124,15 @@ async fn shutdown_commits_queued_proposals_and_rejects_new_ones() {
 }
 
 /// Each message pauses at a barrier when it is about half admitted. Together the messages then hold
-/// nearly all of the shard's queue permits, and each needs more permits than are left.
+/// nearly all of their holder's share of the budget, and each needs more than is left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_that_fill_the_queue_do_not_deadlock() {
     const MESSAGES: usize = 17;
     const BEFORE_BARRIER: usize = 480;
     const PER_MESSAGE: usize = 1_000;
     let node = TestNode::start(DiskState::Full("simulated full disk".into())).await;
+    // One client can hold about 71% of this, and each message holds 512 KiB at the barrier.
+    node.proposer.inner.deps.budget.set_capacity(13 * 1024 * 1024);
     let barrier = Arc::new(Barrier::new(MESSAGES));
     let (replies_tx, mut replies) = mpsc::unbounded_channel();
     let mut messages = Vec::new();
@@ -138,7 +141,7 @@ async fn messages_that_fill_the_queue_do_not_deadlock() {
         let barrier = barrier.clone();
         let replies = replies_tx.clone();
         messages.push(tokio::spawn(async move {
-            let mut admission = proposer.admission();
+            let mut admission = proposer.admission_for(Owner::default().into());
             for n in 0..PER_MESSAGE {
                 if n == BEFORE_BARRIER {
                     barrier.wait().await;
@@ -163,6 +166,9 @@ async fn messages_that_fill_the_queue_do_not_deadlock() {
     for message in messages {
         message.await.unwrap();
     }
+    node.proposer.shutdown(TEST_TIMEOUT).await;
+    let usage = node.proposer.inner.deps.budget.usage();
+    assert_eq!(usage[0].1.held, 0, "all permits should be released");
     node.stop().await;
 }
 
@@ -170,8 +176,6 @@ async fn messages_that_fill_the_queue_do_not_deadlock() {
 /// request only refers to.
 #[test]
 fn replayed_payloads_count_towards_entry_size() {
-    let load = Arc::new(QueueLoad::default());
-    let permits = Arc::new(Semaphore::new(10));
     let replay = |payload_bytes| {
         let dead_letter_id = DeadLetterId { died_ms: 1, task: TaskId::new(1, Slot(0), 1) };
         let proposal = Proposal::Replay {
@@ -181,19 +185,77 @@ fn replayed_payloads_count_towards_entry_size() {
             edited_payload: None,
             is_retry: false,
         };
-        let submission = Submission { proposal, on_reply: Box::new(|_| {}), payload_permit: None };
-        QueuedProposal {
-            submission,
-            _guards: (
-                QueueLoad::track_request(&load, 0),
-                permits.clone().try_acquire_owned().unwrap(),
-            ),
+        Message {
+            payload_bytes: proposal.payload_bytes(),
+            submissions: vec![Submission { proposal, on_reply: Box::new(|_| {}) }],
+            ..Message::default()
         }
     };
-    let fits = |sizes: [usize; 3]| count_fitting(&sizes.map(replay));
+    let fits = |sizes: [usize; 3]| {
+        let mut queue = MessageQueue::default();
+        sizes.into_iter().for_each(|size| queue.push(replay(size)));
+        queue.take_entry().0.len()
+    };
     assert_eq!(fits([0; 3]), 3);
     assert_eq!(fits([BYTES_PER_ENTRY_MAX / 3; 3]), 2, "per-request overhead should count too");
     assert_eq!(fits([BYTES_PER_ENTRY_MAX; 3]), 1, "an entry should hold at least one request");
+}
+
+#[test]
+fn small_message_overtakes_the_backlog_of_another_tenant() {
+    let message = |namespace, number| Message {
+        tenant: Some(Tenant::Namespace(NamespaceId(namespace))),
+        submissions: vec![Submission {
+            proposal: Proposal::RaiseWatermark(number),
+            on_reply: Box::new(|_| {}),
+        }],
+        ..Message::default()
+    };
+    let take_entry = |queue: &mut MessageQueue| -> Vec<u64> {
+        let numbers =
+            queue.take_entry().0.into_iter().map(|submission| match submission.proposal {
+                Proposal::RaiseWatermark(number) => number,
+                _ => unreachable!("only watermarks were queued"),
+            });
+        numbers.collect()
+    };
+    let backlog = 0..5 * REQUESTS_PER_ENTRY_MAX as u64;
+    let mut queue = MessageQueue::default();
+    backlog.clone().for_each(|number| queue.push(message(1, number)));
+    let mut written = take_entry(&mut queue);
+    queue.push(message(2, u64::MAX));
+    written.extend(take_entry(&mut queue));
+    assert!(written.contains(&u64::MAX), "the message should be in the next entry");
+    while !queue.is_empty() {
+        written.extend(take_entry(&mut queue));
+    }
+    written.retain(|number| *number != u64::MAX);
+    assert!(written.into_iter().eq(backlog), "the backlog should stay in order");
+}
+
+#[tokio::test(start_paused = true)]
+async fn overload_rejects_only_the_tenant_that_writes_much() {
+    let node = Incarnation::start(&MemoryDisk::default(), DAY_MS).await;
+    node.create("before").await;
+    node.groups.disks().set_compaction_behind(true);
+    let [flooding, quiet] = [1, 2].map(|namespace| Holder::from(NamespaceId(namespace)));
+    let replay = async |holder, payload_bytes| {
+        let proposal = Proposal::Replay {
+            dead_letter_id: DeadLetterId { died_ms: 1, task: TaskId::new(1, Slot(0), 1) },
+            access_scope: AccessScope::Own(Owner::default()),
+            payload_bytes,
+            edited_payload: None,
+            is_retry: false,
+        };
+        node.proposer.submit_and_wait_for(Some(holder), GROUP, proposal).await
+    };
+    replay(flooding, 4 * BYTES_PER_ENTRY_MAX).await.unwrap();
+    let rejection = replay(flooding, 0).await;
+    assert!(matches!(rejection, Err(ProposeError::Overloaded { .. })), "{rejection:?}");
+    replay(quiet, 0).await.unwrap();
+    let usage = node.proposer.inner.deps.budget.usage();
+    let rejections: Vec<u64> = usage.iter().map(|(_, usage)| usage.rejections).collect();
+    assert_eq!(rejections, [1, 0]);
 }
 
 /// New work is rejected while the runtime is stalled, not only after it recovers.
@@ -206,7 +268,7 @@ fn stalled_runtime_is_detected_during_the_stall() {
     let wait_for_rejection = |expected: bool| {
         let deadline = std::time::Instant::now() + TEST_TIMEOUT;
         loop {
-            match node.proposer.check_backpressure(GROUP) {
+            match node.proposer.admission().check_backpressure(GROUP) {
                 Some(ProposeError::Overloaded { reason, .. })
                     if expected && reason.contains("behind with its work") =>
                 {
@@ -281,6 +343,7 @@ impl Incarnation {
             disk,
             store: store.clone(),
             slots: SlotOwners::new(store.clone(), 1).unwrap(),
+            budget: Budgets::default().proposals,
             history_per_client_max: 0,
         });
         Self { groups, store, proposer, _running: (syncing, disk_tx) }
@@ -322,7 +385,7 @@ async fn write_barrier_delays_proposals_without_causing_overload() {
     let node = Incarnation::start(&MemoryDisk::default(), DAY_MS).await;
     node.create("before").await;
     // After such a slow round, a long queue would exceed the delay limit.
-    let round = node.proposer.inner.queue(GROUP).load().start_round();
+    let round = node.proposer.inner.queue(GROUP).load.start_round();
     tokio::time::sleep(Duration::from_millis(100)).await;
     drop(round);
     let deadline = tokio::time::Instant::now() + Duration::from_millis(300);

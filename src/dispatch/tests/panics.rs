@@ -109,6 +109,7 @@ impl TestNode {
             disk,
             store: store.clone(),
             slots: SlotOwners::new(store.clone(), 1).unwrap(),
+            budget: Budgets::default().proposals,
             history_per_client_max: u64::MAX,
         });
         let dispatch = Dispatch::start(crate::DispatchDeps {

@@ -621,7 +621,7 @@ impl<'r> Simulation<'r> {
             }
         };
         // Replies are checked when the entry is applied.
-        Submission { proposal: request, on_reply: Box::new(|_| {}), payload_permit: None }
+        Submission { proposal: request, on_reply: Box::new(|_| {}) }
     }
 
     /// Models `raft::state_machine`: stores the next entry and notifies `LeaderState`. The replies

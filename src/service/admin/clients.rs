@@ -171,9 +171,14 @@ pub(crate) async fn log_out(
     {
         return Err(Problem::invalid("began_ms: must be nonzero and not in the future"));
     }
-    service.throttle.admit(session.caller.owner.client, "logouts", service.node.clock.real_ms())?;
+    service.node.throttle.admit(&session.caller, "logouts", service.node.clock.real_ms())?;
     let request = Request::LogOut(session.caller.owner.client, request.began_ms, request.login_id);
-    service.node.proposer.submit_and_wait(GroupId::SYSTEM, Proposal::Plain(request)).await?;
+    let holder = Some(session.caller.holder());
+    service
+        .node
+        .proposer
+        .submit_and_wait_for(holder, GroupId::SYSTEM, Proposal::Plain(request))
+        .await?;
     Ok(LogOutResponse::default())
 }
 
@@ -381,11 +386,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn logouts_are_throttled_per_client() {
         let fixture = TestNode::start().await;
-        let client = fixture.client().caller.owner.client;
+        let client = fixture.client();
         let now_ms = fixture.node.clock.now_ms();
         let count_admitted = |at_ms| {
             (0..2_000)
-                .filter(|_| fixture.service.throttle.admit(client, "logouts", at_ms).is_ok())
+                .filter(|_| fixture.node.throttle.admit(&client.caller, "logouts", at_ms).is_ok())
                 .count()
         };
         assert_eq!(count_admitted(now_ms), 1_000);

@@ -6,6 +6,7 @@
 //! first, because an outdated answer would be unsafe.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_cluster::agent::has_converged;
@@ -51,7 +52,7 @@ pub(crate) const LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) async fn manage(
     service: &Service,
-    session: &Session,
+    session: &Arc<Session>,
     request: ClusterRequest,
 ) -> Result<ClusterResponse, Problem> {
     let body = handle(service, session, request).await?;
@@ -82,7 +83,7 @@ fn parse_group(node: &Node, number: u32) -> Result<GroupId, Invalid> {
 
 async fn handle(
     service: &Service,
-    session: &Session,
+    session: &Arc<Session>,
     request: ClusterRequest,
 ) -> Result<Option<Body>, Problem> {
     match request.action {
@@ -107,10 +108,9 @@ async fn handle(
             Ok(Some(Body::DeliveryResumed(resumed)))
         }
         Some(Action::CountOverdue(params)) => {
-            let node = service.node.clone();
             let group = parse_group(&service.node, params.group)?;
-            let count = move || count_overdue(&node, group, params.after);
-            Ok(Some(Body::OverdueCounts(service.node.readers.read(count).await?)))
+            let count = move |node: &Node, _: &Session| count_overdue(node, group, params.after);
+            Ok(Some(Body::OverdueCounts(service.node.read_page(session.clone(), count).await?)))
         }
         Some(Action::Move(params)) => {
             let control = service.control.require_etcd()?;

@@ -1,6 +1,5 @@
 //! Lists the audit log, newest first. The log records administrative changes and rejected logins.
 
-use boomerang_base::blocking;
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::table;
 use boomerang_wire::proto::{AuditEntry, ListAuditRequest, ListAuditResponse};
@@ -23,7 +22,8 @@ pub(crate) async fn list(
 ) -> Result<ListAuditResponse, Problem> {
     // Flush this node's audit buffer first, so that the page includes its latest entries.
     audit::flush(&service.login.audit, None).await;
-    blocking::in_place(|| read_page(&service.node, session, &request))
+    let read = || read_page(&service.node, session, &request);
+    service.node.read_record(session.caller.holder(), read).await
 }
 
 fn read_page(

@@ -75,11 +75,20 @@ pub(crate) async fn administer(
         | AdminAction::Calendar(_) => Problem::new(Code::NotFound, "resource not found"),
         AdminAction::PutSealing(..) => unreachable!("only nodes propose sealing keys"),
     };
+    // Revoking access must always work, and is possible only as often as access was granted.
+    if !matches!(change, AdminAction::RemoveApiKey(_) | AdminAction::RemoveClient(..)) {
+        node.throttle.admit_administrative(&session.caller, node.clock.now_ms())?;
+    }
     let entry = caller_entry(&session.caller, action, subject, note);
     let admin_namespace = session.caller.admin_namespace();
     let request =
         Request::Administer(Box::new(Administer { action: change, entry, admin_namespace }));
-    match node.proposer.submit_and_wait(GroupId::SYSTEM, Proposal::Plain(request)).await? {
+    let holder = Some(session.caller.holder());
+    match node
+        .proposer
+        .submit_and_wait_for(holder, GroupId::SYSTEM, Proposal::Plain(request))
+        .await?
+    {
         Reply::NotFound => Err(not_found),
         Reply::OutOfScope => Err(out_of_scope()),
         _ => Ok(()),

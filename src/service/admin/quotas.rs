@@ -20,6 +20,7 @@ use crate::node::Node;
 use crate::problem::Problem;
 use crate::quotas::messages::QuotaUsage;
 use crate::quotas::usage;
+use crate::routing::forward::CALL_WAIT_MAX;
 
 const CLIENTS_MAX: usize = 1_000;
 /// Number of owners (clients or namespaces) whose usage is counted in one cluster-wide request.
@@ -138,6 +139,9 @@ pub(crate) async fn usage(
     let owners: Vec<Owner> = subjects.iter().map(|(_, target)| *target).collect();
     let mut loads = Vec::with_capacity(owners.len());
     for batch in owners.chunks(OWNERS_PER_BATCH) {
+        // The permit also covers the threads that read on the other nodes.
+        let readers = &service.node.budgets.record_readers;
+        let _permit = readers.acquire_within(session.caller.holder(), 1, CALL_WAIT_MAX).await?;
         loads.extend(usage::cluster_usage(&service.node, &service.quotas, batch).await.stored);
     }
     let mut usages = subjects.into_iter().zip(loads).map(|((client_id, target), load)| {
@@ -488,13 +492,16 @@ mod tests {
         let rejection =
             fixture.expect_rejection(&fixture.client(), usage_of("another-client")).await;
         assert_problem("another client", &rejection, Code::Unauthorized, "its own objects");
-        let saturation_guard = fixture.node.readers.saturate();
+        let saturation_guard = crate::test_util::take_share(
+            &fixture.node.budgets.readers,
+            fixture.admin().caller.holder(),
+        );
         let each = GetStatsRequest { each: true, ..GetStatsRequest::default() };
         assert_problem(
             "read pool full",
             &fixture.expect_rejection(&fixture.admin(), each.clone()).await,
             Code::Overloaded,
-            "wait",
+            "readers",
         );
         drop(saturation_guard);
         fixture

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::budget::{Holder, Tenant};
 use boomerang_core::GroupId;
 use boomerang_core::locks::Mutex;
 use boomerang_dispatch::propose::barrier::WriteBarrier;
@@ -26,6 +27,8 @@ use crate::problem::Problem;
 
 /// Maximum size of a page, unless it consists of one larger row.
 pub(super) const PAGE_BYTES: usize = 1024 * 1024;
+/// How long a page waits for a reader thread. It gets the next one that becomes free.
+const READER_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Upper bound for `DrainGroups.timeout_ms`, and so for the duration of a write barrier.
 pub(super) const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// A snapshot is released if the coordinator does not confirm it within this time.
@@ -36,7 +39,7 @@ pub(super) const SNAPSHOT_TTL: Duration = Duration::from_secs(60);
 pub(crate) struct Participant {
     pub node: Arc<Node>,
     snapshots: Handles<PinnedGroups>,
-    /// One permit, so that backups occupy at most one core and one thread of the read pool.
+    /// One permit, so that backups occupy at most one core and one reader thread.
     read_permits: Arc<Semaphore>,
     /// Used only by [`Fault::StaleBackup`].
     stale_snapshot: Mutex<Option<Snapshot>>,
@@ -151,7 +154,8 @@ impl Participant {
                 Problem::new(Code::Failed, format!("cannot read shard {group}: {error}"))
             })
         };
-        let page = self.node.readers.read_without_timeout(read_page).await?;
+        let holder = Holder { tenant: Tenant::Administrators, client: 0 };
+        let page = self.node.read_within(holder, READER_WAIT_MAX, read_page).await?;
         let next = page.resume_after.unwrap_or_default().into();
         let page = Some(BackupPage { rows: page.rows.into(), next });
         Ok(BackupStepResponse { page, ..Default::default() })

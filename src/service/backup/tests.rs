@@ -136,7 +136,8 @@ async fn backup_holds_exactly_the_writes_before_begin() {
     assert_eq!(task_numbers(&node, &snapshot).await, [0, 1, 2, 3, 4, 5]);
 
     let first = read(&node, snapshot.handle, 2, Bytes::new()).await.unwrap();
-    let _saturated = node.node.readers.saturate();
+    let _saturated =
+        crate::test_util::take_share(&node.node.budgets.readers, node.client().caller.holder());
     assert!(
         read(&node, snapshot.handle, 1, Bytes::new()).await.is_ok(),
         "list requests should not cause a page to be rejected"
@@ -230,7 +231,7 @@ async fn failed_begin_names_shard_and_cause() {
     // The entry stays in flight although the proposal's caller does not wait for it.
     leader
         .proposer()
-        .submit(GroupId(2), Proposal::RaiseWatermark(u64::MAX), Box::new(|_| {}))
+        .submit(None, GroupId(2), Proposal::RaiseWatermark(u64::MAX), Box::new(|_| {}))
         .await;
     sleep(Duration::from_millis(1)).await;
     let problem = begin(&node).await.unwrap_err();

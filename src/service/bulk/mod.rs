@@ -65,7 +65,8 @@ pub(crate) async fn store(
     let reply = service
         .node
         .proposer
-        .submit_and_wait(
+        .submit_and_wait_for(
+            Some(owner.into()),
             GroupId::SYSTEM,
             Proposal::Plain(Request::Bulk(owner, number, Box::new(step))),
         )

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use boomerang_base::blocking;
 use boomerang_core::{AccessScope, DeadLetterId, Permission};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
@@ -39,11 +38,12 @@ pub(crate) async fn replay(
     let (ids, next_token) = select(node, session, selector(&request)).await?;
     let entry =
         |id: DeadLetterId, task_id| ReplayedDeadLetter { dead_letter_id: id.to_string(), task_id };
+    let holder = session.caller.holder();
     let mut replayed = Vec::new();
     if request.dry_run {
         for id in ids {
-            replayed
-                .extend(read_in_scope(node, access_scope, id)?.map(|_| entry(id, String::new())));
+            let row = node.read_record(holder, || read_in_scope(node, access_scope, id)).await?;
+            replayed.extend(row.map(|_| entry(id, String::new())));
         }
         return Ok(ReplayDeadLettersResponse { replayed, next_token, ..Default::default() });
     }
@@ -53,9 +53,12 @@ pub(crate) async fn replay(
         }
         _ => None,
     };
-    let replies =
-        propose_each(node, &ids, |id| proposal(node, id, access_scope, request.payload.clone()))
-            .await?;
+    let read_proposals = || -> Result<Vec<_>, Problem> {
+        let proposal = |id| proposal(node, id, access_scope, request.payload.clone());
+        ids.iter().map(|id| Ok((*id, proposal(*id)?))).collect()
+    };
+    let proposals = node.read_record(holder, read_proposals).await?;
+    let replies = propose_each(node, holder, proposals).await?;
     for (id, reply) in ids.into_iter().zip(replies) {
         replayed.push(match reply {
             Reply::Replayed { id: task } => entry(id, task.to_string()),
@@ -94,7 +97,7 @@ fn proposal(
     edited_payload: Option<Bytes>,
 ) -> Result<Proposal, Problem> {
     let key = Key::dead_letter(node.slots().group_of(dead_letter_id.task.slot()), dead_letter_id);
-    let row = blocking::in_place(|| node.store.get_state(&key))?;
+    let row = node.store.get_state(&key)?;
     let payload_bytes =
         row.map_or(0, |row| row.len()) + edited_payload.as_ref().map_or(0, Bytes::len);
     Ok(Proposal::Replay {
@@ -127,7 +130,7 @@ fn read_in_scope(
     id: DeadLetterId,
 ) -> Result<Option<DeadLetterRow>, Problem> {
     let key = Key::dead_letter(node.slots().group_of(id.task.slot()), id);
-    let row: Option<DeadLetterRow> = blocking::in_place(|| key.read(&node.store))?;
+    let row: Option<DeadLetterRow> = key.read(&node.store)?;
     Ok(row.filter(|row| access_scope.contains(row.owner)))
 }
 
@@ -138,7 +141,10 @@ async fn reserve_quota_for_edit(
     id: DeadLetterId,
     payload: &Bytes,
 ) -> Result<Option<quotas::QuotaReservation>, Problem> {
-    let Some(row) = read_in_scope(&service.node, access_scope, id)? else { return Ok(None) };
+    let read = || read_in_scope(&service.node, access_scope, id);
+    let Some(row) = service.node.read_record(session.caller.holder(), read).await? else {
+        return Ok(None);
+    };
     if has_job_payload(row.headers.as_deref()) {
         return Err(Problem::invalid(
             "payload: the dead letter holds a job, which cannot be edited; submit a new job",
@@ -199,10 +205,11 @@ pub(crate) async fn delete(
 /// Returns the number of dead letters that were purged.
 async fn purge_local(node: &Node, session: &Session, ids: &[DeadLetterId]) -> Result<u64, Problem> {
     let access_scope = session.caller.access_scope(Permission::Change);
-    let purge = |dead_letter_id| {
-        Ok(Proposal::Plain(Request::Purge(Purge { dead_letter_id, access_scope })))
+    let purge = |&dead_letter_id: &DeadLetterId| {
+        (dead_letter_id, Proposal::Plain(Request::Purge(Purge { dead_letter_id, access_scope })))
     };
-    let replies = propose_each(node, ids, purge).await?;
+    let proposals = ids.iter().map(purge).collect();
+    let replies = propose_each(node, session.caller.holder(), proposals).await?;
     Ok(replies.iter().filter(|reply| **reply == Reply::Done).count() as u64)
 }
 

@@ -9,10 +9,11 @@ pub(crate) mod read;
 
 use std::sync::Arc;
 
+use boomerang_base::budget::Holder;
 use boomerang_core::{
     AccessScope, BrokerUrl, DeadLetterId, FailureClass, GroupId, InstantMs, Permission, TaskId,
 };
-use boomerang_dispatch::propose::Proposal;
+use boomerang_dispatch::propose::{PROPOSAL_BYTES, Proposal};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::fields::Field;
 use boomerang_schema::rows::{CopyState, CursorRow, DeadLetterRow};
@@ -46,9 +47,6 @@ const IDS_MAX: usize = 1_000;
 const SCANNED_ROWS_MAX: usize = 10_000;
 /// Maximum dead letters that one request replays or purges by filter.
 const CHANGES_PER_REQUEST_MAX: usize = 256;
-/// Maximum payload bytes that one replay request has in flight. The payloads are loaded into
-/// memory, which other requests also need.
-const IN_FLIGHT_PAYLOAD_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Maximum concurrent calls to shard leaders for one request.
 const CONCURRENT_CALLS_MAX: usize = 32;
 
@@ -135,17 +133,17 @@ async fn select(
 /// Not atomic: if one change is rejected, the others may still be applied.
 async fn propose_each(
     node: &Node,
-    ids: &[DeadLetterId],
-    proposal: impl Fn(DeadLetterId) -> Result<Proposal, Problem>,
+    holder: Holder,
+    proposals: Vec<(DeadLetterId, Proposal)>,
 ) -> Result<Vec<Reply>, Problem> {
-    let payload_permits = Semaphore::new(IN_FLIGHT_PAYLOAD_BYTES_MAX);
-    let changes = ids.iter().map(async |id| -> Result<_, Problem> {
-        let proposal = proposal(*id)?;
-        let bytes = u32::try_from(proposal.payload_bytes().min(IN_FLIGHT_PAYLOAD_BYTES_MAX))
-            .expect("capped at a few MiB");
-        let _permit =
-            payload_permits.acquire_many(bytes).await.expect("the semaphore is never closed");
-        Ok(node.proposer.submit_and_wait(node.slots().group_of(id.task.slot()), proposal).await?)
+    // Pace the request, so that it is not rejected for exceeding the `proposals` budget by itself.
+    let bytes_max = node.budgets.proposals.at_most_unlent(u32::MAX as usize);
+    let in_flight = Semaphore::new(bytes_max);
+    let changes = proposals.into_iter().map(async |(id, proposal)| -> Result<_, Problem> {
+        let bytes = (PROPOSAL_BYTES + proposal.payload_bytes()).min(bytes_max) as u32;
+        let _permit = in_flight.acquire_many(bytes).await.expect("the semaphore is never closed");
+        let group = node.slots().group_of(id.task.slot());
+        Ok(node.proposer.submit_and_wait_for(Some(holder), group, proposal).await?)
     });
     join_all(changes).await.into_iter().collect()
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use boomerang_base::blocking;
 use boomerang_core::{DeadLetterId, GroupId, InstantMs, SHARDS_MAX};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::codec;
@@ -39,7 +38,7 @@ pub(crate) async fn handle(
         return Ok(ShardFeedResponse::default());
     }
     let response = if request.limit == 0 {
-        blocking::in_place(|| read(node, session, group, &request))?
+        node.read_record(session.caller.holder(), || read(node, session, group, &request)).await?
     } else {
         let read = move |node: &Node, session: &Session| read(node, session, group, &request);
         node.read_page(session.clone(), read).await?

@@ -46,15 +46,11 @@ use boomerang_shard::Effect;
 use boomerang_shard::jobs::JobEffect;
 use boomerang_wire::operations::WAIT_MS_MAX;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 
 /// Maximum time that one long poll between nodes may wait. Longer waits are split into several
 /// requests.
 pub(crate) const WAIT_SLICE: Duration = Duration::from_secs(5);
-/// Number of permits in each of the three semaphores of [`JobTracker`], which limit this node's
-/// in-flight requests to other nodes. The total of the three must stay below the stream limit of
-/// one connection between nodes.
-const IN_FLIGHT_MAX: usize = 4_000;
 
 /// What a subscriber waits for: any change to a workflow run, or the end of a job or workflow run.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -81,19 +77,12 @@ pub struct JobTracker {
     pollers: poll::Pollers,
     /// Round-robin counter for submissions that may go to any partition.
     round_robin: AtomicUsize,
-    /// Limits requests to other nodes that do not long-poll.
-    pub(crate) call_permits: Arc<Semaphore>,
-    /// Limits polls that wait for a job on another node.
-    peek_permits: Arc<Semaphore>,
-    /// Limits requests that wait on another node for a job or workflow run to change or end.
-    pub(crate) wait_permits: Arc<Semaphore>,
 }
 
 impl JobTracker {
     /// Creates an empty tracker. Matchers will be spawned on the runtime that calls this function,
     /// so call it on the node's main runtime.
     pub fn new() -> Arc<Self> {
-        let permit_pool = || Arc::new(Semaphore::new(IN_FLIGHT_MAX));
         Arc::new(Self {
             runtime: Handle::current(),
             matchers: Mutex::default(),
@@ -103,9 +92,6 @@ impl JobTracker {
             registries: Mutex::default(),
             pollers: poll::Pollers::default(),
             round_robin: AtomicUsize::new(0),
-            call_permits: permit_pool(),
-            peek_permits: permit_pool(),
-            wait_permits: permit_pool(),
         })
     }
 

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_base::blocking;
 use boomerang_core::{GroupId, JobState, Partition};
 use boomerang_dispatch::propose::limiter::WorkKind;
 use boomerang_schema::keys::Key;
@@ -134,7 +133,8 @@ pub(crate) async fn handle(
                     .partition(queue.partition(number))
                     .state(JobState::Waiting);
                 // The index is sorted newest first, so the last row is the oldest job.
-                let last = blocking::in_place(|| waiting.scan_back(&service.node.store, 1))?;
+                let read = || waiting.scan_back(&service.node.store, 1);
+                let last = service.node.read_record(session.caller.holder(), read).await?;
                 response.oldest_ms = last.first().map(|(key, ())| key.id.created_at());
             }
         }
@@ -170,7 +170,8 @@ async fn purge(
     for &state in if everything { &JobState::ALL[..] } else { &[JobState::Waiting] } {
         let mut range = table::JobByState::range(group).partition(partition).state(state);
         loop {
-            let rows = blocking::in_place(|| range.scan(&node.store, PURGE_BATCH_SIZE))?;
+            let read = || range.scan(&node.store, PURGE_BATCH_SIZE);
+            let rows = node.read_record(partition.namespace.into(), read).await?;
             if rows.is_empty() {
                 break;
             }

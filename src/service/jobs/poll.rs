@@ -48,7 +48,9 @@ const PARTITIONS_MAX: usize = 256;
 /// Minimum time between a node's reports that a worker has polled. The reports go to the worker
 /// registry in the system shard.
 const POLL_REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// Delay after a request to a partition fails.
+/// Estimated memory of a poll that waits on one partition.
+const PEEK_BYTES: usize = 2 * 1024;
+/// Delay after a request to a partition fails, or if the `long_polls` budget is in use.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Timeout for a remote claim when the poll has other partitions to try.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -153,9 +155,14 @@ pub(crate) async fn poll(
                 ..Default::default()
             });
         }
-        if leases.is_err() {
-            tokio::time::sleep(RETRY_DELAY).await;
-        } else if !claim_waits {
+        if leases.is_ok() && claim_waits {
+            continue;
+        }
+        let long_polls = &service.node.budgets.long_polls;
+        if leases.is_ok()
+            && let Ok(_permit) =
+                long_polls.try_acquire(session.caller.holder(), targets.len() * PEEK_BYTES)
+        {
             let mut peeks: FuturesUnordered<_> =
                 targets.into_iter().map(|target| active_poll.peek(target)).collect();
             tokio::select! {
@@ -163,6 +170,9 @@ pub(crate) async fn poll(
                 _ = changes.changed() => {}
                 () = tokio::time::sleep_until(active_poll.deadline.min(Instant::now() + WAIT_SLICE)) => {}
             }
+        } else {
+            drop(targets);
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }

@@ -150,7 +150,7 @@ pub(crate) async fn delete(
     // Count the jobs first, so that the partitions of a queue that is in use are not closed to new
     // submissions.
     check_empty(&name, &queue.call_all(service, session, Action::Count(true)).await?)?;
-    service.throttle.admit(owner.client, "queue deletions", service.node.clock.now_ms())?;
+    service.node.throttle.admit(&session.caller, "queue deletions", service.node.clock.now_ms())?;
 
     check_empty(&name, &queue.call_all(service, session, Action::Close(true)).await?)?;
     let entry = AuditRow {

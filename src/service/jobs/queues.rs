@@ -18,7 +18,7 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use futures::future::try_join_all;
 
-use super::state::{call_leader, call_leader_with, propose_and_wait};
+use super::state::{CallKind, call_leader, call_leader_with, propose_and_wait};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
@@ -338,8 +338,7 @@ impl Queue {
         action: Action,
     ) -> Result<PartitionResponse, Problem> {
         let waits = matches!(&action, Action::Claim(claim) if claim.wait_ms > 0);
-        let permits =
-            if waits { &service.tracker.peek_permits } else { &service.tracker.call_permits };
+        let kind = if waits { CallKind::Peek } else { CallKind::Immediate };
         let request = PartitionRequest {
             queue: self.name.to_string(),
             partition: number.into(),
@@ -348,7 +347,7 @@ impl Queue {
             action: Some(action),
         };
         let group = service.node.slots().group_of(self.partition(number).slot);
-        call_leader_with(service, session, group, request, permits).await
+        call_leader_with(service, session, group, request, kind).await
     }
 
     pub async fn call_all(

@@ -131,7 +131,8 @@ pub(crate) async fn get_local(
         }
     }
     service.node.check_still_owned(group, id.slot())?;
-    let job = read_job_details(&service.node, session, group, id, request.all_attempts)?;
+    let read = || read_job_details(&service.node, session, group, id, request.all_attempts);
+    let job = service.node.read_record(session.caller.holder(), read).await?;
     service.node.check_still_owned(group, id.slot())?;
     let job = job.ok_or_else(|| rejection_to_problem(JobRejection::NotFound, group))?;
     Ok(GetJobResponse { job: Some(job), ..Default::default() })

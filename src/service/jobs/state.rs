@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::budget::{Budgets, Holder};
 use boomerang_core::{GroupId, JobState};
 use boomerang_dispatch::propose::{Proposal, ProposeError};
 use boomerang_schema::StoreError;
@@ -15,16 +16,31 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::routing::Access;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::erased::{Forwardable, erase, typed};
-use crate::routing::leader::route_to_leader;
+use crate::routing::forward::CALL_WAIT_MAX;
+use crate::routing::leader::{CALL_BYTES, route_to_leader};
 
 const BUSY_RETRY_AFTER: Duration = Duration::from_millis(250);
+/// Maximum number of calls that wait on other nodes. Together with the calls that the
+/// `background_requests` and `peer_calls` budgets allow, they must stay within the stream limit of
+/// one connection between nodes.
+const WAITING_CALLS_MAX: usize = 6_144;
+
+/// What a call to a shard's leader waits for there.
+#[derive(Clone, Copy)]
+pub(crate) enum CallKind {
+    Immediate,
+    /// Waits for a job or workflow run to change or end.
+    Wait,
+    /// Waits for a job in a partition. Fails at once without a permit: the caller can poll.
+    Peek,
+}
 
 /// Whether the shard's delivery is paused.
 pub(super) fn is_shard_paused(node: &Node, group: GroupId) -> Result<bool, StoreError> {
@@ -100,6 +116,26 @@ pub(super) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> P
     }
 }
 
+/// Whom to charge for a request. `None` for the node's own maintenance.
+fn holder(request: &JobRequest) -> Option<Holder> {
+    Some(match request {
+        JobRequest::Submit(submit) => submit.owner.into(),
+        JobRequest::Claim(claim) => claim.holder.into(),
+        JobRequest::Heartbeat(lease, _) | JobRequest::Finish(lease, _) => lease.holder.into(),
+        JobRequest::Worker(owner, ..) => (*owner).into(),
+        JobRequest::Cancel(_, access_scope)
+        | JobRequest::Retry(_, access_scope)
+        | JobRequest::Reschedule(_, access_scope, _) => (*access_scope).into(),
+        JobRequest::Purge(partition, ..) | JobRequest::Close(partition, _) => {
+            partition.namespace.into()
+        }
+        JobRequest::PutQueue(namespace, ..) | JobRequest::DeleteQueue(namespace, ..) => {
+            (*namespace).into()
+        }
+        JobRequest::Deadline(_) | JobRequest::Trim(..) | JobRequest::RewindClock(_) => return None,
+    })
+}
+
 /// Proposes a request to a shard that this node leads, and returns once the request's order in the
 /// Raft log is fixed. `on_reply` receives the reply and must not block.
 pub(crate) async fn propose(
@@ -120,6 +156,7 @@ pub(crate) async fn propose(
     };
     node.proposer
         .submit(
+            holder(&request),
             group,
             Proposal::Plain(boomerang_shard::Request::Job(Box::new(request))),
             Box::new(callback),
@@ -149,7 +186,7 @@ pub(crate) async fn propose_and_wait(
 
 /// Executes a request on the shard's leader.
 ///
-/// If the leader is another node, the request takes one of `permits`, or fails if none is free. A
+/// If the leader is another node, the request is charged to the budget for its `kind`. A
 /// request to another node runs to completion even if this future is dropped, because that node
 /// would close the connection if many requests were cancelled.
 pub(crate) fn call_leader_with<'a, R: Forwardable>(
@@ -157,7 +194,7 @@ pub(crate) fn call_leader_with<'a, R: Forwardable>(
     session: &'a Arc<Session>,
     group: GroupId,
     request: R,
-    permits: &'a Arc<Semaphore>,
+    kind: CallKind,
 ) -> BoxFuture<'a, Result<R::Response, Problem>> {
     let node = &service.node;
     Box::pin(async move {
@@ -167,13 +204,16 @@ pub(crate) fn call_leader_with<'a, R: Forwardable>(
                 response => return response,
             }
         }
-        let busy_error = |_| {
-            Problem::overloaded(
-                "this node has too many requests in flight to other nodes",
-                BUSY_RETRY_AFTER,
-            )
-        };
-        let permit = permits.clone().try_acquire_owned().map_err(busy_error)?;
+        let holder = session.caller.holder();
+        let Budgets { peer_calls, long_polls, .. } = &*node.budgets;
+        let wait_bytes = || CALL_BYTES.max(long_polls.capacity() / WAITING_CALLS_MAX);
+        let permit = match kind {
+            CallKind::Immediate => {
+                peer_calls.acquire_within(holder, CALL_BYTES, CALL_WAIT_MAX).await
+            }
+            CallKind::Wait => long_polls.acquire_within(holder, wait_bytes(), CALL_WAIT_MAX).await,
+            CallKind::Peek => long_polls.try_acquire(holder, wait_bytes()),
+        }?;
         let node = node.clone();
         let session = session.clone();
         let forward_request = async move {
@@ -193,7 +233,7 @@ pub(crate) fn call_leader<'a, R: Forwardable>(
     group: GroupId,
     request: R,
 ) -> BoxFuture<'a, Result<R::Response, Problem>> {
-    call_leader_with(service, session, group, request, &service.tracker.call_permits)
+    call_leader_with(service, session, group, request, CallKind::Immediate)
 }
 
 /// Like [`call_leader_with`], for a read that waits on the leader for up to `wait_ms`.
@@ -204,7 +244,6 @@ pub(crate) async fn read_from_leader<O: Request>(
     request: O,
     wait_ms: u64,
 ) -> Result<O::Response, Problem> {
-    let tracker = &service.tracker;
-    let permits = if wait_ms > 0 { &tracker.wait_permits } else { &tracker.call_permits };
-    typed::<O>(call_leader_with(service, session, group, erase(request), permits).await)
+    let kind = if wait_ms > 0 { CallKind::Wait } else { CallKind::Immediate };
+    typed::<O>(call_leader_with(service, session, group, erase(request), kind).await)
 }

@@ -1,8 +1,8 @@
 //! Access to replicated state: local reads, proposals and leadership. All request handlers build on
 //! this module.
 
-pub mod read_pool;
 pub mod router;
+mod threads;
 pub(crate) mod virtual_time;
 
 use std::sync::{Arc, Weak};
@@ -24,14 +24,15 @@ use boomerang_store::Store;
 use boomerang_wire::convert::merge_policy;
 use boomerang_wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
 use boomerang_wire::routing::Access;
-use read_pool::ReadPool;
 use router::Router;
+use tokio::runtime::Handle;
 use tokio::time::Instant;
 use virtual_time::VirtualTime;
 
 use crate::Service;
 use crate::auth::directory::Directory;
 use crate::auth::sessions::Session;
+use crate::auth::throttle::Throttle;
 use crate::operation::{Pending, response_channel};
 use crate::problem::Problem;
 
@@ -75,7 +76,10 @@ pub(crate) struct Node {
     pub metrics: Arc<Metrics>,
     pub budgets: Arc<Budgets>,
     pub store: Store,
-    pub readers: ReadPool,
+    /// The runtime whose blocking threads read lists and compile workflows.
+    pub low_priority: Handle,
+    /// Limits the rate of changes that each add an entry to the audit log.
+    pub throttle: Throttle,
     pub directory: Directory,
     /// Encrypts stored secrets.
     pub keyring: Arc<Keyring>,
@@ -110,10 +114,17 @@ impl Node {
     }
 
     /// Proposes a change, and returns once its order among other writes is fixed.
-    pub(crate) async fn propose(&self, group: GroupId, proposal: Proposal) -> Pending<Reply> {
+    pub(crate) async fn propose(
+        &self,
+        session: &Session,
+        group: GroupId,
+        proposal: Proposal,
+    ) -> Pending<Reply> {
         let (respond, reply) = response_channel();
         let on_reply = move |reply: Result<_, ProposeError>| respond(reply.map_err(Problem::from));
-        self.proposer.submit(group, proposal, Box::new(on_reply)).await;
+        self.proposer
+            .submit(Some(session.caller.holder()), group, proposal, Box::new(on_reply))
+            .await;
         Box::pin(reply)
     }
 
@@ -167,16 +178,6 @@ impl Node {
             return Ok(());
         }
         Err(self.router.not_leader(group))
-    }
-
-    /// Runs a long read on the read pool.
-    pub(crate) async fn read_page<T: Send + 'static>(
-        self: &Arc<Self>,
-        session: Arc<Session>,
-        read: impl FnOnce(&Node, &Session) -> Result<T, Problem> + Send + 'static,
-    ) -> Result<T, Problem> {
-        let node = self.clone();
-        self.readers.read(move || read(&node, &session)).await
     }
 
     /// Validates a delay or a due time against the limits. A `due_ms` of 0 means unset.

@@ -31,7 +31,6 @@ use openraft::ReadPolicy;
 use openraft::rt::WatchReceiver as _;
 use rand::RngExt;
 use serde::Serialize;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::problem::Problem;
@@ -47,9 +46,6 @@ const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 /// Lifetime of the cached list of shards that this node leads. A not-leader rejection invalidates
 /// the cache immediately.
 const LED_SHARDS_TTL: Duration = Duration::from_millis(50);
-/// Maximum number of requests that this node forwards at once for its clients. Forwarding more
-/// would only lengthen the queues on the other nodes.
-const FORWARDED_MAX: usize = 4_096;
 /// Retry delay suggested to clients while a shard has no leader: about half the duration of an
 /// election.
 const RETRY_AFTER_MS: u64 = 500;
@@ -70,7 +66,6 @@ pub struct Router {
     readable_term: Vec<AtomicU64>,
     led_cache: RwLock<LedShardsCache>,
     rotation: ShardRotation,
-    forward_permits: Arc<Semaphore>,
 }
 
 /// The shards that this node leads, cached until `until`.
@@ -87,7 +82,6 @@ impl Router {
             readable_term: (0..=SHARDS_MAX).map(|_| AtomicU64::new(0)).collect(),
             led_cache: RwLock::new(LedShardsCache { until: Instant::now(), groups: Arc::new([]) }),
             rotation: ShardRotation::starting_at(random::new_rng().random()),
-            forward_permits: Arc::new(Semaphore::new(FORWARDED_MAX)),
         }
     }
 
@@ -106,11 +100,6 @@ impl Router {
     /// The shards that own slots, and so may contain data.
     pub(crate) fn shards_with_slots(&self) -> Vec<GroupId> {
         self.slots.slot_map().owners.clone()
-    }
-
-    /// Waits for a permit to forward one more request.
-    pub(crate) async fn forward_permit(&self) -> OwnedSemaphorePermit {
-        self.forward_permits.clone().acquire_owned().await.expect("the semaphore is never closed")
     }
 
     /// Whether this node has a replica of the group, and so observes its applied entries.

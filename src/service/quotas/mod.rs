@@ -42,7 +42,7 @@ use boomerang_wire::proto::detail::UsedUp;
 use coordinator::Coordinator;
 use futures::future::BoxFuture;
 use messages::{Amount, QuotaDemand, QuotaGrant, QuotaShortfall};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use crate::node::Node;
@@ -58,9 +58,6 @@ const RESERVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// election takes.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(1);
 const COORDINATOR_RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum number of create requests that this node handles at once. Only requests that are
-/// subject to a quota count.
-const CREATE_REQUESTS_MAX: usize = 4_096;
 
 impl From<QuotaShortfall> for Problem {
     fn from(shortfall: QuotaShortfall) -> Self {
@@ -117,7 +114,6 @@ pub struct Quotas {
     /// Ensures that only one request to the coordinator is in flight. The value is the sequence
     /// number of the last request.
     request_lock: tokio::sync::Mutex<u64>,
-    create_permits: Arc<Semaphore>,
     coordinator: Coordinator,
 }
 
@@ -215,7 +211,6 @@ impl Quotas {
             in_flight: Mutex::default(),
             pending: Mutex::default(),
             request_lock: tokio::sync::Mutex::default(),
-            create_permits: Arc::new(Semaphore::new(CREATE_REQUESTS_MAX)),
             coordinator: Coordinator::default(),
         };
         quotas.reload()?;
@@ -265,13 +260,6 @@ impl Quotas {
         }
         let by_owner = self.by_owner.read();
         owner.usage_owners().iter().any(|owner| by_owner.contains_key(owner))
-    }
-
-    /// Acquires one of [`CREATE_REQUESTS_MAX`] permits. These are separate from the router's
-    /// forwarding permits. The caller may already hold a forwarding permit, and waiting for a
-    /// second one could deadlock.
-    pub(crate) async fn permit(&self) -> OwnedSemaphorePermit {
-        self.create_permits.clone().acquire_owned().await.expect("the semaphore is never closed")
     }
 
     /// Reserves capacity for `tasks` tasks with `bytes` of payload in total. May grant only a part.

@@ -8,8 +8,7 @@ use boomerang_dispatch::propose::Proposal;
 use boomerang_shard::{MapStep, Request, SlotMapUpdate};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{CreateTasksRequest, PutQuotaRequest, Quota, Task};
-use futures::{FutureExt, poll};
-use tokio::task::coop::unconstrained;
+use futures::poll;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::messages::Amount;
@@ -37,14 +36,13 @@ fn batch(tasks: usize) -> CreateTasksRequest {
 }
 
 #[tokio::test(start_paused = true)]
-async fn creation_under_quota_needs_no_router_permit() {
+async fn creation_under_quota_needs_no_forwarding_permit() {
     let node = TestNode::start().await;
     set_quota(&node, tasks(9)).await;
     // Take all forwarding permits. In production, they can all be held by requests that waited for
     // a leader and then found that this node leads.
-    let _held: Vec<_> =
-        std::iter::from_fn(|| unconstrained(node.node.router.forward_permit()).now_or_never())
-            .collect();
+    let holder = node.client().caller.holder();
+    let _held = crate::test_util::take_share(&node.node.budgets.background_requests, holder);
     timeout(TIMEOUT, node.call(&node.client(), local_task()))
         .await
         .expect("the task creation should complete")

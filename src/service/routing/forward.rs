@@ -40,10 +40,12 @@ use crate::scan::Part;
 /// Timeout for a forwarded request. A leader takes at most ten seconds to commit an entry or to
 /// report an unknown outcome, so this must be longer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
+/// How long a call to another node waits for a budget.
+pub(crate) const CALL_WAIT_MAX: Duration = Duration::from_secs(5);
 /// How often a pending forwarded request checks whether the other node has stalled.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for another node's part of a list. That node normally reads its part within
-/// milliseconds. If it is overloaded, it rejects the read within a few hundred milliseconds.
+/// milliseconds. If it is overloaded, it rejects the read after a second.
 const PART_TIMEOUT: Duration = Duration::from_secs(3);
 /// Retry delay suggested when another node is too busy to read its part of a list.
 const BUSY_RETRY: Duration = Duration::from_millis(250);
@@ -340,7 +342,7 @@ mod tests {
 
     use super::*;
     use crate::peer::PeerHandler;
-    use crate::test_util::{LOCAL_SHARD, REMOTE_SHARD, TestNode};
+    use crate::test_util::{LOCAL_SHARD, REMOTE_SHARD, TestNode, local_task};
 
     /// The encoded fields of a caller with a policy.
     const FIELDS: &str = "0473686f7007021000000a00000101000d31302e302e302e323a393030300000000000\
@@ -378,7 +380,33 @@ mod tests {
             group: GroupId::of_shard(LOCAL_SHARD).0.into(),
         };
         let handler = PeerHandler::new(fixture.service.clone());
-        let result = Box::pin(handler.forward(request)).await.unwrap();
-        assert!(matches!(result, forward_response::Result::NotLeader(_)), "{result:?}");
+        let result = Box::pin(handler.forward(request)).await.unwrap().into_inner().result;
+        assert!(matches!(result, Some(forward_response::Result::NotLeader(_))), "{result:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_response_to_a_forwarded_read_is_charged_to_its_caller() {
+        let fixture = TestNode::start().await;
+        let client = fixture.client();
+        let task = proto::Task { payload: vec![0; 100_000].into(), ..local_task() };
+        let task_id = fixture.call(&client, task).await.unwrap().task_id;
+        let get = Box::new(Payload::from(proto::GetTaskRequest { task_id, ..Default::default() }));
+        let request = peer::ForwardRequest {
+            caller: encode_caller(&fixture.node, &client),
+            request: Some(get.to_message()),
+            group: GroupId::of_shard(LOCAL_SHARD).0.into(),
+        };
+        let responses = &fixture.node.budgets.responses;
+        responses.set_capacity(200_000);
+        let handler = PeerHandler::new(fixture.service.clone());
+        let code = async || {
+            let response = Box::pin(handler.forward(request.clone())).await.unwrap();
+            let parsed = get.parse(response.get_ref().result.clone().unwrap()).unwrap();
+            (parsed.err().map(|problem| problem.code), response)
+        };
+        let (first, unsent) = code().await;
+        assert_eq!((first, code().await.0), (None, Some(Code::Overloaded)));
+        drop(unsent);
+        assert_eq!(code().await.0, None);
     }
 }

@@ -2,14 +2,15 @@
 //! forwards it to the leader.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use boomerang_base::budget::{Holder, Permit};
 use boomerang_core::GroupId;
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::routing::{Access, final_response};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::erased::{Forwardable, erase, execute_local, typed};
 use super::forward;
@@ -20,32 +21,48 @@ use crate::node::router::{RetryDeadline, Route};
 use crate::operation::Respond;
 use crate::problem::Problem;
 
+/// Estimated memory of a request's Tokio task and of its call to another node, without its message.
+pub(crate) const CALL_BYTES: usize = 4 * 1024;
+/// How long a connection waits for the `background_requests` budget.
+const BACKGROUND_WAIT_MAX: Duration = Duration::from_secs(10);
+
 /// Whether to redirect the client to the leader. Requests for the system shard are rare
 /// administrative calls, so they are always forwarded instead.
 fn is_redirected(session: &Session, group: GroupId) -> bool {
     session.redirects && group != GroupId::SYSTEM
 }
 
-/// Waits for a forwarding permit, then runs `work` in a new Tokio task and responds with its
-/// result.
+/// Waits for the `background_requests` budget, then runs `work` in a new Tokio task and responds
+/// with its result. The request's size is charged, because `work` copies the request to forward it,
+/// and keeps it even if the client disconnects.
 ///
-/// Do not call this for a request that has been routed, because it may already hold a permit. The
-/// node deadlocks if every permit is held by a request that waits for a second one.
+/// Do not call this for a request that has been routed, because it may already hold a permit. If
+/// every permit is held by a request that waits for a second one, they all time out.
 pub(crate) fn respond_in_background<A: 'static>(
-    node: &Arc<Node>,
-    respond: Box<dyn FnOnce(A) + Send>,
-    work: impl Future<Output = A> + Send + 'static,
+    node: &Node,
+    holder: Holder,
+    request_bytes: usize,
+    respond: Respond<A>,
+    work: impl Future<Output = Result<A, Problem>> + Send + 'static,
 ) -> BoxFuture<'_, ()> {
-    spawn_with_permit(node, run_and_respond(respond, work))
+    let budget = &node.budgets.background_requests;
+    Box::pin(async move {
+        let amount = budget.at_most_unlent(CALL_BYTES + request_bytes);
+        match budget.acquire_within(holder, amount, BACKGROUND_WAIT_MAX).await {
+            Ok(permit) => spawn_holding(permit, respond, work),
+            Err(exhausted) => respond(Err(exhausted.into())),
+        }
+    })
 }
 
-fn spawn_with_permit<'a>(node: &'a Node, work: BoxFuture<'static, ()>) -> BoxFuture<'a, ()> {
-    Box::pin(async { spawn(node.router.forward_permit().await, work) })
+/// Waits until a request that was admitted for a local shard may be forwarded instead.
+pub(crate) async fn reroute_permit(node: &Node, session: &Session) -> Permit {
+    node.budgets.background_requests.acquire(session.caller.holder(), CALL_BYTES).await
 }
 
 /// Runs `work` in a new Tokio task, which holds `permit` until it has responded.
 pub(crate) fn spawn_holding<A: 'static>(
-    permit: OwnedSemaphorePermit,
+    permit: impl Send + 'static,
     respond: Box<dyn FnOnce(A) + Send>,
     work: impl Future<Output = A> + Send + 'static,
 ) {
@@ -62,7 +79,7 @@ fn run_and_respond<A: 'static>(
     Box::pin(async move { respond(work.await) })
 }
 
-fn spawn(permit: OwnedSemaphorePermit, work: BoxFuture<'static, ()>) {
+fn spawn(permit: impl Send + 'static, work: BoxFuture<'static, ()>) {
     tokio::spawn(async move {
         work.await;
         drop(permit);
@@ -86,8 +103,10 @@ pub(crate) fn redirect_or_forward(
         return None;
     }
     let node_clone = node.clone();
+    let holder = session.caller.holder();
+    let request_bytes = request.encoded_len();
     let work = async move { route_to_leader(&node_clone, &session, request, group, access).await };
-    Some(respond_in_background(node, respond, work))
+    Some(respond_in_background(node, holder, request_bytes, respond, work))
 }
 
 /// Wraps `respond` to handle a not-leader error by redirecting or forwarding the request. That
@@ -118,7 +137,7 @@ pub(crate) fn reroute_if_not_leader(
         Err(problem) if problem.is_not_leader() => {
             node.router.refresh_leaders();
             let work = async move {
-                let _permit = node.router.forward_permit().await;
+                let _permit = reroute_permit(&node, &session).await;
                 respond(route_to_leader(&node, &session, retry_copy, group, access).await);
             };
             tokio::spawn(work.boxed());

@@ -20,7 +20,7 @@ use prost::Message;
 
 use super::erased::erase;
 use super::forward;
-use super::forward::Forwarded;
+use super::forward::{CALL_WAIT_MAX, Forwarded};
 use crate::auth::sessions::Session;
 use crate::common::page_limit;
 use crate::handlers;
@@ -68,8 +68,8 @@ impl PageBudget {
     }
 }
 
-/// Reads the partial result of a request `R` for some groups. May be slow, so it runs on the read
-/// pool. The items are `()` if only their index positions matter.
+/// Reads the partial result of a request `R` for some groups. May be slow, so it runs on a reader
+/// thread. The items are `()` if only their index positions matter.
 pub(crate) type ReadPart<R, T> = fn(&Node, &Session, &R, &[GroupId]) -> Result<Part<T>, Problem>;
 
 /// Reads the partial result for `groups` and records which slots it covers. If a shard gained or
@@ -146,7 +146,7 @@ pub(crate) fn read_encoded_part<R, T: Message>(
         .try_map(|item| Ok(item.encode_to_vec().into()))
 }
 
-/// Reads this node's partial result for an authorized request, on the read pool.
+/// Reads this node's partial result for an authorized request, on a reader thread.
 pub(crate) async fn read_local_part(
     node: &Arc<Node>,
     session: Arc<Session>,
@@ -164,6 +164,11 @@ async fn gather(
     request: Box<Payload>,
     budget: PageBudget,
 ) -> Result<Part<Bytes>, Problem> {
+    // The parts that have arrived stay in memory until the slowest node has responded. This also
+    // limits the parts that the other nodes read and send at once.
+    let calls = &node.budgets.peer_calls;
+    let amount = calls.at_most_unlent(page_bytes(node));
+    let _permit = calls.acquire_within(session.caller.holder(), amount, CALL_WAIT_MAX).await?;
     let (mut parts, responded) = parts_from_leaders(node, session, &request).await?;
     // Events are stored per node, so nodes that lead no shard are queried too, with no groups.
     if matches!(*request, Payload::ListEventsRequest(_)) {
@@ -238,10 +243,6 @@ fn parts_from_leaders<'a>(
     request: &'a Payload,
 ) -> BoxFuture<'a, Result<GatheredParts, Problem>> {
     Box::pin(async move {
-        if let Some(overloaded) = node.readers.overload_error() {
-            // Fail early, so that other nodes do not read their parts for nothing.
-            return Err(overloaded);
-        }
         let mut deadline = RetryDeadline::new();
         let mut missing_groups: BTreeSet<GroupId> =
             node.router.shards_with_slots().into_iter().collect();

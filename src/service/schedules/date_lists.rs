@@ -1,7 +1,6 @@
 //! Stores, lists and deletes a namespace's date lists: named sets of dates, such as holidays, that
 //! timetables refer to.
 
-use boomerang_base::blocking;
 use boomerang_core::NamespaceId;
 use boomerang_core::timetable::Dates;
 use boomerang_schema::keys::Key;
@@ -51,10 +50,9 @@ pub(crate) async fn put(
         return Err(Problem::invalid(format!("note: must be at most {NOTE_BYTES_MAX} bytes")));
     }
     let row = DatesRow { dates: Dates::parse(&dates)?, note, updated_ms: node.clock.now_ms() };
-    let other_list_count = blocking::in_place(|| read_date_lists(node, namespace))?
-        .iter()
-        .filter(|(list_name, _)| *list_name != name)
-        .count();
+    let lists =
+        node.read_record(session.caller.holder(), || read_date_lists(node, namespace)).await?;
+    let other_list_count = lists.iter().filter(|(list_name, _)| *list_name != name).count();
     if other_list_count >= LISTS_MAX {
         return Err(Problem::new(
             Code::LimitReached,

@@ -41,10 +41,11 @@ pub(crate) async fn preview(
         _ => return Err(Problem::invalid("specify exactly one of timetable and task_id")),
     };
     let after_ms = if from_ms == 0 { node.clock.now_ms() } else { from_ms };
-    let compute = move |node: &Node, session: &Session| -> Result<_, Problem> {
+    let namespace = session.caller.owner.namespace;
+    let compute = move |node: &Node| -> Result<_, Problem> {
         let calendar = node.proposer.calendar();
         let version = calendar.version()?;
-        let (compiled, _) = calendar.compile(session.caller.owner.namespace, &stored)?;
+        let (compiled, _) = calendar.compile(namespace, &stored)?;
         let last_wall_time = task_progress
             .as_ref()
             .filter(|(_, timing)| after_ms >= timing.done_ms)
@@ -77,7 +78,7 @@ pub(crate) async fn preview(
             ..Default::default()
         })
     };
-    node.read_page(session.clone(), compute).await
+    node.compile(session.caller.holder(), compute).await
 }
 
 /// Returns a task, its timetable, and its current occurrence number with its timetable cursor.

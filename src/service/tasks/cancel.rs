@@ -13,6 +13,7 @@ use boomerang_wire::proto::{
 };
 use boomerang_wire::responses::ResponseMessage;
 use boomerang_wire::routing::{CANCELLATIONS_MAX, Effect, RoutingContext, Target};
+use prost::Message;
 
 use super::batch_results::BatchResults;
 use super::finished::Ending;
@@ -34,7 +35,7 @@ pub(crate) async fn cancel(
     request: CancellationRequest,
     respond: Respond<CancellationResponse>,
 ) {
-    let mut admission = service.node.proposer.admission();
+    let mut admission = service.node.proposer.admission_for(session.caller.holder());
     propose_cancellation(&service.node, &session, &request.task_id, &mut admission, respond).await;
     admission.send();
 }
@@ -53,8 +54,9 @@ pub(super) async fn propose_cancellation(
         Err(problem) => return respond(Err(problem)),
     };
     let TargetTask { id, group, access_scope } = target;
-    let event = ChangeEvent::prepare(node, session, EventType::Cancelled, group, id);
+    let event = ChangeEvent::prepare(node, session, EventType::Cancelled, group, id).await;
     let node = node.clone();
+    let holder = session.caller.holder();
     let reply = move |result: Result<Reply, ProposeError>| {
         let in_flight = match result {
             Ok(Reply::Cancelled) => {
@@ -64,7 +66,7 @@ pub(super) async fn propose_cancellation(
             Ok(Reply::TooLate { occurrence, attempt }) => Some((occurrence, attempt)),
             Ok(Reply::NotFound) => {
                 // Spawned, so that the read does not delay the shard's other replies.
-                let look_up = finished::look_up(node, target);
+                let look_up = finished::look_up(node, holder, target);
                 return drop(tokio::spawn(async { respond(look_up.await.and_then(repeated)) }));
             }
             Ok(other) => unreachable!("unexpected reply to a cancellation: {other:?}"),
@@ -114,7 +116,7 @@ pub(crate) async fn cancel_batch(
         return respond(Ok(CancelTasksResponse::default()));
     }
     let results = BatchResults::new(count, |responses| respond(Ok(to_response(responses))));
-    let mut admission = service.node.proposer.admission();
+    let mut admission = service.node.proposer.admission_for(session.caller.holder());
     for (index, id) in request.task_ids.iter().enumerate() {
         let results = results.clone();
         let record_result = move |result: Result<CancellationResponse, Problem>| {
@@ -135,12 +137,14 @@ pub(crate) async fn cancel_batch_in_cluster(
 ) {
     let node = service.node.clone();
     if !session.redirects {
+        let holder = session.caller.holder();
+        let bytes = batch_response_bytes(&request, 0) + request.encoded_len();
         let ids = request.task_ids.into_iter().enumerate().collect();
         let work = async move {
             let responses = send_items::<CancelTasksRequest>(&node, &session, ids).await;
             Ok(to_response(responses.into_values().collect()))
         };
-        return respond_in_background(&service.node, respond, work).await;
+        return respond_in_background(&service.node, holder, bytes, respond, work).await;
     }
     let respond = Box::new(move |response: Result<CancelTasksResponse, Problem>| {
         respond(response.map(|mut response| {
@@ -262,7 +266,7 @@ mod tests {
     async fn compaction_backlog_rejects_new_tasks_but_allows_cancel() {
         let fixture = TestNode::start().await;
         let id = fixture.create_task().await;
-        fixture.node.cluster.groups().disks().set_compaction_behind(true);
+        fixture.fall_behind_with_compaction().await;
         let rejection = fixture.expect_rejection(&fixture.client(), local_task()).await;
         assert_problem(
             "a new task",

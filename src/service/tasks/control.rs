@@ -1,6 +1,5 @@
 //! Pauses, triggers, retries or backfills a task.
 
-use boomerang_base::blocking;
 use boomerang_base::events::EventType;
 use boomerang_core::{DeadLetterId, GroupId, IdempotencyHash, Invalid, TaskId};
 use boomerang_dispatch::propose::Proposal;
@@ -42,9 +41,11 @@ pub(crate) async fn pause(
     };
     let TargetTask { id, group, access_scope } = target;
     let event_type = if paused { EventType::Paused } else { EventType::Resumed };
-    let event = ChangeEvent::prepare(&node, session, event_type, group, id);
+    let event = ChangeEvent::prepare(&node, session, event_type, group, id).await;
     let note = (paused && !note.is_empty()).then(|| note.into_boxed_str());
-    let reply = node.propose(group, Proposal::Pause { id, access_scope, paused, note, plan }).await;
+    let reply = node
+        .propose(session, group, Proposal::Pause { id, access_scope, paused, note, plan })
+        .await;
     Ok(Box::pin(async move {
         let mut response = PauseTaskResponse { paused, ..Default::default() };
         match reply.await? {
@@ -75,14 +76,15 @@ fn triggered(
 
 /// Looks up an earlier trigger with the same key, so that a repeated trigger consumes no quota.
 /// Skipped if there are no quotas: the state machine then detects the duplicate.
-fn earlier_trigger(
+async fn earlier_trigger(
     service: &Service,
+    session: &Session,
     group: GroupId,
     key: Option<IdempotencyHash>,
 ) -> Result<Option<IdempotencyRow>, Problem> {
     let Some(hash) = key.filter(|_| !service.quotas.is_empty()) else { return Ok(None) };
-    let row: Option<IdempotencyRow> =
-        blocking::in_place(|| Key::idempotency(group, hash).read(&service.node.store))?;
+    let read = || Key::idempotency(group, hash).read(&service.node.store);
+    let row = service.node.read_record(session.caller.holder(), read).await?;
     Ok(row.filter(|row| row.expires_ms > service.node.clock.now_ms()))
 }
 
@@ -97,7 +99,7 @@ pub(crate) async fn trigger(
     let key = (!request.idempotency_key.is_empty())
         .then(|| IdempotencyHash::for_trigger(session.caller.owner, &request.idempotency_key, id))
         .transpose()?;
-    if let Some(earlier) = earlier_trigger(service, group, key)? {
+    if let Some(earlier) = earlier_trigger(service, session, group, key).await? {
         return Ok(Box::pin(async move { triggered(earlier.id, earlier.due_ms, true) }));
     }
     // Triggering a recurring task creates a one-off copy, which counts against the quota.
@@ -105,8 +107,10 @@ pub(crate) async fn trigger(
         |task: &TaskRow| if task.is_recurring() { (1, task.payload.size()) } else { (0, 0) };
     let reservation = reserve_quota(service, &target, copy_usage).await?;
     let idempotency = key.map(|hash| (hash, TRIGGER_KEY_TTL_MS));
-    let reply =
-        service.node.propose(group, Proposal::Trigger { id, access_scope, idempotency }).await;
+    let reply = service
+        .node
+        .propose(session, group, Proposal::Trigger { id, access_scope, idempotency })
+        .await;
     Ok(Box::pin(async move {
         let _reservation = reservation;
         match reply.await? {
@@ -129,8 +133,9 @@ pub(crate) async fn retry(
 ) -> Result<Pending<RetryTaskResponse>, Problem> {
     let node = service.node.clone();
     let target = TargetTask::resolve(&node, session, &request.task_id).await?;
-    let reply =
-        node.propose(target.group, blocking::in_place(|| retry_proposal(&node, &target))?).await;
+    let read = || retry_proposal(&node, &target);
+    let proposal = node.read_record(session.caller.holder(), read).await?;
+    let reply = node.propose(session, target.group, proposal).await;
     Ok(Box::pin(async move {
         match reply.await? {
             Reply::Replayed { .. } => Ok(RetryTaskResponse {
@@ -189,7 +194,7 @@ pub(crate) async fn backfill(
     }
     let BackfillTaskRequest { from_ms, until_ms, .. } = request;
     let proposal = Proposal::Backfill { id, access_scope, from_ms, until_ms, timetable };
-    let reply = service.node.propose(group, proposal).await;
+    let reply = service.node.propose(session, group, proposal).await;
     Ok(Box::pin(async move {
         let _reservation = reservation;
         let occurrences = match reply.await? {
@@ -224,8 +229,8 @@ async fn prepare_backfill(
         let reservation = reserve_quota(service, &target, |task| (1, task.counted_bytes())).await?;
         return Ok((target, reservation, Some(plan)));
     }
-    let cursor =
-        blocking::in_place(|| Key::cursor(target.group, target.id).read(&service.node.store))?;
+    let read = || Key::cursor(target.group, target.id).read(&service.node.store);
+    let cursor = service.node.read_record(session.caller.holder(), read).await?;
     let child_task_usage = |task: &TaskRow| {
         let cursor = cursor.unwrap_or_else(|| first_cursor(task));
         match past_occurrences(task, &cursor, request.from_ms, request.until_ms)

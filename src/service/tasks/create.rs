@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use boomerang_base::blocking;
+use boomerang_base::budget::Permit;
 use boomerang_base::events::{Details, EventType, Events, Subject};
 use boomerang_core::{
     AccessScope, Due, GroupId, IdempotencyHash, InstantMs, Invalid, Owner, Policy, PolicyId,
     QuotaResource, Retry, SLOTS, Tags, TaskId,
 };
-use boomerang_dispatch::propose::{Admission, Proposal, ProposeError};
+use boomerang_dispatch::propose::{Admission, PROPOSAL_BYTES, Proposal, ProposeError};
 use boomerang_schema::codec::write_fields;
 use boomerang_schema::rows::Schedule;
 use boomerang_schema::rows::schedules::{StoredTimetable, TimetableCursor};
@@ -25,10 +25,10 @@ use super::{current_state, due_or_zero, keys};
 use crate::auth::authenticator::random_hex;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Respond, response_channel};
+use crate::operation::Respond;
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
-use crate::routing::leader::{respond_in_background, send_to_leader, spawn_holding};
+use crate::routing::leader::{reroute_permit, respond_in_background, send_to_leader};
 use crate::tasks::planning::{first_plan, stored_schedule};
 use crate::{Service, references, targets};
 
@@ -53,19 +53,34 @@ pub(crate) async fn create(
         return create_one(service, &session, &mut task, QuotaReservation::unlimited(), respond)
             .await;
     }
+    let bytes = stored_payload_bytes(&mut task);
+    let permit = match quota_wait_permit(&service.node, &session, 1, bytes) {
+        Ok(permit) => permit,
+        Err(problem) => return respond(Err(problem)),
+    };
     // Reserving quota may need a call to another node, so spawn the work to avoid blocking the
     // connection's next request.
-    let permit = service.quotas.permit().await;
     let service = service.clone();
     let work = async move {
-        let bytes = stored_payload_bytes(&mut task);
         let reservation =
             service.quotas.reserve_capacity(&service.node, session.caller.owner, 1, bytes).await;
-        let (respond, response) = response_channel();
+        drop(permit);
         create_one(&service, &session, &mut task, reservation, respond).await;
-        response.await
     };
-    spawn_holding(permit, respond, work);
+    tokio::spawn(work.boxed());
+}
+
+/// Counts tasks as queued writes while they wait for quota. This must not wait for the
+/// `background_requests` budget, of which the request may already hold a permit.
+pub(super) fn quota_wait_permit(
+    node: &Node,
+    session: &Session,
+    tasks: usize,
+    payload_bytes: usize,
+) -> Result<Permit, Problem> {
+    let budget = &node.budgets.proposals;
+    let amount = budget.at_most_unlent(tasks * PROPOSAL_BYTES + payload_bytes);
+    Ok(budget.try_acquire(session.caller.holder(), amount)?)
 }
 
 /// Handles a task that may go to any shard, preferring a shard that this node leads.
@@ -78,15 +93,17 @@ pub(crate) async fn create_in_cluster(
     let session_clone = session.clone();
     let node = service.node.clone();
     if !service.node.router.leads_any() {
+        let bytes = task.encoded_len();
         let work = async move { forward_create(&node, &session_clone, task).await };
-        return respond_in_background(&service.node, respond, work).await;
+        return respond_in_background(&service.node, session.caller.holder(), bytes, respond, work)
+            .await;
     }
     let retry_copy = Box::new(task.clone());
     let respond = Box::new(move |result| match result {
         Err(problem) if Problem::is_not_leader(&problem) => {
             node.router.refresh_leaders();
             tokio::spawn(async move {
-                let _permit = node.router.forward_permit().await;
+                let _permit = reroute_permit(&node, &session_clone).await;
                 respond(forward_create(&node, &session_clone, *retry_copy).await);
             });
         }
@@ -106,7 +123,7 @@ async fn create_one(
         None => Ok(TaskRoute::any_shard(&service.node, 1)),
         Some(origin) => TaskRoute::from_origin(&service.node, session, origin),
     };
-    let mut admission = service.node.proposer.admission();
+    let mut admission = service.node.proposer.admission_for(session.caller.holder());
     propose_task(service, session, task, route, &mut reservation, &mut admission, respond).await;
     admission.send();
 }
@@ -378,13 +395,15 @@ fn with_state(
             return respond(Ok(response));
         }
         // Spawned, because the proposer calls this function and must not wait for the disk.
+        let permit = node.budgets.proposals.charge(owner.into(), PROPOSAL_BYTES);
         tokio::spawn(async move {
+            let _permit = permit;
+            let read = || {
+                let id: TaskId = response.task_id.parse()?;
+                current_state(&node, AccessScope::Own(owner), node.slots().group_of(id.slot()), id)
+            };
             // The create request has succeeded, so a failed read only leaves the state unspecified.
-            let found = response.task_id.parse().ok().and_then(|id: TaskId| {
-                let group = node.slots().group_of(id.slot());
-                blocking::in_place(|| current_state(&node, AccessScope::Own(owner), group, id))
-                    .ok()?
-            });
+            let found = node.read_record(owner.into(), read).await.ok().flatten();
             response.set_state(found.map_or(TaskState::Unspecified, |(state, _)| state));
             respond(Ok(response));
         });
@@ -404,7 +423,7 @@ async fn dry_run(
         return Err(Problem::invalid("dry_run: requires a schedule"));
     };
     node.require_readable(group).await?;
-    let stored = blocking::in_place(|| stored_schedule(node, owner, name));
+    let stored = node.read_record(owner.into(), || stored_schedule(node, owner, name)).await;
     node.check_still_owned(group, schedule.identity.name.slot())?;
     let mut response = RegistrationResponse {
         scheduled_time_ms: due.at(node.clock.now_ms()),

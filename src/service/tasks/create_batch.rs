@@ -13,17 +13,21 @@ use boomerang_wire::responses::ResponseMessage;
 use boomerang_wire::routing::{
     BATCH_TASKS_MAX, Effect, Unroutable, group_of_task, is_deduplicated,
 };
+use futures::FutureExt;
+use prost::Message;
 
 use super::batch_results::BatchResults;
-use super::create::{TaskRoute, generate_idempotency_key, propose_task, stored_payload_bytes};
+use super::create::{
+    TaskRoute, generate_idempotency_key, propose_task, quota_wait_permit, stored_payload_bytes,
+};
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::operation::Respond;
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
 use crate::routing::batches::{Batch, add_leader_hints, is_not_leader, send_items};
-use crate::routing::leader::{respond_in_background, spawn_holding};
-use crate::{Service, operation};
+use crate::routing::leader::{reroute_permit, respond_in_background};
 
 /// Estimated response size per task, including an error text.
 const ITEM_RESPONSE_BYTES: usize = 160;
@@ -46,21 +50,23 @@ pub(crate) async fn create(
         return create_all(service, &session, batch, first, QuotaReservation::unlimited(), respond)
             .await;
     }
+    let bytes = batch.tasks.iter_mut().map(stored_payload_bytes).sum();
+    let permit = match quota_wait_permit(&service.node, &session, count, bytes) {
+        Ok(permit) => permit,
+        Err(problem) => return respond(Err(problem)),
+    };
     // Reserving quota may need a call to another node, so spawn the work to avoid blocking the
     // connection's next request.
-    let permit = service.quotas.permit().await;
     let service = service.clone();
     let work = async move {
-        let bytes = batch.tasks.iter_mut().map(stored_payload_bytes).sum();
         let reservation = service
             .quotas
             .reserve_capacity(&service.node, session.caller.owner, count, bytes)
             .await;
-        let (respond, response) = operation::response_channel();
+        drop(permit);
         create_all(&service, &session, batch, first, reservation, respond).await;
-        response.await
     };
-    spawn_holding(permit, respond, work);
+    tokio::spawn(work.boxed());
 }
 
 pub(crate) async fn create_in_cluster(
@@ -80,13 +86,15 @@ pub(crate) async fn create_in_cluster(
     let node = service.node.clone();
     let session_clone = session.clone();
     if !is_for_this_node(&batch, &service.node, &session) {
+        let bytes = batch.encoded_len();
         let tasks = batch.tasks.into_iter().enumerate().collect();
         let work = async move {
             Ok(to_response(
                 forward_to_leaders(&node, &session_clone, tasks).await.into_values().collect(),
             ))
         };
-        return respond_in_background(&service.node, respond, work).await;
+        return respond_in_background(&service.node, session.caller.holder(), bytes, respond, work)
+            .await;
     }
     let retry_copies = (!session.redirects).then(|| batch.tasks.clone());
     let respond = Box::new(move |response: Result<CreateTasksResponse, Problem>| match response {
@@ -108,7 +116,7 @@ async fn create_all(
     mut reservation: QuotaReservation,
     respond: Respond<CreateTasksResponse>,
 ) {
-    let mut admission = service.node.proposer.admission();
+    let mut admission = service.node.proposer.admission_for(session.caller.holder());
     let same_shard = batch.tasks.iter().all(|task| {
         task.idempotency_key.is_empty() && task.key.is_empty() && task.origin.is_none()
     });
@@ -221,7 +229,7 @@ fn forward_or_redirect(
         return respond(Ok(response));
     };
     tokio::spawn(async move {
-        let _permit = node.router.forward_permit().await;
+        let _permit = reroute_permit(&node, &session).await;
         let retries = tasks
             .into_iter()
             .enumerate()

@@ -9,9 +9,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use boomerang_base::budget::Holder;
 use boomerang_core::{AccessScope, GroupId, InstantMs, TaskId};
-use boomerang_dispatch::propose::limiter::WorkKind;
+use boomerang_dispatch::propose::PROPOSAL_BYTES;
 use boomerang_schema::keys::fields::Field;
 use boomerang_schema::keys::{HISTORY_BUCKET_MS, HistoryId, Key};
 use boomerang_schema::rows::{END_OF_TASK, HistoryRow, OccurrenceEnd};
@@ -32,6 +34,8 @@ use crate::scan::{Scan, ScanSpec, ShardRange, inverted};
 const SECTION: [u8; 9] = [u8::MAX; 9];
 /// A page ends early once it has searched this many pairs of a shard and an hour.
 const SEEKS_MAX: usize = 2_048;
+/// How long [`look_up`] waits for a reader thread. One batch can cancel 10,000 finished tasks.
+const LOOK_UP_WAIT_MAX: Duration = Duration::from_secs(10);
 
 pub(super) fn state_of(ended: OccurrenceEnd) -> TaskState {
     match ended {
@@ -73,12 +77,20 @@ impl Ending {
 
 /// Finds out why the state machine, which knows only unfinished tasks, did not find a task. Returns
 /// how the task finished, or a "not found" error.
-pub(super) async fn look_up(node: Arc<Node>, target: TargetTask) -> Result<Ending, Problem> {
-    let reader_node = node.clone();
-    let read = node.readers.read_without_timeout(move || read_ending(&reader_node, target));
-    // One batch can cancel thousands of unknown IDs. Without a limit, their reads would fill the
-    // read pool, and the lists of all other namespaces would be rejected.
-    node.proposer.limiter().run(target.access_scope.namespace(), WorkKind::FindFinished, read).await
+pub(super) fn look_up(
+    node: Arc<Node>,
+    caller: Holder,
+    target: TargetTask,
+) -> impl Future<Output = Result<Ending, Problem>> {
+    // The request still counts as a queued write, so a flood of them waits for these reads.
+    let permit = node.budgets.proposals.charge(caller, PROPOSAL_BYTES);
+    // Wait as the namespace, so that the caller's own lists do not wait behind a whole batch.
+    let holder = target.access_scope.namespace().into();
+    async move {
+        let _permit = permit;
+        let reader_node = node.clone();
+        node.read_within(holder, LOOK_UP_WAIT_MAX, move || read_ending(&reader_node, target)).await
+    }
 }
 
 fn read_ending(node: &Node, target: TargetTask) -> Result<Ending, Problem> {

@@ -1,6 +1,5 @@
 //! Returns a task and, on request, its latest attempts and the history of its occurrences.
 
-use boomerang_base::blocking;
 use boomerang_core::Permission;
 use boomerang_wire::proto::{GetTaskRequest, GetTaskResponse, TaskDetails};
 
@@ -20,7 +19,7 @@ pub(crate) async fn get(
     let (id, group) = resolve_task(node, session, &request.task_id).await?;
     let access_scope = session.caller.access_scope(Permission::Read);
     let history = History { node, access_scope, group, id, current_occurrence: None };
-    let response = blocking::in_place(|| read(history, &request));
+    let response = node.read_record(session.caller.holder(), || read(history, &request)).await;
     // If the slot is migrating, rows may be missing here, so check ownership before trusting the
     // reads.
     node.check_still_owned(group, id.slot())?;

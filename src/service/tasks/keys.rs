@@ -1,6 +1,5 @@
 //! Task keys: validates `on_conflict`, and resolves `key:KEY` to a task.
 
-use boomerang_base::blocking;
 use boomerang_core::{GroupId, IdempotencyHash, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{HISTORY_BUCKET_MS, Key, RowKey};
@@ -55,7 +54,10 @@ pub(super) fn resolve<'a>(
         // Read in this order, because one write moves a key from the first row to the second.
         let row = match Key::task_key(group, hash).read(&node.store)? {
             Some(row) => Some(row),
-            None => blocking::in_place(|| last_finished(node, group, hash))?,
+            None => {
+                node.read_record(session.caller.holder(), || last_finished(node, group, hash))
+                    .await?
+            }
         };
         // The rows may be missing or outdated because their slot has migrated to another shard.
         node.check_still_owned(group, hash.slot())?;

@@ -871,12 +871,15 @@ mod tests {
                 text,
             );
         }
-        let busy_readers = fixture.node.readers.saturate();
+        let busy_readers = crate::test_util::take_share(
+            &fixture.node.budgets.readers,
+            fixture.client().caller.holder(),
+        );
         assert_problem(
             "busy",
             &fixture.expect_rejection(&fixture.client(), all.clone()).await,
             Code::Overloaded,
-            "wait",
+            "readers",
         );
         drop(busy_readers);
         fixture

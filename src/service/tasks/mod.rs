@@ -21,7 +21,6 @@ pub(crate) mod list_labels;
 pub(crate) mod planning;
 pub(crate) mod update;
 
-use boomerang_base::blocking;
 use boomerang_base::events::{Details, EventType, Subject};
 use boomerang_core::{
     AccessScope, GroupId, IdempotencyHash, InstantMs, Owner, Permission, TaskId, TaskRef,
@@ -107,11 +106,10 @@ pub(crate) async fn reserve_quota(
         return Ok(None);
     }
     let read = || Key::task(target.group, target.id).read(&service.node.store);
+    let task = service.node.read_record(target.access_scope.into(), read).await?;
     // If the task is missing or out of scope, the state machine reports that when it applies the
     // change.
-    let Some(task) =
-        blocking::in_place(read)?.filter(|task| target.access_scope.contains(task.owner))
-    else {
+    let Some(task) = task.filter(|task| target.access_scope.contains(task.owner)) else {
         return Ok(None);
     };
     Ok(match added_usage(&task) {
@@ -136,7 +134,7 @@ pub(crate) struct ChangeEvent {
 
 impl ChangeEvent {
     /// Reads the task for the event. Call this before the change, which may delete the task.
-    pub fn prepare(
+    pub async fn prepare(
         node: &Node,
         session: &Session,
         event_type: EventType,
@@ -144,9 +142,12 @@ impl ChangeEvent {
         id: TaskId,
     ) -> Self {
         let caller = session.caller.owner;
-        let read = || Key::task(group, id).read(&node.store).ok().flatten();
+        let read = || Key::task(group, id).read(&node.store);
         let has_capacity = node.metrics.events.has_capacity(node.clock.now_ms(), caller);
-        let task = has_capacity.then(|| blocking::in_place(read)).flatten();
+        let task = match has_capacity {
+            true => node.read_record(session.caller.holder(), read).await.ok().flatten(),
+            false => None,
+        };
         let owner = task.as_ref().map_or(caller, |task| task.owner);
         let subject = task.map(|task| Subject::new(id, &task.client, task.tags.as_ref()));
         Self { event_type, owner, subject }

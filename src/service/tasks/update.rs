@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use boomerang_base::blocking;
 use boomerang_base::events::EventType;
 use boomerang_core::Invalid;
 use boomerang_dispatch::propose::Proposal;
@@ -101,13 +100,17 @@ pub(crate) async fn update(
         )
         .into());
     }
+    let holder = session.caller.holder();
     // Check for overload before the checks that read the store, so that a rejection is cheap.
-    if let Some(error) = service.node.proposer.admission().check_backpressure(target.group) {
+    if let Some(error) =
+        service.node.proposer.admission_for(holder).check_backpressure(target.group)
+    {
         return Err(error.into());
     }
     Box::pin(references::check_change(&service.node, &session.caller, &mut change)).await?;
     if change.payload.is_some() || change.headers.is_some() {
-        blocking::in_place(|| check_kept_targets(&service.node, session, &target, &change))?;
+        let check = || check_kept_targets(&service.node, session, &target, &change);
+        service.node.read_record(holder, check).await?;
     }
     let version = (request.expected_version > 0).then_some(request.expected_version);
     let bytes = change.payload.as_ref().map_or(0, Bytes::len);
@@ -117,8 +120,9 @@ pub(crate) async fn update(
     let proposal =
         Proposal::Edit { id: target.id, access_scope: target.access_scope, version, due, change };
     let node = service.node.clone();
-    let event = ChangeEvent::prepare(&node, session, EventType::Changed, target.group, target.id);
-    let reply = node.propose(target.group, proposal).await;
+    let event =
+        ChangeEvent::prepare(&node, session, EventType::Changed, target.group, target.id).await;
+    let reply = node.propose(session, target.group, proposal).await;
     Ok(Box::pin(async move {
         let _reservation = reservation;
         match reply.await? {
@@ -127,7 +131,7 @@ pub(crate) async fn update(
                 event.emit(&node, scheduled_time_ms);
                 Ok(UpdateTaskResponse { version, scheduled_time_ms, ..Default::default() })
             }
-            Reply::NotFound => Err(finished::look_up(node, target).await?.too_late()),
+            Reply::NotFound => Err(finished::look_up(node, holder, target).await?.too_late()),
             Reply::TooLate { occurrence, attempt } => Err(Problem::too_late(
                 occurrence,
                 attempt,

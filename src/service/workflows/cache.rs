@@ -44,7 +44,7 @@ impl DefinitionCache {
     pub async fn get_or_compile<E>(
         &self,
         key: CacheKey,
-        compile: impl FnOnce() -> Result<ChunkedDefinition, E>,
+        compile: impl Future<Output = Result<ChunkedDefinition, E>>,
     ) -> Result<Arc<ChunkedDefinition>, E> {
         if let Some(hit) = self.get(key) {
             return Ok(hit);
@@ -54,7 +54,7 @@ impl DefinitionCache {
         if let Some(hit) = self.get(key) {
             return Ok(hit);
         }
-        let definition = Arc::new(boomerang_base::blocking::in_place(compile)?);
+        let definition = Arc::new(compile.await?);
         let bytes = memory_bytes(&definition);
         let mut entries = self.entries.lock();
         let mut usage = BTreeMap::<NamespaceId, usize>::new();
@@ -91,7 +91,7 @@ mod tests {
             let graph = document.compile(&"w".parse().unwrap(), None);
             let mut definition = ChunkedDefinition::from(graph.unwrap());
             definition.head.bytes = bytes / DECODED_FACTOR;
-            let compile = || Ok::<_, ()>(definition);
+            let compile = async { Ok::<_, ()>(definition) };
             cache
                 .get_or_compile((NamespaceId(namespace), serial, RetryDefaults::default()), compile)
                 .await

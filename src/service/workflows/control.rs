@@ -3,7 +3,6 @@
 //! These handlers run on the leader of the run's shard. They check what depends only on the run's
 //! definition, and the state machine checks the rest.
 
-use boomerang_base::blocking;
 use boomerang_core::TaskId;
 use boomerang_schema::keys::workflows::{StepRef, hash_fields};
 use boomerang_schema::rows::workflows::{Phase, RunSpec};
@@ -36,6 +35,7 @@ async fn propose_action(
 ) -> Result<(), Problem> {
     match propose(
         run.node,
+        session.caller.holder(),
         run.group,
         RunRequest::Control(run.id, session.caller.client.clone(), action),
     )
@@ -70,7 +70,7 @@ pub(crate) async fn cancel(
         RunAccess::Control
     };
     let run = Run::open(&service.node, session, &request.run_id, required_access)?;
-    let target_step = run.optional_step_by_name(&request.step)?;
+    let target_step = run.optional_step_by_name(&request.step).await?;
     let reason = if request.reason.is_empty() {
         format!("cancelled by {}", session.caller.client)
     } else {
@@ -96,8 +96,12 @@ pub(crate) async fn cancel(
             ..Default::default()
         });
     }
-    let response =
-        blocking::in_place(|| cancelled_steps(&run, target_step)).map_err(after_commit_error)?;
+    let read = || cancelled_steps(&run, target_step);
+    let response = service
+        .node
+        .read_record(session.caller.holder(), read)
+        .await
+        .map_err(after_commit_error)?;
     if target_step.is_some() && response.not_started_count + response.possibly_in_flight_count == 0
     {
         return Err(RunRejection::TooLate("the step has ended").into());
@@ -166,7 +170,7 @@ pub(crate) async fn retry(
     request: proto::RetryRunRequest,
 ) -> Result<proto::RetryRunResponse, Problem> {
     let mut run = Run::open(&service.node, session, &request.run_id, RunAccess::Control)?;
-    let from = match run.optional_step_by_name(&request.step)? {
+    let from = match run.optional_step_by_name(&request.step).await? {
         Some(StepRef { step, child: None }) => Some(step),
         Some(child)
             if [run.step(child)?.state, run.step(child.step.into())?.state]
@@ -239,7 +243,8 @@ pub(crate) async fn signal(
         &request.run_id,
         RunAccess::Delegable(StarterAction::Signal),
     )?;
-    let (number, step) = blocking::in_place(|| signal_step(&run, &request.signal))?;
+    let read = || signal_step(&run, &request.signal);
+    let (number, step) = service.node.read_record(session.caller.holder(), read).await?;
     let payload = validate_output(&step.work[0], "payload", request.payload)?;
     propose_action(&run, session, RunAction::Resolve(number.into(), Wait::Signal, Ok(payload)))
         .await?;
@@ -260,7 +265,8 @@ pub(crate) async fn approve(
     // A named approver needs no access to the run. Any other caller without read access gets "not
     // found".
     let cannot_read = !access::allows(&session.caller, &run.row.spec, RunAccess::Read);
-    let (step_ref, step) = match blocking::in_place(|| run.step_by_name(&step)) {
+    let found = service.node.read_record(session.caller.holder(), || run.step_by_name(&step)).await;
+    let (step_ref, step) = match found {
         Err(problem) if cannot_read && problem.code == Code::NotFound => {
             return Err(RunRejection::NotFound.into());
         }

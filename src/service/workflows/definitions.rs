@@ -91,16 +91,18 @@ fn compile_version(
 /// metadata.
 pub(super) async fn load_definition(
     service: &Service,
-    namespace: NamespaceId,
+    session: &Session,
     name: &WorkflowName,
     version: u64,
 ) -> Result<(Arc<ChunkedDefinition>, RetainedVersion), Problem> {
+    let namespace = session.caller.owner.namespace;
     let (retained, _) = find_version(&service.node, namespace, name, version)?;
     let defaults = service.node.retry_defaults(namespace)?;
-    let compile = || {
-        compile_version(&service.node, namespace, name, retained)
+    let name = name.clone();
+    let compile = service.node.compile(session.caller.holder(), move |node| {
+        compile_version(node, namespace, &name, retained)
             .map(|(_, graph)| ChunkedDefinition::from(graph.with_retry_defaults(defaults)))
-    };
+    });
     Ok((
         service
             .definition_cache
@@ -210,10 +212,13 @@ fn audit_entry(
     name: &WorkflowName,
     note: &str,
 ) -> Result<Box<AuditRow>, Problem> {
-    let owner = session.caller.owner;
-    service.throttle.admit(owner.client, "workflow changes", service.node.clock.now_ms())?;
+    service.node.throttle.admit(
+        &session.caller,
+        "workflow changes",
+        service.node.clock.now_ms(),
+    )?;
     Ok(Box::new(AuditRow {
-        namespace: Some(owner.namespace),
+        namespace: Some(session.caller.owner.namespace),
         ..caller_entry(&session.caller, action, name, note)
     }))
 }
@@ -230,7 +235,9 @@ pub(crate) async fn put(
     let secret = seal_secret(&service.node, plain_secret.clone());
     let validate_only = request.validate_only;
     let login = service.login.clone();
-    let compile = move |node: &Node, session: &Session| {
+    let owned_session = session.clone();
+    let compile = move |node: &Node| {
+        let session = &owned_session;
         let document = parse(&request.text)?;
         let graph = document.compile(&owned_name, secret.as_ref())?;
         let nodes = if validate_only { nodes(&graph) } else { Vec::new() };
@@ -251,7 +258,7 @@ pub(crate) async fn put(
             nodes,
         ))
     };
-    let (mut row, graph) = service.node.read_page(session.clone(), compile).await?;
+    let (mut row, graph) = service.node.compile(session.caller.holder(), compile).await?;
     let response = |summary: Summary, created| {
         let latest = summary.version;
         proto::PutWorkflowResponse {
@@ -304,7 +311,7 @@ pub(crate) async fn put(
             version: Box::new(row.clone()),
             entry,
         };
-        match propose(&service.node, GroupId::SYSTEM, put).await? {
+        match propose(&service.node, session.caller.holder(), GroupId::SYSTEM, put).await? {
             RunReply::Rejected(RunRejection::Busy) => {}
             RunReply::Rejected(rejection) => return Err(rejection.into()),
             _ => return Ok(response(row.summary, true)),
@@ -323,6 +330,7 @@ pub(crate) async fn delete(
     let entry = audit_entry(service, session, "workflow.delete", &name, "")?;
     match propose(
         &service.node,
+        session.caller.holder(),
         GroupId::SYSTEM,
         RunRequest::Delete { namespace, access_scope, name: name.clone(), entry },
     )
@@ -334,22 +342,25 @@ pub(crate) async fn delete(
     }
 }
 
-pub(crate) fn get(
+pub(crate) async fn get(
     service: &Service,
     session: &Session,
-    request: &proto::GetWorkflowRequest,
+    request: proto::GetWorkflowRequest,
 ) -> Result<proto::GetWorkflowResponse, Problem> {
     let namespace = session.caller.owner.namespace;
     let name = request.name.parse::<WorkflowName>()?;
-    let (retained, latest) = find_version(&service.node, namespace, &name, request.version)?;
-    let (row, graph) = compile_version(&service.node, namespace, &name, retained)?;
-    let workflow = Some(to_proto(&name, row.summary, latest));
-    Ok(proto::GetWorkflowResponse {
-        workflow,
-        definition: row.document,
-        graph: nodes(&graph),
-        ..Default::default()
-    })
+    let compile = move |node: &Node| {
+        let (retained, latest) = find_version(node, namespace, &name, request.version)?;
+        let (row, graph) = compile_version(node, namespace, &name, retained)?;
+        let workflow = Some(to_proto(&name, row.summary, latest));
+        Ok(proto::GetWorkflowResponse {
+            workflow,
+            definition: row.document,
+            graph: nodes(&graph),
+            ..Default::default()
+        })
+    };
+    service.node.compile(session.caller.holder(), compile).await
 }
 
 pub(crate) fn list(

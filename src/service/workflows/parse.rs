@@ -4,8 +4,10 @@ use boomerang_core::Invalid;
 use boomerang_workflow::{DEPTH_MAX, DOCUMENT_BYTES_MAX, Document};
 use serde::de::IgnoredAny;
 
-/// Maximum YAML nodes (keys, values, lists and maps) after alias expansion.
-const NODES_MAX: usize = 250_000;
+/// Maximum YAML nodes (keys, values, lists and maps) after alias expansion. A node takes up to 350
+/// bytes, and a parser event that is recorded for an anchor up to 260. Parsing thus stays within
+/// the memory that the `compilers` budget assumes.
+const NODES_MAX: usize = 100_000;
 
 /// Parses `text` as JSON or YAML. A large definition blocks the thread for a noticeable time.
 pub fn parse(text: &str) -> Result<Document, Invalid> {
@@ -18,7 +20,7 @@ pub fn parse(text: &str) -> Result<Document, Invalid> {
             max_depth: DEPTH_MAX,
             max_nodes: NODES_MAX,
             max_total_scalar_bytes: DOCUMENT_BYTES_MAX,
-            max_recorded_anchor_events: NODES_MAX,
+            max_recorded_anchor_events: NODES_MAX / 2,
             max_recorded_anchor_bytes: 4 * DOCUMENT_BYTES_MAX,
             // Thousands of steps can legitimately share one anchor.
             enforce_alias_anchor_ratio: false,
@@ -73,6 +75,7 @@ mod tests {
             format!("a0: &a0 {}\n{}", "x".repeat(100), doubling.join("\n")),
             format!("a: &a {}\nb: [{}]", "x".repeat(10_000), "*a, ".repeat(1_000)),
             format!("a: {}{}", "[".repeat(10_000), "]".repeat(10_000)),
+            format!("a: [{}]", "{a: 1}, ".repeat(NODES_MAX / 3)),
             "a: 1\na: 2".to_owned(),
             "a: 1\n---\nb: 2".to_owned(),
             "a: !include secrets.yaml".to_owned(),

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use boomerang_base::{blocking, random};
+use boomerang_base::random;
 use boomerang_core::{
     ClientNumber, Due, GroupId, Headers, IdempotencyHash, Owner, SLOTS, Slot, Tags, TaskId,
     WorkflowName, run_placement_hash, run_placement_text,
@@ -110,7 +110,7 @@ async fn validate(
     let namespace = session.caller.owner.namespace;
     let workflow = request.name.parse::<WorkflowName>()?;
     let (definition, retained) =
-        load_definition(service, namespace, &workflow, request.version).await?;
+        load_definition(service, session, &workflow, request.version).await?;
     let may_sign = access::check_start(&session.caller, request, &retained)?;
     let head = &definition.head.head;
     let input = head.input(&request.input)?;
@@ -339,9 +339,8 @@ pub(crate) async fn by_event(
     Json::value("input", input.as_bytes())?;
     Headers::new("", "", &traceparent)?;
     sync_catalog(service, session).await?;
-    let mut workflows = blocking::in_place(|| {
-        scan_workflows(&service.node, session.caller.owner.namespace, None, usize::MAX)
-    })?;
+    let read = || scan_workflows(&service.node, session.caller.owner.namespace, None, usize::MAX);
+    let mut workflows = service.node.read_record(session.caller.holder(), read).await?;
     workflows.retain(|(_, row)| row.is_triggered_by(&event, session.caller.owner));
     let common = PlaceRunRequest {
         input: input.into(),
@@ -426,7 +425,8 @@ pub(crate) async fn place_run(
                 key,
                 reserve: request.reserve.map(parse_slot).transpose()?,
             };
-            propose(&service.node, service.node.slots().group_of(target_slot), find).await?
+            let group = service.node.slots().group_of(target_slot);
+            propose(&service.node, session.caller.holder(), group, find).await?
         }
         Action::Start => store(service, session, target_slot, request).await?,
     };
@@ -457,7 +457,7 @@ async fn store(
 ) -> Result<RunReply, Problem> {
     catch_up(service, session, request.serial).await?;
     // The requesting node already ran this validation, so a failure means that the definition has
-    // changed since. Reject as busy, so that the start is retried.
+    // changed since, or that no compiler was free. Reject as busy, so that the start is retried.
     let validated = validate(service, session, &request).await.ok();
     let validated = validated
         .filter(|validated| validated.required_slot.is_none_or(|required| required == slot));
@@ -532,10 +532,13 @@ async fn store(
     };
     let group = service.node.slots().group_of(slot);
     let id = TaskId::new(service.node.clock.now_ms(), slot, random::new_rng().random());
-    let mut reply = propose(&service.node, group, RunRequest::Start(id, Box::new(new_run))).await?;
+    let holder = session.caller.holder();
+    let mut reply =
+        propose(&service.node, holder, group, RunRequest::Start(id, Box::new(new_run))).await?;
     for chunk in &definition.chunks[1..] {
         if reply == RunReply::Done {
-            reply = propose(&service.node, group, RunRequest::Load(id, chunk.clone())).await?;
+            reply =
+                propose(&service.node, holder, group, RunRequest::Load(id, chunk.clone())).await?;
         }
     }
     match (reply, reservation) {
@@ -550,6 +553,7 @@ pub(crate) async fn link(node: &Node, task: TaskId, target: &str) {
     if let Ok(target) = target.parse() {
         let _ = propose(
             node,
+            None,
             node.slots().group_of(task.slot()),
             RunRequest::Link { task, to: target },
         )
@@ -560,7 +564,7 @@ pub(crate) async fn link(node: &Node, task: TaskId, target: &str) {
 /// Records on a step why the queue has not accepted the step's job. Returns whether the reason was
 /// stored.
 pub(crate) async fn report_blocked(node: &Node, task: TaskId, reason: String) -> bool {
-    propose(node, node.slots().group_of(task.slot()), RunRequest::Blocked { task, reason })
+    propose(node, None, node.slots().group_of(task.slot()), RunRequest::Blocked { task, reason })
         .await
         .is_ok()
 }

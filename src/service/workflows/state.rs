@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use boomerang_base::blocking;
+use boomerang_base::budget::Holder;
 use boomerang_core::{GroupId, Owner, RunRef, TaskId};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
@@ -65,15 +65,16 @@ impl From<RunRejection> for Problem {
     }
 }
 
-/// Proposes a request to a shard that this node leads.
+/// Proposes a request to a shard that this node leads. `holder` is `None` for the node's own work.
 pub(super) async fn propose(
     node: &Node,
+    holder: impl Into<Option<Holder>>,
     group: GroupId,
     request: RunRequest,
 ) -> Result<RunReply, Problem> {
     match node
         .proposer
-        .submit_and_wait(group, Proposal::Plain(Request::Run(Box::new(request))))
+        .submit_and_wait_for(holder.into(), group, Proposal::Plain(Request::Run(Box::new(request))))
         .await?
     {
         Reply::Run(reply) => Ok(reply),
@@ -272,12 +273,13 @@ impl<'a> Run<'a> {
         Ok((StepRef { step: number, child }, step))
     }
 
-    /// Like [`Self::step_by_name`], but an empty name means the whole run and gives `None`. Wraps
-    /// its blocking reads, so it is safe to call from async code.
-    pub fn optional_step_by_name(&self, name: &str) -> Result<Option<StepRef>, Problem> {
-        (!name.is_empty())
-            .then(|| blocking::in_place(|| self.step_by_name(name)).map(|(step_ref, _)| step_ref))
-            .transpose()
+    /// Like [`Self::step_by_name`], but an empty name means the whole run and gives `None`.
+    pub async fn optional_step_by_name(&self, name: &str) -> Result<Option<StepRef>, Problem> {
+        if name.is_empty() {
+            return Ok(None);
+        }
+        let holder = self.row.spec.owner.into();
+        Ok(Some(self.node.read_record(holder, || self.step_by_name(name)).await?.0))
     }
 
     /// Calls `visit` for each step, starting at `from`. A step's children are visited right after

@@ -5,7 +5,6 @@ mod tests;
 
 use std::cell::Cell;
 
-use boomerang_base::blocking;
 use boomerang_callback::broker;
 use boomerang_core::{
     BrokerCredentials, BrokerOptions, BrokerTls, BrokerUrl, Callback, CallbackOptions, ClientId,
@@ -58,6 +57,7 @@ pub(crate) async fn put(
         Problem::invalid(text.replacen("callback.endpoint", "url", 1).replacen("callback.", "", 1))
     })?;
     check_address(node, namespace, "url", &requested.callback)?;
+    node.throttle.admit_administrative(&session.caller, node.clock.now_ms())?;
     loop {
         let old = read_destination(node, namespace, &name)?;
         let mut new = requested.clone();
@@ -74,7 +74,8 @@ pub(crate) async fn put(
         }
         let destination = to_proto(&name, &new);
         let added_bytes = broker_bytes(&new).saturating_sub(old.as_ref().map_or(0, broker_bytes));
-        blocking::in_place(|| check_capacity(node, namespace, &destination, added_bytes))?;
+        let check = || check_capacity(node, namespace, &destination, added_bytes);
+        node.read_record(session.caller.holder(), check).await?;
         let created = old.is_none();
         let note = match created {
             true => format!("created with url {}", redacted_url(&new.callback)),
@@ -366,7 +367,11 @@ async fn commit(
     let action = AdminAction::Destination(Box::new(change));
     let request =
         Request::Administer(Box::new(Administer { action, entry, admin_namespace: None }));
-    let reply = node.proposer.submit_and_wait(GroupId::SYSTEM, Proposal::Plain(request)).await?;
+    let holder = Some(session.caller.holder());
+    let reply = node
+        .proposer
+        .submit_and_wait_for(holder, GroupId::SYSTEM, Proposal::Plain(request))
+        .await?;
     Ok(reply != Reply::Stale)
 }
 
@@ -376,11 +381,10 @@ pub(crate) async fn pause(
     request: PauseDestinationRequest,
 ) -> Result<PauseDestinationResponse, Problem> {
     let node = &service.node;
-    let owner = session.caller.owner;
     let paused = request.paused;
-    let namespace = owner.namespace;
+    let namespace = session.caller.owner.namespace;
     let name = request.name.parse::<DestinationName>()?;
-    service.throttle.admit(owner.client, "destination changes", node.clock.now_ms())?;
+    node.throttle.admit(&session.caller, "destination changes", node.clock.now_ms())?;
     let action = if paused { "destination.pause" } else { "destination.resume" };
     loop {
         let old = read_destination(node, namespace, &name)?.ok_or_else(|| not_found(&name))?;

@@ -218,7 +218,7 @@ async fn owner_cannot_edit_what_an_administrator_sends_to_a_destination() {
         assert_problem("update", &problem, Code::Unauthorized, "may not use destination");
 
         // That check reads the task, so an overloaded node must reject the update before it.
-        fixture.node.cluster.groups().disks().set_compaction_behind(true);
+        fixture.fall_behind_with_compaction().await;
         let problem = fixture.expect_rejection(&owner, edit).await;
         assert_problem("update under overload", &problem, Code::Overloaded, "compaction");
         fixture.node.cluster.groups().disks().set_compaction_behind(false);

@@ -3,3 +3,4 @@
 mod listeners;
 mod network;
 mod observe;
+mod work;
