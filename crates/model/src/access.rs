@@ -139,3 +139,28 @@ pub struct OidcCallbackQuery {
     pub code: Option<String>,
     pub state: Option<String>,
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use crate::{ApiKeyCreated, ClientSettings, NewDestination};
+
+    #[test]
+    fn debug_omits_secrets() {
+        let key = ApiKeyCreated { id: "shown".into(), key: "hidden".into(), ..Default::default() };
+        let headers = json!({"authorization": "hidden"});
+        let callback = json!({"url": "http://a:hidden@b", "secret": "hidden", "headers": headers});
+        let client: ClientSettings =
+            from_value(json!({"password": "hidden", "callback": callback})).unwrap();
+        let destination: NewDestination = from_value(json!({
+            "url": "http://b/hidden",
+            "secrets": ["hidden"],
+            "headers": headers,
+            "credentials": {"password": "hidden", "token": "hidden", "nkey": "hidden"},
+        }))
+        .unwrap();
+        let text = format!("{key:?} {client:?} {destination:?}");
+        assert!(text.contains("shown") && !text.contains("hidden"), "{text}");
+    }
+}

@@ -19,7 +19,7 @@ const DESTINATION_SCHEME: &str = "destination://";
 
 /// Where and how a task is delivered. Set either `url` or `destination`. A URL string is accepted
 /// in place of this object
-#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+#[derive(Clone, Default, Deserialize, ToSchema)]
 // With `remote`, the derive generates an inherent function, which the trait implementation calls.
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct Callback {
@@ -50,6 +50,17 @@ pub struct Callback {
     /// HTTP only: follow redirects. Otherwise a redirect fails the attempt
     #[serde(default)]
     pub follow_redirects: bool,
+}
+
+/// Omits the secret, the headers and the URL, which may contain a password or a token.
+impl fmt::Debug for Callback {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Callback")
+            .field("destination", &self.destination)
+            .field("method", &self.method)
+            .field("timeout", &self.timeout)
+            .finish_non_exhaustive()
+    }
 }
 
 impl<'de> Deserialize<'de> for Callback {

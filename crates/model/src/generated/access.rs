@@ -20,7 +20,7 @@ pub struct ClientPath {
 }
 
 /// A client's credentials, roles, limits and task defaults.
-#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+#[derive(Clone, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"password": "a long password", "roles": ["producer"]}))]
 pub struct ClientSettings {
@@ -38,6 +38,18 @@ pub struct ClientSettings {
     /// namespace `shop`) or `admin@*` (in all namespaces). Default: `producer`.
     #[serde(default)]
     pub roles: Vec<String>,
+}
+
+impl std::fmt::Debug for ClientSettings {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ClientSettings")
+            .field("callback", &self.callback)
+            .field("retry", &self.retry)
+            .field("dead_letters", &self.dead_letters)
+            .field("limits", &self.limits)
+            .field("roles", &self.roles)
+            .finish_non_exhaustive()
+    }
 }
 
 impl ClientSettings {
@@ -253,7 +265,7 @@ impl NewApiKey {
 }
 
 /// A new API key. This is the only response that contains the secret.
-#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+#[derive(Clone, Default, Serialize, ToSchema)]
 pub struct ApiKeyCreated {
     /// The key's ID, which is also the first part of `key`. Use the ID to revoke the key.
     pub id: String,
@@ -263,6 +275,15 @@ pub struct ApiKeyCreated {
     /// Unset if the key never expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires: Option<Instant>,
+}
+
+impl std::fmt::Debug for ApiKeyCreated {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ApiKeyCreated")
+            .field("id", &self.id)
+            .field("expires", &self.expires)
+            .finish_non_exhaustive()
+    }
 }
 
 impl From<proto::CreateApiKeyResponse> for ApiKeyCreated {

@@ -563,7 +563,7 @@ impl From<proto::job::State> for JobState {
 }
 
 /// One worker's try to execute a job, from the claim until the lease ends.
-#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+#[derive(Clone, Default, Serialize, ToSchema)]
 pub struct JobAttempt {
     /// Attempt number, starting at 1. If the worker releases the job, the next claim has the same
     /// attempt number.
@@ -586,6 +586,21 @@ pub struct JobAttempt {
     pub ended: Option<Instant>,
     #[serde(flatten)]
     pub report: AttemptReport,
+}
+
+impl std::fmt::Debug for JobAttempt {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("JobAttempt")
+            .field("attempt", &self.attempt)
+            .field("claim", &self.claim)
+            .field("state", &self.state)
+            .field("worker_id", &self.worker_id)
+            .field("started", &self.started)
+            .field("lease_until", &self.lease_until)
+            .field("ended", &self.ended)
+            .field("report", &self.report)
+            .finish_non_exhaustive()
+    }
 }
 
 impl JobAttempt {
@@ -1202,7 +1217,7 @@ impl From<proto::PollQueuesResponse> for Leases {
 }
 
 /// A worker's exclusive, time-limited claim on a job.
-#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+#[derive(Clone, Default, Serialize, ToSchema)]
 pub struct Lease {
     /// The job, including its input and the new attempt.
     pub job: Job,
@@ -1211,6 +1226,15 @@ pub struct Lease {
     /// The lease is valid for at least this many milliseconds. Measure them on the worker's clock
     /// from when the poll was sent, not from when the response arrived.
     pub valid_for_ms: u64,
+}
+
+impl std::fmt::Debug for Lease {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Lease")
+            .field("job", &self.job)
+            .field("valid_for_ms", &self.valid_for_ms)
+            .finish_non_exhaustive()
+    }
 }
 
 impl From<proto::Lease> for Lease {
@@ -1224,7 +1248,7 @@ impl From<proto::Lease> for Lease {
 }
 
 /// Request to extend a job's lease.
-#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+#[derive(Clone, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"progress": {"percent": 40}, "token": "1.17"}))]
 pub struct LeaseHeartbeat {
@@ -1237,6 +1261,15 @@ pub struct LeaseHeartbeat {
     /// Base64 alternative to `progress`, for binary data.
     #[schema(content_encoding = "base64")]
     pub progress_base64: Option<String>,
+}
+
+impl std::fmt::Debug for LeaseHeartbeat {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LeaseHeartbeat")
+            .field("progress", &self.progress)
+            .field("progress_base64", &self.progress_base64)
+            .finish_non_exhaustive()
+    }
 }
 
 impl LeaseHeartbeat {
@@ -1269,7 +1302,7 @@ impl From<proto::HeartbeatJobResponse> for LeaseExtended {
 }
 
 /// A worker's final report for an attempt.
-#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+#[derive(Clone, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"result": {"sent": 3}, "token": "1.17"}))]
 pub struct AttemptEnd {
@@ -1294,6 +1327,21 @@ pub struct AttemptEnd {
     pub result_base64: Option<String>,
     /// Only for `fail`: whether the job may be retried. Default: `true`.
     pub retryable: Option<bool>,
+}
+
+impl std::fmt::Debug for AttemptEnd {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("AttemptEnd")
+            .field("exit_code", &self.exit_code)
+            .field("error", &self.error)
+            .field("log_tail", &self.log_tail)
+            .field("delay", &self.delay)
+            .field("stack", &self.stack)
+            .field("result", &self.result)
+            .field("result_base64", &self.result_base64)
+            .field("retryable", &self.retryable)
+            .finish_non_exhaustive()
+    }
 }
 
 impl AttemptEnd {
@@ -1332,7 +1380,7 @@ impl From<proto::FinishJobResponse> for AttemptEnded {
 }
 
 /// Request to append to an attempt's log.
-#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+#[derive(Clone, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"chunks": [{"text": "hello\n"}], "offset": 0, "token": "1.17"}))]
 pub struct LogAppend {
@@ -1342,6 +1390,15 @@ pub struct LogAppend {
     pub offset: u64,
     /// At most 256 KiB in total.
     pub chunks: Vec<LogChunk>,
+}
+
+impl std::fmt::Debug for LogAppend {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LogAppend")
+            .field("offset", &self.offset)
+            .field("chunks", &self.chunks)
+            .finish_non_exhaustive()
+    }
 }
 
 impl LogAppend {

@@ -709,7 +709,7 @@ pub struct DestinationPath {
 
 /// Settings and credentials of a destination. Omitted settings are reset to their defaults. Limits
 /// apply to the whole cluster, and waiting for a limit does not use an attempt.
-#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+#[derive(Clone, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"headers": {"Authorization": "Bearer 7f3a"}, "rate_limit": 50, "url": "http://127.0.0.1:9000/hooks"}))]
 pub struct NewDestination {
@@ -749,6 +749,21 @@ pub struct NewDestination {
     pub tls: Option<BrokerTls>,
 }
 
+impl std::fmt::Debug for NewDestination {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("NewDestination")
+            .field("method", &self.method)
+            .field("timeout", &self.timeout)
+            .field("rate_limit", &self.rate_limit)
+            .field("rate_period", &self.rate_period)
+            .field("concurrency", &self.concurrency)
+            .field("allowed_clients", &self.allowed_clients)
+            .field("credentials", &self.credentials)
+            .field("tls", &self.tls)
+            .finish_non_exhaustive()
+    }
+}
+
 impl NewDestination {
     pub fn into_message(self) -> proto::PutDestinationRequest {
         proto::PutDestinationRequest {
@@ -775,7 +790,7 @@ impl NewDestination {
 }
 
 /// How to authenticate to a broker: with `username` and `password`, `token`, `nkey`, or nothing.
-#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+#[derive(Clone, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BrokerCredentials {
     pub username: Option<String>,
@@ -786,6 +801,15 @@ pub struct BrokerCredentials {
     pub token: Option<String>,
     /// NATS only: an NKey seed, or the contents of a `.creds` file.
     pub nkey: Option<String>,
+}
+
+impl std::fmt::Debug for BrokerCredentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BrokerCredentials")
+            .field("username", &self.username)
+            .field("mechanism", &self.mechanism)
+            .finish_non_exhaustive()
+    }
 }
 
 impl BrokerCredentials {
@@ -801,7 +825,7 @@ impl BrokerCredentials {
 }
 
 /// PEM texts for the TLS connections to a broker.
-#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+#[derive(Clone, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BrokerTls {
     /// Root certificates that replace the system's.
@@ -810,6 +834,15 @@ pub struct BrokerTls {
     pub cert: Option<String>,
     /// The private key of `cert`.
     pub key: Option<String>,
+}
+
+impl std::fmt::Debug for BrokerTls {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BrokerTls")
+            .field("ca", &self.ca)
+            .field("cert", &self.cert)
+            .finish_non_exhaustive()
+    }
 }
 
 impl BrokerTls {

@@ -968,7 +968,7 @@ impl StepDecision {
 }
 
 /// Request to complete a step that is waiting on a step token.
-#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+#[derive(Clone, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"output": {"paid": true}, "token": "01a1fcdf-d301-7000-838b-2ee828ed8c5d.0.0"}))]
 pub struct StepCompletion {
@@ -981,6 +981,15 @@ pub struct StepCompletion {
     pub output: Option<Box<RawValue>>,
     /// If set, fails the step with this reason. At most 1,024 bytes.
     pub error: Option<String>,
+}
+
+impl std::fmt::Debug for StepCompletion {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("StepCompletion")
+            .field("output", &self.output)
+            .field("error", &self.error)
+            .finish_non_exhaustive()
+    }
 }
 
 impl StepCompletion {

@@ -84,7 +84,7 @@ impl Api {
             assert!(!lacks_source, "{}.{}: `from` names no field", owner.name(), field.name);
             fields.push(field);
         }
-        for option in ["required", "omit_empty", "nonzero", "first"] {
+        for option in ["required", "omit_empty", "nonzero", "first", "secret"] {
             check_names(owner, option, fields.iter().map(|field| &*field.name).collect());
         }
         let first = owner.options.list("first");

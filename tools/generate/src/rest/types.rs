@@ -85,7 +85,9 @@ fn structure(api: &Api, owner: &RestType) -> String {
     ];
     let derives: String = derives.iter().filter(|it| it.0).map(|it| it.1).collect();
     let mut code = doc_comment(&type_doc(api, owner), 0);
-    code += &format!("#[derive(Debug, Clone, Default{derives})]\n");
+    let has_secrets = owner.options.has("secret");
+    let debug = if has_secrets { "" } else { "Debug, " };
+    code += &format!("#[derive({debug}Clone, Default{derives})]\n");
     if owner.is_request() && owner.location != Location::Path && !is_flattened(api, owner) {
         code += "#[serde(deny_unknown_fields)]\n";
     }
@@ -107,6 +109,9 @@ fn structure(api: &Api, owner: &RestType) -> String {
         code += &format!("pub {}: {},\n", field.name, rust_type(field));
     }
     code += "}\n\n";
+    if has_secrets {
+        code += &redacting_debug(owner, &fields);
+    }
     if let Some(message) = &owner.response {
         code += &conversions::from_message(owner, message, &fields);
     }
@@ -128,6 +133,20 @@ fn structure(api: &Api, owner: &RestType) -> String {
             &format!("impl QueryParams for {name} {{ const NAMES: &[&str] = &{names:?}; }}\n\n");
     }
     code
+}
+
+/// Implements `Debug` without the type's `secret` fields.
+fn redacting_debug(owner: &RestType, fields: &[Field]) -> String {
+    let name = owner.name();
+    let shown = fields.iter().filter(|field| !owner.options.list_has("secret", &field.name));
+    let shown: String = shown.map(|it| format!(".field({0:?}, &self.{0})", it.name)).collect();
+    format!(
+        "impl std::fmt::Debug for {name} {{
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {{
+                f.debug_struct({name:?}){shown}.finish_non_exhaustive()
+            }}
+        }}\n\n"
+    )
 }
 
 /// Whether another type has this one as a `flatten` field. Its schema must then allow unknown
