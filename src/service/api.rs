@@ -106,7 +106,11 @@ pub fn rejection(payload: &Payload, problem: Problem) -> Payload {
 }
 
 /// If the request is forwarded, the receiving node does not repeat these checks.
-fn check(service: &Service, session: &Session, request: &Payload) -> Result<(), Problem> {
+pub(crate) fn check(
+    service: &Service,
+    session: &Session,
+    request: &Payload,
+) -> Result<(), Problem> {
     session.caller.check(operation(request).ok_or_else(|| not_a_request(request))?.permission)?;
     handlers::validate(&service.node, session, request)
 }

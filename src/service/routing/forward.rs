@@ -68,7 +68,7 @@ impl From<CallerRow> for Session {
     }
 }
 
-fn encode_caller(node: &Node, session: &Session) -> Bytes {
+pub(crate) fn encode_caller(node: &Node, session: &Session) -> Bytes {
     let policy = session.policy.as_deref().cloned();
     let row = CallerRow { caller: session.caller.clone(), policy, limits: session.limits };
     codec::encode(node.store.formats().write_format(), &row).into()

@@ -6,16 +6,22 @@ use std::time::Duration;
 
 use boomerang_core::{ClientId, ClientLimits, Grants, NamespaceId, Owner, Role};
 use boomerang_shard::{AdminAction, PutClient};
+use boomerang_wire::operations::{target, wait_ms};
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::responses::ResponseStatus;
+use boomerang_wire::routing::{RoutingContext, Target};
+use boomerang_wire::{peer, proto};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::admin::administer;
+use crate::api;
 use crate::auth::sessions::Session;
+use crate::peer::PeerHandler;
 use crate::problem::Problem;
+use crate::routing::erased::Forwardable;
+use crate::routing::forward::encode_caller;
 use crate::test_util::{HOUR_MS, ReceiverBehavior, TestNode, session_for_owner};
 
 const OTHER_NAMESPACE: &str = "shop";
@@ -124,6 +130,31 @@ pub(super) async fn send(
 ) -> Result<Payload, Problem> {
     let response =
         node.service.clone().respond(session, request).await.ok_or_else(|| missing("response"))?;
+    into_result(response)
+}
+
+/// Like [`send`], but takes a request that has one leader through both sides of forwarding.
+pub(super) async fn send_forwarded(
+    node: &TestNode,
+    session: Arc<Session>,
+    request: Payload,
+) -> Result<Payload, Problem> {
+    let context = RoutingContext { owner: Some(session.caller.owner), slots: &node.node.slots() };
+    let (Target::Leader(group, _), 0) = (target(&request, &context), wait_ms(&request)) else {
+        return send(node, session, request).await;
+    };
+    api::check(&node.service, &session, &request)?;
+    let request = Box::new(request);
+    let message = peer::ForwardRequest {
+        caller: encode_caller(&node.node, &session),
+        request: Some(request.to_message()),
+        group: group.0.into(),
+    };
+    let response = PeerHandler::new(node.service.clone()).forward(message).await.unwrap();
+    into_result(*request.parse(response).ok_or_else(|| missing("forwarded response"))??)
+}
+
+fn into_result(response: Payload) -> Result<Payload, Problem> {
     let problem = ResponseStatus::from_payload(&response)
         .and_then(|status| Some(Problem::new(Code::from_status(&status)?, status.text)));
     problem.map_or(Ok(response), Err)

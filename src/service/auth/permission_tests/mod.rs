@@ -17,7 +17,7 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use tokio::time::{sleep, timeout};
 
-use self::fixtures::{Fixture, Object, Relation, send, start_node};
+use self::fixtures::{Fixture, Object, Relation, send, send_forwarded, start_node};
 use crate::problem::Problem;
 use crate::test_util::{HOUR_MS, TestNode};
 
@@ -257,6 +257,13 @@ fn two_slots() -> Option<proto::WorkerProfile> {
     Some(proto::WorkerProfile { slots: 2, ..Default::default() })
 }
 
+/// How a request reaches its handler.
+#[derive(Clone, Copy)]
+enum Route {
+    Local,
+    Forwarded,
+}
+
 enum Actual {
     Allowed,
     Denied(String),
@@ -275,6 +282,7 @@ fn is_denial(problem: &Problem) -> bool {
 /// error means that the setup failed.
 async fn run_cell(
     node: &TestNode,
+    route: Route,
     row: &Row,
     relation: Relation,
     role: Option<Role>,
@@ -287,7 +295,12 @@ async fn run_cell(
     let before = if row.check == Check::Shows { None } else { fixture.read(node).await? };
     let grants =
         role.map_or_else(Grants::administrator, |role| Grants::one(role, NamespaceId::DEFAULT));
-    let response = send(node, fixture.caller(&grants), (row.request)(&fixture)).await;
+    let caller = fixture.caller(&grants);
+    let request = (row.request)(&fixture);
+    let response = match route {
+        Route::Local => send(node, caller, request).await,
+        Route::Forwarded => Box::pin(send_forwarded(node, caller, request)).await,
+    };
     match &response {
         // The bulk runner is not started in the background, so that `Object::Bulk` stays in
         // progress.
@@ -324,7 +337,7 @@ async fn run_cell(
 }
 
 /// Returns one line for each cell that differs from the table.
-async fn check_row(node: &TestNode, row: &Row) -> Vec<String> {
+async fn check_row(node: &TestNode, route: Route, row: &Row) -> Vec<String> {
     let title = format!("{} {{{}}} on {:?}", row.message, row.fields, row.object);
     let columns: Vec<&str> = row.allowed.split(' ').collect();
     let column_count = if row.object == Object::Nothing { 1 } else { Relation::ALL.len() };
@@ -342,7 +355,7 @@ async fn check_row(node: &TestNode, row: &Row) -> Vec<String> {
             let is_allowed = column.contains(letter);
             let result = timeout(
                 CELL_TIMEOUT,
-                Box::pin(run_cell(node, row, relation, role, &mut reusable_fixture)),
+                Box::pin(run_cell(node, route, row, relation, role, &mut reusable_fixture)),
             )
             .await;
             let actual = match result {
@@ -367,6 +380,16 @@ async fn check_row(node: &TestNode, row: &Row) -> Vec<String> {
 
 #[tokio::test(start_paused = true)]
 async fn every_operation_follows_the_permission_table() {
+    check_table(Route::Local).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "ci: slow"]
+async fn forwarded_operations_follow_the_permission_table() {
+    check_table(Route::Forwarded).await;
+}
+
+async fn check_table(route: Route) {
     let node = Box::pin(start_node()).await;
     let rows = table();
     let untested_messages = OPERATIONS
@@ -376,7 +399,7 @@ async fn every_operation_follows_the_permission_table() {
     let mut failures: Vec<String> =
         untested_messages.map(|message| format!("{message}: no row in the table")).collect();
     for row in &rows {
-        failures.extend(check_row(&node, row).await);
+        failures.extend(check_row(&node, route, row).await);
     }
     assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
 }
@@ -386,7 +409,7 @@ async fn permission_table_detects_ignored_roles() {
     let node = Box::pin(start_node()).await;
     let row = table().into_iter().find(|row| row.message == "CancellationRequest").unwrap();
     boomerang_faults::on_this_thread(&[Fault::IgnoreRoles]);
-    let failures = check_row(&node, &row).await;
+    let failures = check_row(&node, Route::Local, &row).await;
     boomerang_faults::on_this_thread(&[]);
     assert!(
         failures.iter().any(|line| line.ends_with("viewer, Own: expected denied, got allowed")),
