@@ -103,6 +103,7 @@ impl PlacementFlags {
             key: PemFile::new("--etcd-key", key),
             callers_ca: None,
             nodes_ca: None,
+            revoked: None,
         });
         let tls = endpoints.iter().any(|url| url.starts_with("https://"));
         if !tls && (self.etcd_ca.is_some() || identity.is_some()) {

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use boomerang_base::budget::{Holder, Tenant};
 use boomerang_cluster::Cluster;
 use boomerang_cluster::nodes::format_supported_by_all;
 use boomerang_core::{ClientId, Grants, GroupId};
@@ -143,7 +144,9 @@ async fn create_admin(
             password
         }
     };
-    let password_hash = auth.hash(password).await.expect("the admin password has a valid length");
+    let holder = Holder { tenant: Tenant::Administrators, client: 0 };
+    let password_hash =
+        auth.hash(holder, password).await.expect("the admin password has a valid length");
     let put = PutClient {
         client: ClientId::ADMIN.parse().expect("a valid name"),
         password_hash,

@@ -74,7 +74,7 @@ pub(crate) fn run(options: RecoverOptions) -> Result<(), CommandError> {
             invalid_flag("--etcd", "is required; pass the flags of a surviving node").into()
         );
     };
-    let peers = flags.peers.check(Some(Vec::new()))?;
+    let peers = flags.peers.check(Some(Vec::new()), None)?;
     let cluster = flags.cluster;
     let runtime = start_runtime(&mut Builder::new_multi_thread())?;
     let credentials = {

@@ -327,7 +327,7 @@ impl Settings {
             hosts.extend(advertise_host.clone());
         }
         let failover_timeout = FailoverTimeout::new(flags.peers.failover_timeout.into());
-        let peers = flags.peers.check(hosts)?;
+        let peers = flags.peers.check(hosts, flags.server.revoked_certs())?;
         let nodes_ca = peers.tls.as_ref().and_then(|files| files.callers_ca.clone());
         let faktory_addr = flags.faktory.faktory_addr.as_deref();
         let mut settings = Self {

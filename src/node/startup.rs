@@ -37,7 +37,6 @@ use boomerang_server::tls::Tls;
 use boomerang_service::auth::authenticator::Authenticator;
 use boomerang_service::auth::jwt::JwtVerifier;
 use boomerang_service::auth::sessions::{SessionRevoker, Sessions};
-use boomerang_service::flags::SESSIONS_MAX;
 use boomerang_service::jobs::JobTracker;
 use boomerang_service::jobs::logs::local::Logs;
 use boomerang_service::node::Config;
@@ -296,7 +295,7 @@ impl Host {
             quotas: Quotas::new(store.clone())?,
             allowlists: Arc::new(AllowlistLoader::new(store.clone())?),
             digests: DigestRegistry::new(store.clone()),
-            sessions: Arc::new(Sessions::new(session_lifetime_ms, SESSIONS_MAX)),
+            sessions: Arc::new(Sessions::new(session_lifetime_ms, self.budgets.sessions.clone())),
             jobs: JobTracker::new(),
             store,
             writer,
@@ -472,7 +471,8 @@ impl Host {
         // These can fail, so they precede the wait.
         let logs = Logs::open(self.data_dir.path(), server.service.logs, disk.clone())?;
         let tokens = server.tokens.clone().map(JwtVerifier::new).transpose()?;
-        let authenticator = Authenticator::new(store.clone(), readers.clone(), settings.dev_mode);
+        let authenticator =
+            Authenticator::new(store.clone(), readers.clone(), &self.budgets, settings.dev_mode);
         self.probes.set_phase("waiting for the shards to have a quorum and a leader");
         let ready = async {
             lost::wait_for_system_shard(cluster).await;

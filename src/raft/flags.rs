@@ -51,7 +51,11 @@ pub struct PeerSettings {
 impl PeerFlags {
     /// Validates the flags. `hosts` lists the configured hosts of this node and its peers, and is
     /// `None` in single-node mode.
-    pub fn check(self, hosts: Option<Vec<String>>) -> Result<PeerSettings, InvalidFlag> {
+    pub fn check(
+        self,
+        hosts: Option<Vec<String>>,
+        revoked: Option<PemFile>,
+    ) -> Result<PeerSettings, InvalidFlag> {
         const TLS_FLAGS: &str = "--peer-cert, --peer-key, --peer-ca";
         let identity = together(TLS_FLAGS, self.peer_cert, self.peer_key)?;
         let tls = together(TLS_FLAGS, identity, self.peer_ca)?.map(|((cert, key), ca)| TlsFiles {
@@ -59,6 +63,7 @@ impl PeerFlags {
             key: PemFile::new("--peer-key", key),
             callers_ca: Some(PemFile::new("--peer-ca", ca)),
             nodes_ca: None,
+            revoked,
         });
         let secret = SecretSource::choose(
             "--cluster-secret-file",

@@ -121,7 +121,9 @@ impl PeerCredentials {
             return Ok(Box::new(stream));
         }
         match (&self.tls, &self.secret) {
-            (Some(tls), _) if first_byte[0] == TLS_HANDSHAKE => tls.get().accept(stream).await,
+            (Some(tls), _) if first_byte[0] == TLS_HANDSHAKE => {
+                tls.get().accept(stream, &tls.revoked).await
+            }
             (_, Some(secret)) => {
                 require_loopback(&stream)?;
                 let address = stream.local_addr()?;
@@ -138,7 +140,7 @@ impl PeerCredentials {
     async fn connect_to_peer(&self, node_id: u64, address: &str) -> io::Result<PeerConnection> {
         if let Some(tls) = &self.tls {
             let (host, _) = host_and_port(address)?;
-            match tls.get().connect(connect(address).await?, host).await {
+            match tls.get().connect(connect(address).await?, host, &tls.revoked).await {
                 // A node without certificates closes the connection. Fall back to the secret.
                 Err(error) if self.secret.is_some() && is_disconnect(&error) => {}
                 result => return result,

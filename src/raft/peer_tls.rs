@@ -5,6 +5,7 @@ use std::error::Error;
 use std::sync::Arc;
 
 use boomerang_base::certs::files::TlsMaterial;
+use boomerang_base::certs::revocation::{Revocable, RevocationList};
 use rustls::client::WebPkiServerVerifier;
 use rustls::crypto::ring;
 use rustls::pki_types::{ServerName, UnixTime};
@@ -49,16 +50,27 @@ impl PeerTls {
     }
 
     /// Performs the server handshake, which requires a valid client certificate.
-    pub async fn accept(&self, stream: TcpStream) -> io::Result<PeerConnection> {
-        Ok(Box::new(self.acceptor.accept(stream).await?))
+    pub async fn accept(
+        &self,
+        stream: TcpStream,
+        revoked: &RevocationList,
+    ) -> io::Result<PeerConnection> {
+        let stream = self.acceptor.accept(stream).await?;
+        Ok(Box::new(Revocable { status: revoked.status(stream.get_ref().1), stream }))
     }
 
     /// Performs the client handshake. The server's certificate must be valid for `host`.
-    pub async fn connect(&self, stream: TcpStream, host: &str) -> io::Result<PeerConnection> {
+    pub async fn connect(
+        &self,
+        stream: TcpStream,
+        host: &str,
+        revoked: &RevocationList,
+    ) -> io::Result<PeerConnection> {
         let name = ServerName::try_from(host.to_owned());
         let name = name.map_err(|error| {
             io::Error::new(io::ErrorKind::InvalidInput, format!("'{host}': {error}"))
         })?;
-        Ok(Box::new(self.connector.connect(name, stream).await?))
+        let stream = self.connector.connect(name, stream).await?;
+        Ok(Box::new(Revocable { status: revoked.status(stream.get_ref().1), stream }))
     }
 }

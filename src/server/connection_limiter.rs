@@ -17,9 +17,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use boomerang_base::budget::{Budgets, Holder, Permit, Tenant};
+use boomerang_base::budget::{Budgets, Holder, Permit, Tenant, source_network};
 use boomerang_core::locks::Mutex;
-use boomerang_service::auth::source_network;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

@@ -49,6 +49,10 @@ pub struct ServerFlags {
     /// suitable CA. Reloaded like --tls-cert
     #[arg(long, value_name = "FILE", env = "BOOMERANG_TLS_CLIENT_CA")]
     pub tls_client_ca: Option<PathBuf>,
+    /// Client and node certificates that are no longer accepted (PEM); may be empty. Reloaded like
+    /// --tls-cert. Adding a certificate ends the connections and sessions that use its key
+    #[arg(long, value_name = "FILE", env = "BOOMERANG_REVOKED_CERTS")]
+    pub revoked_certs: Option<PathBuf>,
     /// Accept client connections without TLS, either on non-loopback addresses or alongside TLS
     /// while clients migrate. Passwords sent without TLS can be intercepted
     #[arg(long, env = "BOOMERANG_INSECURE_PLAINTEXT", value_parser = FalseyValueParser::new())]
@@ -131,6 +135,10 @@ pub struct ServerSettings {
 }
 
 impl ServerFlags {
+    pub fn revoked_certs(&self) -> Option<PemFile> {
+        self.revoked_certs.as_ref().map(|path| PemFile::new("--revoked-certs", path))
+    }
+
     /// Validates the flags. `nodes_ca` is the CA that signs node certificates. `open` is true for
     /// `boomerang dev`, which has no authentication.
     pub fn check(
@@ -143,6 +151,7 @@ impl ServerFlags {
                           allows no other origins";
             return Err(invalid_flag("--cors-origins", reason));
         }
+        let revoked = self.revoked_certs();
         let admin_password = non_empty(self.admin_password);
         if admin_password.as_ref().is_some_and(|password| password.len() > PASSWORD_BYTES_MAX) {
             let reason = format!("is longer than {PASSWORD_BYTES_MAX} bytes");
@@ -160,6 +169,7 @@ impl ServerFlags {
             key: PemFile::new("--tls-key", key),
             callers_ca: self.tls_client_ca.map(|path| PemFile::new("--tls-client-ca", path)),
             nodes_ca,
+            revoked,
         });
         let tokens = self.tokens.check()?;
         Ok(ServerSettings {

@@ -30,7 +30,7 @@ use boomerang_base::metrics::without_names;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, ShardId};
 use boomerang_service::Service;
-use boomerang_service::auth::{Origin, source_network};
+use boomerang_service::auth::Origin;
 use boomerang_service::node::router::Router;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -250,6 +250,7 @@ async fn serve_connection(
     let closing_signal = closing.clone();
     let cert_identity = stream.client_identity();
     let long_polls = Arc::new(Semaphore::new(LONG_POLLS_PER_CONNECTION_MAX));
+    let password_session = Arc::new(Mutex::new(None));
     let proxies = permit.proxies().clone();
     let account = permit.account().clone();
     let backlog = Arc::new(Mutex::new(Backlog::new(account.charge(0))));
@@ -258,7 +259,7 @@ async fn serve_connection(
         first_request_signal.cancel();
         let (mut request, stream) = Backlog::track(&backlog, request);
         let address = proxies.caller(peer, request.headers());
-        let holder = Holder::anonymous(source_network(address.ip()));
+        let holder = Holder::anonymous(address.ip());
         let memory = Arc::new(RequestMemory::new(&account, holder, head_bytes(&request)));
         request.extensions_mut().insert(scheme);
         request.extensions_mut().insert(ConnectionInfo {
@@ -267,6 +268,7 @@ async fn serve_connection(
             memory: memory.clone(),
             closing: closing_signal.clone(),
             long_polls: long_polls.clone(),
+            password_session: password_session.clone(),
         });
         // Boxed, so that a stream's Tokio task is small once it only sends the response.
         Box::pin(route(routers.clone(), request))

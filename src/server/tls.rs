@@ -5,7 +5,7 @@
 //! plaintext while clients migrate.
 //!
 //! If a client CA is configured, the server requests a client certificate. The certificate is
-//! optional, but an invalid one closes the connection.
+//! optional, but an invalid or revoked one closes the connection.
 
 use std::error::Error;
 use std::io;
@@ -17,6 +17,7 @@ use std::time::Duration;
 use boomerang_base::certs::contents::CertIdentity;
 use boomerang_base::certs::files::{TlsFiles, TlsMaterial};
 use boomerang_base::certs::reload::Reloading;
+use boomerang_base::certs::revocation::Revocable;
 use boomerang_base::flags::InvalidFlag;
 use boomerang_base::metrics::Metrics;
 use rustls::ServerConfig;
@@ -113,17 +114,18 @@ impl Tls {
                 )),
             };
         }
+        let revoked = &configs.revoked;
         let configs = configs.get();
         let config = match protocol {
             AlpnProtocol::Frames | AlpnProtocol::Faktory => &configs.frames,
             AlpnProtocol::Http => &configs.http,
         };
         let handshake = account.charge(HANDSHAKE_BYTES);
-        let mut stream = Box::new(TlsAcceptor::from(config.clone()).accept(stream).await?);
+        let mut stream = TlsAcceptor::from(config.clone()).accept(stream).await?;
         stream.get_mut().1.set_buffer_limit(Some(SESSION_BYTES));
         drop(handshake);
         account.replace(0, SESSION_BYTES);
-        Ok(Stream::Tls(stream))
+        Ok(Stream::Tls(Box::new(Revocable { status: revoked.status(stream.get_ref().1), stream })))
     }
 }
 
@@ -146,7 +148,7 @@ fn build_configs(material: TlsMaterial) -> Result<Configs, Box<dyn Error>> {
 /// A client connection, with or without TLS.
 pub enum Stream {
     Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<Revocable<TlsStream<TcpStream>>>),
 }
 
 impl Stream {
@@ -156,8 +158,12 @@ impl Stream {
 
     /// The identity in the verified client certificate, if the client presented one.
     pub fn client_identity(&self) -> Option<CertIdentity> {
-        let Stream::Tls(stream) = self else { return None };
-        CertIdentity::from_certificate(stream.get_ref().1.peer_certificates()?.first()?)
+        let Stream::Tls(tls) = self else { return None };
+        let certificate = tls.stream.get_ref().1.peer_certificates()?.first()?;
+        Some(CertIdentity {
+            status: tls.status.clone(),
+            ..CertIdentity::from_certificate(certificate)?
+        })
     }
 }
 

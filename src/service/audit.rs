@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_base::budget::source_network;
 use boomerang_base::flags::{millis, range};
 use boomerang_core::locks::Mutex;
 use boomerang_core::{ClientId, ClientNumber, GroupId, InstantMs};
@@ -27,7 +28,6 @@ use boomerang_shard::{AuditBatch, Request};
 use boomerang_store::Store;
 
 use crate::auth::caller::Caller;
-use crate::auth::source_network;
 use crate::node::Node;
 use crate::routing::forward;
 

@@ -15,8 +15,6 @@ use boomerang_schema::sealing::Keyring;
 use crate::audit::AuditLimits;
 use crate::jobs::logs::LogSettings;
 
-/// Maximum number of concurrent sessions per node.
-pub const SESSIONS_MAX: usize = 100_000;
 /// Space in a protocol frame that is reserved for the task's fields other than the payload.
 pub const FRAME_OVERHEAD_BYTES: usize = 2 * 1024;
 /// Upper limit for duration flags. Small enough that adding a duration to a timestamp cannot

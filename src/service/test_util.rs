@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use boomerang_base::budget::{Budget, Holder, Permit};
+use boomerang_base::budget::{Budget, Budgets, Holder, Permit};
 use boomerang_base::clock::Clock;
 use boomerang_base::metrics::Metrics;
 use boomerang_callback::{CallbackSettings, CallbackTransport, Callbacks};
@@ -455,7 +455,8 @@ impl TestNode {
         let sync_task = tokio::spawn(sync(syncer, sync_enabled_rx)).abort_handle();
         let clock = Arc::new(RuntimeClock(Instant::now(), start_ms));
         let metrics = Arc::new(Metrics::new());
-        let sessions = Arc::new(Sessions::new(HOUR_MS, 1_000));
+        let budgets = Arc::new(Budgets::default());
+        let sessions = Arc::new(Sessions::new(HOUR_MS, budgets.sessions.clone()));
         let (audit, removals) = mpsc::unbounded_channel();
         let (applied_tx, applied) = watch::channel(());
         let keyring = Arc::new(Keyring::default());
@@ -481,7 +482,7 @@ impl TestNode {
             dispatch,
             audit,
             metrics: metrics.clone(),
-            budgets: Arc::default(),
+            budgets,
             observers: vec![
                 revoker,
                 quotas.clone(),
@@ -517,7 +518,8 @@ impl TestNode {
             sessions,
             authenticator: Authenticator::new(
                 store.clone(),
-                tokio::runtime::Handle::current(),
+                Handle::current(),
+                &components.budgets,
                 false,
             ),
             keyring,

@@ -147,7 +147,8 @@ impl Shard<'_, '_> {
         Ok(Reply::Done)
     }
 
-    /// Removes a client with its API keys and quotas. Its tasks remain and are still delivered.
+    /// Removes a client with its API keys, quotas and logouts. Its tasks remain and are still
+    /// delivered.
     fn remove_client(
         &mut self,
         client: &ClientId,
@@ -164,6 +165,7 @@ impl Shard<'_, '_> {
             self.rows.delete(Key::api_key(key_id));
         }
         self.rows.delete(Key::client(client.as_str()));
+        self.rows.delete(Key::logouts(number));
         self.rows.delete_range(table::Quota::range().with::<ClientNumber>(number));
         self.effects.push(Effect::QuotasChanged);
         self.effects.push(Effect::ClientChanged { client: client.clone() });

@@ -69,6 +69,8 @@ tls:
   extraHosts: []
 peerTls:
   existingSecret: "" # keys: tls.crt, tls.key, ca.crt
+# Client and node certificates that are no longer accepted, in PEM. A change restarts no pod.
+revokedCerts: ""
 
 # The bundled three-member etcd, which is installed unless externalEtcd.endpoints is set.
 etcd:

@@ -64,8 +64,13 @@ impl ServiceBuilder {
             proposer: components.proposer.clone(),
             dispatches: components.leader_state.clone(),
             // Unused: simulated clients do not log in.
-            sessions: Arc::new(Sessions::new(60_000, 1_000)),
-            authenticator: Authenticator::new(store.clone(), Handle::current(), false),
+            sessions: Arc::new(Sessions::new(60_000, components.budgets.sessions.clone())),
+            authenticator: Authenticator::new(
+                store.clone(),
+                Handle::current(),
+                &components.budgets,
+                false,
+            ),
             tokens: None,
             keyring: Arc::default(),
             metrics: Arc::new(Metrics::new()),

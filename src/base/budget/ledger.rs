@@ -151,6 +151,12 @@ impl<W> Ledger<W> {
         self.accounts.iter().map(|(tenant, account)| (*tenant, account.usage)).collect()
     }
 
+    pub fn largest_holder(&self) -> Option<Holder> {
+        let (&tenant, account) = self.accounts.iter().max_by_key(|(_, it)| it.usage.held)?;
+        let (&client, _) = account.held_by_client.iter().max_by_key(|(_, held)| **held)?;
+        Some(Holder { tenant, client })
+    }
+
     pub fn count_rejection(&mut self, tenant: Tenant) {
         self.account(tenant).usage.rejections += 1;
         self.record_cause(tenant);

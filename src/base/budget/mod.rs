@@ -42,10 +42,21 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// A caller without credentials. Each source address counts as one client.
+    /// A caller without credentials. Each [`source_network`] counts as one client.
     pub fn anonymous(address: IpAddr) -> Self {
         static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        Self { tenant: Tenant::Anonymous, client: HASHER.hash_one(address) }
+        Self { tenant: Tenant::Anonymous, client: HASHER.hash_one(source_network(address)) }
+    }
+}
+
+/// The key for per-address limits: an IPv4 address, or the /64 of an IPv6 address.
+pub fn source_network(ip: IpAddr) -> IpAddr {
+    match ip.to_canonical() {
+        IpAddr::V6(ip) => {
+            let [a, b, c, d, ..] = ip.segments();
+            IpAddr::from([a, b, c, d, 0, 0, 0, 0])
+        }
+        v4 => v4,
     }
 }
 
@@ -134,6 +145,12 @@ impl Budget {
     /// Has an entry for each tenant that has ever used the resource.
     pub fn usage(&self) -> Vec<(Tenant, TenantUsage)> {
         self.0.state.lock().ledger.usage()
+    }
+
+    /// The client that holds the most within the tenant that holds the most. For a resource that
+    /// can be taken back, this is whom to take it from.
+    pub fn largest_holder(&self) -> Option<Holder> {
+        self.0.state.lock().ledger.largest_holder()
     }
 
     /// Fails instead of waiting, which counts as a rejection.

@@ -119,10 +119,23 @@ resources! {
         /// Open event and log streams. Further streams fail with `limit_reached`.
         streams: items(1, 32 * KIB, 1_024),
 
-        /// Sessions.
-        sessions: items(2, KIB, 100_000),
+        /// Sessions, at 1 KiB each plus their default policy. A login always gets a session. If it
+        /// is over the caller's share, it counts as a rejection, and ends the least recently used
+        /// session of the largest client in the largest namespace. That client logs in again.
+        sessions: bytes(2, 128 * MIB),
 
-        /// Threads that hash passwords.
+        /// Logins that ask the system shard's leader for a client or API key that this node does
+        /// not have. Source addresses take turns. After 3 seconds, a login fails with `overloaded`.
+        credential_lookups: fixed(16),
+
+        /// Logins that wait for a response from the OpenID Connect provider. Source addresses take
+        /// turns. After 10 seconds, a login fails and the user must try again.
+        oidc_requests: fixed(8),
+
+        /// Threads that hash passwords, at most one for every two cores. A new password is charged
+        /// to the caller who sets it. A login is charged to the namespace of its client, unless its
+        /// address has recently sent a wrong password for that client. After waiting for 3 to 30
+        /// seconds, the request fails with `overloaded`.
         password_hashes: items(4, 20 * MIB, 4),
 
         /// Threads that read lists and counts. One is kept for a namespace that is using none. A

@@ -12,6 +12,8 @@ use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::{DirectoryString, GeneralName};
 
+use super::revocation::CertStatus;
+
 /// Prefix of a subject alternative name (SAN) URI that identifies a client.
 const CLIENT_URI_PREFIX: &str = "boomerang:client/";
 /// How long before expiry a certificate is due for renewal. A short-lived certificate gets a
@@ -19,11 +21,13 @@ const CLIENT_URI_PREFIX: &str = "boomerang:client/";
 const RENEWAL_MARGIN: Duration = Duration::from_secs(14 * 24 * 3_600);
 
 /// The client that a certificate identifies.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct CertIdentity {
     pub client: ClientId,
     /// When the certificate expires, in Unix milliseconds. Access granted by it ends then too.
     pub expires_at_ms: InstantMs,
+    /// `None` if the certificate cannot be revoked.
+    pub status: Option<CertStatus>,
 }
 
 impl CertIdentity {
@@ -56,7 +60,7 @@ impl CertIdentity {
             _ => return None,
         };
         let expires_at = contents.validity().not_after.to_unix_duration().as_secs();
-        Some(Self { client: name.parse().ok()?, expires_at_ms: expires_at * 1_000 })
+        Some(Self { client: name.parse().ok()?, expires_at_ms: expires_at * 1_000, status: None })
     }
 }
 
@@ -129,7 +133,7 @@ mod tests {
         let expires_at_ms =
             CertIdentity::from_certificate(&certificate(&["orders"], &[])).unwrap().expires_at_ms;
         assert_eq!(expires_at_ms, 1_775_001_600_000, "2026-04-01");
-        assert_eq!(CertIdentity::from_certificate(&CertificateDer::from(&b"nonsense"[..])), None);
+        assert!(CertIdentity::from_certificate(&CertificateDer::from(&b"nonsense"[..])).is_none());
     }
 
     #[test]

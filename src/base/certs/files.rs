@@ -38,6 +38,12 @@ impl PemFile {
         }
     }
 
+    /// Reads a list of certificates, which may be an empty file.
+    pub(super) fn read_certificates(&self) -> Result<Vec<CertificateDer<'static>>, InvalidFlag> {
+        let text = read_flag_file(self.flag, &self.path)?;
+        if text.trim_ascii().is_empty() { Ok(Vec::new()) } else { self.certificates(&text) }
+    }
+
     /// Builds an error that names this file and its flag.
     pub fn error(&self, reason: impl fmt::Display) -> InvalidFlag {
         invalid_flag(self.flag, format!("{}: {reason}", self.path.display()))
@@ -80,6 +86,8 @@ pub struct TlsFiles {
     /// `callers_ca` shares no key with it. Otherwise a client's certificate would authenticate as a
     /// node.
     pub nodes_ca: Option<PemFile>,
+    /// Certificates that are no longer accepted.
+    pub revoked: Option<PemFile>,
 }
 
 /// The parsed contents of [`TlsFiles`].

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::contents::Validity;
 use super::files::{TlsFiles, TlsMaterial};
+use super::revocation::RevocationList;
 use crate::critical;
 use crate::flags::InvalidFlag;
 use crate::metrics::to_gauge;
@@ -27,11 +28,14 @@ const WARN_INTERVAL: Duration = Duration::from_secs(DAY_SECONDS);
 const DAY_SECONDS: u64 = 24 * 3_600;
 
 /// A value built from the latest valid certificate files. Cheap to clone.
-pub struct Reloading<T>(watch::Receiver<Arc<T>>);
+pub struct Reloading<T> {
+    current: watch::Receiver<Arc<T>>,
+    pub revoked: RevocationList,
+}
 
 impl<T> Clone for Reloading<T> {
     fn clone(&self) -> Self {
-        Self(self.0.clone())
+        Self { current: self.current.clone(), revoked: self.revoked.clone() }
     }
 }
 
@@ -41,19 +45,21 @@ impl<T: Send + Sync + 'static> Reloading<T> {
     /// Builds the initial value, then polls the files on the current runtime until the last clone
     /// is dropped. The `expires` gauge tracks the active certificate's expiry, in Unix seconds.
     pub fn start(files: TlsFiles, expires: Gauge, build: BuildFn<T>) -> Result<Self, InvalidFlag> {
-        let Loaded { value, digest, validity } =
-            Loaded::load(&files, build, None)?.expect("the first load has no previous digest");
+        let revoked = RevocationList::default();
+        let Loaded { value, digest, validity } = Loaded::load(&files, &revoked, build, None)?
+            .expect("the first load has no previous digest");
         let (value, current) = watch::channel(Arc::new(value));
         expires.set(to_gauge(validity.not_after));
         critical::spawn(
             "certificate reloader",
-            Reloader { files, build, expires, digest, validity, warned_at: None, value }.run(),
+            Reloader { files, build, expires, digest, validity, warned_at: None, value }
+                .run(revoked.clone()),
         );
-        Ok(Self(current))
+        Ok(Self { current, revoked })
     }
 
     pub fn get(&self) -> Arc<T> {
-        self.0.borrow().clone()
+        self.current.borrow().clone()
     }
 }
 
@@ -65,12 +71,17 @@ struct Loaded<T> {
 }
 
 impl<T> Loaded<T> {
-    /// Returns `None` if the files still have the digest `previous_digest`.
+    /// Returns `None` if the files still have the digest `previous_digest`. Updates `revoked`
+    /// first, so that a revocation takes effect even if the other files are invalid.
     fn load(
         files: &TlsFiles,
+        revoked: &RevocationList,
         build: BuildFn<T>,
         previous_digest: Option<[u8; 32]>,
     ) -> Result<Option<Self>, InvalidFlag> {
+        if let Some(file) = &files.revoked {
+            revoked.load(file)?;
+        }
         let material = files.read()?;
         let digest = material.digest;
         if previous_digest == Some(digest) {
@@ -95,7 +106,7 @@ struct Reloader<T> {
 }
 
 impl<T: Send + Sync + 'static> Reloader<T> {
-    async fn run(mut self) {
+    async fn run(mut self, revoked: RevocationList) {
         let mut hangups =
             signal(SignalKind::hangup()).expect("failed to install the SIGHUP handler");
         let mut polls = tokio::time::interval(POLL_INTERVAL);
@@ -108,10 +119,12 @@ impl<T: Send + Sync + 'static> Reloader<T> {
                 _ = hangups.recv() => true,
             };
             let files = self.files.clone();
+            let revoked = revoked.clone();
             let build = self.build;
             let previous_digest = (!is_forced).then_some(self.digest);
-            let loaded =
-                tokio::task::spawn_blocking(move || Loaded::load(&files, build, previous_digest));
+            let loaded = tokio::task::spawn_blocking(move || {
+                Loaded::load(&files, &revoked, build, previous_digest)
+            });
             let loaded = match loaded.await {
                 // The runtime is shutting down.
                 Err(error) if error.is_cancelled() => return,

@@ -91,7 +91,8 @@ pub(crate) async fn register(
         payload_bytes_max: (limits.payload_bytes_max > 0).then_some(limits.payload_bytes_max),
         interval_min_ms: (limits.interval_min_ms > 0).then_some(limits.interval_min_ms),
     };
-    let password_hash = service.login.authenticator.hash(request.password).await?;
+    let password_hash =
+        service.login.authenticator.hash(session.caller.holder(), request.password).await?;
     let note = format_grants(&grants, &namespace_names(&service.node)?, None).join(", ");
     let put = PutClient {
         client: client.clone(),

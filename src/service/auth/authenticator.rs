@@ -5,16 +5,14 @@
 //! a login, the node fetches the stored record from the system shard's leader and checks against
 //! that. Passwords and API keys are never sent to another node.
 //!
-//! Password checks have limited concurrency (see [`super::passwords`]), and repeated failures are
-//! rate limited (see [`super::failures`]). All clients reconnect at once after a failover, so
-//! verified passwords are cached: each is hashed once instead of once per connection. An API key
-//! has 256 random bits, so one fast hash is enough to protect it.
+//! A password is checked by [`super::password_logins`]. An API key has 256 random bits, so one
+//! fast hash is enough to protect it, and a valid key is accepted despite failed logins.
 
-use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::budget::{Budget, Budgets, Exhausted, Holder};
 use boomerang_base::certs::contents::CertIdentity;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{
@@ -28,26 +26,25 @@ use boomerang_store::Store;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::AuthHandshake;
 use data_encoding::HEXLOWER;
-use hmac::{Hmac, KeyInit, Mac};
 use rand::Rng;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
 use super::directory::Directory;
 use super::failures::FailureLimiter;
 use super::fingerprint::Fingerprint;
-use super::passwords::{Busy, PasswordPool};
-use crate::auth::source_network;
+use super::password_logins::{PasswordLogin, PasswordLogins};
+use super::passwords::PasswordPool;
 use crate::problem::Problem;
 
-/// Maximum number of concurrent credential lookups on the system shard's leader.
-const LEADER_LOOKUPS_MAX: usize = 16;
+/// How long a login waits for its turn to query the system shard's leader.
+const LOOKUP_WAIT: Duration = Duration::from_secs(3);
+/// How long a new password waits to be hashed. Less than the timeout of a forwarded request.
+const HASH_WAIT: Duration = Duration::from_secs(5);
 /// Retry delay suggested to a caller whose credentials could not be checked.
 const BUSY_RETRY_AFTER: Duration = Duration::from_millis(500);
 pub const PASSWORD_BYTES_MAX: usize = 1024;
-const PASSWORD_CACHE_MAX: usize = 16 * 1024;
 /// A fixed prefix lets secret scanners find leaked API keys.
 const KEY_PREFIX: &str = "bmr";
 const KEY_ID_BYTES: usize = 8;
@@ -72,8 +69,8 @@ pub enum AuthError {
     NotRegistered(ClientId),
     #[error("the certificate has expired; connect again with a new one")]
     CertificateExpired,
-    #[error("too many logins are waiting; the credentials were not checked, try again")]
-    Busy,
+    #[error("{0}; retry later")]
+    Busy(#[from] Exhausted),
     #[error(
         "this node is new or drained and cannot check credentials right now; retry or use another \
          node"
@@ -92,12 +89,6 @@ pub enum AuthError {
     Invalid(#[from] Invalid),
     #[error(transparent)]
     Store(#[from] StoreError),
-}
-
-impl From<Busy> for AuthError {
-    fn from(_: Busy) -> Self {
-        Self::Busy
-    }
 }
 
 /// The result of a successful authentication.
@@ -177,7 +168,7 @@ impl AuthError {
     /// How long to wait before retrying, if the error is temporary.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
-            AuthError::Busy | AuthError::LeaderUnreachable => Some(BUSY_RETRY_AFTER),
+            AuthError::Busy(_) | AuthError::LeaderUnreachable => Some(BUSY_RETRY_AFTER),
             AuthError::TooManyFailures(wait) => Some(*wait),
             _ => None,
         }
@@ -188,96 +179,11 @@ impl AuthError {
 pub struct Authenticator {
     directory: Directory,
     store: Store,
-    passwords: PasswordPool,
-    /// Limits concurrent lookups on the system shard's leader.
-    leader_lookups: Semaphore,
-    password_cache: PasswordCache,
-    /// Makes concurrent logins with the same client and password share one password check.
-    check_locks: Mutex<CheckLocks>,
-    failures: Mutex<FailureLimiter>,
+    passwords: PasswordLogins,
+    leader_lookups: Budget,
+    failures: Arc<Mutex<FailureLimiter>>,
     /// Disables authentication (`boomerang dev`): any client name is accepted as an administrator.
     open: bool,
-}
-
-/// Cache of verified passwords, stored as HMACs of the client name and password. The HMAC key is
-/// random for each process and never persisted.
-struct PasswordCache {
-    key: [u8; 32],
-    /// Each value is the stored hash that the password was verified against. An entry no longer
-    /// matches once that hash changes.
-    entries: Mutex<HashMap<PasswordDigest, String>>,
-}
-
-/// Identifies a pair of client and password, whether or not the password is correct.
-type PasswordDigest = [u8; 32];
-
-impl PasswordCache {
-    fn new() -> Self {
-        let mut key = [0; 32];
-        rand::rng().fill_bytes(&mut key);
-        Self { key, entries: Mutex::default() }
-    }
-
-    fn digest(&self, client: &ClientId, password: &str) -> PasswordDigest {
-        let mut mac =
-            Hmac::<Sha256>::new_from_slice(&self.key).expect("HMAC accepts keys of any length");
-        // Client names contain no zero byte, so the concatenation is unambiguous.
-        [client.as_str().as_bytes(), &[0], password.as_bytes()]
-            .iter()
-            .for_each(|part| mac.update(part));
-        mac.finalize().into_bytes().into()
-    }
-
-    /// Whether the password was verified earlier, against any stored hash.
-    fn contains(&self, digest: &PasswordDigest) -> bool {
-        self.entries.lock().contains_key(digest)
-    }
-
-    fn matches(&self, digest: &PasswordDigest, password_hash: &str) -> bool {
-        self.entries.lock().get(digest).is_some_and(|hash| hash == password_hash)
-    }
-
-    fn add(&self, digest: PasswordDigest, password_hash: String) {
-        let mut entries = self.entries.lock();
-        if entries.len() >= PASSWORD_CACHE_MAX {
-            entries.clear();
-        }
-        entries.insert(digest, password_hash);
-    }
-
-    fn remove(&self, digest: &PasswordDigest) {
-        self.entries.lock().remove(digest);
-    }
-}
-
-/// One lock for each password that is being checked.
-type CheckLocks = HashMap<PasswordDigest, Arc<AsyncMutex<()>>>;
-
-/// A handle to the lock that serializes checks of one password. Dropping the last handle removes
-/// the lock from the map.
-struct CheckLockHandle<'a> {
-    check_locks: &'a Mutex<CheckLocks>,
-    digest: PasswordDigest,
-    lock: Arc<AsyncMutex<()>>,
-}
-
-impl<'a> CheckLockHandle<'a> {
-    fn new(check_locks: &'a Mutex<CheckLocks>, digest: PasswordDigest) -> Self {
-        let lock = check_locks.lock().entry(digest).or_default().clone();
-        Self { check_locks, digest, lock }
-    }
-}
-
-impl Drop for CheckLockHandle<'_> {
-    fn drop(&mut self) {
-        let mut check_locks = self.check_locks.lock();
-        // Drop our reference while the map is locked, so that if two handles are dropped
-        // concurrently, the second sees that it is the last.
-        self.lock = Arc::default();
-        if check_locks.get(&self.digest).is_some_and(|lock| Arc::strong_count(lock) == 1) {
-            check_locks.remove(&self.digest);
-        }
-    }
 }
 
 /// A newly generated API key. `key` is returned to the caller once and never stored.
@@ -288,15 +194,15 @@ pub struct NewKey {
 }
 
 impl Authenticator {
-    pub fn new(store: Store, runtime: Handle, open: bool) -> Self {
+    pub fn new(store: Store, runtime: Handle, budgets: &Budgets, open: bool) -> Self {
+        let pool = PasswordPool::new(runtime, budgets.password_hashes.clone());
+        let failures = Arc::<Mutex<FailureLimiter>>::default();
         Self {
             directory: Directory::new(store.clone()),
             store,
-            passwords: PasswordPool::new(runtime),
-            leader_lookups: Semaphore::new(LEADER_LOOKUPS_MAX),
-            password_cache: PasswordCache::new(),
-            check_locks: Mutex::default(),
-            failures: Mutex::default(),
+            passwords: PasswordLogins::new(pool, failures.clone()),
+            leader_lookups: budgets.credential_lookups.clone(),
+            failures,
             open,
         }
     }
@@ -338,38 +244,26 @@ impl Authenticator {
         now_ms: InstantMs,
         is_valid: impl FnOnce() -> bool,
     ) -> Result<(), AuthError> {
-        if let Some(wait) = self.failures.lock().wait(source_network(from), None, now_ms) {
-            return Err(AuthError::TooManyFailures(wait));
+        self.count_attempt(from, now_ms)?;
+        if !is_valid() {
+            return Err(AuthError::WrongPassword);
         }
-        if is_valid() {
-            return Ok(());
-        }
-        self.failures.lock().record_attempt(source_network(from), None, now_ms);
-        Err(AuthError::WrongPassword)
+        self.refund(from);
+        Ok(())
     }
 
-    /// Counts a login attempt as failed before its credentials are checked; a successful attempt is
-    /// refunded afterward. Fails without counting if there have been too many failures. `from` is a
-    /// [`source_network`].
-    pub(crate) fn count_attempt(
-        &self,
-        from: IpAddr,
-        client: Option<&ClientId>,
-        now_ms: InstantMs,
-    ) -> Result<(), AuthError> {
+    /// Counts a login that names no client as failed. Fails without counting if the address has had
+    /// too many failures.
+    pub(crate) fn count_attempt(&self, from: IpAddr, now_ms: InstantMs) -> Result<(), AuthError> {
         let mut failures = self.failures.lock();
-        match failures.wait(from, client, now_ms) {
-            Some(wait) => Err(AuthError::TooManyFailures(wait)),
-            None => {
-                failures.record_attempt(from, client, now_ms);
-                Ok(())
-            }
-        }
+        failures.check(from, None, now_ms)?;
+        failures.record(from, None, now_ms);
+        Ok(())
     }
 
-    /// Undoes [`Self::count_attempt`] for a successful attempt that named no client.
+    /// Undoes [`Self::count_attempt`] for a login that succeeded.
     pub(crate) fn refund(&self, from: IpAddr) {
-        self.failures.lock().refund(from, None);
+        self.failures.lock().refund(from);
     }
 
     /// Verifies a handshake against the local replica, and then against the system shard's leader
@@ -397,241 +291,54 @@ impl Authenticator {
             };
             return Ok((Identity::open_mode(client, local_record.map(|stored| stored.row)), 0));
         }
-        if let Some(cert) = cert {
-            if cert.expires_at_ms <= now_ms {
-                return Err(AuthError::CertificateExpired);
-            }
-            let local_record = self.lookup_local(&claimed)?;
-            return self
-                .identify_by_certificate(cert, local_record, from, now_ms, query_leader(claimed))
-                .await;
+        if cert.is_some_and(|cert| cert.expires_at_ms <= now_ms) {
+            return Err(AuthError::CertificateExpired);
         }
         if handshake.password.len() > PASSWORD_BYTES_MAX {
             return Err(AuthError::PasswordTooLong(handshake.password.len()));
         }
-        let client = claimed.client().cloned();
-        let result = self
-            .identify_by_secret(handshake, claimed, source_network(from), now_ms, query_leader)
-            .await;
-        if let (
-            Some(client),
-            Err(AuthError::WrongPassword | AuthError::Busy | AuthError::TooManyFailures(_)),
-        ) = (client, &result)
+        if cert.is_none() && claimed.client().is_some() {
+            // This rejects most of a flood of guesses without reading the store.
+            self.failures.lock().check(from, claimed.client(), now_ms)?;
+        }
+        let mut record = self.lookup_local(&claimed)?;
+        let mut applied_index = 0;
+        let mut leader_lookup = query_leader(claimed.clone());
+        if let Some(lookup) = leader_lookup.take_if(|_| record.is_none()) {
+            if claimed.client().is_none() {
+                self.failures.lock().check(from, None, now_ms)?;
+            }
+            (record, applied_index) = self.run_leader_lookup(from, lookup).await?;
+        }
+        if let Some(cert) = cert {
+            let client = &cert.client;
+            let row = record.ok_or_else(|| AuthError::NotRegistered(client.clone()))?.row;
+            let identity = Identity::registered(client.clone(), row);
+            return Ok((
+                Identity { valid_until_ms: cert.expires_at_ms, ..identity },
+                applied_index,
+            ));
+        }
+        let mut checked = self.check(handshake, &claimed, record.clone(), from, now_ms).await;
+        if let Err(AuthError::WrongPassword | AuthError::WrongKey) = checked
+            && let Some(lookup) = leader_lookup
+            && let (leader_record @ Some(_), index) = self.run_leader_lookup(from, lookup).await?
+            && leader_record != record
         {
-            self.failures.lock().record_rejection(source_network(from), &client, now_ms);
+            applied_index = index;
+            checked = self.check(handshake, &claimed, leader_record, from, now_ms).await;
         }
-        result
+        Ok((checked?, applied_index))
     }
 
-    /// Authenticates by password or API key.
-    async fn identify_by_secret<A: Future<Output = LeaderLookupResult>>(
-        &self,
-        handshake: &AuthHandshake,
-        claimed: ClaimedIdentity,
-        from: IpAddr,
-        now_ms: InstantMs,
-        query_leader: impl FnOnce(ClaimedIdentity) -> Option<A>,
-    ) -> Result<(Identity, u64), AuthError> {
-        let digest =
-            claimed.client().map(|client| self.password_cache.digest(client, &handshake.password));
-        let is_new = |digest| {
-            !self.password_cache.contains(&digest) && !self.check_locks.lock().contains_key(&digest)
-        };
-        // Check the limits early for a password that is neither cached nor being checked. This
-        // rejects most of a flood of guesses without reading the store.
-        if digest.is_some_and(is_new) {
-            if let Some(wait) = self.failures.lock().wait(from, claimed.client(), now_ms) {
-                return Err(AuthError::TooManyFailures(wait));
-            }
-            if self.passwords.is_full() {
-                return Err(AuthError::Busy);
-            }
-        }
-        let local_record = self.lookup_local(&claimed)?;
-        // The fast path (a cached password or an API key) does not count as a login attempt, so
-        // failures by others at the same address cannot lock out a client that passes it.
-        let check_fast_path = || {
-            self.check_fast_path(&claimed, digest, handshake, local_record.clone(), from, now_ms)
-        };
-        if let Some(identity) = check_fast_path() {
-            return Ok((identity, 0));
-        }
-        let handle = digest.map(|digest| CheckLockHandle::new(&self.check_locks, digest));
-        let guard = match &handle {
-            Some(handle) => Some(handle.lock.lock().await),
-            None => None,
-        };
-        if let Some(identity) = check_fast_path() {
-            return Ok((identity, 0));
-        }
-        let was_verified = |digest: &PasswordDigest| {
-            let is_blocked = |client| self.failures.lock().is_blocked(from, client, now_ms);
-            local_record.is_none()
-                && self.password_cache.contains(digest)
-                && !claimed.client().is_some_and(is_blocked)
-        };
-        match (digest.filter(was_verified), query_leader(claimed.clone())) {
-            // The client is not stored locally, but its password was verified earlier. A node
-            // without a system shard replica keeps sessions short, so clients log in too often to
-            // hash the password each time. Compare the cached hash with the leader's record
-            // instead.
-            (Some(digest), Some(leader_lookup)) => {
-                drop(guard);
-                // Only callers with a previously verified password get here, so they wait for a
-                // lookup permit instead of being rejected as busy.
-                let permit =
-                    self.leader_lookups.acquire().await.expect("the semaphore is never closed");
-                let (leader_record, applied_index) = leader_lookup.await?;
-                drop(permit);
-                if let Some(identity) = self.check_fast_path(
-                    &claimed,
-                    Some(digest),
-                    handshake,
-                    leader_record.clone(),
-                    from,
-                    now_ms,
-                ) {
-                    return Ok((identity, applied_index));
-                }
-                self.password_cache.remove(&digest);
-                let (identity, _) = self
-                    .identify_rate_limited(
-                        handshake,
-                        &claimed,
-                        leader_record,
-                        from,
-                        now_ms,
-                        None::<A>,
-                    )
-                    .await?;
-                Ok((identity, applied_index))
-            }
-            (_, leader_lookup) => {
-                self.identify_rate_limited(
-                    handshake,
-                    &claimed,
-                    local_record.clone(),
-                    from,
-                    now_ms,
-                    leader_lookup,
-                )
-                .await
-            }
-        }
-    }
-
-    /// Runs the leader lookup for a login attempt that [`Self::count_attempt`] has already counted,
-    /// unless too many lookups are in flight. An unreachable leader does not count as a failed
-    /// login, because clients are told to retry soon.
     async fn run_leader_lookup(
         &self,
-        claimed: &ClaimedIdentity,
         from: IpAddr,
-        leader_lookup: impl Future<Output = LeaderLookupResult>,
+        lookup: impl Future<Output = LeaderLookupResult>,
     ) -> LeaderLookupResult {
-        let _permit = self.leader_lookups.try_acquire().map_err(|_| AuthError::Busy)?;
-        let result = leader_lookup.await;
-        if matches!(result, Err(AuthError::LeaderUnreachable))
-            && self.lookup_local(claimed)?.is_none()
-        {
-            self.failures.lock().refund(from, claimed.client());
-        }
-        result
-    }
-
-    /// Looks up the client named in a verified certificate: locally first, then on the system
-    /// shard's leader.
-    async fn identify_by_certificate(
-        &self,
-        cert: &CertIdentity,
-        local_record: Option<StoredCredentials>,
-        from: IpAddr,
-        now_ms: InstantMs,
-        leader_lookup: Option<impl Future<Output = LeaderLookupResult>>,
-    ) -> Result<(Identity, u64), AuthError> {
-        let client = cert.client.clone();
-        let (credentials, applied_index) = match (local_record, leader_lookup) {
-            (None, Some(leader_lookup)) => {
-                let claimed = ClaimedIdentity::Client(client.clone());
-                self.count_attempt(source_network(from), Some(&client), now_ms)?;
-                let response =
-                    self.run_leader_lookup(&claimed, source_network(from), leader_lookup).await?;
-                if response.0.is_some() {
-                    self.failures.lock().refund(source_network(from), Some(&client));
-                }
-                response
-            }
-            (local_record, _) => (local_record, 0),
-        };
-        match credentials {
-            Some(StoredCredentials { row, .. }) => {
-                let valid_until_ms = cert.expires_at_ms;
-                Ok((
-                    Identity { valid_until_ms, ..Identity::registered(client, row) },
-                    applied_index,
-                ))
-            }
-            None => Err(AuthError::NotRegistered(client)),
-        }
-    }
-
-    async fn identify_rate_limited(
-        &self,
-        handshake: &AuthHandshake,
-        claimed: &ClaimedIdentity,
-        local_record: Option<StoredCredentials>,
-        from: IpAddr,
-        now_ms: InstantMs,
-        leader_lookup: Option<impl Future<Output = LeaderLookupResult>>,
-    ) -> Result<(Identity, u64), AuthError> {
-        self.count_attempt(from, claimed.client(), now_ms)?;
-        let rejection = match self.check(handshake, local_record.clone(), now_ms).await {
-            Ok(identity) => {
-                self.failures.lock().refund(from, claimed.client());
-                return Ok((identity, 0));
-            }
-            Err(rejection @ (AuthError::WrongPassword | AuthError::WrongKey)) => rejection,
-            Err(error) => {
-                // The password was not checked. Refund the attempt, or many valid clients behind
-                // one address would throttle each other.
-                if matches!(error, AuthError::Busy) {
-                    self.failures.lock().refund(from, claimed.client());
-                }
-                return Err(error);
-            }
-        };
-        let Some(leader_lookup) = leader_lookup else { return Err(rejection) };
-        let (leader_record @ Some(_), applied_index) =
-            self.run_leader_lookup(claimed, from, leader_lookup).await?
-        else {
-            return Err(rejection);
-        };
-        if leader_record == local_record {
-            return Err(rejection);
-        }
-        let identity = self.check(handshake, leader_record, now_ms).await?;
-        self.failures.lock().refund(from, claimed.client());
-        Ok((identity, applied_index))
-    }
-
-    /// Authenticates without Argon2, by a cached password or an API key.
-    fn check_fast_path(
-        &self,
-        claimed: &ClaimedIdentity,
-        digest: Option<PasswordDigest>,
-        handshake: &AuthHandshake,
-        record: Option<StoredCredentials>,
-        from: IpAddr,
-        now_ms: InstantMs,
-    ) -> Option<Identity> {
-        let ClaimedIdentity::Client(client) = claimed else {
-            return check_key(&handshake.token, record, now_ms).ok();
-        };
-        let row = record?.row;
-        let is_cached =
-            digest.is_some_and(|digest| self.password_cache.matches(&digest, &row.password_hash.0));
-        let is_valid = is_cached && !self.failures.lock().is_blocked(from, client, now_ms);
-        is_valid.then(|| Identity::registered(client.clone(), row))
+        let holder = Holder::anonymous(from);
+        let _permit = self.leader_lookups.acquire_within(holder, 1, LOOKUP_WAIT).await?;
+        lookup.await
     }
 
     /// The cluster secret that signs cookies. Empty until the first administrator is created.
@@ -640,30 +347,29 @@ impl Authenticator {
         Ok(meta.unwrap_or_default().secret.0)
     }
 
-    /// Verifies the handshake's password or API key against the stored credentials.
+    /// Verifies the handshake's password or API key against the stored credentials, and counts a
+    /// failure.
     async fn check(
         &self,
         handshake: &AuthHandshake,
+        claimed: &ClaimedIdentity,
         stored: Option<StoredCredentials>,
+        from: IpAddr,
         now_ms: InstantMs,
     ) -> Result<Identity, AuthError> {
-        if !handshake.token.is_empty() {
-            return check_key(&handshake.token, stored, now_ms);
-        }
-        // Hash the password even for an unknown client, so that timing does not reveal which
-        // clients exist.
-        let hash = stored.as_ref().map(|stored| stored.row.password_hash.0.clone());
-        let is_valid = self.passwords.verify(handshake.password.clone(), hash).await?;
-        match stored {
-            Some(StoredCredentials { client, row, .. }) if is_valid => {
-                self.password_cache.add(
-                    self.password_cache.digest(&client, &handshake.password),
-                    row.password_hash.0.clone(),
-                );
-                Ok(Identity::registered(client, row))
+        let Some(client) = claimed.client() else {
+            let checked = check_key(&handshake.token, stored, now_ms);
+            if checked.is_err() {
+                self.count_attempt(from, now_ms)?;
             }
-            _ => Err(AuthError::WrongPassword),
-        }
+            return checked;
+        };
+        let row = stored.map(|stored| stored.row);
+        let login =
+            PasswordLogin { client, password: &handshake.password, row: row.as_ref(), from };
+        let is_valid = self.passwords.check(&login, now_ms).await?;
+        let row = row.filter(|_| is_valid).ok_or(AuthError::WrongPassword)?;
+        Ok(Identity::registered(client.clone(), row))
     }
 
     pub fn admin_exists(&self) -> Result<bool, StoreError> {
@@ -671,14 +377,15 @@ impl Authenticator {
     }
 
     /// The hash to store for a new password.
-    pub async fn hash(&self, password: String) -> Result<String, AuthError> {
+    pub async fn hash(&self, holder: Holder, password: String) -> Result<String, AuthError> {
         if password.is_empty() {
             return Err(AuthError::PasswordEmpty);
         }
         if password.len() > PASSWORD_BYTES_MAX {
             return Err(AuthError::PasswordTooLong(password.len()));
         }
-        Ok(self.passwords.hash(password).await?)
+        let pool = &self.passwords.pool;
+        Ok(pool.hash(pool.admit(holder, HASH_WAIT).await?, password).await?)
     }
 }
 
@@ -773,7 +480,7 @@ impl From<AuthError> for Problem {
                 Code::InvalidRequest
             }
             AuthError::Store(_) => Code::Failed,
-            AuthError::Busy | AuthError::LeaderUnreachable | AuthError::TooManyFailures(_) => {
+            AuthError::Busy(_) | AuthError::LeaderUnreachable | AuthError::TooManyFailures(_) => {
                 Code::Overloaded
             }
         };
@@ -822,13 +529,18 @@ mod tests {
         assert_fields_are(&None::<StoredCredentials>, "00");
     }
 
+    fn authenticator() -> Authenticator {
+        let store = MemoryDisk::default().open();
+        Authenticator::new(store, Handle::current(), &Budgets::default(), false)
+    }
+
     #[tokio::test]
     async fn node_without_system_shard_hashes_once_and_always_queries_leader() {
-        let auth = Authenticator::new(MemoryDisk::default().open(), Handle::current(), false);
-        let stored = async |password: &str| {
+        let auth = authenticator();
+        let stored = |password: &str| {
             let row = ClientRow {
                 number: ClientNumber(7),
-                password_hash: Redacted(auth.hash(password.into()).await.unwrap()),
+                password_hash: Redacted(crate::auth::hash_password(password)),
                 grants: Grants::administrator(),
                 policy: None,
                 limits: ClientLimits::default(),
@@ -851,7 +563,7 @@ mod tests {
             })
         };
         let rejected = |error: AuthError| Err(error.to_string());
-        let first = stored("first").await;
+        let first = stored("first");
         assert_eq!(login(Ok((first.clone(), 3))).await, Ok(3));
         assert_eq!(
             login(Ok((first.clone(), 4))).now_or_never(),
@@ -863,12 +575,12 @@ mod tests {
             rejected(AuthError::LeaderUnreachable)
         );
         assert_eq!(
-            login(Ok((stored("first").await, 5))).await,
+            login(Ok((stored("first"), 5))).await,
             Ok(5),
             "the login should succeed after the same password is set again"
         );
         assert_eq!(
-            login(Ok((stored("second").await, 6))).await,
+            login(Ok((stored("second"), 6))).await,
             rejected(AuthError::WrongPassword),
             "the old password should be rejected after a change"
         );
@@ -878,15 +590,11 @@ mod tests {
             rejected(AuthError::WrongPassword),
             "a deleted client should be rejected"
         );
-        assert!(
-            auth.password_cache.entries.lock().is_empty(),
-            "the cached password should be evicted, so that attempts count again"
-        );
     }
 
     #[tokio::test]
     async fn unreachable_leader_does_not_count_as_failed_login() {
-        let auth = Authenticator::new(MemoryDisk::default().open(), Handle::current(), false);
+        let auth = authenticator();
         let handshake = AuthHandshake { token: new_key().key, ..Default::default() };
         for tries in 0..100 {
             let unreachable_leader = |_| Some(ready(Err(AuthError::LeaderUnreachable)));
@@ -911,43 +619,5 @@ mod tests {
         {
             assert!(parse_key(malformed).is_none(), "{malformed}");
         }
-    }
-
-    #[test]
-    fn last_handle_removes_check_lock() {
-        let check_locks = Mutex::default();
-        let first = CheckLockHandle::new(&check_locks, [1; 32]);
-        let second = CheckLockHandle::new(&check_locks, [1; 32]);
-        drop(first);
-        assert_eq!(check_locks.lock().len(), 1, "the lock should remain while a handle exists");
-        drop(second);
-        assert!(check_locks.lock().is_empty());
-    }
-
-    #[test]
-    fn cached_password_matches_only_its_client_and_hash() {
-        let cache = PasswordCache::new();
-        let client = |name: &str| name.parse::<ClientId>().unwrap();
-        let digest = cache.digest(&client("orders"), "boomerang");
-        assert!(!cache.contains(&digest));
-        cache.add(digest, "hash".into());
-        assert!(
-            cache.contains(&digest)
-                && cache.matches(&digest, "hash")
-                && !cache.matches(&digest, "hash of another")
-        );
-        for (name, password) in [("orders", "boomerang "), ("orders", ""), ("order", "sboomerang")]
-        {
-            assert!(!cache.contains(&cache.digest(&client(name), password)), "{name} {password}");
-        }
-        assert_ne!(
-            digest,
-            PasswordCache::new().digest(&client("orders"), "boomerang"),
-            "each cache should have its own HMAC key"
-        );
-        (0..PASSWORD_CACHE_MAX).for_each(|n| {
-            cache.add(cache.digest(&client("orders"), &n.to_string()), "hash".into())
-        });
-        assert!(cache.entries.lock().len() <= PASSWORD_CACHE_MAX);
     }
 }

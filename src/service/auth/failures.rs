@@ -1,70 +1,94 @@
-//! Rate limits on failed logins. Each password check costs about 20 ms of CPU time.
+//! Rate limits on failed logins.
 //!
-//! A login attempt takes a token from two buckets: one for its source address, and one for the
-//! client that it names. A successful login refunds both. The client limit applies only to
-//! addresses with recent failures, so an attacker at another address cannot lock a client out.
+//! Every failure takes a token from its address's bucket, and a wrong password also from the bucket
+//! of the client that it names. An empty bucket stops only the addresses that have recently failed
+//! to log in as the client in question. An attacker therefore cannot lock a client out from another
+//! address, and one misconfigured client does not affect the others at its address.
 //!
-//! A password that this node has verified before bypasses both limits, because checking it needs no
-//! Argon2 hash. That alone would allow unlimited guessing, so a third limit disables the bypass for
-//! a client and address once 100 recent attempts by that pair have failed.
+//! That leaves one guess for each pair of address and client. A third bucket limits how many
+//! clients an address may try. The guesses of many addresses at one client are limited by the cost
+//! of hashing: see [`FailureLimiter::is_under_attack`].
 
+use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use boomerang_base::budget::source_network;
 use boomerang_base::rate_limit::{KeyedLimiter, Rate};
 use boomerang_core::{ClientId, InstantMs};
 
+use super::authenticator::AuthError;
+
 const PER_ADDRESS: Rate = Rate::new(20, Duration::from_secs(1));
 const PER_CLIENT: Rate = Rate::new(100, Duration::from_secs(1));
+/// How long a failure counts as recent for its pair of address and client.
+const PER_PAIR: Rate = Rate::new(1, Duration::from_secs(5 * 60));
 
 #[derive(Default)]
 pub struct FailureLimiter {
+    /// Client names are stored as hashes, so that an entry's size does not depend on the caller.
+    hasher: RandomState,
     addresses: KeyedLimiter<IpAddr>,
-    clients: KeyedLimiter<ClientId>,
-    /// The third limit. It also counts attempts that were rejected without a password check.
-    address_client_pairs: KeyedLimiter<(IpAddr, ClientId)>,
+    clients: KeyedLimiter<u64>,
+    pairs: KeyedLimiter<u64>,
+    /// Counts only the first failure of each pair.
+    clients_per_address: KeyedLimiter<IpAddr>,
 }
 
 impl FailureLimiter {
-    /// Time until the next attempt is allowed, or `None` if it is allowed now.
-    pub fn wait(
+    /// Fails if the credentials must not be checked now. `client` is set for a password.
+    pub fn check(
         &self,
         from: IpAddr,
         client: Option<&ClientId>,
         now_ms: InstantMs,
-    ) -> Option<Duration> {
-        let address_wait = self.addresses.wait(&from, PER_ADDRESS, now_ms);
-        let has_recent_failures = !self.addresses.is_full(&from, now_ms);
-        let client_wait = client
-            .filter(|_| has_recent_failures)
-            .and_then(|client| self.clients.wait(client, PER_CLIENT, now_ms));
-        address_wait.max(client_wait)
+    ) -> Result<(), AuthError> {
+        let network = source_network(from);
+        let address_wait = self.addresses.wait(&network, PER_ADDRESS, now_ms);
+        let wait = match client {
+            None => address_wait,
+            Some(client) if self.has_failed(from, client, now_ms) => {
+                address_wait.max(self.client_wait(client, now_ms))
+            }
+            Some(_) => self.clients_per_address.wait(&network, PER_ADDRESS, now_ms),
+        };
+        wait.map_or(Ok(()), |wait| Err(AuthError::TooManyFailures(wait)))
     }
 
-    /// Counts an attempt before it is checked, so that concurrent attempts are limited too.
-    pub fn record_attempt(&mut self, from: IpAddr, client: Option<&ClientId>, now_ms: InstantMs) {
-        self.addresses.take(&from, PER_ADDRESS, now_ms);
-        if let Some(client) = client {
-            self.clients.take(client, PER_CLIENT, now_ms);
+    pub fn record(&mut self, from: IpAddr, client: Option<&ClientId>, now_ms: InstantMs) {
+        let network = source_network(from);
+        self.addresses.take(&network, PER_ADDRESS, now_ms);
+        let Some(client) = client else { return };
+        if !self.has_failed(from, client, now_ms) {
+            self.clients_per_address.take(&network, PER_ADDRESS, now_ms);
         }
+        self.pairs.take(&self.hasher.hash_one((network, client)), PER_PAIR, now_ms);
+        self.clients.take(&self.hasher.hash_one(client), PER_CLIENT, now_ms);
     }
 
-    /// Counts a rejected attempt, whether or not its password was checked.
-    pub fn record_rejection(&mut self, from: IpAddr, client: &ClientId, now_ms: InstantMs) {
-        self.address_client_pairs.take(&(from, client.clone()), PER_CLIENT, now_ms);
+    /// Undoes [`Self::record`] for an attempt that named no client.
+    pub fn refund(&mut self, from: IpAddr) {
+        self.addresses.refund(&source_network(from), PER_ADDRESS);
     }
 
-    /// Whether even a previously verified password must be rejected from this address.
-    pub fn is_blocked(&self, from: IpAddr, client: &ClientId, now_ms: InstantMs) -> bool {
-        self.address_client_pairs.wait(&(from, client.clone()), PER_CLIENT, now_ms).is_some()
+    /// Whether the address has recently sent a wrong password for the client.
+    pub fn has_failed(&self, from: IpAddr, client: &ClientId, now_ms: InstantMs) -> bool {
+        !self.pairs.is_full(&self.hasher.hash_one((source_network(from), client)), now_ms)
     }
 
-    /// Refunds an attempt that succeeded.
-    pub fn refund(&mut self, from: IpAddr, client: Option<&ClientId>) {
-        self.addresses.refund(&from, PER_ADDRESS);
-        if let Some(client) = client {
-            self.clients.refund(client, PER_CLIENT);
-        }
+    /// Whether any address has sent a wrong password for the client in the last seconds.
+    pub fn has_failures(&self, client: &ClientId, now_ms: InstantMs) -> bool {
+        !self.clients.is_full(&self.hasher.hash_one(client), now_ms)
+    }
+
+    /// Whether the client's bucket is empty. A password from a new address must then be hashed,
+    /// even if a cache could tell that it is right.
+    pub fn is_under_attack(&self, client: &ClientId, now_ms: InstantMs) -> bool {
+        self.client_wait(client, now_ms).is_some()
+    }
+
+    fn client_wait(&self, client: &ClientId, now_ms: InstantMs) -> Option<Duration> {
+        self.clients.wait(&self.hasher.hash_one(client), PER_CLIENT, now_ms)
     }
 }
 
@@ -85,76 +109,60 @@ mod tests {
     #[test]
     fn failures_throttle_only_their_address() {
         let mut failures = FailureLimiter::default();
+        let wait = |failures: &FailureLimiter, from, now_ms| {
+            failures.check(address(from), None, now_ms).err().and_then(|error| error.retry_after())
+        };
         for _ in 0..20 {
-            assert_eq!(failures.wait(address(1), None, NOW), None);
-            failures.record_attempt(address(1), None, NOW);
+            assert_eq!(wait(&failures, 1, NOW), None);
+            failures.record(address(1), None, NOW);
         }
-        assert_eq!(failures.wait(address(1), None, NOW), Some(Duration::from_secs(1)));
-        assert_eq!(failures.wait(address(2), None, NOW), None);
-        assert_eq!(
-            failures.wait(address(1), None, NOW + 1_000),
-            None,
-            "one token should have been refilled"
-        );
-        failures.record_attempt(address(1), None, NOW + 1_000);
-        assert_eq!(failures.wait(address(1), None, NOW + 1_000), Some(Duration::from_secs(1)));
+        assert_eq!(wait(&failures, 1, NOW), Some(Duration::from_secs(1)));
+        assert_eq!(wait(&failures, 2, NOW), None);
+        assert_eq!(wait(&failures, 1, NOW + 1_000), None, "one token should have been refilled");
         // Further failures do not lengthen the wait.
-        (0..1_000).for_each(|_| failures.record_attempt(address(1), None, NOW + 1_000));
-        assert_eq!(failures.wait(address(1), None, NOW + 1_000), Some(Duration::from_secs(1)));
-        assert_eq!(failures.wait(address(1), None, NOW + 1_000_000), None);
+        (0..1_000).for_each(|_| failures.record(address(1), None, NOW + 1_000));
+        assert_eq!(wait(&failures, 1, NOW + 1_000), Some(Duration::from_secs(1)));
+        failures.refund(address(1));
+        assert_eq!(wait(&failures, 1, NOW + 1_000), None);
     }
 
     #[test]
-    fn successful_attempts_are_refunded() {
+    fn ipv6_network_counts_as_one_address() {
         let mut failures = FailureLimiter::default();
-        for _ in 0..1_000 {
-            assert_eq!(failures.wait(address(1), Some(&client("orders")), NOW), None);
-            failures.record_attempt(address(1), Some(&client("orders")), NOW);
-            failures.refund(address(1), Some(&client("orders")));
+        let address = |subnet, host| IpAddr::from([0x2001, 0xdb8, 0, subnet, 0, 0, 0, host]);
+        (0..20).for_each(|host| failures.record(address(1, host), None, NOW));
+        assert!(failures.check(address(1, 99), None, NOW).is_err());
+        assert!(failures.check(address(2, 0), None, NOW).is_ok());
+    }
+
+    #[test]
+    fn address_is_stopped_for_other_clients_only_after_trying_many() {
+        let mut failures = FailureLimiter::default();
+        let orders = client("orders");
+        let admin = client("admin");
+        (0..1_000).for_each(|_| failures.record(address(1), Some(&orders), NOW));
+        assert!(failures.check(address(1), Some(&orders), NOW).is_err());
+        assert!(failures.check(address(1), Some(&admin), NOW).is_ok());
+        for number in 1..20 {
+            failures.record(address(1), Some(&client(&format!("c{number}"))), NOW);
         }
-        assert!(failures.addresses.is_full(&address(1), NOW));
+        assert!(failures.check(address(1), Some(&admin), NOW).is_err());
     }
 
     #[test]
     fn attacker_cannot_lock_out_client() {
         let mut failures = FailureLimiter::default();
         let orders = client("orders");
-        for guess in 0..100 {
-            let from = address(guess % 50);
-            failures.record_attempt(from, Some(&orders), NOW);
-        }
+        (0..100).for_each(|last| failures.record(address(last), Some(&orders), NOW));
+        assert!(failures.is_under_attack(&orders, NOW));
         assert!(
-            failures.wait(address(1), Some(&orders), NOW).is_some(),
-            "an address with recent failures should be throttled"
+            failures.check(address(1), Some(&orders), NOW).is_err(),
+            "an address that has failed should be throttled"
         );
-        assert_eq!(failures.wait(address(1), Some(&client("others")), NOW), None);
-        assert_eq!(
-            failures.wait(address(200), Some(&orders), NOW),
-            None,
+        assert!(failures.check(address(1), Some(&client("others")), NOW).is_ok());
+        assert!(
+            failures.check(address(200), Some(&orders), NOW).is_ok(),
             "an address without failures should not be throttled"
-        );
-    }
-
-    #[test]
-    fn block_applies_to_one_address_and_client() {
-        let mut failures = FailureLimiter::default();
-        let orders = client("orders");
-        for _ in 0..100 {
-            assert!(!failures.is_blocked(address(1), &orders, NOW));
-            failures.record_rejection(address(1), &orders, NOW);
-        }
-        assert!(failures.is_blocked(address(1), &orders, NOW));
-        assert!(
-            !failures.is_blocked(address(2), &orders, NOW),
-            "another address should not be blocked"
-        );
-        assert!(
-            !failures.is_blocked(address(1), &client("others"), NOW),
-            "another client should not be blocked"
-        );
-        assert!(
-            !failures.is_blocked(address(1), &orders, NOW + 1_000),
-            "one token should have been refilled"
         );
     }
 }

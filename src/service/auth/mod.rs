@@ -16,6 +16,7 @@ mod jwt_fuzz;
 mod jwt_verify;
 mod key_set;
 pub mod key_source;
+mod password_logins;
 mod passwords;
 #[cfg(test)]
 mod permission_tests;
@@ -24,7 +25,7 @@ pub mod sessions;
 pub mod test_issuer;
 pub mod throttle;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use boomerang_base::certs::contents::CertIdentity;
 
@@ -37,17 +38,6 @@ pub struct Origin {
     pub address: SocketAddr,
     /// The identity in the connection's client certificate, if one was presented.
     pub cert_identity: Option<CertIdentity>,
-}
-
-/// The key for per-address limits: an IPv4 address, or the /64 of an IPv6 address.
-pub fn source_network(ip: IpAddr) -> IpAddr {
-    match ip.to_canonical() {
-        IpAddr::V6(ip) => {
-            let [a, b, c, d, ..] = ip.segments();
-            IpAddr::from([a, b, c, d, 0, 0, 0, 0])
-        }
-        v4 => v4,
-    }
 }
 
 impl From<jwt::TokenError> for Problem {

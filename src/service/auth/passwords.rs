@@ -1,5 +1,5 @@
 //! Password hashing with Argon2, which is deliberately slow and memory-hungry. Hashing runs on
-//! low-priority threads, with limited concurrency and a bounded queue.
+//! low-priority threads, within the budget `password_hashes`.
 
 use std::num::NonZeroUsize;
 use std::panic::resume_unwind;
@@ -10,14 +10,10 @@ use std::time::{Duration, Instant};
 use argon2::password_hash::PasswordHasher;
 use argon2::password_hash::phc::{Output, PasswordHash};
 use argon2::{Algorithm, Argon2, Block, Params, Version};
+use boomerang_base::budget::{Budget, Exhausted, Holder, Permit};
 use boomerang_core::locks::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 
-/// Maximum number of concurrent hashes. Each takes about 20 MiB and 20 ms of CPU time.
-const CONCURRENCY_MAX: usize = 4;
-/// Maximum number of queued passwords, which also bounds the waiting time.
-const WAITING_MAX: usize = 32;
 /// After a wrong password, the thread sleeps for this multiple of the hashing time before it
 /// releases its permit. Guessing can therefore use at most a third of a core per concurrent hash.
 const FAILURE_DELAY_FACTOR: u32 = 2;
@@ -31,88 +27,84 @@ type Memory = Vec<Block>;
 pub struct PasswordPool {
     /// The runtime whose blocking threads do the hashing.
     runtime: Handle,
-    /// One permit for each running or queued hash.
-    queue: Arc<Semaphore>,
-    queue_max: usize,
-    /// One permit for each running hash.
-    running: Arc<Semaphore>,
-    /// Reused while the queue is not empty: getting new memory from the kernel adds about 50% to
-    /// the hashing time.
+    budget: Budget,
+    /// Reused while the budget is in use: getting new memory from the kernel adds about 50% to the
+    /// hashing time.
     buffers: Arc<Mutex<Vec<Memory>>>,
 }
 
-/// The queue is full, so the password was not hashed.
-#[derive(Debug)]
-pub struct Busy;
-
 impl PasswordPool {
-    pub fn new(runtime: Handle) -> Self {
+    pub fn new(runtime: Handle, budget: Budget) -> Self {
         // Use at most half of the cores. With a hash running on every core, every other thread
         // would wait several milliseconds each time it needs a core.
         let cores = available_parallelism().map_or(1, NonZeroUsize::get);
-        let concurrency = (cores / 2).clamp(1, CONCURRENCY_MAX);
-        let queue_max = concurrency + WAITING_MAX;
-        Self {
-            runtime,
-            queue: Arc::new(Semaphore::new(queue_max)),
-            queue_max,
-            running: Arc::new(Semaphore::new(concurrency)),
-            buffers: Arc::default(),
-        }
+        budget.set_capacity((cores / 2).clamp(1, budget.capacity()));
+        Self { runtime, budget, buffers: Arc::default() }
     }
 
-    /// Whether the next request would fail with [`Busy`].
-    pub fn is_full(&self) -> bool {
-        self.queue.available_permits() == 0
+    /// Waits for the holder's turn to compute one hash.
+    pub async fn admit(&self, holder: Holder, time_limit: Duration) -> Result<Permit, Exhausted> {
+        self.budget.acquire_within(holder, 1, time_limit).await
     }
 
     /// The hash to store for a new password.
-    pub async fn hash(&self, password: String) -> Result<String, Busy> {
-        self.run_queued(move |_| hash(&password)).await
+    pub async fn hash(&self, permit: Permit, password: String) -> Result<String, Exhausted> {
+        self.run(permit, move |memory| {
+            // `hash` allocates its own memory, and the permit does not cover both.
+            *memory = Memory::new();
+            hash(&password)
+        })
+        .await
     }
 
     /// Checks a password against a stored hash. If `hash` is `None` (an unknown client), returns
     /// `false` after as long as a real check takes, so that timing does not reveal which clients
-    /// exist.
-    pub async fn verify(&self, password: String, hash: Option<String>) -> Result<bool, Busy> {
+    /// exist. `record` gets the result before the next hash starts, even if the caller is
+    /// cancelled.
+    pub async fn verify(
+        &self,
+        permit: Permit,
+        password: String,
+        hash: Option<String>,
+        record: impl FnOnce(bool) + Send + 'static,
+    ) -> Result<bool, Exhausted> {
         let check = move |memory: &mut Memory| {
             let started = Instant::now();
             let is_valid =
                 verify_password(&password, hash.as_deref().unwrap_or(&DUMMY_HASH), memory);
+            record(is_valid);
             if !is_valid {
                 std::thread::sleep(FAILURE_DELAY_MAX.min(FAILURE_DELAY_FACTOR * started.elapsed()));
             }
             is_valid
         };
-        self.run_queued(check).await
+        self.run(permit, check).await
     }
 
-    /// Queues `work` for a blocking thread. The permits are held until it finishes, even if the
-    /// caller is cancelled.
-    async fn run_queued<T: Send + 'static>(
+    /// Runs `work` on a blocking thread. The permit is held until it finishes, even if the caller
+    /// is cancelled.
+    async fn run<T: Send + 'static>(
         &self,
+        permit: Permit,
         work: impl FnOnce(&mut Memory) -> T + Send + 'static,
-    ) -> Result<T, Busy> {
-        let queue_permit = self.queue.clone().try_acquire_owned().map_err(|_| Busy)?;
-        let running_permit =
-            self.running.clone().acquire_owned().await.expect("the semaphore is never closed");
-        let queue = self.queue.clone();
-        let queue_max = self.queue_max;
+    ) -> Result<T, Exhausted> {
+        let budget = self.budget.clone();
         let buffers = self.buffers.clone();
         let result = self.runtime.spawn_blocking(move || {
             let mut memory = buffers.lock().pop().unwrap_or_default();
             let result = work(&mut memory);
             buffers.lock().push(memory);
-            drop((queue_permit, running_permit));
+            drop(permit);
             // The last hash to finish frees the buffers.
-            if queue.available_permits() == queue_max {
+            if budget.largest_holder().is_none() {
                 buffers.lock().clear();
             }
             result
         });
-        // A runtime that is shutting down cancels work that has not started.
-        result.await.map_err(|error| {
-            if error.is_panic() { resume_unwind(error.into_panic()) } else { Busy }
+        result.await.map_err(|error| match error.try_into_panic() {
+            Ok(panic) => resume_unwind(panic),
+            // A runtime that is shutting down cancels work that has not started.
+            Err(_) => Exhausted { resource: self.budget.resource().name },
         })
     }
 }
@@ -153,6 +145,8 @@ fn rehash(password: &str, hash: &str, memory: &mut Memory) -> Option<(Output, Ou
 
 #[cfg(test)]
 mod tests {
+    use boomerang_base::budget::Budgets;
+
     use super::*;
 
     #[test]
@@ -172,14 +166,15 @@ mod tests {
 
     #[tokio::test]
     async fn buffers_are_freed_when_queue_is_empty() {
-        let passwords = PasswordPool::new(Handle::current());
+        let passwords = PasswordPool::new(Handle::current(), Budgets::default().password_hashes);
         let stored_hash = hash("boomerang");
-        let verify =
-            |password: &str| passwords.verify(password.to_owned(), Some(stored_hash.clone()));
+        let verify = async |password: &str| {
+            let permit = passwords.budget.acquire(Holder::anonymous([10, 0, 0, 1].into()), 1).await;
+            passwords.verify(permit, password.to_owned(), Some(stored_hash.clone()), drop).await
+        };
         let (first, second, wrong) =
             tokio::join!(verify("boomerang"), verify("boomerang"), verify("wrong"));
         assert!(first.unwrap() && second.unwrap() && !wrong.unwrap());
         assert!(passwords.buffers.lock().is_empty());
-        assert_eq!(passwords.queue.available_permits(), passwords.queue_max);
     }
 }

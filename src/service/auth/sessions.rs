@@ -5,18 +5,19 @@
 //! Credentials are stored in the system shard, which every node replicates. Each node revokes its
 //! own sessions when it applies a Raft log entry that changes or deletes a client, or revokes an
 //! API key. See [`SessionRevoker`].
+//!
+//! A full table evicts a session instead of rejecting the login. Sessions outlive their
+//! connections, so a rejected caller would have no way to free any.
 
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
-use std::hash::Hash;
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use boomerang_base::budget::{Budget, Holder, Permit};
+use boomerang_base::certs::revocation::CertStatus;
 use boomerang_core::locks::RwLock;
-use boomerang_core::{
-    ClientId, ClientLimits, ClientNumber, Grants, GroupId, InstantMs, Owner, Policy, Roles,
-};
+use boomerang_core::{ClientId, ClientLimits, Grants, GroupId, InstantMs, Owner, Policy, Roles};
 use boomerang_raft::Observer;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::ShardMetaRow;
@@ -28,12 +29,14 @@ use boomerang_wire::problems::Code;
 use super::authenticator::random_hex;
 use super::caller::Caller;
 use super::fingerprint::Fingerprint;
-use crate::auth::source_network;
 use crate::problem::Problem;
 
-const SWEEP_INTERVAL_MS: u64 = 1_000;
+/// The memory of a session and of its entries in the table, without its policy.
+const SESSION_BYTES: usize = 1024;
+/// The memory of an entry in a session's grants or headers, without its text.
+const ITEM_BYTES: usize = 64;
 /// 128 random bits, so that IDs cannot be guessed.
-const SESSION_ID_BYTES: usize = 16;
+pub const SESSION_ID_BYTES: usize = 16;
 
 #[derive(Debug)]
 pub struct Session {
@@ -57,6 +60,10 @@ pub struct Session {
     /// Fingerprint of the client's record when the session was opened. `None` for an unregistered
     /// client.
     fingerprint: Option<Fingerprint>,
+    /// Set if the session was opened with a certificate.
+    certificate: Option<CertStatus>,
+    /// An open connection looks up its session regularly, so it counts as using the session.
+    used_ms: AtomicU64,
     expires_at_ms: AtomicU64,
     /// Upper bound for refreshes: the expiry of the key, token or certificate that opened the
     /// session.
@@ -76,6 +83,8 @@ impl Session {
             accepts_blocked_addresses: false,
             redirects: true,
             fingerprint: None,
+            certificate: None,
+            used_ms: AtomicU64::new(0),
             resolved_policy: OnceLock::new(),
             expires_at_ms: AtomicU64::new(InstantMs::MAX),
             valid_until_ms: AtomicU64::new(InstantMs::MAX),
@@ -86,6 +95,29 @@ impl Session {
         // Check both, because a refresh can race with a reduction of `valid_until_ms`.
         self.expires_at_ms.load(Ordering::Relaxed) <= now_ms
             || self.valid_until_ms.load(Ordering::Relaxed) <= now_ms
+            || self.certificate.as_ref().is_some_and(CertStatus::is_revoked)
+    }
+
+    /// Returns the new expiry time.
+    fn extend(&self, until_ms: InstantMs) -> InstantMs {
+        let expires_at_ms = until_ms.min(self.valid_until_ms.load(Ordering::Relaxed));
+        self.expires_at_ms.fetch_max(expires_at_ms, Ordering::Relaxed);
+        expires_at_ms
+    }
+
+    fn bytes(&self) -> usize {
+        let policy_bytes = self.policy.as_ref().map_or(0, |policy| {
+            size_of::<Policy>()
+                + policy.bytes()
+                + ITEM_BYTES * policy.callback.options.headers.iter().count()
+        });
+        // `resolved_policy` is a second copy.
+        SESSION_BYTES + 2 * policy_bytes + ITEM_BYTES * self.grants.by_namespace.len()
+    }
+
+    fn credentials(&self) -> impl Iterator<Item = Credential> {
+        let key = self.key_id.clone().map(Credential::Key);
+        key.into_iter().chain([Credential::Client(self.caller.client.clone())])
     }
 
     /// A session for work that the server does on a client's behalf. Requests are forwarded to
@@ -131,6 +163,8 @@ impl Session {
 /// Parameters for opening a session.
 #[derive(Debug)]
 pub struct NewSession {
+    /// `None` for a random ID. If a live session has this ID, it is refreshed instead.
+    pub id: Option<String>,
     pub grants: Grants,
     pub caller: Caller,
     pub key_id: Option<String>,
@@ -140,6 +174,7 @@ pub struct NewSession {
     pub accepts_blocked_addresses: bool,
     pub redirects: bool,
     pub fingerprint: Option<Fingerprint>,
+    pub certificate: Option<CertStatus>,
     /// Expiry of the key, token or certificate that opens the session. Refreshes cannot extend the
     /// session past it.
     pub valid_until_ms: InstantMs,
@@ -149,96 +184,88 @@ pub struct NewSession {
 pub enum SessionError {
     #[error("session_id: is empty; authenticate first")]
     Missing,
-    #[error("session is unknown: it has expired, or the node has restarted; authenticate again")]
+    #[error(
+        "session is unknown: it has expired or was evicted, or the node has restarted; authenticate again"
+    )]
     Unknown,
     #[error("session has expired; authenticate again")]
     Expired,
-    #[error("this node has reached its limit of {0} open sessions")]
-    TooMany(usize),
-    #[error("this client has reached its limit of {0} open sessions on this node")]
-    TooManyForClient(usize),
-    #[error("this address has reached its limit of {0} open sessions on this node")]
-    TooManyForAddress(usize),
 }
 
 pub struct Sessions {
     table: RwLock<SessionTable>,
     lifetime_ms: u64,
-    sessions_max: usize,
+    budget: Budget,
 }
 
+type SessionId = Arc<str>;
+
+/// A stored record whose change ends sessions.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Credential {
+    Client(ClientId),
+    Key(String),
+}
+
+/// The indexes make the cost of an eviction or a revocation independent of others' sessions.
 #[derive(Default)]
 struct SessionTable {
-    sessions: HashMap<String, Arc<Session>>,
-    /// Session counts per client and per source network.
-    by_client: Counts<ClientNumber>,
-    by_address: Counts<IpAddr>,
-    /// When expired sessions were last removed to free capacity.
-    swept_ms: InstantMs,
+    sessions: HashMap<SessionId, Entry>,
+    /// By [`Entry::indexed_ms`]. Only an eviction updates it, so that a lookup needs no write lock.
+    by_use: BTreeSet<(Holder, InstantMs, SessionId)>,
+    by_credential: BTreeSet<(Credential, SessionId)>,
+}
+
+struct Entry {
+    session: Arc<Session>,
+    /// A past value of [`Session::used_ms`].
+    indexed_ms: InstantMs,
+    permit: Permit,
 }
 
 impl SessionTable {
-    fn insert(&mut self, id: String, session: Arc<Session>) {
-        self.by_client.increment(session.caller.owner.client);
-        self.by_address.increment(source_network(session.caller.address));
-        self.sessions.insert(id, session);
+    fn insert(&mut self, id: SessionId, entry: Entry) {
+        self.by_use.insert((entry.session.caller.holder(), entry.indexed_ms, id.clone()));
+        self.by_credential.extend(entry.session.credentials().map(|it| (it, id.clone())));
+        self.sessions.insert(id, entry);
     }
 
-    fn retain(&mut self, keep: impl Fn(&Session) -> bool) {
-        let Self { sessions, by_client, by_address, .. } = self;
-        sessions.retain(|_, session| {
-            let keep = keep(session);
-            if !keep {
-                by_client.decrement(session.caller.owner.client);
-                by_address.decrement(source_network(session.caller.address));
+    fn remove(&mut self, id: &str) -> Option<Entry> {
+        let (id, entry) = self.sessions.remove_entry(id)?;
+        self.by_use.remove(&(entry.session.caller.holder(), entry.indexed_ms, id.clone()));
+        for credential in entry.session.credentials() {
+            self.by_credential.remove(&(credential, id.clone()));
+        }
+        Some(entry)
+    }
+
+    /// Removes the holder's least recently used session.
+    fn evict(&mut self, holder: Holder) -> Option<Entry> {
+        loop {
+            let first = self.by_use.range((holder, 0, SessionId::default())..).next();
+            let (_, _, id) = first.filter(|(other, ..)| *other == holder)?.clone();
+            let entry = self.sessions.get_mut(&id)?;
+            let used_ms = entry.session.used_ms.load(Ordering::Relaxed);
+            if used_ms == entry.indexed_ms {
+                return self.remove(&id);
             }
-            keep
-        });
-    }
-
-    fn remove(&mut self, id: &str) {
-        if let Some(session) = self.sessions.remove(id) {
-            self.by_client.decrement(session.caller.owner.client);
-            self.by_address.decrement(source_network(session.caller.address));
+            self.by_use.remove(&(holder, entry.indexed_ms, id.clone()));
+            self.by_use.insert((holder, used_ms, id));
+            entry.indexed_ms = used_ms;
         }
     }
-}
 
-/// A count for each key. A key is removed when its count reaches zero.
-pub struct Counts<K>(HashMap<K, usize>);
-
-impl<K> Default for Counts<K> {
-    fn default() -> Self {
-        Self(HashMap::new())
-    }
-}
-
-impl<K: Hash + Eq> Counts<K> {
-    pub fn get(&self, key: &K) -> usize {
-        self.0.get(key).copied().unwrap_or(0)
-    }
-
-    pub fn total(&self) -> usize {
-        self.0.values().sum()
-    }
-
-    pub fn increment(&mut self, key: K) {
-        *self.0.entry(key).or_default() += 1;
-    }
-
-    pub fn decrement(&mut self, key: K) {
-        if let Entry::Occupied(mut count) = self.0.entry(key) {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
-            }
-        }
+    fn opened_with(&self, credential: Credential) -> impl Iterator<Item = (&SessionId, &Session)> {
+        self.by_credential
+            .range((credential.clone(), SessionId::default())..)
+            .take_while(move |(other, _)| *other == credential)
+            .map(|(_, id)| (id, &*self.sessions[id].session))
     }
 }
 
 impl Sessions {
-    pub fn new(lifetime_ms: u64, sessions_max: usize) -> Self {
-        Self { table: RwLock::default(), lifetime_ms, sessions_max }
+    pub fn new(lifetime_ms: u64, budget: Budget) -> Self {
+        Self { table: RwLock::default(), lifetime_ms, budget }
     }
 
     /// How long a session lasts without being refreshed, in milliseconds.
@@ -247,12 +274,9 @@ impl Sessions {
     }
 
     /// Returns the session's ID and expiry time.
-    pub fn open(
-        &self,
-        new_session: NewSession,
-        now_ms: InstantMs,
-    ) -> Result<(String, InstantMs), SessionError> {
+    pub fn open(&self, new_session: NewSession, now_ms: InstantMs) -> (String, InstantMs) {
         let NewSession {
+            id,
             caller,
             grants,
             key_id,
@@ -262,6 +286,7 @@ impl Sessions {
             accepts_blocked_addresses,
             redirects,
             fingerprint,
+            certificate,
             valid_until_ms,
         } = new_session;
         let expires_at_ms = (now_ms + self.lifetime_ms).min(valid_until_ms);
@@ -275,45 +300,45 @@ impl Sessions {
             accepts_blocked_addresses,
             redirects,
             fingerprint,
+            certificate,
+            used_ms: AtomicU64::new(now_ms),
             resolved_policy: OnceLock::new(),
             expires_at_ms: AtomicU64::new(expires_at_ms),
             valid_until_ms: AtomicU64::new(valid_until_ms),
         };
+        let id = id.unwrap_or_else(|| random_hex(SESSION_ID_BYTES));
         let mut table = self.table.write();
-        // One client or address may use at most half of the capacity.
-        let half = self.sessions_max.div_ceil(2);
-        let check_limits = |table: &SessionTable| {
-            if table.sessions.len() >= self.sessions_max {
-                Err(SessionError::TooMany(self.sessions_max))
-            } else if table.by_client.get(&session.caller.owner.client) >= half {
-                Err(SessionError::TooManyForClient(half))
-            } else if table.by_address.get(&source_network(session.caller.address)) >= half {
-                Err(SessionError::TooManyForAddress(half))
-            } else {
-                Ok(())
-            }
-        };
-        if check_limits(&table).is_err() {
-            // Try to free capacity by removing expired sessions. This is rate limited, because it
-            // scans all sessions.
-            if now_ms >= table.swept_ms.saturating_add(SWEEP_INTERVAL_MS) {
-                table.swept_ms = now_ms;
-                table.retain(|session| !session.is_expired(now_ms));
-            }
-            check_limits(&table)?;
+        if let Some(Entry { session, .. }) = table.sessions.get(id.as_str())
+            && !session.is_expired(now_ms)
+        {
+            return (id, session.extend(expires_at_ms));
         }
-        let id = random_hex(SESSION_ID_BYTES);
-        table.insert(id.clone(), Arc::new(session));
-        Ok((id, expires_at_ms))
+        table.remove(&id);
+        let holder = session.caller.holder();
+        let bytes = session.bytes();
+        let permit = self.budget.try_acquire(holder, bytes).unwrap_or_else(|_| {
+            // Free as much as the session needs, so that the total does not grow.
+            let mut freed = 0;
+            while freed < bytes
+                && let Some(evicted) = self.budget.largest_holder().and_then(|it| table.evict(it))
+            {
+                freed += evicted.permit.amount();
+            }
+            self.budget.charge(holder, bytes)
+        });
+        let entry = Entry { session: Arc::new(session), indexed_ms: now_ms, permit };
+        table.insert(id.as_str().into(), entry);
+        (id, expires_at_ms)
     }
 
     pub fn get(&self, id: &str, now_ms: InstantMs) -> Result<Arc<Session>, SessionError> {
         if id.is_empty() {
             return Err(SessionError::Missing);
         }
-        let found = self.table.read().sessions.get(id).cloned();
+        let found = self.table.read().sessions.get(id).map(|entry| entry.session.clone());
         let session = found.ok_or(SessionError::Unknown)?;
         if !session.is_expired(now_ms) {
+            session.used_ms.store(now_ms, Ordering::Relaxed);
             return Ok(session);
         }
         // The session stays until it is swept, so that the client gets `Expired` instead of
@@ -323,11 +348,14 @@ impl Sessions {
 
     /// Extends the session and returns its new expiry time.
     pub fn refresh(&self, id: &str, now_ms: InstantMs) -> Result<InstantMs, SessionError> {
+        Ok(self.get(id, now_ms)?.extend(now_ms + self.lifetime_ms))
+    }
+
+    /// Like [`Self::refresh`], but returns the session.
+    pub fn resume(&self, id: &str, now_ms: InstantMs) -> Result<Arc<Session>, SessionError> {
         let session = self.get(id, now_ms)?;
-        let expires_at_ms =
-            (now_ms + self.lifetime_ms).min(session.valid_until_ms.load(Ordering::Relaxed));
-        session.expires_at_ms.fetch_max(expires_at_ms, Ordering::Relaxed);
-        Ok(expires_at_ms)
+        session.extend(now_ms + self.lifetime_ms);
+        Ok(session)
     }
 
     /// Removes a session that should not have been opened.
@@ -338,12 +366,15 @@ impl Sessions {
     /// Revokes a client's sessions whose fingerprint differs from `current`, which is `None` if the
     /// client was deleted. Sessions of an unregistered client with the same name are kept.
     pub fn revoke_stale(&self, client: &ClientId, current: Option<Fingerprint>) {
-        let keep = |session: &Session| {
-            session.fingerprint.is_none()
-                || session.fingerprint == current
-                || session.caller.client != *client
-        };
-        self.table.write().retain(keep);
+        let stale: Vec<SessionId> = self
+            .table
+            .read()
+            .opened_with(Credential::Client(client.clone()))
+            .filter(|(_, session)| session.fingerprint.is_some() && session.fingerprint != current)
+            .map(|(id, _)| id.clone())
+            .collect();
+        // One at a time, so that other clients' requests do not wait for the lock.
+        stale.iter().for_each(|id| self.revoke(id));
     }
 
     /// Revokes all sessions. Used when the system shard's state is replaced by a snapshot, since
@@ -355,18 +386,23 @@ impl Sessions {
     /// Makes all sessions opened with an API key expire no later than `valid_until_ms`. Pass 0 to
     /// expire them immediately.
     pub fn expire_key_sessions(&self, key_id: &str, valid_until_ms: InstantMs) {
-        let table = self.table.read();
-        let key_sessions =
-            table.sessions.values().filter(|session| session.key_id.as_deref() == Some(key_id));
-        key_sessions.for_each(|session| session.limit_expiry(valid_until_ms));
+        for (_, session) in self.table.read().opened_with(Credential::Key(key_id.to_owned())) {
+            session.limit_expiry(valid_until_ms);
+        }
     }
 
     /// Removes sessions that expired more than one lifetime ago.
     pub fn sweep(&self, now_ms: InstantMs) {
         let cutoff_ms = now_ms.saturating_sub(self.lifetime_ms);
-        self.table
-            .write()
-            .retain(|session| session.expires_at_ms.load(Ordering::Relaxed) > cutoff_ms);
+        let ended: Vec<SessionId> = self
+            .table
+            .read()
+            .sessions
+            .iter()
+            .filter(|(_, entry)| entry.session.expires_at_ms.load(Ordering::Relaxed) <= cutoff_ms)
+            .map(|(id, _)| id.clone())
+            .collect();
+        ended.iter().for_each(|id| self.revoke(id));
     }
 
     pub fn count(&self) -> usize {
@@ -446,9 +482,6 @@ impl From<SessionError> for Problem {
         let code = match error {
             SessionError::Missing => Code::Unauthorized,
             SessionError::Unknown | SessionError::Expired => Code::SessionExpired,
-            SessionError::TooMany(_)
-            | SessionError::TooManyForClient(_)
-            | SessionError::TooManyForAddress(_) => Code::LimitReached,
         };
         Self::new(code, error.to_string())
     }
@@ -456,10 +489,19 @@ impl From<SessionError> for Problem {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_core::{NamespaceId, Role};
+    use boomerang_base::budget::Budgets;
+    use boomerang_core::{ClientNumber, NamespaceId, Role};
     use boomerang_schema::rows::{ClientRow, Redacted};
 
     use super::*;
+
+    const SESSIONS_MAX: usize = 100;
+
+    fn new_sessions() -> Sessions {
+        let budget = Budgets::default().sessions;
+        budget.set_capacity(SESSIONS_MAX * SESSION_BYTES);
+        Sessions::new(100, budget)
+    }
 
     fn client(name: &str) -> ClientId {
         name.parse().unwrap()
@@ -469,6 +511,8 @@ mod tests {
         let number = ClientNumber(name.as_bytes()[0].into());
         let owner = Owner { client: number, namespace: NamespaceId::DEFAULT };
         NewSession {
+            id: None,
+            certificate: None,
             grants: Grants::default(),
             caller: Caller::new(
                 client(name),
@@ -489,8 +533,8 @@ mod tests {
 
     #[test]
     fn session_expires_unless_refreshed() {
-        let sessions = Sessions::new(100, 10);
-        let (id, expires_ms) = sessions.open(new_session("a"), 1_000).unwrap();
+        let sessions = new_sessions();
+        let (id, expires_ms) = sessions.open(new_session("a"), 1_000);
         assert_eq!(expires_ms, 1_100);
         assert!(sessions.get(&id, 1_099).is_ok());
         assert_eq!(sessions.refresh(&id, 1_050).unwrap(), 1_150);
@@ -505,21 +549,21 @@ mod tests {
 
     #[test]
     fn session_expires_with_its_api_key() {
-        let sessions = Sessions::new(100, 10);
+        let sessions = new_sessions();
         let with_key = |valid_until_ms| NewSession {
             key_id: Some("k".into()),
             valid_until_ms,
             ..new_session("a")
         };
-        let (id, expires_ms) = sessions.open(with_key(1_050), 1_000).unwrap();
+        let (id, expires_ms) = sessions.open(with_key(1_050), 1_000);
         assert_eq!(
             (expires_ms, sessions.refresh(&id, 1_040)),
             (1_050, Ok(1_050)),
             "a refresh should stop at the key's expiry"
         );
         assert_eq!(sessions.get(&id, 1_050).unwrap_err(), SessionError::Expired);
-        let (id, _) = sessions.open(with_key(InstantMs::MAX), 1_000).unwrap();
-        let (password_session_id, _) = sessions.open(new_session("a"), 1_000).unwrap();
+        let (id, _) = sessions.open(with_key(InstantMs::MAX), 1_000);
+        let (password_session_id, _) = sessions.open(new_session("a"), 1_000);
         sessions.expire_key_sessions("k", 1_070);
         assert!(
             sessions.get(&id, 1_069).is_ok(),
@@ -536,48 +580,51 @@ mod tests {
     }
 
     #[test]
-    fn session_limits_apply_and_expired_sessions_free_capacity() {
-        let sessions = Sessions::new(100, 4);
-        for _ in 0..2 {
-            sessions.open(new_session("a"), 1_000).unwrap();
+    fn flood_evicts_only_its_own_unused_sessions() {
+        let sessions = new_sessions();
+        let in_namespace = |name: &str, namespace| {
+            let mut session = new_session(name);
+            session.caller.owner.namespace = NamespaceId(namespace);
+            session
+        };
+        let (other_namespace, _) = sessions.open(in_namespace("a", 1), 0);
+        let (same_namespace, _) = sessions.open(in_namespace("b", 2), 0);
+        let (connected, _) = sessions.open(in_namespace("c", 2), 0);
+        let (unused, _) = sessions.open(in_namespace("c", 2), 0);
+        for now_ms in 1..90 {
+            assert!(sessions.get(&connected, now_ms).is_ok(), "at {now_ms}");
+            for name in ["c", "d", "e"] {
+                sessions.open(in_namespace(name, 2), now_ms);
+            }
         }
-        assert_eq!(
-            sessions.open(new_session("a"), 1_050).unwrap_err(),
-            SessionError::TooManyForClient(2)
-        );
-        let (id, _) = sessions.open(new_session("b"), 1_050).unwrap();
-        sessions.open(new_session("b"), 1_050).unwrap();
-        assert_eq!(sessions.open(new_session("c"), 1_050).unwrap_err(), SessionError::TooMany(4));
-        sessions.revoke(&id);
-        sessions.open(new_session("c"), 1_050).unwrap();
-        // The sessions above have all expired by this time.
-        sessions.open(new_session("a"), 2_100).unwrap();
-        assert_eq!(sessions.count(), 1);
-        ["a", "b", "c"].iter().for_each(|name| sessions.revoke_stale(&client(name), None));
-        assert_eq!(sessions.count(), 0);
-        let table = sessions.table.read();
+        assert!(sessions.count() <= SESSIONS_MAX, "{}", sessions.count());
+        assert_eq!(sessions.get(&unused, 90).unwrap_err(), SessionError::Unknown);
+        assert!(sessions.get(&other_namespace, 90).is_ok());
+        assert!(sessions.get(&same_namespace, 90).is_ok());
+
+        let late: Vec<_> = (0..30).map(|_| sessions.open(in_namespace("f", 3), 90).0).collect();
         assert!(
-            table.by_client.0.is_empty() && table.by_address.0.is_empty(),
-            "zero counts should be removed"
+            late.iter().all(|id| sessions.get(id, 90).is_ok()),
+            "a smaller namespace should take capacity from the largest"
         );
+
+        sessions.sweep(1_000);
+        let table = sessions.table.read();
+        assert!(table.by_use.is_empty() && table.by_credential.is_empty());
+        assert_eq!(sessions.budget.largest_holder(), None);
     }
 
     #[test]
-    fn address_limit_applies_across_clients() {
-        let sessions = Sessions::new(100, 4);
-        let from = |name: &str, address: &str| {
-            let mut session = new_session(name);
-            session.caller.address = address.parse().unwrap();
-            sessions.open(session, 1_000)
+    fn chosen_id_reuses_only_a_live_session() {
+        let sessions = new_sessions();
+        let open = |now_ms| {
+            sessions.open(NewSession { id: Some("x".into()), ..new_session("a") }, now_ms);
+            sessions.get("x", now_ms).unwrap()
         };
-        from("a", "2001:db8::1").unwrap();
-        from("b", "2001:db8::2").unwrap();
-        assert_eq!(
-            from("c", "2001:db8::3").unwrap_err(),
-            SessionError::TooManyForAddress(2),
-            "an IPv6 /64 should count as one address"
-        );
-        from("c", "2001:db8:1::1").unwrap();
+        let first = open(0);
+        assert!(Arc::ptr_eq(&first, &open(99)));
+        assert!(!Arc::ptr_eq(&first, &open(199)));
+        assert_eq!(sessions.count(), 1);
     }
 
     #[test]
@@ -596,18 +643,17 @@ mod tests {
             Fingerprint::of(&ClientRow { api_keys: vec!["k".into()], ..row.clone() }),
             fingerprint
         );
-        let sessions = Sessions::new(100, 10);
-        let (other_client_session_id, _) = sessions.open(new_session("b"), 0).unwrap();
-        let (id, _) = sessions
-            .open(NewSession { fingerprint: Some(fingerprint), ..new_session("a") }, 0)
-            .unwrap();
+        let sessions = new_sessions();
+        let (other_client_session_id, _) = sessions.open(new_session("b"), 0);
+        let (id, _) =
+            sessions.open(NewSession { fingerprint: Some(fingerprint), ..new_session("a") }, 0);
         sessions.revoke_stale(&client("a"), Some(fingerprint));
         assert!(
             sessions.get(&id, 0).is_ok(),
             "a session with the current fingerprint should survive"
         );
         let (unregistered_session_id, _) =
-            sessions.open(NewSession { fingerprint: None, ..new_session("a") }, 0).unwrap();
+            sessions.open(NewSession { fingerprint: None, ..new_session("a") }, 0);
         let admin_row = ClientRow { grants: Grants::administrator(), ..row.clone() };
         assert_ne!(
             Fingerprint::of(&ClientRow { number: ClientNumber(2), ..row }),

@@ -1,9 +1,10 @@
 //! The protocol handshake: exchanges a password, API key, JWT or certificate for a session.
 //! Apart from cookie logins, this is the only place that creates a [`Caller`] from credentials.
 
+use boomerang_base::certs::contents::CertIdentity;
 use boomerang_core::{
-    ClientId, ClientLimits, ClientNumber, Grants, GroupId, InstantMs, NamespaceId, NamespaceName,
-    Owner, Policy, RoleScope, ScopedRole,
+    ClientLimits, ClientNumber, Grants, GroupId, InstantMs, NamespaceId, NamespaceName, Owner,
+    Policy, RoleScope, ScopedRole,
 };
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -35,6 +36,9 @@ pub struct SessionOptions {
     pub fallback_policy: Option<Policy>,
     /// Accepts a default callback to a blocked IP address. Its attempts still fail.
     pub accepts_blocked_addresses: bool,
+    /// Replaces the random session ID, and must be as hard to guess. Handshakes with the same ID
+    /// share a session.
+    pub id: Option<String>,
 }
 
 /// Opens a session for the identity in the handshake or in the connection's certificate. Rejected
@@ -69,8 +73,7 @@ pub(super) fn identify<'a>(
     now_ms: InstantMs,
 ) -> BoxFuture<'a, Result<(Identity, u64), Problem>> {
     Box::pin(async move {
-        let cert =
-            from.cert_identity.as_ref().filter(|cert| uses_certificate(request, &cert.client));
+        let cert = certificate(request, from);
         let address = from.address.ip();
         Ok(match &service.tokens {
             // Distinguishes JWTs from API keys, which contain no dot.
@@ -111,7 +114,7 @@ fn open_session(
     service: &LoginService,
     request: &proto::AuthHandshake,
     from: &Origin,
-    SessionOptions { fallback_policy, accepts_blocked_addresses }: SessionOptions,
+    SessionOptions { fallback_policy, accepts_blocked_addresses, id }: SessionOptions,
     (identity, leader_applied_index): (Identity, u64),
 ) -> Result<proto::AuthResponse, Problem> {
     let address = from.address.ip();
@@ -132,6 +135,7 @@ fn open_session(
     let caller = Caller::new(identity.client.clone(), owner, &identity.grants, address);
     let sees_revocations = service.node.router.has_replica(GroupId::SYSTEM);
     let new_session = NewSession {
+        id,
         grants: identity.grants.clone(),
         caller: caller.clone(),
         key_id: identity.key_id.clone(),
@@ -141,13 +145,14 @@ fn open_session(
         accepts_blocked_addresses,
         redirects: request.redirects,
         fingerprint: identity.fingerprint,
+        certificate: certificate(request, from).and_then(|cert| cert.status.clone()),
         valid_until_ms: if sees_revocations {
             identity.valid_until_ms
         } else {
             identity.valid_until_ms.min(now_ms + NO_REPLICA_SESSION_MS)
         },
     };
-    let (session_id, mut expires_at_ms) = service.sessions.open(new_session, now_ms)?;
+    let (session_id, mut expires_at_ms) = service.sessions.open(new_session, now_ms);
     // The client may have been changed or deleted since its credentials were looked up, so check it
     // again. Changes applied from now on revoke the session automatically. Skip the check if this
     // replica is behind the leader that served the lookup.
@@ -237,13 +242,15 @@ pub(super) fn resolve_namespace(
     found.ok_or_else(|| AuthError::NoRoleIn(client.clone(), name).into())
 }
 
-/// True if the handshake has no password or token, and names either no client or the one in the
-/// certificate.
-fn uses_certificate(request: &proto::AuthHandshake, cert_client: &ClientId) -> bool {
+/// The connection's certificate, if the handshake has no password or token, and names either no
+/// client or the one in the certificate.
+fn certificate<'a>(request: &proto::AuthHandshake, from: &'a Origin) -> Option<&'a CertIdentity> {
     let claimed = request.client_id.as_str();
-    request.password.is_empty()
-        && request.token.is_empty()
-        && (claimed.is_empty() || claimed == cert_client.as_str())
+    from.cert_identity.as_ref().filter(|cert| {
+        request.password.is_empty()
+            && request.token.is_empty()
+            && (claimed.is_empty() || claimed == cert.client.as_str())
+    })
 }
 
 /// The applied index of this node's system shard replica.

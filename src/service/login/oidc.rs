@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD as BASE64, URL_SAFE_NO_PAD as BASE64URL};
+use boomerang_base::budget::{Holder, Permit};
 use boomerang_callback::trust::TrustStore;
 use boomerang_core::InstantMs;
-use boomerang_core::locks::Mutex;
 use boomerang_wire::problems::Code;
 use hyper::Request;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
@@ -27,17 +27,14 @@ use super::handshake::identity_from_token;
 use super::logins::{Login, SignedCookie};
 use crate::auth::authenticator::{Identity, random_hex};
 use crate::auth::key_source::{KeySource, fetch};
-use crate::auth::sessions::Counts;
-use crate::auth::source_network;
 use crate::login::LoginService;
 use crate::problem::Problem;
 
 /// Time for a person to log in at the provider.
 const FLOW_TIMEOUT_MS: u64 = 10 * 60_000;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of logins waiting for the provider, in total and per source network.
-const IN_FLIGHT_MAX: usize = 8;
-const IN_FLIGHT_PER_ADDRESS_MAX: usize = 2;
+/// How long a login waits for its turn to contact the provider.
+const TURN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How this cluster is registered at the provider.
 #[derive(Clone)]
@@ -81,19 +78,6 @@ pub struct Provider {
     trust: TrustStore,
     /// Discovered at the first login, so that an unreachable provider cannot prevent startup.
     endpoints: OnceCell<Endpoints>,
-    in_flight: Mutex<Counts<IpAddr>>,
-}
-
-/// While held, allows one login to send requests to the provider.
-struct Permit<'a> {
-    in_flight: &'a Mutex<Counts<IpAddr>>,
-    network: IpAddr,
-}
-
-impl Drop for Permit<'_> {
-    fn drop(&mut self) {
-        self.in_flight.lock().decrement(self.network);
-    }
 }
 
 struct Endpoints {
@@ -113,26 +97,15 @@ fn provider_error(reason: impl fmt::Display) -> Problem {
     Problem::new(Code::Failed, format!("identity provider: {reason}"))
 }
 
+/// Waits until a login from `from` may send requests to the provider.
+async fn admit(service: &LoginService, from: IpAddr) -> Result<Permit, Problem> {
+    let budget = &service.node.budgets.oidc_requests;
+    budget.acquire_within(Holder::anonymous(from), 1, TURN_TIMEOUT).await.map_err(provider_error)
+}
+
 impl Provider {
     pub fn new(settings: OidcSettings) -> Self {
-        Self {
-            settings,
-            trust: TrustStore::default(),
-            endpoints: OnceCell::new(),
-            in_flight: Mutex::default(),
-        }
-    }
-
-    fn admit(&self, from: IpAddr) -> Result<Permit<'_>, Problem> {
-        let network = source_network(from);
-        let mut in_flight = self.in_flight.lock();
-        if in_flight.total() >= IN_FLIGHT_MAX
-            || in_flight.get(&network) >= IN_FLIGHT_PER_ADDRESS_MAX
-        {
-            return Err(provider_error("too many logins are in progress; try again"));
-        }
-        in_flight.increment(network);
-        Ok(Permit { in_flight: &self.in_flight, network })
+        Self { settings, trust: TrustStore::default(), endpoints: OnceCell::new() }
     }
 
     async fn request_json<T: DeserializeOwned>(
@@ -180,20 +153,21 @@ impl Provider {
     /// in its cookie.
     pub async fn start(
         &self,
+        service: &LoginService,
         return_to: String,
         from: IpAddr,
-        now_ms: InstantMs,
     ) -> Result<(Url, LoginFlow), Problem> {
         // Starting a login contacts the provider only to discover its endpoints, so no permit is
         // needed once they are known.
-        let _permit = if self.endpoints.initialized() { None } else { Some(self.admit(from)?) };
+        let _permit =
+            if self.endpoints.initialized() { None } else { Some(admit(service, from).await?) };
         let mut url = self.endpoints().await?.authorization.clone();
         let flow = LoginFlow {
             state: random_hex(16),
             to: return_to,
             nonce: random_hex(16),
             verifier: random_hex(32),
-            expires_ms: now_ms + FLOW_TIMEOUT_MS,
+            expires_ms: service.node.clock.real_ms() + FLOW_TIMEOUT_MS,
         };
         url.query_pairs_mut()
             .append_pair("response_type", "code")
@@ -216,16 +190,16 @@ impl Provider {
         code: &str,
         from: IpAddr,
     ) -> Result<Login, Problem> {
+        let _permit = admit(service, from).await?;
         let now_ms = service.node.clock.real_ms();
-        let permit = self.admit(from)?;
         // Count the login as failed up front and undo that on success. Otherwise a client could
         // avoid the count by disconnecting, which cancels this future.
-        service.authenticator.count_attempt(permit.network, None, now_ms)?;
+        service.authenticator.count_attempt(from, now_ms)?;
         let login = self.redeem(service, flow, code).await.inspect_err(|problem| {
             tracing::warn!(error = %problem.text, "OpenID Connect login failed");
             service.record_rejected_login(from, "", now_ms);
         })?;
-        service.authenticator.refund(permit.network);
+        service.authenticator.refund(from);
         Ok(login)
     }
 
@@ -332,30 +306,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_address_cannot_take_all_permits() {
+    async fn flooding_addresses_do_not_block_logins() {
         let (node, provider, _listener) = silent_provider().await;
         let service = node.service.login();
-        let flow = flow();
-        let mut pending_logins = Vec::new();
-        for _ in 0..IN_FLIGHT_MAX {
-            let start = provider.start(String::new(), ATTACKER.into(), 0).map(drop).boxed_local();
-            let finish =
-                provider.finish(service, &flow, "code", ATTACKER.into()).map(drop).boxed_local();
-            for mut login in [start, finish] {
-                if login.as_mut().now_or_never().is_none() {
-                    pending_logins.push(login);
-                }
-            }
+        let mut flood = Vec::new();
+        for number in 0..200_u8 {
+            let from = IpAddr::from([10, 0, 1, number % 4]);
+            let mut login = provider.start(service, String::new(), from).map(drop).boxed_local();
+            assert!(login.as_mut().now_or_never().is_none());
+            flood.push(login);
         }
-        assert_eq!(pending_logins.len(), IN_FLIGHT_PER_ADDRESS_MAX);
-        let user_login = provider.finish(service, &flow, "code", USER.into()).now_or_never();
-        assert!(user_login.is_none(), "a login from another address should reach the provider");
-        drop(pending_logins);
-        assert_eq!(
-            provider.in_flight.lock().total(),
-            0,
-            "cancelled logins should return their permits"
-        );
+        let mut user_login = admit(service, USER.into()).boxed_local();
+        assert!(user_login.as_mut().now_or_never().is_none(), "the login should wait");
+        drop(flood.remove(0));
+        assert!(user_login.await.is_ok(), "the login should get the next turn");
     }
 
     #[tokio::test(start_paused = true)]

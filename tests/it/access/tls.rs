@@ -1,7 +1,7 @@
 //! Tests TLS on the client listeners with real nodes and the Rust client, including certificate
 //! reloading and client certificates.
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -10,12 +10,15 @@ use crate::common::node::{
     ADMIN_PASSWORD, NodeProcess, TOOL_TIMEOUT, boomerang, boomtool, run_boomerang, run_to_exit,
     serve_until_exit,
 };
+use crate::common::raw::{RawConnection, frame};
 use crate::common::tasks::{list_unfinished, new_client};
 use crate::common::{eventually, until};
 use boomerang_client::{Client, ClientError, Credentials, Options, Tls};
 use boomerang_testkit::{Certs, Signal};
-use boomerang_wire::proto;
+use boomerang_wire::proto::{self, boomerang_envelope::Payload};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -245,6 +248,74 @@ fn client_certificate_authenticates_client() {
     ]);
     let output = run_to_exit(&mut tool, TOOL_TIMEOUT);
     assert_eq!(output.code, Some(0), "{output:?}");
+}
+
+/// Opens a session with the client certificate `name` in `dir`, and returns its ID.
+fn certificate_session(node: &NodeProcess, dir: &Path, name: &str) -> io::Result<String> {
+    let certificate = |name: &str| CertificateDer::from_pem_file(dir.join(name)).unwrap();
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(certificate("ca.pem")).unwrap();
+    let key = PrivateKeyDer::from_pem_file(dir.join(format!("{name}.key"))).unwrap();
+    let provider = rustls::crypto::ring::default_provider();
+    let config = rustls::ClientConfig::builder_with_provider(provider.into())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_client_auth_cert(vec![certificate(&format!("{name}.pem"))], key)
+        .unwrap();
+    let tls = rustls::ClientConnection::new(config.into(), "localhost".try_into().unwrap());
+    let mut stream = rustls::StreamOwned::new(tls.unwrap(), TcpStream::connect(node.started.tcp)?);
+    let payload = Some(Payload::AuthHandshake(proto::AuthHandshake::default()));
+    stream.write_all(&frame(&proto::BoomerangEnvelope { payload, ..Default::default() }))?;
+    let mut length = [0; 4];
+    stream.read_exact(&mut length)?;
+    let mut body = vec![0; u32::from_be_bytes(length) as usize];
+    stream.read_exact(&mut body)?;
+    match boomerang_wire::decode_envelope(body.into()).unwrap().payload {
+        Some(Payload::AuthResponse(response)) => Ok(response.session_id),
+        other => panic!("not a handshake response: {other:?}"),
+    }
+}
+
+#[test]
+fn revoked_certificate_loses_its_sessions_and_cannot_connect() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let file = |name: &str| dir.join(name).to_str().unwrap().to_owned();
+    let node_certs = certs(dir, &["node"]);
+    let issue = || {
+        let output = run_boomerang(&["certs", "--out", &file(""), "--client", "admin"]);
+        assert_eq!(output.code, Some(0), "{output:?}");
+    };
+    issue();
+    std::fs::rename(file("admin.pem"), file("leaked.pem")).unwrap();
+    std::fs::rename(file("admin.key"), file("leaked.key")).unwrap();
+    issue();
+    std::fs::write(file("revoked.pem"), "").unwrap();
+    let client_flags = [
+        "--insecure-plaintext".into(),
+        "--tls-client-ca".into(),
+        file("clients-ca.pem"),
+        "--revoked-certs".into(),
+        file("revoked.pem"),
+    ];
+    let node = start(&[&flags(&node_certs, "node")[..], &client_flags].concat());
+    // A session also works on a connection without the certificate.
+    let is_live = |session_id: &str| {
+        let refresh = Payload::SessionRefresh(Default::default());
+        match RawConnection::connect(node.started.tcp).call(session_id, refresh) {
+            Payload::SessionRefreshResponse(response) => response.status() == proto::Status::Ok,
+            other => panic!("not a refresh response: {other:?}"),
+        }
+    };
+    let leaked = certificate_session(&node, dir, "leaked").unwrap();
+    assert!(is_live(&leaked));
+    std::fs::copy(file("leaked.pem"), file("revoked.pem")).unwrap();
+    node.signal(Signal::HUP);
+    eventually("the session ends", || (!is_live(&leaked)).then_some(()));
+    certificate_session(&node, dir, "leaked").unwrap_err();
+    let renewed = certificate_session(&node, dir, "admin").unwrap();
+    assert!(is_live(&renewed), "the client's other certificate should work");
 }
 
 /// A file change or SIGHUP triggers a reload. A mismatched certificate and key are ignored, and

@@ -28,7 +28,7 @@ fn login(raw: &mut RawConnection, client_id: &str, password: &str) -> proto::Aut
 }
 
 #[test]
-fn failed_logins_are_throttled_but_verified_credentials_work() {
+fn failed_logins_are_throttled_but_sessions_and_keys_work() {
     let node = NodeProcess::start(&[]);
     let mut admin = RawConnection::connect(node.started.tcp);
     assert_eq!(login(&mut admin, "admin", ADMIN_PASSWORD).status(), Status::Ok);
@@ -84,9 +84,12 @@ fn failed_logins_are_throttled_but_verified_credentials_work() {
     );
     let wait_ms = response.detail.unwrap().retry_after_ms;
     assert!((1..=1_000).contains(&wait_ms), "retry_after_ms should be 1 to 1000: {wait_ms}");
-    // A previously verified password and an API key still work from the throttled address.
+    // An open session and an API key still work from the throttled address.
+    match admin.call(&session_id, Payload::GetShardMapRequest(proto::GetShardMapRequest {})) {
+        Payload::GetShardMapResponse(response) => assert_eq!(response.status(), Status::Ok),
+        other => panic!("{other:?}"),
+    }
     let mut connection = RawConnection::connect(node.started.tcp);
-    assert_eq!(login(&mut connection, "admin", ADMIN_PASSWORD).status(), Status::Ok);
     let key_handshake = proto::AuthHandshake {
         token: key,
         protocol: boomerang_wire::PROTOCOL,

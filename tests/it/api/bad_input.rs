@@ -1322,6 +1322,8 @@ fn damaged_frames_are_harmless() {
         OK,
         "the session used for half of the frames must still be valid"
     );
+    // The random handshakes may have limited this address to one password per second.
+    std::thread::sleep(Duration::from_secs(1));
     fixture.assert_healthy();
 }
 

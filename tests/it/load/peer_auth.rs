@@ -27,7 +27,7 @@ use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
 use crate::common::cluster::Cluster;
 use crate::common::node::{NodeProcess, boomerang, certs, free_address, serve_until_exit};
-use crate::common::{eventually, http_get};
+use crate::common::{eventually, http_get, until};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time allowed for a graceful shutdown. Less than the 10 s after which a node stops waiting for
@@ -162,6 +162,31 @@ fn peer_port_requires_certificate_from_cluster_ca() {
     let report = cluster.load(&["--tasks", "200", "--spread", "1s"]).finish();
     report.assert_guarantees();
     report.assert_all_acknowledged();
+}
+
+#[test]
+#[ignore = "ci: load test"]
+fn revoked_peer_certificate_loses_its_connection() {
+    let revoked = tempfile::NamedTempFile::new().unwrap();
+    let cluster = Cluster::with_peers(3, &["--revoked-certs", revoked.path().to_str().unwrap()]);
+    let node = &cluster.nodes[0];
+    let peer = node.started.peer.unwrap();
+    let [_, cert, _, key, _, ca] = certs().flags("leaked");
+    let dir = std::path::Path::new(&ca).parent().unwrap();
+    Certs::generate(boomerang(), dir, [("leaked".to_owned(), "127.0.0.1")]).unwrap();
+    let read = |path: &str| std::fs::read_to_string(path).unwrap();
+    let tls = ClientTlsConfig::new()
+        .ca_certificate(Certificate::from_pem(read(&ca)))
+        .identity(Identity::from_pem(read(&cert), read(&key)));
+    block_on(async {
+        let client = NodesClient::new(channel(peer, Some(tls.clone())).await.unwrap());
+        let status = async || client.clone().status(StatusRequest::default()).await;
+        status().await.unwrap();
+        std::fs::write(revoked.path(), read(&cert)).unwrap();
+        node.signal(Signal::HUP);
+        until("the open connection fails", || async { status().await.err() }).await;
+    });
+    peer_status(peer, Some(tls)).unwrap_err();
 }
 
 /// Disables peer authentication, to prove that the test above would detect the attack.

@@ -5,7 +5,7 @@
 {{- $config := dict "tcp-addr" "0.0.0.0:9973" "http-addr" "0.0.0.0:9974" "peer-addr" "0.0.0.0:9975"
     "tls-cert" "/etc/boomerang/tls/tls.crt" "tls-key" "/etc/boomerang/tls/tls.key"
     "peer-cert" "/etc/boomerang/peer-tls/tls.crt" "peer-key" "/etc/boomerang/peer-tls/tls.key"
-    "peer-ca" "/etc/boomerang/peer-tls/ca.crt" }}
+    "peer-ca" "/etc/boomerang/peer-tls/ca.crt" "revoked-certs" "/etc/boomerang/config/revoked.pem" }}
 {{- if eq (int .Values.replicas) 1 }}
   {{- $_ := set $config "bootstrap-expect" 1 }}
 {{- end }}
@@ -95,6 +95,7 @@ metadata:
 data:
   node.toml: |
     {{- trim $toml | nindent 4 }}
+  revoked.pem: {{ toJson .Values.revokedCerts }}
 ---
 apiVersion: v1
 kind: ServiceAccount

@@ -493,7 +493,11 @@ async fn open_session(
     let client = &settings.client;
     let origin = Origin {
         address,
-        cert_identity: Some(CertIdentity { client: client.clone(), expires_at_ms: InstantMs::MAX }),
+        cert_identity: Some(CertIdentity {
+            client: client.clone(),
+            expires_at_ms: InstantMs::MAX,
+            status: None,
+        }),
     };
     let namespace = settings.namespace.as_ref().map(ToString::to_string).unwrap_or_default();
     let handshake = proto::AuthHandshake { namespace, protocol: PROTOCOL, ..Default::default() };

@@ -19,7 +19,7 @@ pub(crate) fn session_options() -> SessionOptions {
         jitter_percent: 0,
     };
     let policy = Policy { callback: Callback::client_default(), retry, dead_letter: None };
-    SessionOptions { fallback_policy: Some(policy), accepts_blocked_addresses: true }
+    SessionOptions { fallback_policy: Some(policy), accepts_blocked_addresses: true, id: None }
 }
 
 /// The original server forgets a task as soon as it has finished.

@@ -4,10 +4,10 @@
 //! or `Bearer` with an API key or a JWT. The header is optional if the connection has a client
 //! certificate or the node requires no authentication. A browser may send a login cookie instead.
 //!
-//! Verifying a password takes about 100 ms of CPU time. The resulting session is therefore cached
-//! under a keyed hash of the credentials, and reused until it ends.
+//! Requests with the same credentials and address share a session, whose ID is a keyed hash of
+//! them. Finding that session proves the credentials, except for a password: it could be a guess,
+//! so it must pass the limits on failed logins once per connection.
 
-use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -20,12 +20,12 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use boomerang_base::budget::Permit;
 use boomerang_base::trace::TraceContext;
 use boomerang_core::locks::Mutex;
-use boomerang_core::{ClientId, ClientNumber, InstantMs, NamespaceId};
+use boomerang_core::{ClientId, NamespaceId};
 #[cfg(not(test))]
 use boomerang_openapi::IntoParams;
 use boomerang_service::Service;
 use boomerang_service::auth::Origin;
-use boomerang_service::auth::sessions::{Counts, Session, Sessions};
+use boomerang_service::auth::sessions::{SESSION_ID_BYTES, Session, SessionError};
 use boomerang_service::login::handshake::{SessionOptions, authenticate};
 use boomerang_service::login::logins::Login;
 use boomerang_service::problem::Problem;
@@ -34,6 +34,7 @@ use boomerang_wire::operations::Request as Operation;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::AuthHandshake;
 use boomerang_wire::proto::boomerang_envelope::Payload;
+use data_encoding::HEXLOWER;
 use futures::future::BoxFuture;
 use hmac::{Hmac, KeyInit, Mac};
 use rand::Rng as _;
@@ -57,9 +58,6 @@ pub(crate) const NAMESPACE: &str = "boomerang-namespace";
 const PREFER: &str = "prefer";
 /// Path prefix of the publish endpoint. The receiver's URL follows it.
 pub(crate) const PUBLISH_PREFIX: &str = "/v1/publish/";
-/// Maximum cached sessions per client. At the limit, a new session replaces one of the same
-/// client's other sessions.
-const CACHED_PER_CLIENT_MAX: usize = 10_000;
 
 /// The connection on which a request arrived.
 #[derive(Clone)]
@@ -73,6 +71,8 @@ pub(crate) struct ConnectionInfo {
     pub closing: CancellationToken,
     /// Permits for long polls that may wait for their full duration.
     pub long_polls: Arc<Semaphore>,
+    /// The ID of the session whose password was verified last on this connection.
+    pub password_session: Arc<Mutex<Option<String>>>,
 }
 
 pub(crate) fn request_memory(extensions: &Extensions) -> Arc<RequestMemory> {
@@ -83,67 +83,8 @@ pub(crate) fn request_memory(extensions: &Extensions) -> Arc<RequestMemory> {
 pub(crate) struct HttpAuthenticator {
     /// The node accepts requests without credentials.
     is_open: bool,
-    /// Computes cache keys. Its secret is random per process and never persisted.
+    /// Computes session IDs. Its secret is random per process and never persisted.
     mac: Hmac<Sha256>,
-    cache: Mutex<SessionCache>,
-    per_client_max: usize,
-}
-
-/// Maps a keyed hash of credentials to the ID of the session that they opened.
-///
-/// There is no shared limit, so no client can evict another's entries. The node's session limit
-/// bounds the number of entries with a live session. Entries whose session has ended are removed
-/// whenever the cache has doubled in size.
-#[derive(Default)]
-struct SessionCache {
-    entries: HashMap<[u8; 32], (ClientNumber, String)>,
-    per_client: Counts<ClientNumber>,
-    sweep_at: usize,
-}
-
-impl SessionCache {
-    fn get(&self, key: &[u8; 32]) -> Option<String> {
-        self.entries.get(key).map(|(_, id)| id.clone())
-    }
-
-    /// `key` must not be in the cache.
-    fn insert(&mut self, key: [u8; 32], client: ClientNumber, id: String) {
-        self.per_client.increment(client);
-        self.entries.insert(key, (client, id));
-    }
-
-    /// Also ends the session, which would otherwise count against its client's limit.
-    fn remove(&mut self, key: &[u8; 32], sessions: &Sessions) {
-        if let Some((client, id)) = self.entries.remove(key) {
-            self.per_client.decrement(client);
-            sessions.revoke(&id);
-        }
-    }
-
-    fn evict_for_insert(
-        &mut self,
-        client: ClientNumber,
-        per_client_max: usize,
-        sessions: &Sessions,
-        now_ms: InstantMs,
-    ) {
-        if self.entries.len() >= self.sweep_at {
-            let ended =
-                self.entries.iter().filter(|(_, (_, id))| sessions.get(id, now_ms).is_err());
-            let ended: Vec<[u8; 32]> = ended.map(|(key, _)| *key).collect();
-            for key in &ended {
-                self.remove(key, sessions);
-            }
-            self.sweep_at = 2 * self.entries.len();
-        }
-        if self.per_client.get(&client) >= per_client_max {
-            let evicted_key = self
-                .entries
-                .iter()
-                .find_map(|(key, (owner, _))| (*owner == client).then_some(*key));
-            self.remove(&evicted_key.expect("the client has entries"), sessions);
-        }
-    }
 }
 
 impl HttpAuthenticator {
@@ -151,12 +92,12 @@ impl HttpAuthenticator {
         let mut key = [0; 32];
         rand::rng().fill_bytes(&mut key);
         let mac = Hmac::new_from_slice(&key).expect("HMAC accepts keys of any length");
-        Self { is_open, mac, cache: Mutex::default(), per_client_max: CACHED_PER_CLIENT_MAX }
+        Self { is_open, mac }
     }
 
     /// Hashes the parsed credentials rather than the header, because the same credentials can be
     /// written in many ways.
-    fn cache_key(&self, origin: &Origin, handshake: &AuthHandshake) -> [u8; 32] {
+    fn session_id(&self, origin: &Origin, handshake: &AuthHandshake) -> String {
         let mut mac = self.mac.clone();
         let certificate =
             origin.cert_identity.as_ref().map_or("", |certificate| certificate.client.as_str());
@@ -174,13 +115,14 @@ impl HttpAuthenticator {
             mac.update(&(part.len() as u64).to_be_bytes());
             mac.update(part);
         }
-        mac.finalize().into_bytes().into()
+        HEXLOWER.encode(&mac.finalize().into_bytes()[..SESSION_ID_BYTES])
     }
 
     async fn session(
         &self,
         service: &Service,
         origin: &Origin,
+        password_session: &Mutex<Option<String>>,
         authorization: &[u8],
         namespace: String,
     ) -> Result<(String, Arc<Session>), Problem> {
@@ -189,39 +131,27 @@ impl HttpAuthenticator {
             protocol: PROTOCOL,
             ..self.parse_authorization(origin, authorization)?
         };
-        let cache_key = self.cache_key(origin, &handshake);
-        let cached = self.cache.lock().get(&cache_key);
+        let id = self.session_id(origin, &handshake);
+        let has_password = !handshake.password.is_empty();
+        let is_possible_guess = has_password && {
+            // A proxy may send many callers' requests on one connection. Any other password
+            // therefore clears the verified one, which could otherwise confirm a later guess.
+            let mut verified = password_session.lock();
+            verified.take_if(|verified| *verified != id);
+            verified.is_none()
+        };
         // Refresh the session on every use. This keeps it alive, and gives a long-running request
         // the session's full lifetime.
-        let session = |id: &String| {
-            let now_ms = service.real_ms();
-            service
-                .sessions()
-                .refresh(id, now_ms)
-                .and_then(|_| service.sessions().get(id, now_ms))
-                .ok()
-        };
-        if let Some(cached) = cached.and_then(|id| session(&id).map(|session| (id, session))) {
-            return Ok(cached);
+        let resume = || service.sessions().resume(&id, service.real_ms());
+        if !is_possible_guess && let Ok(session) = resume() {
+            return Ok((id, session));
         }
-        let options = SessionOptions::default();
-        let id = authenticate(service.login(), handshake, origin, options).await?.session_id;
-        let session = service.sessions().get(&id, service.real_ms())?;
-        let sessions = service.sessions();
-        let now_ms = service.real_ms();
-        let client = session.caller.owner.client;
-        let mut cache = self.cache.lock();
-        // A concurrent request cached a session first. Keep that session and revoke the new one,
-        // because the concurrent request may be a long-running one that still needs its session.
-        if let Some(existing_id) = cache.get(&cache_key)
-            && let Ok(live) = sessions.get(&existing_id, now_ms)
-        {
-            sessions.revoke(&id);
-            return Ok((existing_id, live));
+        let options = SessionOptions { id: Some(id.clone()), ..SessionOptions::default() };
+        authenticate(service.login(), handshake, origin, options).await?;
+        if has_password {
+            *password_session.lock() = Some(id.clone());
         }
-        cache.remove(&cache_key, sessions);
-        cache.evict_for_insert(client, self.per_client_max, sessions, now_ms);
-        cache.insert(cache_key, client, id.clone());
+        let session = resume()?;
         Ok((id, session))
     }
 
@@ -321,8 +251,9 @@ pub(crate) struct HttpCaller {
 /// authenticated.
 #[derive(Clone)]
 enum AuthSource {
-    /// The ID of a session on this node.
-    Session(String),
+    /// A session on this node, and its ID. After the session has ended, the same credentials can
+    /// open another with that ID, and with other roles.
+    Session(String, Arc<Session>),
     Login(Arc<Login>),
 }
 
@@ -368,10 +299,16 @@ impl HttpCaller {
     ) -> Result<Self, Failure> {
         let session = rest
             .authenticator
-            .session(&rest.service, &connection.origin, authorization, namespace)
+            .session(
+                &rest.service,
+                &connection.origin,
+                &connection.password_session,
+                authorization,
+                namespace,
+            )
             .await;
         let (session_id, session) = session.map_err(Failure::unauthenticated)?;
-        Ok(Self::new(rest, connection, session, AuthSource::Session(session_id)))
+        Ok(Self::new(rest, connection, session.clone(), AuthSource::Session(session_id, session)))
     }
 
     /// Authenticates with the `Authorization` header or, if that is absent, with the login cookie.
@@ -442,7 +379,7 @@ impl HttpCaller {
     pub fn login(&self) -> Option<&Login> {
         match &self.auth_source {
             AuthSource::Login(login) => Some(login),
-            AuthSource::Session(_) => None,
+            AuthSource::Session(..) => None,
         }
     }
 
@@ -461,13 +398,14 @@ impl HttpCaller {
     /// is still valid is refreshed.
     pub fn check_authenticated(&self) -> Result<(), Failure> {
         let result = match &self.auth_source {
-            AuthSource::Session(id) => self
-                .rest
-                .service
-                .sessions()
-                .refresh(id, self.rest.service.real_ms())
-                .map(drop)
-                .map_err(Problem::from),
+            AuthSource::Session(id, session) => {
+                let service = &self.rest.service;
+                match service.sessions().resume(id, service.real_ms()) {
+                    Ok(current) if Arc::ptr_eq(&current, session) => Ok(()),
+                    Ok(_) => Err(SessionError::Unknown.into()),
+                    Err(error) => Err(error.into()),
+                }
+            }
             AuthSource::Login(login) => login.identity(self.rest.service.login()).map(drop),
         };
         result.map_err(Failure::unauthenticated)
@@ -612,58 +550,37 @@ mod tests {
 
     use super::*;
 
-    async fn node_with_clients() -> TestNode {
-        let node = TestNode::start().await.with_all_shards().await;
-        for client in ["user", "attacker"] {
-            let request = ClientRegistrationRequest {
-                client_id: client.into(),
-                password: "a password".into(),
-                roles: vec!["viewer".into()],
-                ..Default::default()
-            };
-            node.call(&node.admin(), request).await.unwrap();
-        }
-        node
-    }
-
-    /// Logs the client in from the address `10.0.0.<host>` and returns the session ID.
-    async fn log_in(
-        authenticator: &HttpAuthenticator,
-        node: &TestNode,
-        client: &str,
-        host: u8,
-    ) -> String {
-        let origin = Origin { address: ([10, 0, 0, host], 5_000).into(), cert_identity: None };
-        let header = format!("Basic {}", BASE64.encode(format!("{client}:a password")));
-        authenticator
-            .session(&node.service, &origin, header.as_bytes(), String::new())
-            .await
-            .unwrap()
-            .0
-    }
-
     #[tokio::test(start_paused = true)]
-    async fn client_evicts_only_its_own_sessions() {
-        let node = node_with_clients().await;
-        let authenticator =
-            HttpAuthenticator { per_client_max: 2, ..HttpAuthenticator::new(false) };
-        let first = log_in(&authenticator, &node, "user", 1).await;
-        let before = node.service.sessions().count();
-        for host in 0..50 {
-            log_in(&authenticator, &node, "attacker", host).await;
-        }
-        assert_eq!(node.service.sessions().count(), before + 2, "evicted sessions should end");
-        assert_eq!(log_in(&authenticator, &node, "user", 1).await, first);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn ended_sessions_are_swept_from_the_cache() {
-        let node = node_with_clients().await;
+    async fn session_confirms_a_password_only_on_its_own_connection() {
+        let node = TestNode::start().await;
+        let request = ClientRegistrationRequest {
+            client_id: "user".into(),
+            password: "right".into(),
+            ..Default::default()
+        };
+        node.call(&node.admin(), request).await.unwrap();
         let authenticator = HttpAuthenticator::new(false);
-        for host in 0..50 {
-            let id = log_in(&authenticator, &node, "user", host).await;
-            node.service.sessions().revoke(&id);
+        let origin = Origin { address: ([10, 0, 0, 1], 5_000).into(), cert_identity: None };
+        let log_in = async |connection: &Mutex<Option<String>>, password: &str| {
+            let header = format!("Basic {}", BASE64.encode(format!("user:{password}")));
+            let session = authenticator.session(
+                &node.service,
+                &origin,
+                connection,
+                header.as_bytes(),
+                String::new(),
+            );
+            session.await.map(drop).map_err(|problem| problem.code)
+        };
+        let established = Mutex::default();
+        let shared = Mutex::default();
+        assert_eq!(log_in(&established, "right").await, Ok(()));
+        assert_eq!(log_in(&shared, "right").await, Ok(()));
+        for _ in 0..20 {
+            assert_eq!(log_in(&shared, "wrong").await, Err(Code::Unauthorized));
         }
-        assert_eq!(authenticator.cache.lock().entries.len(), 1);
+        assert_eq!(log_in(&shared, "right").await, Err(Code::Overloaded));
+        assert_eq!(log_in(&Mutex::default(), "right").await, Err(Code::Overloaded));
+        assert_eq!(log_in(&established, "right").await, Ok(()));
     }
 }

@@ -209,7 +209,7 @@ pub(super) async fn begin_oidc_login(
 ) -> Result<Response, Failure> {
     let (provider, panel) = provider(&rest)?;
     let to = query.to.filter(|to| to.len() <= ROUTE_BYTES_MAX).unwrap_or_default();
-    match provider.start(to, connection.origin.address.ip(), rest.service.real_ms()).await {
+    match provider.start(rest.service.login(), to, connection.origin.address.ip()).await {
         Ok((url, flow)) => {
             let cookie = CookieJar::new(&rest, connection.scheme, &parts).set(&flow)?;
             Ok(([cookie], Redirect::to(url.as_str())).into_response())

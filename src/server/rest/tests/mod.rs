@@ -115,6 +115,7 @@ impl TestServer {
             memory: Arc::new(memory),
             closing: self.closing.clone(),
             long_polls: tokio::sync::Semaphore::new(1).into(),
+            password_session: Default::default(),
         });
         self.routes.call(request).await.unwrap()
     }
