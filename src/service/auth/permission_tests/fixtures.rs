@@ -151,7 +151,8 @@ pub(super) async fn send_forwarded(
         group: group.0.into(),
     };
     let response = PeerHandler::new(node.service.clone()).forward(message).await.unwrap();
-    into_result(*request.parse(response).ok_or_else(|| missing("forwarded response"))??)
+    let result = response.into_inner().result.ok_or_else(|| missing("result"))?;
+    into_result(*request.parse(result).ok_or_else(|| missing("forwarded response"))??)
 }
 
 fn into_result(response: Payload) -> Result<Payload, Problem> {
