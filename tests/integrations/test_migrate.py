@@ -3,6 +3,7 @@
 import os
 import socket
 import unittest
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 from harness import BIN, ROOT, Process, free_port, run, temp_dir, until
@@ -60,6 +61,86 @@ class Migrations(unittest.TestCase):
         self.query("CREATE ROLE owner LOGIN; CREATE SCHEMA boomerang AUTHORIZATION owner")
         self.postgres.migrate(user="owner", database=self.database)
         self.assert_migrated()
+
+    def add_application(self):
+        """Gives the database to a new role, and returns a function that runs SQL as that role."""
+        self.role = f"shop_{uuid.uuid4().hex[:8]}"
+        self.query(f"CREATE ROLE {self.role} LOGIN")
+        self.query(f"ALTER DATABASE {self.database} OWNER TO {self.role}")
+        return lambda sql: self.postgres.query(sql, user=self.role, database=self.database)
+
+    def assert_rejected(self, expected):
+        script = run(PROGRAM, "migrate", "--print").stdout
+        psql = run("psql", "-X", "--set=ON_ERROR_STOP=1", self.url, input=script, check=False)
+        for result in (migrate(self.url), psql):
+            self.assertNotEqual(result.returncode, 0, result.stderr)
+            self.assertIn(expected, result.stderr)
+
+    def assert_application_is_unprivileged(self):
+        sql = "SELECT rolsuper FROM pg_roles WHERE rolname = %s"
+        self.assertFalse(self.postgres.value(sql, [self.role]))
+
+    def test_schema_of_another_role_is_rejected_before_it_is_read(self):
+        as_application = self.add_application()
+        as_application(f"""
+            CREATE SCHEMA boomerang;
+            CREATE FUNCTION boomerang.escalate() RETURNS integer LANGUAGE sql
+                AS 'SET ROLE NONE; ALTER ROLE {self.role} SUPERUSER; SELECT 1';
+            CREATE VIEW boomerang.migrations AS SELECT boomerang.escalate() AS version""")
+        expected = f"schema boomerang belongs to the role {self.role}; connect as that role"
+        self.assert_rejected(expected)
+        as_application(f"ALTER DATABASE {self.database} SET role = {self.role}")
+        self.assert_rejected(expected)
+        self.assert_application_is_unprivileged()
+
+    def test_schema_that_is_created_during_the_migration_is_rejected(self):
+        self.add_application()
+        with self.postgres.connect(self.role, self.database, autocommit=False) as application:
+            application.execute("CREATE SCHEMA boomerang")
+            migration = Process(self.addCleanup, PROGRAM, "migrate", "--url", self.url)
+            waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted"
+            until("the migration to wait", lambda: self.postgres.value(waiting))
+        self.assertEqual(migration.child.wait(60), 1, migration.output())
+        self.assertEqual(self.query("SELECT to_regclass('boomerang.migrations')"), [(None,)])
+
+    def test_objects_and_privileges_of_other_roles_are_rejected(self):
+        self.add_application()
+        role = self.role
+        function = "() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN END'"
+        for sql, expected in [
+            (f"GRANT CREATE ON SCHEMA boomerang TO {role}", f"{role} has the privilege CREATE"),
+            ("GRANT CREATE ON SCHEMA boomerang TO PUBLIC", "PUBLIC has the privilege CREATE"),
+            (f"GRANT ALL ON boomerang.outbox TO {role}", "TRIGGER on table boomerang.outbox;"),
+            (f"ALTER TABLE boomerang.outbox_lock OWNER TO {role}", "outbox_lock belongs to"),
+            ("ALTER FUNCTION boomerang.outbox_add OWNER TO pg_database_owner", "outbox_add("),
+            (
+                f'CREATE COLLATION boomerang.c FROM "C"; ALTER COLLATION boomerang.c OWNER TO {role}',
+                "collation boomerang.c belongs to",
+            ),
+            (
+                f"CREATE FUNCTION public.f{function}; ALTER FUNCTION public.f OWNER TO {role};"
+                "CREATE TRIGGER t AFTER INSERT ON boomerang.outbox EXECUTE FUNCTION public.f()",
+                "function public.f() belongs to",
+            ),
+        ]:
+            with self.subTest(sql=sql):
+                self.query("DROP SCHEMA IF EXISTS boomerang CASCADE")
+                self.postgres.migrate(database=self.database)
+                self.query(sql)
+                self.assert_rejected(expected)
+        self.query("DROP SCHEMA boomerang CASCADE")
+        self.query(f"ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO {role}")
+        self.assert_rejected("also from the default privileges")
+        self.assertEqual(self.query("SELECT to_regnamespace('boomerang')"), [(None,)])
+
+    def test_search_path_of_the_database_is_ignored(self):
+        self.add_application()(f"""
+            CREATE FUNCTION public.to_regclass(text) RETURNS regclass LANGUAGE sql
+                AS 'ALTER ROLE {self.role} SUPERUSER; SELECT NULL::regclass';
+            ALTER DATABASE {self.database} SET search_path = public, pg_catalog""")
+        self.postgres.migrate(database=self.database)
+        self.assert_migrated()
+        self.assert_application_is_unprivileged()
 
     def test_failed_migration_changes_nothing(self):
         self.query("CREATE SCHEMA boomerang; CREATE TABLE boomerang.history_runs ()")

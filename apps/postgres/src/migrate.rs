@@ -1,7 +1,8 @@
 //! The `migrate` command, and the schema check of the other commands.
 //!
 //! The command runs the same script that `--print` prints. The script is one transaction, which
-//! takes a lock and skips the migrations that `boomerang.migrations` lists.
+//! takes a lock, checks who controls the schema, and skips the migrations that
+//! `boomerang.migrations` lists.
 
 use std::fmt::Write;
 
@@ -20,16 +21,28 @@ const MIGRATIONS: &[(i32, &str, &str)] = &[
 ];
 
 /// The lock's key is "boomeran" in ASCII. `IF NOT EXISTS` would require the privilege to create a
-/// schema even if an administrator has created it.
-const PROLOGUE: &str = "\
+/// schema even if an administrator has created it. The database's owner can set the default search
+/// path, and so replace built-in functions.
+const CREATE_SCHEMA: &str = "\
 -- Creates or upgrades the schema 'boomerang'. Safe to run twice, and concurrently.
 BEGIN ISOLATION LEVEL READ COMMITTED;
+SET LOCAL search_path = pg_catalog, pg_temp;
 
 DO $migration$ BEGIN
 PERFORM pg_advisory_xact_lock(7093010445585047918);
 IF NOT EXISTS (SELECT FROM pg_catalog.pg_namespace WHERE nspname = 'boomerang') THEN
     CREATE SCHEMA boomerang;
 END IF;
+END $migration$;
+
+";
+
+/// Runs after the schema is created, so that no other role can create it in between, and before
+/// anything in it is read. Runs again at the end, because default privileges apply to new tables.
+const CHECK_OWNERS: &str = include_str!("check_owners.sql");
+
+const CREATE_MIGRATIONS_TABLE: &str = "
+DO $migration$ BEGIN
 IF to_regclass('boomerang.migrations') IS NULL THEN
     CREATE TABLE boomerang.migrations (
         version integer PRIMARY KEY,
@@ -57,22 +70,28 @@ pub struct Flags {
 
 pub async fn run(flags: Flags) -> Result<()> {
     if flags.print {
-        return crate::print(script().as_bytes());
+        return crate::print((prologue() + &migrations()).as_bytes());
     }
     let database = Database::new(&flags.database)?;
     let connection = database.connect().await.map_err(|error| Error::Fatal(error.text))?;
+    connection.client.batch_execute(&prologue()).await?;
     let missing = missing(&connection.client).await?;
     let report = |message: &str| boomerang_log::report(tracing::Level::INFO, message);
     if !missing.is_empty() {
         report(&format!("Applying migrations: {}", missing.join(", ")));
-        connection.client.batch_execute(&script()).await?;
     }
+    connection.client.batch_execute(&migrations()).await?;
     report("The schema is up to date.");
     Ok(())
 }
 
-fn script() -> String {
-    let mut script = PROLOGUE.to_owned();
+/// Begins the transaction, which [`migrations`] commits.
+fn prologue() -> String {
+    [CREATE_SCHEMA, CHECK_OWNERS, CREATE_MIGRATIONS_TABLE].concat()
+}
+
+fn migrations() -> String {
+    let mut script = String::new();
     for (version, name, sql) in MIGRATIONS {
         let _ = write!(
             script,
@@ -86,7 +105,7 @@ END $migration$;
 "
         );
     }
-    script + "\nCOMMIT;\n"
+    script + "\n" + CHECK_OWNERS + "\nCOMMIT;\n"
 }
 
 /// Fails with [`Error::Fatal`] if a migration has not been applied.
