@@ -127,8 +127,9 @@ pub struct RunSpec {
     pub compensations: Range<StepNumber>,
     pub finally: Option<StepNumber>,
     pub timeout_ms: Option<u64>,
-    /// Time limit of the `finally` step, including retries and the wait for a worker.
-    pub finally_timeout_ms: u64,
+    /// Time limit of each compensation and of `finally`, including retries and the wait for a
+    /// worker.
+    pub cleanup_timeout_ms: u64,
     /// The trace context in which the run was started. The tasks of its steps inherit it.
     pub traceparent: Option<String>,
 }
@@ -249,9 +250,9 @@ pub struct Progress {
     /// When the run is due or, if it was retried, the time of the last retry.
     pub due_ms: InstantMs,
     pub started_ms: InstantMs,
-    /// When the time limit of `finally` started: at the start of [`Phase::Closing`], or at the last
-    /// resume if that is later.
-    pub closing_ms: InstantMs,
+    /// When the time limit of the current compensation or of `finally` started: when its turn came,
+    /// or at the last resume if that is later.
+    pub cleanup_started_ms: InstantMs,
     pub ended_ms: InstantMs,
     /// Due time of the run's main task, which exists while the run is live.
     pub wake_ms: Option<InstantMs>,

@@ -498,7 +498,7 @@ async fn store(
         may_sign,
         budget: budgets.0,
         step_budget: budgets.1,
-        finally_timeout_ms: definition.finally_timeout_ms,
+        cleanup_timeout_ms: definition.cleanup_timeout_ms,
         workflow,
         version,
         serial,

@@ -12,10 +12,12 @@
 
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
 use boomerang_schema::keys::workflows::StepRef;
 use boomerang_schema::rows::workflows::{Phase, StepRow};
 use boomerang_workflow::{Compensates, OnFailure, Step, StepNumber, StepState};
 
+use super::TIMED_OUT;
 use super::driver::Driver;
 
 impl Driver<'_, '_, '_> {
@@ -39,6 +41,22 @@ impl Driver<'_, '_, '_> {
         }
         let Some(step) = self.run.compensation else { return Ok(false) };
         Ok(!self.step(step)?.state.has_ended())
+    }
+
+    /// Whether the current compensation is ready or running, and is not being cancelled.
+    pub fn is_compensating(&self) -> Result<bool, StoreError> {
+        let Some(step) = self.run.compensation else { return Ok(false) };
+        let row = self.step(step)?;
+        Ok(matches!(row.state, StepState::Ready | StepState::Running) && row.cancel.is_none())
+    }
+
+    /// Stops a compensation as a cancellation does, which also stops its child steps.
+    /// [`Self::end_step`] then marks it as failed.
+    pub fn time_out_compensation(&mut self, step: StepNumber) -> Result<(), StoreError> {
+        let row = StepRow { cancel: Some(TIMED_OUT.to_owned()), ..self.step(step)? };
+        self.put(Key::step, step, &row);
+        self.worklist.push_back(step.into());
+        Ok(())
     }
 
     /// Schedules the next compensation. Returns false if none is left.

@@ -162,7 +162,7 @@ impl Driver<'_, '_, '_> {
         if std::mem::replace(&mut self.run.is_paused, paused) != paused {
             self.record(None, if paused { "paused" } else { "resumed" }, "", Some(caller));
             if !paused {
-                self.run.closing_ms = self.now_ms;
+                self.run.cleanup_started_ms = self.now_ms;
                 self.schedule_full_pass();
             }
         }

@@ -8,8 +8,8 @@ use boomerang_schema::rows::NEVER;
 use boomerang_schema::rows::workflows::{HeadRow, Phase, ValueRow, WorklistRow};
 use boomerang_workflow::{OnFailure, StepState, Tally};
 
-use super::RETENTION_MS;
 use super::driver::{Driver, StepError, failure_reason};
+use super::{RETENTION_MS, TIMED_OUT};
 
 /// How often a run rechecks the quotas while some of its steps are waiting for quota.
 const QUOTA_RECHECK_INTERVAL_MS: u64 = 5_000;
@@ -29,14 +29,13 @@ impl Driver<'_, '_, '_> {
     pub fn drive(mut self) -> Result<(), StoreError> {
         // Clients' commands drive a run even while delivery is paused after a restore. The main
         // task handles the timeout after the resume.
-        if self.deadline_ms() <= self.now_ms && !self.shard.meta.is_paused() {
-            match self.spec.finally.filter(|_| self.run.phase == Phase::Closing) {
-                Some(finally) => self.report(
-                    finally.into(),
-                    self.step(finally)?,
-                    Err("it has timed out".to_owned()),
-                ),
-                None => self.stop(StepState::Failed, "the run has timed out".to_owned())?,
+        if self.deadline_ms()? <= self.now_ms && !self.shard.meta.is_paused() {
+            match (self.run.phase, self.run.compensation, self.spec.finally) {
+                (Phase::Closing, _, Some(finally)) => {
+                    self.report(finally.into(), self.step(finally)?, Err(TIMED_OUT.to_owned()))
+                }
+                (Phase::Running, Some(step), _) => self.time_out_compensation(step)?,
+                _ => self.stop(StepState::Failed, "the run has timed out".to_owned())?,
             }
         }
         let start_ms = self.start_if_due()?;
@@ -57,24 +56,25 @@ impl Driver<'_, '_, '_> {
         let wake_ms = if has_work {
             self.run.wake_ms.unwrap_or(NEVER).min(self.now_ms)
         } else {
-            self.deadline_ms().min(recheck_ms).min(start_ms)
+            self.deadline_ms()?.min(recheck_ms).min(start_ms)
         };
         self.set_wake(self.run.phase.is_live().then_some(wake_ms))?;
         self.store()
     }
 
-    /// When the run or its `finally` step times out. [`NEVER`] if no timeout applies.
-    fn deadline_ms(&self) -> InstantMs {
-        // The `finally` step does not start while the run is paused, so it cannot time out then.
-        // Resuming the run restarts the step's timeout.
-        if self.run.phase == Phase::Closing && !self.run.is_paused {
-            return self.run.closing_ms.saturating_add(self.spec.finally_timeout_ms);
+    /// When the run, its current compensation or its `finally` step times out. [`NEVER`] if no
+    /// timeout applies.
+    fn deadline_ms(&self) -> Result<InstantMs, StoreError> {
+        // Compensations and `finally` do not start while the run is paused, so they cannot time out
+        // then. Resuming the run restarts their time limit.
+        if !self.run.is_paused && (self.run.phase == Phase::Closing || self.is_compensating()?) {
+            return Ok(self.run.cleanup_started_ms.saturating_add(self.spec.cleanup_timeout_ms));
         }
         let timeout_ms = self
             .spec
             .timeout_ms
             .filter(|_| self.run.phase == Phase::Running && self.run.verdict.is_none());
-        timeout_ms.map_or(NEVER, |timeout_ms| self.run.started_ms.saturating_add(timeout_ms))
+        Ok(timeout_ms.map_or(NEVER, |timeout_ms| self.run.started_ms.saturating_add(timeout_ms)))
     }
 
     /// Performs one iteration of the driver loop. Returns false if there is no work left.
@@ -145,11 +145,11 @@ impl Driver<'_, '_, '_> {
             self.run.verdict = Some(StepState::Failed);
             self.run.reason = reason;
         }
+        self.run.cleanup_started_ms = self.now_ms;
         if self.next_compensation() {
             return Ok(());
         }
         self.run.phase = Phase::Closing;
-        self.run.closing_ms = self.now_ms;
         if let Some(finally) = self.spec.finally {
             self.worklist.push_back(finally.into());
         }

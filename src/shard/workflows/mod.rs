@@ -60,8 +60,11 @@ use crate::plan::encoded_bytes;
 
 /// How long a finished run can be read and retried.
 pub const RETENTION_MS: u64 = 7 * 24 * 3_600_000;
-/// Timeout of `finally` in a run that has no timeout. Long enough for the default callback retries.
-const FINALLY_TIMEOUT_MS: u64 = 48 * 3_600_000;
+/// Time limit of a compensation or `finally` in a run that has no timeout. Long enough for the
+/// default callback retries.
+const CLEANUP_TIMEOUT_MS: u64 = 48 * 3_600_000;
+/// The reason of a step that has exceeded its time limit.
+const TIMED_OUT: &str = "it has timed out";
 /// A step definition counts as at least this many bytes toward a log entry's size limit. The size
 /// limit thus also bounds the number of rows that the entry writes.
 const STEP_DEFINITION_BYTES_MIN: usize = 1024;
@@ -277,8 +280,8 @@ pub struct ChunkedDefinition {
     pub has_tokens: bool,
     /// Number of steps that can start a sub-workflow.
     pub workflow_steps: u64,
-    /// See [`RunSpec::finally_timeout_ms`].
-    pub finally_timeout_ms: u64,
+    /// See [`RunSpec::cleanup_timeout_ms`].
+    pub cleanup_timeout_ms: u64,
     /// Approximate size in memory. Also used as the stored size of a run's copy of the definition.
     pub bytes: usize,
 }
@@ -289,10 +292,14 @@ impl From<Graph> for ChunkedDefinition {
         let workflow_steps =
             graph.steps.iter().filter(|step| step.work.iter().any(Work::is_workflow)).count()
                 as u64;
-        let attempt_ms =
-            graph.head.finally.and_then(|finally| graph.steps[finally as usize].work[0].timeout_ms);
-        let finally_timeout_ms =
-            graph.head.timeout_ms.unwrap_or(FINALLY_TIMEOUT_MS).max(attempt_ms.unwrap_or(0));
+        let cleanup_steps = &graph.steps[graph.head.compensations.start as usize..];
+        let attempt_ms = cleanup_steps
+            .iter()
+            .flat_map(|step| &step.work)
+            .filter_map(|work| work.timeout_ms)
+            .max();
+        let cleanup_timeout_ms =
+            graph.head.timeout_ms.unwrap_or(CLEANUP_TIMEOUT_MS).max(attempt_ms.unwrap_or(0));
         let waits_for: Vec<u32> = graph.steps.iter().map(|step| step.waits_for).collect();
         let head = HeadRow { bytes: encoded_bytes(&graph.head), head: graph.head };
         let mut chunks = Vec::new();
@@ -317,6 +324,6 @@ impl From<Graph> for ChunkedDefinition {
             chunk.push(definition);
         }
         chunks.push(chunk);
-        Self { head, chunks, has_tokens, workflow_steps, finally_timeout_ms, bytes }
+        Self { head, chunks, has_tokens, workflow_steps, cleanup_timeout_ms, bytes }
     }
 }

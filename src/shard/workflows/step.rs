@@ -12,8 +12,8 @@ use boomerang_schema::keys::workflows::StepRef;
 use boomerang_schema::rows::workflows::{Phase, StepDefinitionRow, StepRow, ValueRow};
 use boomerang_workflow::{NOTE_BYTES_MAX, OnFailure, Step, StepState};
 
-use super::EndedStep;
 use super::driver::{Driver, StepError, failure_reason};
+use super::{EndedStep, TIMED_OUT};
 
 impl Driver<'_, '_, '_> {
     pub fn evaluate_step(&mut self, step_ref: StepRef) -> Result<(), StoreError> {
@@ -165,6 +165,10 @@ impl Driver<'_, '_, '_> {
         state: StepState,
         reason: String,
     ) -> Result<(), StoreError> {
+        // A cancelled compensation counts as skipped, which would let the next one start.
+        let has_timed_out = step.compensates.is_some() && row.cancel.as_deref() == Some(TIMED_OUT);
+        let state =
+            if has_timed_out && state == StepState::Cancelled { StepState::Failed } else { state };
         self.end_wait(step_ref, row);
         self.remove_step_tasks(row)?;
         if Fault::DeliverCancelledStep.is_on()

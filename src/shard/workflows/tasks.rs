@@ -16,6 +16,7 @@ use boomerang_wire::convert::JOB_CONTENT_TYPE;
 use boomerang_workflow::{Budget, ResolvedWork, Scope, Step, StepState};
 use bytes::Bytes;
 
+use super::TIMED_OUT;
 use super::driver::{Driver, StepError};
 use crate::settle::deterministic_random;
 use crate::{Reply, Shard, first_attempt};
@@ -84,7 +85,7 @@ impl Shard<'_, '_> {
                 driver.report(
                     step_ref,
                     row,
-                    if is_timeout { Err("it has timed out".to_owned()) } else { Ok(Bytes::new()) },
+                    if is_timeout { Err(TIMED_OUT.to_owned()) } else { Ok(Bytes::new()) },
                 );
                 driver.drive()?;
             }

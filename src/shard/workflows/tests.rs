@@ -126,7 +126,7 @@ impl TestShard {
             Document::from_json(&definition.to_string()).unwrap().compile(&workflow, None).unwrap();
         let once = Retry { attempts_max: 1, ..Retry::CALLBACK };
         let graph = graph.with_retry_defaults(RetryDefaults { callback: once, job: once });
-        let ChunkedDefinition { head, mut chunks, finally_timeout_ms, .. } = graph.into();
+        let ChunkedDefinition { head, mut chunks, cleanup_timeout_ms, .. } = graph.into();
         let spec = RunSpec {
             owner: OWNER,
             client: "me".parse().unwrap(),
@@ -136,7 +136,7 @@ impl TestShard {
             may_sign: true,
             budget: Budget::RUN,
             step_budget: Budget::RUN,
-            finally_timeout_ms,
+            cleanup_timeout_ms,
             workflow,
             version: 1,
             serial: 1,

@@ -161,6 +161,83 @@ fn compensation_does_not_wait_for_job_that_was_not_accepted() {
     shard.assert_pruned_after_retention(&[id]);
 }
 
+/// Applies the due wakes and cancellations. No worker claims a job, so only a cancellation ends it.
+fn run_without_workers(shard: &mut TestShard) {
+    for _ in 0..20 {
+        let (mut requests, calls) = shard.due();
+        for call in &calls {
+            let Some(name) = call.name.strip_prefix("cancel ") else { continue };
+            requests.push(call.settle(true));
+            requests
+                .extend(calls.iter().filter(|job| job.name == name).map(|job| job.settle(false)));
+        }
+        if requests.is_empty() {
+            return;
+        }
+        shard.apply(requests);
+    }
+    panic!("the run should become idle");
+}
+
+#[test]
+fn compensation_without_worker_times_out_and_releases_the_concurrency_key() {
+    for undo in [json!({"queue": "q"}), json!({"queue": "q", "for_each": 3, "limit": 2})] {
+        let definition = json!({"timeout": "1s", "concurrency": {"limit": 1}, "steps": [
+            compensated("reserve", &[]),
+            {"id": "charge", "after": ["reserve"], "callback": URL, "compensate": undo},
+            {"id": "ship", "after": ["charge"], "sleep": "1h"},
+        ]});
+        let mut shard = TestShard::default();
+        let id = shard.start(&definition);
+        let next = shard.start(&definition);
+        shard.run_until_idle(&[]);
+        shard.now_ms += 1_000;
+        run_without_workers(&mut shard);
+        shard.now_ms += 900;
+        run_without_workers(&mut shard);
+        assert_eq!(shard.states(id)[3], StepState::Running);
+        assert_eq!(shard.run(next).phase, Phase::Queued);
+
+        shard.now_ms += 100;
+        run_without_workers(&mut shard);
+        assert_eq!(shard.outcome(id), Some(Failed));
+        assert_eq!(shard.states(id)[3..], [Failed, Omitted]);
+        let reason = shard.run(id).full_reason();
+        assert!(reason.contains("step 'charge.compensate' failed: it has timed out"), "{reason}");
+        assert_eq!(shard.run(next).phase, Phase::Running);
+
+        shard.control(next, cancel());
+        shard.run_until_idle(&[]);
+        shard.control(id, retry_from(Some(3)));
+        assert_eq!(shard.run_until_idle(&[]).last().unwrap(), "reserve.compensate");
+        shard.assert_pruned_after_retention(&[id, next]);
+    }
+}
+
+#[test]
+fn each_compensation_gets_the_longest_timeout() {
+    let undo = json!({"queue": "q", "timeout": "5s", "on_failure": "continue"});
+    let mut shard = TestShard::default();
+    let id = shard.start(&json!({"timeout": "1s", "steps": [
+        {"id": "a", "callback": URL, "compensate": {"queue": "q"}},
+        {"id": "b", "after": ["a"], "callback": URL, "compensate": undo},
+        {"id": "c", "after": ["b"], "sleep": "1h"},
+    ]}));
+    shard.run_until_idle(&[]);
+    shard.control(id, cancel());
+    for (elapsed_ms, expected) in [
+        (4_900, [StepState::Running, StepState::Waiting]),
+        (100, [Failed, StepState::Running]),
+        (4_900, [Failed, StepState::Running]),
+        (100, [Failed, Failed]),
+    ] {
+        shard.now_ms += elapsed_ms;
+        run_without_workers(&mut shard);
+        assert_eq!(shard.states(id)[3..], expected);
+    }
+    assert_eq!(shard.outcome(id), Some(Cancelled));
+}
+
 /// Runs a random graph with random failures and cancellations, and retries it until it succeeds.
 /// Models the receivers as the set of steps whose effect is in place, and checks each call and each
 /// outcome against that set.
