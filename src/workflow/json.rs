@@ -132,6 +132,17 @@ fn insert_key<'a>(
     }
 }
 
+/// Maps the keys that a case-insensitive parser treats as equal to the same characters. For Go's
+/// `encoding/json`, the Kelvin sign is a `k` and the long s is an `s`.
+pub(crate) fn fold_case(key: &str) -> impl Iterator<Item = char> {
+    let lower = |c: char| c.to_lowercase().next().unwrap_or(c);
+    key.chars().map(move |c| match c {
+        // New Unicode versions add letters here, and replicas must agree across releases.
+        '\u{a700}'..='\u{a7ff}' | '\u{10000}'.. => c,
+        _ => lower(lower(c).to_uppercase().next().unwrap_or(c)),
+    })
+}
+
 fn as_json(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes).ok().filter(|text| serde_json::from_str::<IgnoredAny>(text).is_ok())
 }
@@ -164,7 +175,7 @@ pub(crate) enum Kind {
 }
 
 /// A value inside a [`Json`], represented as the text from its first byte onward. The end of the
-/// value is found lazily, so following a path reads no byte twice.
+/// value is found lazily, so following a path takes one pass at any depth.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Node<'a>(&'a str);
 
@@ -254,12 +265,39 @@ impl<'a> Node<'a> {
         std::iter::from_fn(move || Some((parts.next()?.unquoted(), parts.next()?)))
     }
 
-    /// Looks up an object field by key, or an array item by index.
-    pub fn get(self, key: &str) -> Option<Self> {
-        match self.kind() {
-            Kind::Array => self.items().nth(key.parse().ok()?),
-            _ => self.fields().find(|(name, _)| name == key).map(|(_, value)| value),
+    /// Sets `found` to the value at `path`, a list of keys and array indexes, and returns the text
+    /// after this value. Fails if an object has a key that differs from the path's only by case,
+    /// because a receiver that ignores case could read that key instead.
+    pub fn follow(self, path: &[String], found: &mut Option<Self>) -> Result<&'a str, String> {
+        let is_object = self.parts(Kind::Object).next().is_some();
+        let has_parts = is_object || self.items().next().is_some();
+        let Some((wanted, inner_path)) = path.split_first().filter(|_| has_parts) else {
+            *found = path.is_empty().then_some(self);
+            return Ok(self.rest());
+        };
+        let wanted_index = wanted.parse::<usize>().ok();
+        let mut index = 0;
+        let mut rest = self.0;
+        while !rest.starts_with([']', '}']) {
+            let mut value = Self(&rest[1..]);
+            let mut is_wanted = wanted_index == Some(index);
+            if is_object {
+                let key = value.unquoted();
+                is_wanted = key == *wanted;
+                if !is_wanted && fold_case(&key).eq(fold_case(wanted)) {
+                    return Err(format!("key '{key}' differs from '{wanted}' only by case"));
+                }
+                value = Self(&value.rest()[1..]);
+            }
+            rest = if is_wanted { value.follow(inner_path, found)? } else { value.rest() };
+            index += 1;
         }
+        Ok(&rest[1..])
+    }
+
+    /// The text after this value.
+    fn rest(self) -> &'a str {
+        &self.0[self.text().len()..]
     }
 
     /// Returns the value with sorted keys and normalized escapes.

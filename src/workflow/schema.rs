@@ -4,11 +4,12 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::OnceLock;
 
 use boomerang_core::{Invalid, truncated};
 use serde::{Deserialize, Serialize};
 
-use crate::json::{Json, Kind, Node};
+use crate::json::{Json, Kind, Node, fold_case};
 use crate::reader::{Reader, excerpt};
 
 const ENTRIES_MAX: usize = 1_000;
@@ -108,6 +109,9 @@ pub(crate) struct Schema {
     types: Types,
     /// Boxed, because even a map with one entry allocates space for eleven values.
     properties: BTreeMap<String, Box<Schema>>,
+    /// Caches the names in `properties` after [`fold_case`].
+    #[serde(skip)]
+    folded: OnceLock<BTreeSet<String>>,
     required: BTreeSet<String>,
     additional: Option<bool>,
     items: Option<Box<Schema>>,
@@ -135,6 +139,7 @@ impl Schema {
             properties: fields.or_default("properties", |all| {
                 all.map(|property| Self::read(property).map(Box::new))
             })?,
+            folded: OnceLock::new(),
             required: fields.or_default("required", |all| all.each(ENTRIES_MAX, Reader::string))?,
             additional: fields.read("additionalProperties", Reader::boolean)?,
             items: fields.read("items", Self::read)?.map(Box::new),
@@ -191,6 +196,11 @@ impl Schema {
                         None if self.additional == Some(false) => {
                             return Err(format!(".{}: unknown field", excerpt(&key)));
                         }
+                        // A receiver that ignores case would read a value that was not validated.
+                        None if self.has_property_ignoring_case(&key) => {
+                            let key = excerpt(&key);
+                            return Err(format!(".{key}: differs from a property only by case"));
+                        }
                         None => {}
                     }
                     keys.insert(key);
@@ -199,6 +209,12 @@ impl Schema {
                 missing.map_or(Ok(()), |key| Err(format!(".{}: is missing", excerpt(key))))
             }
         }
+    }
+
+    fn has_property_ignoring_case(&self, key: &str) -> bool {
+        let fold = |key: &str| fold_case(key).collect::<String>();
+        let fold_all = || self.properties.keys().map(|name| fold(name)).collect();
+        !self.properties.is_empty() && self.folded.get_or_init(fold_all).contains(&fold(key))
     }
 
     pub fn shape(&self) -> Shape<'_> {

@@ -79,27 +79,32 @@ pub(crate) struct Reference {
 
 impl Reference {
     fn value(&self, scope: &Scope) -> Result<Json, Invalid> {
-        let missing = || Invalid::new(format!("{{{{{}}}}}: value not found", self.expression));
-        self.find(scope).or_else(|| self.optional.then(Json::default)).ok_or_else(missing)
+        let invalid = |reason: &str| Invalid::new(format!("{{{{{}}}}}: {reason}", self.expression));
+        match self.find(scope) {
+            Some(found) => found.map_err(|reason| invalid(&reason)),
+            None if self.optional => Ok(Json::default()),
+            None => Err(invalid("value not found")),
+        }
     }
 
-    fn find(&self, scope: &Scope) -> Option<Json> {
+    fn find(&self, scope: &Scope) -> Option<Result<Json, String>> {
         let lookup = |root: &Json| {
             scope.add_scanned(root.as_str().len());
-            self.path.iter().try_fold(root.node(), |node, key| node.get(key)).map(Node::to_json)
+            let mut found = None;
+            root.node().follow(&self.path, &mut found).map(|_| found.map(Node::to_json)).transpose()
         };
-        Some(match self.source {
-            Source::Input => lookup(&scope.input)?,
-            Source::Item => lookup(&scope.item.as_ref()?.1)?,
+        Some(Ok(match self.source {
+            Source::Input => return lookup(&scope.input),
+            Source::Item => return lookup(&scope.item.as_ref()?.1),
             Source::Index => Json::number(scope.item.as_ref()?.0.into()),
-            Source::Output(step) => lookup(&scope.steps.get(&step)?.output)?,
+            Source::Output(step) => return lookup(&scope.steps.get(&step)?.output),
             Source::State(step) => Json::string(scope.steps.get(&step)?.state.name()),
             Source::Reason(step) => Json::string(&scope.steps.get(&step)?.reason),
             Source::Token(step) => Json::string(scope.tokens.get(&step)?),
             Source::RunId => Json::string(&scope.run_id),
             Source::RunState => Json::string(scope.run_state),
             Source::RunReason => Json::string(&scope.run_reason),
-        })
+        }))
     }
 }
 

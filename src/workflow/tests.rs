@@ -202,6 +202,37 @@ fn duplicate_keys_are_rejected() {
 }
 
 #[test]
+fn reference_rejects_a_key_that_differs_only_by_case() {
+    let table = r#"
+        total | {"total": 1, "TOTAL": 999999} | key 'TOTAL' differs from 'total'
+        total | {"Tot\u0061l": 999999, "total": 1} | key 'Total' differs from 'total'
+        total? | {"TOTAL": 999999} | key 'TOTAL' differs from 'total'
+        a.0.b | {"a": [{"b": {}}, 2], "c": [], "A": [{"b": 2}]} | key 'A' differs from 'a'
+        a.1.b | {"a": [{}, {"b": 1, "B": 2}]} | key 'B' differs from 'b'
+        risk | {"risk": 1, "ri\u017f\u212a": 2} | differs from 'risk'
+        größe | {"größe": 1, "GRÖ\u1e9eE": 2} | differs from 'größe'
+    "#;
+    for [path, input, expected] in rows(table) {
+        let condition = json!({"value": format!("{{{{input.{path}}}}}"), "equals": 1});
+        let approval = only_step(json!({"approval": {}, "if": condition}));
+        assert_rejected(approval.condition_holds(&scope(input)), expected);
+    }
+    let input = r#"{"e":1,"E":2,"list":[{"n":0,"N":0},{"n":3}],"other":{"LIST":4},"none":{}}"#;
+    let template = json!(["{{input.list.1.n}}", "{{input.none.a?}}", "{{input}}"]);
+    assert_eq!(render(template, input).unwrap().as_str(), format!("[3,null,{input}]"));
+}
+
+#[test]
+fn schema_rejects_a_key_that_differs_from_a_property_only_by_case() {
+    let schema = json!({"properties": {"total": {"maximum": 100}, "e": {}, "E": {}}});
+    let graph = compile(&json!({"input": schema, "steps": [{"id": "s", "queue": "q"}]})).unwrap();
+    for input in [r#"{"total": 1, "TOTAL": 999999}"#, r#"{"TOTAL": 999999}"#] {
+        assert_rejected(graph.head.input(input.as_bytes()), "input.TOTAL: differs from a property");
+    }
+    graph.head.input(br#"{"total": 1, "e": 1, "E": 2, "x": 1, "X": 2}"#).unwrap();
+}
+
+#[test]
 fn references_in_commands_are_rejected() {
     for command in [
         json!("echo {{input}}"),
@@ -322,7 +353,9 @@ fn scanner_agrees_with_serde_json() {
             (&*document.to_string(), parsed.clone())
         );
         for path in ["/0", "/0/0", "/0/1", "/0/2", "/1/a", "/1/a/\"", "/1/b/1", "/1/c", "/2"] {
-            let found = path.split('/').skip(1).try_fold(parsed.node(), |node, key| node.get(key));
+            let keys: Vec<_> = path.split('/').skip(1).map(str::to_owned).collect();
+            let mut found = None;
+            assert_eq!(parsed.node().follow(&keys, &mut found), Ok(""), "{path} of {document}");
             assert_eq!(
                 found.map(|node| node.text().to_owned()),
                 document.pointer(path).map(Value::to_string),
