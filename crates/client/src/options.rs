@@ -51,7 +51,8 @@ pub struct Options {
     /// The credentials sent in each handshake.
     pub credentials: Credentials,
     /// The namespace to use. `None` selects `default` or, if the client has no role there, the
-    /// first namespace in which it has one.
+    /// first namespace in which it has one. A certificate's client must set it if its only
+    /// namespace is not `default`.
     pub namespace: Option<NamespaceName>,
     /// Enables TLS and verifies node certificates. `None` connects in plaintext.
     #[cfg(feature = "tls")]

@@ -120,6 +120,18 @@ fn open_session(
     let address = from.address.ip();
     // Read the clock again: the password check may have waited longer than a short session lasts.
     let now_ms = service.node.clock.real_ms();
+    // A certificate proves only a name. Any namespace's administrator can register an unused name,
+    // and would then receive the work of the certificate's holder.
+    if request.namespace.is_empty()
+        && from.cert_identity.as_ref().is_some_and(|cert| uses_certificate(request, &cert.client))
+        && identity.grants.sole_namespace().is_some_and(|sole| sole != NamespaceId::DEFAULT)
+    {
+        return Err(Problem::unauthorized(format!(
+            "namespace: client '{}' has no role in 'default'; a login with a certificate must name \
+             any other namespace",
+            identity.client
+        )));
+    }
     let namespace = resolve_namespace(&service.node, &identity, &request.namespace)?;
     let policy = service.node.merge_policy(
         identity.policy.as_ref(),

@@ -171,6 +171,33 @@ async fn login_with_certificate(
 }
 
 #[test]
+fn certificate_login_must_name_a_tenants_namespace() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().to_str().unwrap();
+    let node_certs = certs(dir.path(), &["node"]);
+    let output = run_boomerang(&["certs", "--out", path, "--client", "orders"]);
+    assert_eq!(output.code, Some(0), "{output:?}");
+    let client_ca = ["--tls-client-ca".to_owned(), format!("{path}/clients-ca.pem")];
+    let node = start(&[&flags(&node_certs, "node")[..], &client_ca].concat());
+    let tool = |args: &str| {
+        let mut command = boomtool();
+        command.current_dir(path).args(["--addr", &node.started.tcp.to_string()]);
+        command.args(["--ca", &node_certs.flags("any")[5]]).args(args.split(' '));
+        run_to_exit(&mut command, TOOL_TIMEOUT)
+    };
+    for args in ["namespace add other", "client add orders --new-password x --role producer@other"]
+    {
+        let output = tool(&format!("--password {ADMIN_PASSWORD} {args}"));
+        assert_eq!(output.code, Some(0), "{output:?}");
+    }
+    let identity = "--cert orders.pem --cert-key orders.key";
+    let unnamed = tool(&format!("{identity} task list"));
+    assert!(unnamed.stderr.contains("must name any other namespace"), "{unnamed:?}");
+    let named = tool(&format!("{identity} --namespace other task list"));
+    assert_eq!(named.code, Some(0), "{named:?}");
+}
+
+#[test]
 fn client_certificate_authenticates_client() {
     let dir = tempfile::tempdir().unwrap();
     let other_dir = tempfile::tempdir().unwrap();

@@ -287,6 +287,24 @@ fn secret_grants_client_roles_and_guesses_are_throttled() {
 }
 
 #[test]
+fn client_name_in_another_namespace_gets_no_connections() {
+    let flags = [&FLAGS[..], &["--faktory-secret", SECRET]].concat();
+    let mut node = NodeProcess::start(&flags);
+    for args in
+        ["namespace add other", "client add faktory --new-password unused --role producer@other"]
+    {
+        let output = administer(node.started.tcp, &args.split(' ').collect::<Vec<_>>());
+        assert_eq!(output.code, Some(0), "{output:?}");
+    }
+    let reply = connect(&node).hello("w", SECRET);
+    assert!(reply.contains("has no role in --faktory-namespace 'default'"), "{reply}");
+
+    node.kill();
+    node.restart_with(&[&flags[..], &["--faktory-namespace", "other"]].concat());
+    worker(&node, "w").assert_reply(&push("j", json!({})), "+OK");
+}
+
+#[test]
 fn listener_accepts_tls_and_plaintext_if_allowed() {
     let [_, cert, _, key, _, ca] = certs().flags("node");
     let tls = ["--tls-cert", &cert, "--tls-key", &key, "--insecure-plaintext"];

@@ -499,14 +499,15 @@ async fn open_session(
             status: None,
         }),
     };
-    let namespace = settings.namespace.as_ref().map(ToString::to_string).unwrap_or_default();
+    let namespace = settings.namespace.to_string();
     let handshake = proto::AuthHandshake { namespace, protocol: PROTOCOL, ..Default::default() };
     let login = authenticate(service.login(), handshake, &origin, SessionOptions::default())
         .await
         .map_err(|problem| match problem.code {
             Code::Unauthorized => Problem::unauthorized(format!(
-                "client '{client}' of --faktory-client is not registered, or has no role in its \
-                 namespace"
+                "client '{client}' of --faktory-client is not registered, or has no role in \
+                 --faktory-namespace '{}'",
+                settings.namespace
             )),
             _ => problem,
         })?;

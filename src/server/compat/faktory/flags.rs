@@ -33,10 +33,10 @@ pub struct FaktoryFlags {
         default_value = "faktory"
     )]
     pub faktory_client: ClientId,
-    /// Namespace for Faktory connections [default: the first namespace in which --faktory-client
-    /// has a role]
+    /// Namespace for Faktory connections, in which --faktory-client must have a role
     #[arg(long, value_name = "NAME", env = "BOOMERANG_FAKTORY_NAMESPACE")]
-    pub faktory_namespace: Option<NamespaceName>,
+    #[arg(default_value = NamespaceName::DEFAULT)]
+    pub faktory_namespace: NamespaceName,
 }
 
 /// How Faktory connections authenticate, and which client they act as.
@@ -45,7 +45,9 @@ pub struct FaktorySettings {
     /// Shared secret. `None` disables authentication.
     pub secret: Option<Vec<u8>>,
     pub client: ClientId,
-    pub namespace: Option<NamespaceName>,
+    /// Never derived from the client's roles, because any namespace's administrator can register
+    /// an unused name.
+    pub namespace: NamespaceName,
 }
 
 impl FaktoryFlags {
