@@ -48,7 +48,24 @@ jobs:
           # Empty for nightly runs and releases, which run all suites.
           CI_BASE: ${{ github.event.pull_request.base.sha || (github.ref_type == 'branch' && github.event.before) || '' }}
 
-  # The job above runs in a container, which has no Docker.
+  # .ci/run omits this check, because it needs the internet. The nightly run repeats it, and finds
+  # new advisories for unchanged dependencies.
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    env:
+      RUSTUP_TOOLCHAIN: "1.95"
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: rustup toolchain install 1.95 --profile minimal
+      - run: tests/lint/run advisories
+
+  # The job `test` runs in a container, which has no Docker.
   docker:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
