@@ -20,6 +20,7 @@ use boomerang_server::rest::panel::flags::EmbeddedFiles;
 use boomerang_store::data_dir::Identity;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use futures::FutureExt;
+use rustix::fs::Mode;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
@@ -238,6 +239,10 @@ fn run_command(panel: EmbeddedFiles) -> Result<ExitCode, CommandError> {
             Err(error) => fail(error.into()),
         })
     };
+    // The data directory holds secrets, and RocksDB has no option for the mode of its files.
+    if matches!(cli.command, Command::Dev { .. } | Command::Serve(_) | Command::Restore(_)) {
+        rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    }
     match cli.command {
         Command::Dev { mut flags, virtual_clock: clock_start } => {
             let data_dir = flags.data_dir.get_or_insert_with(|| DEV_DATA_DIR.into());

@@ -10,14 +10,16 @@
 //!
 //! During a restore, the identity file has another name; see [`RestoreDir`].
 
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{File, OpenOptions, Permissions, TryLockError};
 use std::io::Write;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use boomerang_base::files::{replace, sync_dir};
 use boomerang_core::SHARDS_MAX;
 use boomerang_core::locks::Mutex;
 use boomerang_schema::format::Format;
+use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 
 use crate::formats::Formats;
@@ -167,6 +169,32 @@ pub fn writable_paths(path: &Path) -> [PathBuf; 3] {
     [path.join(LOCK_FILE), database_path(path), job_logs_path(path)]
 }
 
+/// Whether every user has some access to `path`. Its group does not count, because a node that does
+/// not own its volume writes to it through the group, as with `fsGroup` in Kubernetes.
+pub fn is_world_accessible(path: &Path) -> bool {
+    path.metadata().is_ok_and(|metadata| metadata.mode() & 0o007 != 0)
+}
+
+/// Removes the access of other users, wherever this user is the owner. The subdirectories protect
+/// the data in a mount point that belongs to another user.
+fn make_private(dir: &Path) {
+    for path in [dir.to_owned(), database_path(dir), job_logs_path(dir)] {
+        if let Ok(metadata) = path.metadata()
+            && metadata.uid() == geteuid().as_raw()
+        {
+            // Some file systems have fixed modes. The warning below covers them.
+            let _ =
+                std::fs::set_permissions(path, Permissions::from_mode(metadata.mode() & !0o077));
+        }
+    }
+    if is_world_accessible(dir) {
+        tracing::warn!(
+            path = %dir.display(),
+            "every user can access the data directory; run 'chmod o-rwx', or use a subdirectory"
+        );
+    }
+}
+
 /// Checks that a directory without an identity file is missing or empty.
 fn check_unused(path: &Path) -> Result<(), DataDirError> {
     let display_path = path.display().to_string();
@@ -242,6 +270,7 @@ impl DataDir {
             write_synced(path, expected).map_err(io("write boomerang.json"))?;
             expected.clone()
         };
+        make_private(path);
         Ok(Self { path: path.to_owned(), identity, new: !has_identity, supported, _lock: lock })
     }
 
@@ -314,6 +343,7 @@ impl RestoreDir {
         check_empty()?;
         let lock = lock(&path.join(LOCK_FILE), &display_path)?;
         check_empty()?;
+        make_private(path);
         let dir = Self { path: path.to_owned(), created, committed: false, _lock: lock };
         dir.delete_data().map_err(io("delete an unfinished restore"))?;
         dir.write_identity(identity).map_err(io("write to it"))?;
@@ -578,6 +608,14 @@ mod tests {
         assert!(!open(temp.path(), &identity()).unwrap().is_new());
         let again = RestoreDir::create(temp.path(), &identity());
         assert!(matches!(again, Err(DataDirError::NotEmpty { .. })), "{again:?}");
+    }
+
+    #[test]
+    fn restore_makes_the_directory_private() {
+        let temp = tempfile::tempdir().unwrap();
+        std::fs::set_permissions(temp.path(), Permissions::from_mode(0o755)).unwrap();
+        RestoreDir::create(temp.path(), &identity()).unwrap().commit().unwrap();
+        assert_eq!(temp.path().metadata().unwrap().mode() & 0o777, 0o700);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use boomerang_backup::{State, format_size};
 use boomerang_cluster::stall::STALL_TIMEOUT;
 use boomerang_raft::FailoverTimeout;
+use boomerang_store::data_dir::is_world_accessible;
 use boomerang_store::flags::StoreSettings;
 use boomerang_store::space;
 use rustix::fs::statfs;
@@ -76,6 +77,11 @@ pub(super) fn data_directory(target: &Target) -> Vec<Finding> {
             format!("permissions were checked for root, but user {owner} owns the data directory"),
             format!("run this command as the node's user, for example with sudo -u '#{owner}'"),
         ));
+    }
+    if is_world_accessible(dir) {
+        let detail = format!("every user can access {}", dir.display());
+        let fix = "run 'chmod o-rwx' on it, or set --data-dir to a subdirectory of a mount point";
+        findings.push(Finding::warning("permissions", detail, fix));
     }
     let dir = nearest_existing(dir);
     findings.extend(statfs(&dir).ok().map(|fs| file_system(fs.f_type as u32)));

@@ -788,3 +788,46 @@ fn admin_password_flag_applies_only_on_first_start() {
     );
     node.admin();
 }
+
+fn mode(path: &Path) -> u32 {
+    path.metadata().unwrap().permissions().mode() & 0o7777
+}
+
+fn set_mode(path: &Path, mode: u32) {
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
+}
+
+#[test]
+fn data_dir_is_created_private_and_made_private_again() {
+    let temp = tempfile::tempdir().unwrap();
+    let data = temp.path().join("data");
+    let database = data.join("db");
+    let mut node = NodeProcess::start_in(&data, &[]);
+    let modes = || [&data, &database, &database.join("CURRENT")].map(|path| mode(path) & 0o777);
+    assert_eq!(modes(), [0o700, 0o700, 0o600]);
+    node.kill();
+    set_mode(&data, 0o755);
+    set_mode(&database, 0o775);
+    node.restart();
+    assert_eq!(modes(), [0o700, 0o700, 0o600]);
+    assert!(!node.log().contains("every user can access"), "{}", node.log());
+}
+
+#[test]
+#[ignore = "ci: needs root"]
+fn mount_point_of_another_user_keeps_its_mode_and_gets_private_files() {
+    // The modes of two Kubernetes volumes with `fsGroup`.
+    for (volume_mode, warns) in [(0o2775, true), (0o2770, false)] {
+        let volume = tempfile::tempdir().unwrap();
+        std::os::unix::fs::chown(volume.path(), Some(12_345), None).unwrap();
+        set_mode(volume.path(), volume_mode);
+        let mut node = NodeProcess::start_in(volume.path(), &[]);
+        node.terminate();
+        assert_eq!(mode(volume.path()), volume_mode);
+        for entry in std::fs::read_dir(volume.path()).unwrap() {
+            let path = entry.unwrap().path();
+            assert_eq!(mode(&path) & 0o077, 0, "{} should be private", path.display());
+        }
+        assert_eq!(node.log().contains("every user can access"), warns, "{}", node.log());
+    }
+}

@@ -98,6 +98,16 @@ fn new_node_is_checked_without_creating_files() {
 }
 
 #[test]
+fn data_directory_that_every_user_can_access_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    doctor_in_shell(dir.path(), "mkdir -m 755 data; exec", "").has(
+        "permissions",
+        "warning",
+        "chmod o-rwx",
+    );
+}
+
+#[test]
 fn problems_of_the_machine_are_reported_together() {
     let dir = tempfile::tempdir().unwrap();
     let timedatectl = dir.path().join("timedatectl");
