@@ -157,6 +157,11 @@ impl<W> Ledger<W> {
         Some(Holder { tenant, client })
     }
 
+    pub fn count_wait(&mut self, tenant: Tenant) {
+        self.account(tenant).usage.waits += 1;
+        self.record_cause(tenant);
+    }
+
     pub fn count_rejection(&mut self, tenant: Tenant) {
         self.account(tenant).usage.rejections += 1;
         self.record_cause(tenant);

@@ -116,6 +116,11 @@ impl Budget {
         Self(Arc::new(Shared { resource, state: Mutex::new(state) }))
     }
 
+    /// A separate budget for the same resource. It has no metrics.
+    pub fn with_capacity(&self, capacity: usize) -> Self {
+        Self::new(self.0.resource, capacity)
+    }
+
     pub fn resource(&self) -> &'static Resource {
         self.0.resource
     }
@@ -206,6 +211,11 @@ impl Budget {
         self.permit(holder, amount)
     }
 
+    /// Counts a wait in the caller's own queue, because too little is [`Self::available`].
+    pub fn count_wait(&self, tenant: Tenant) {
+        self.0.state.lock().ledger.count_wait(tenant);
+    }
+
     fn take_or_queue(
         &self,
         holder: Holder,
@@ -281,6 +291,13 @@ impl Permit {
     pub fn merge(&mut self, mut other: Permit) {
         debug_assert!(Arc::ptr_eq(&self.budget.0, &other.budget.0) && self.holder == other.holder);
         self.amount += std::mem::take(&mut other.amount);
+    }
+
+    /// Moves up to `amount` into a new permit.
+    pub fn split(&mut self, amount: usize) -> Self {
+        let amount = amount.min(self.amount);
+        self.amount -= amount;
+        self.budget.permit(self.holder, amount)
     }
 
     /// Replaces an estimate with the actual amount. An increase works like [`Budget::charge`].
