@@ -145,7 +145,8 @@ metrics! {
     pub occurrences_missed: Counter,
     /// Callback origins with an open circuit breaker, which receive only probes
     pub destinations_down: Gauge,
-    /// Callback origins that this node reaches only through another node
+    /// Callback origins that this node reaches only through another node; 0 if all belong to one
+    /// namespace other than the default
     pub destinations_relayed: Gauge,
     /// Shards this node leads, excluding the system shard
     pub shards_led: Gauge,

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::{Buf, BytesMut};
 use futures::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{self, MissedTickBehavior};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -241,7 +241,7 @@ impl<P: Protocol> Endpoint<P> {
                 continue;
             }
             match self.connect_to_any(&mut next_server).await {
-                Ok(((transport, mut session), _permit)) => {
+                Ok((transport, mut session)) => {
                     // Messages that are still queued afterwards use the next connection.
                     let reason = transport.serve(&mut session, first, &mut queue).await;
                     for reply in session.into_replies() {
@@ -262,7 +262,7 @@ impl<P: Protocol> Endpoint<P> {
     async fn connect_to_any(
         &self,
         next_server: &mut usize,
-    ) -> Result<((Transport, P::Session), OwnedSemaphorePermit), PublishError> {
+    ) -> Result<(Transport, P::Session), PublishError> {
         let Self { settings, protocol } = self;
         let servers = &settings.servers;
         let mut failure = PublishError::Unavailable("no server is configured".to_owned());
@@ -288,7 +288,7 @@ pub mod test_util {
     use tokio::task::JoinHandle;
 
     use super::*;
-    use crate::{Connector, Credentials, Quota};
+    use crate::{Connector, Credentials};
 
     pub type Peer = BufReader<DuplexStream>;
 
@@ -325,7 +325,7 @@ pub mod test_util {
                     mechanism: Default::default(),
                 },
                 connector: Arc::new(TestConnector(sender)),
-                quota: Arc::new(Quota::new(1)),
+                quota: Arc::default(),
             };
             Self { publisher: build(settings).into(), connections }
         }

@@ -1,11 +1,11 @@
-//! Opens a connection for any protocol, within a tenant's [`Quota`] and the handshake timeout.
+//! Opens a connection for any protocol, within the handshake timeout.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::pki_types::ServerName;
-use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -15,20 +15,13 @@ use crate::{Address, BoxError, PublishError, Settings, Stream};
 /// default timeout, so that the attempt reports the cause or gets to the next server.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Limits that all publishers of one tenant share. Limiting its attempts is not enough, because a
-/// broker can make one attempt open many connections, which then outlive it.
+/// The CPU time that all publishers of one tenant share.
+#[derive(Default)]
 pub struct Quota {
-    connections: Arc<Semaphore>,
-    connections_max: usize,
     cpu: Arc<Mutex<()>>,
 }
 
 impl Quota {
-    pub fn new(connections_max: usize) -> Self {
-        let connections = Arc::new(Semaphore::new(connections_max));
-        Self { connections, connections_max, cpu: Arc::default() }
-    }
-
     /// Runs CPU-bound work on a blocking thread. A tenant gets one such thread at a time.
     pub(crate) async fn compute<T: Send + 'static>(
         &self,
@@ -69,25 +62,19 @@ impl From<&str> for HandshakeError {
 }
 
 impl Settings {
-    /// Connects and runs `handshake`. The caller must keep the permit until it drops the stream.
+    /// Connects and runs `handshake`.
     pub(crate) async fn connect<T, F: Future<Output = Result<T, HandshakeError>>>(
         &self,
         address: &Address,
         handshake: impl FnOnce(Stream) -> F,
-    ) -> Result<(T, OwnedSemaphorePermit), PublishError> {
-        let permit = self.quota.connections.clone().try_acquire_owned().map_err(|_| {
-            PublishError::Unavailable(format!(
-                "the namespace has reached its limit of {} broker connections on this node",
-                self.quota.connections_max
-            ))
-        })?;
+    ) -> Result<T, PublishError> {
         let cannot_connect = |source: BoxError| PublishError::Connect {
             address: address.clone(),
             source: source.into(),
         };
         let stream = self.connector.connect(address).await.map_err(cannot_connect)?;
         match timeout(HANDSHAKE_TIMEOUT, handshake(stream)).await {
-            Ok(Ok(connection)) => Ok((connection, permit)),
+            Ok(Ok(connection)) => Ok(connection),
             Ok(Err(HandshakeError::Transport(source))) => Err(cannot_connect(source)),
             Ok(Err(HandshakeError::Protocol(text))) => {
                 Err(PublishError::Handshake(format!("{address}: {text}")))
@@ -120,7 +107,7 @@ mod tests {
 
     #[tokio::test]
     async fn abandoned_computation_keeps_its_turn() {
-        let quota = Quota::new(1);
+        let quota = Quota::default();
         let (finish, finished) = mpsc::channel::<()>();
         assert!(quota.compute(move || finished.recv()).now_or_never().is_none());
         timeout(Duration::from_millis(50), quota.compute(|| ())).await.unwrap_err();

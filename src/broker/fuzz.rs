@@ -13,8 +13,7 @@ use futures::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
 use crate::{
-    Address, BoxError, Connector, Credentials, Mechanism, Message, Publisher, Quota, Settings,
-    Stream,
+    Address, BoxError, Connector, Credentials, Mechanism, Message, Publisher, Settings, Stream,
 };
 
 const SEPARATOR: &[u8] = b"<next>";
@@ -47,7 +46,7 @@ fn publish(input: &[u8], greets: bool, publisher: fn(Settings) -> Box<dyn Publis
             mechanism: Mechanism::Plain,
         },
         connector: Arc::new(Broker { greets, replies: Arc::new(Mutex::new(replies)) }),
-        quota: Arc::new(Quota::new(4)),
+        quota: Arc::default(),
     };
     let message = Message {
         id: "id".to_owned(),

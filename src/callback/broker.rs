@@ -20,6 +20,7 @@ use boomerang_core::{
 };
 use boomerang_schema::sealing::Keyring;
 use futures::future::BoxFuture;
+use rustls::client::Resumption;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
@@ -27,13 +28,16 @@ use tokio::time::{Instant, timeout};
 
 use crate::connect::{Connector, NamespaceConnector};
 use crate::failures::{self, SendError};
+use crate::socket::SocketPermit;
 use crate::trust::{self, TrustStore};
-use crate::{Attempt, CallbackSettings, http, open_secret};
+use crate::{Attempt, http, open_secret};
 
-/// Maximum number of publishers per namespace. A further one replaces the least recently used.
-const PUBLISHERS_MAX: usize = 128;
-/// Maximum number of broker connections per namespace, unless the open file limit is low.
-const CONNECTIONS_MAX: usize = 512;
+/// The memory of a publisher without its connections: its credentials and TLS configuration.
+const PUBLISHER_BYTES: usize = 256 << 10;
+/// A Kafka publisher also caches metadata, and has a task for each broker.
+const KAFKA_PUBLISHER_BYTES: usize = 3 << 20;
+/// A connection can hold a large response, or the unsent part of a message.
+const CONNECTION_BYTES: usize = 1 << 20;
 
 /// Checks a destination's plaintext credentials and TLS settings. An error never contains a value.
 pub fn validate(url: &BrokerUrl, options: &BrokerOptions) -> Result<(), Invalid> {
@@ -78,11 +82,17 @@ fn certificates(field: &str, pem: &Secret) -> Result<Vec<CertificateDer<'static>
     })
 }
 
-impl boomerang_broker::Connector for NamespaceConnector {
+/// Lives as long as its publisher.
+struct PublisherConnector {
+    connector: NamespaceConnector,
+    _memory: SocketPermit,
+}
+
+impl boomerang_broker::Connector for PublisherConnector {
     fn connect<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Result<Stream, BoxError>> {
         Box::pin(async move {
             let endpoint = address.to_string();
-            let stream: Stream = Box::new(self.connect_to(&endpoint).await?);
+            let stream: Stream = Box::new(self.connector.connect_to(&endpoint).await?);
             Ok(stream)
         })
     }
@@ -99,6 +109,7 @@ struct PublisherKey {
     tls: BrokerTls,
 }
 
+#[derive(Default)]
 struct NamespacePublishers {
     /// Each publisher with the time of its last use.
     cached: HashMap<PublisherKey, (Arc<dyn Publisher>, Instant)>,
@@ -106,8 +117,6 @@ struct NamespacePublishers {
 }
 
 pub(crate) struct BrokerTransport {
-    /// Per namespace.
-    connections_max: usize,
     connector: Connector,
     keyring: Arc<Keyring>,
     trust: TrustStore,
@@ -115,14 +124,8 @@ pub(crate) struct BrokerTransport {
 }
 
 impl BrokerTransport {
-    pub fn new(
-        settings: CallbackSettings,
-        connector: Connector,
-        keyring: Arc<Keyring>,
-        trust: TrustStore,
-    ) -> Self {
-        let connections_max = (settings.sockets_max / 8).clamp(16, CONNECTIONS_MAX);
-        Self { connections_max, connector, keyring, trust, publishers: Mutex::default() }
+    pub fn new(connector: Connector, keyring: Arc<Keyring>, trust: TrustStore) -> Self {
+        Self { connector, keyring, trust, publishers: Mutex::default() }
     }
 
     /// The attempt's time limit includes connecting.
@@ -133,7 +136,7 @@ impl BrokerTransport {
         let no_options = BrokerOptions::default();
         let options = callback.options.broker.as_deref().unwrap_or(&no_options);
         let message = self.message(&attempt.delivery, url.route(options.key.as_deref()))?;
-        let publisher = self.publisher(attempt.namespace, url, options)?;
+        let publisher = self.publisher(attempt.namespace, target, url, options).await?;
         attempt.lateness.record();
         match timeout(attempt.time_limit, publisher.publish(message)).await {
             Ok(result) => result.map_err(|error| send_error(target, error)),
@@ -164,9 +167,10 @@ impl BrokerTransport {
         })
     }
 
-    fn publisher(
+    async fn publisher(
         &self,
         namespace: NamespaceId,
+        target: &str,
         url: BrokerUrl,
         options: &BrokerOptions,
     ) -> Result<Arc<dyn Publisher>, Failure> {
@@ -177,32 +181,31 @@ impl BrokerTransport {
         let now = Instant::now();
         let quota = {
             let mut namespaces = self.publishers.lock();
-            let publishers = namespaces.entry(namespace).or_insert_with(|| NamespacePublishers {
-                cached: HashMap::new(),
-                quota: Arc::new(Quota::new(self.connections_max)),
-            });
+            let publishers = namespaces.entry(namespace).or_default();
             if let Some((publisher, used_at)) = publishers.cached.get_mut(&key) {
                 *used_at = now;
                 return Ok(publisher.clone());
             }
             publishers.quota.clone()
         };
+        let bytes =
+            if protocol == Protocol::Kafka { KAFKA_PUBLISHER_BYTES } else { PUBLISHER_BYTES };
+        let memory = self.connector.acquire_memory(namespace, bytes).await;
+        let memory = memory.map_err(|error| failures::cannot_connect(target, &error))?;
+        let mut connector = self.connector.for_namespace(namespace);
+        connector.socket_bytes = CONNECTION_BYTES;
+        let connector = PublisherConnector { connector, _memory: memory };
         // Without the lock, because this may read the system's root certificates from disk.
         let created: Arc<dyn Publisher> =
-            self.new_publisher(namespace, &key, options.clone(), quota)?.into();
+            self.new_publisher(connector, &key, options.clone(), quota)?.into();
         let mut namespaces = self.publishers.lock();
         let publishers = namespaces.get_mut(&namespace).expect("kept while its quota is in use");
-        let cached = &mut publishers.cached;
-        if cached.len() >= PUBLISHERS_MAX {
-            let oldest = cached.values().map(|(_, used_at)| *used_at).min();
-            cached.retain(|_, (_, used_at)| Some(*used_at) != oldest);
-        }
-        Ok(cached.entry(key).or_insert((created, now)).0.clone())
+        Ok(publishers.cached.entry(key).or_insert((created, now)).0.clone())
     }
 
     fn new_publisher(
         &self,
-        namespace: NamespaceId,
+        connector: PublisherConnector,
         key: &PublisherKey,
         mut options: BrokerOptions,
         quota: Arc<Quota>,
@@ -211,11 +214,16 @@ impl BrokerTransport {
             *secret = open_secret(&self.keyring, secret)?;
         }
         let tls = key.uses_tls.then(|| tls_config(&options.tls, &self.trust));
+        let mut tls = tls.transpose().map_err(unusable)?;
+        if let Some(config) = &mut tls {
+            // Connections are long-lived, and a broker could fill the cache with large sessions.
+            config.resumption = Resumption::disabled();
+        }
         let settings = Settings {
             servers: addresses(&key.servers),
-            tls: tls.transpose().map_err(unusable)?.map(Arc::new),
+            tls: tls.map(Arc::new),
             credentials: client_credentials(&options.credentials),
-            connector: Arc::new(self.connector.for_namespace(namespace)),
+            connector: Arc::new(connector),
             quota,
         };
         Ok(match key.protocol {
@@ -226,12 +234,12 @@ impl BrokerTransport {
     }
 
     /// Drops the publishers that have been unused for `idle_for`, which closes their connections.
-    pub fn close_idle(&self, idle_for: Duration) {
-        self.publishers.lock().retain(|_, publishers| {
+    pub fn close_idle(&self, idle_for: impl Fn(NamespaceId) -> Duration) {
+        self.publishers.lock().retain(|namespace, publishers| {
             publishers.cached.retain(|_, (publisher, used_at)| {
-                Arc::strong_count(publisher) > 1 || used_at.elapsed() < idle_for
+                Arc::strong_count(publisher) > 1 || used_at.elapsed() < idle_for(*namespace)
             });
-            // Every publisher holds the quota, even one that was replaced during an attempt.
+            // Every publisher holds the quota, even one that is still being created.
             Arc::strong_count(&publishers.quota) > 1
         });
     }
@@ -281,6 +289,7 @@ fn send_error(target: &str, error: PublishError) -> SendError {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_base::budget::Budgets;
     use boomerang_client::fake::dead_address;
     use boomerang_core::{Callback, CallbackOptions, HttpHeaders};
 
@@ -295,11 +304,10 @@ mod tests {
         let connector = Connector::new(
             Resolver::with_servers(Vec::new()),
             AddressGuard::new(allowed, Arc::new(())),
-            SocketLimiter::new(10, Arc::default(), 1),
+            SocketLimiter::new(Budgets::default().callback_connections, 10),
             Duration::from_secs(20),
         );
-        let settings = CallbackSettings::default();
-        BrokerTransport::new(settings, connector, Arc::default(), TrustStore::empty())
+        BrokerTransport::new(connector, Arc::default(), TrustStore::empty())
     }
 
     fn broker(url: &str) -> Callback {
@@ -310,15 +318,15 @@ mod tests {
         Some(Secret::from_plaintext(text.to_owned()))
     }
 
-    fn publisher(
+    async fn publisher(
         transport: &BrokerTransport,
         namespace: u32,
         url: &str,
         token: &str,
-    ) -> Arc<dyn Publisher> {
+    ) -> Result<Arc<dyn Publisher>, Failure> {
         let credentials = BrokerCredentials { token: secret(token), ..Default::default() };
         let options = BrokerOptions { credentials, ..Default::default() };
-        transport.publisher(NamespaceId(namespace), url.parse().unwrap(), &options).unwrap()
+        transport.publisher(NamespaceId(namespace), url, url.parse().unwrap(), &options).await
     }
 
     #[tokio::test]
@@ -387,22 +395,26 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn publishers_are_shared_bounded_and_evicted() {
         let transport = transport(Vec::new());
-        let first = publisher(&transport, 0, "nats://h/a", "k");
-        let is_first = |namespace, url, token| {
-            Arc::ptr_eq(&first, &publisher(&transport, namespace, url, token))
-        };
-        assert!(is_first(0, "nats://h/b", "k"));
-        assert!(!is_first(1, "nats://h/a", "k") && !is_first(0, "nats://h/a", "other"));
-
-        for number in 0..2 * PUBLISHERS_MAX {
-            tokio::time::advance(Duration::from_millis(1)).await;
-            publisher(&transport, 0, "nats://h/a", &number.to_string());
+        let first = publisher(&transport, 0, "nats://h/a", "k").await.unwrap();
+        for (namespace, url, token, is_shared) in [
+            (0, "nats://h/b", "k", true),
+            (1, "nats://h/a", "k", false),
+            (0, "nats://h/a", "other", false),
+        ] {
+            let second = publisher(&transport, namespace, url, token).await.unwrap();
+            assert_eq!(Arc::ptr_eq(&first, &second), is_shared, "{namespace} {url} {token}");
         }
-        assert_eq!(transport.publishers.lock()[&NamespaceId(0)].cached.len(), PUBLISHERS_MAX);
-        transport.close_idle(Duration::ZERO);
+
+        let mut count = 0;
+        while publisher(&transport, 0, "nats://h/a", &count.to_string()).await.is_ok() {
+            count += 1;
+            assert!(count < 1_000, "the budget should limit the publishers");
+        }
+        assert!(publisher(&transport, 1, "kafka://h/a", "k").await.is_ok());
+        transport.close_idle(|_| Duration::ZERO);
         assert_eq!(transport.publishers.lock().len(), 1, "the first publisher needs its quota");
         drop(first);
-        transport.close_idle(Duration::ZERO);
+        transport.close_idle(|_| Duration::ZERO);
         assert!(transport.publishers.lock().is_empty());
     }
 

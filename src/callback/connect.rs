@@ -27,7 +27,9 @@ use tonic::codegen::http::Uri;
 use crate::dns::Resolver;
 use crate::guard::{AddressGuard, ProtectedAddress, ResolvedProtectedAddress};
 use crate::pool::IdleConnections;
-use crate::socket::{Socket, SocketLimiter, SocketPermit, SocketsExhausted};
+use crate::socket::{
+    SOCKET_BYTES, Socket, SocketLimiter, SocketPermit, SocketsExhausted, TLS_SOCKET_BYTES,
+};
 
 /// Timeout for resolving the host name of a cluster node or etcd, which callbacks must never reach.
 /// If the lookup times out, the name's last known addresses are used.
@@ -65,7 +67,7 @@ impl Connector {
     }
 
     pub fn for_namespace(&self, namespace: NamespaceId) -> NamespaceConnector {
-        NamespaceConnector { shared: self.clone(), namespace }
+        NamespaceConnector { shared: self.clone(), namespace, socket_bytes: SOCKET_BYTES }
     }
 
     /// Resolves `host:port` to the addresses that `namespace` may use. Never returns an empty list.
@@ -78,19 +80,27 @@ impl Connector {
         self.resolve_allowed(namespace, host, port).await
     }
 
-    /// Whether sockets are so scarce that connections should be closed after use instead of pooled.
-    pub fn is_pooling_disabled(&self) -> bool {
-        self.socket_limiter.is_under_pressure()
-    }
-
     pub fn idle_http_connections(&self) -> Arc<IdleConnections> {
         self.socket_limiter.idle_http.clone()
     }
 
     /// Acquires a permit for a socket that the caller opens itself.
-    pub async fn acquire_socket_permit(&self) -> Result<SocketPermit, SocketsExhausted> {
+    pub async fn acquire_socket_permit(
+        &self,
+        namespace: NamespaceId,
+        bytes: usize,
+    ) -> Result<SocketPermit, SocketsExhausted> {
+        self.acquire_memory(namespace, bytes.max(self.socket_limiter.socket_bytes_min)).await
+    }
+
+    /// Acquires the memory for a pooled client, which outlives its connections.
+    pub async fn acquire_memory(
+        &self,
+        namespace: NamespaceId,
+        bytes: usize,
+    ) -> Result<SocketPermit, SocketsExhausted> {
         // Leave the other half of the timeout for connecting.
-        self.socket_limiter.acquire(self.time_limit / 2).await
+        self.socket_limiter.acquire(namespace, bytes, self.time_limit / 2).await
     }
 
     async fn resolve_allowed(
@@ -148,8 +158,10 @@ impl Connector {
 /// be allowed to reach their addresses. Cheap to clone.
 #[derive(Clone)]
 pub struct NamespaceConnector {
-    pub shared: Connector,
+    shared: Connector,
     namespace: NamespaceId,
+    /// The memory to charge for each connection.
+    pub socket_bytes: usize,
 }
 
 impl NamespaceConnector {
@@ -160,9 +172,10 @@ impl NamespaceConnector {
     }
 
     async fn connect(&self, host: &str, port: u16) -> Result<Socket, ConnectorError> {
-        let Self { ref shared, namespace } = *self;
+        let Self { ref shared, namespace, socket_bytes } = *self;
         let open = |address: SocketAddr| async move {
-            let permit = shared.acquire_socket_permit().await.map_err(io::Error::other)?;
+            let permit = shared.acquire_socket_permit(namespace, socket_bytes).await;
+            let permit = permit.map_err(io::Error::other)?;
             let access = shared.guard.revocable_access(namespace, address);
             Ok(Socket::new(TcpStream::connect(address).await?, permit, access))
         };
@@ -195,11 +208,12 @@ impl Service<Uri> for NamespaceConnector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let connector = self.clone();
+        let is_tls = uri.scheme_str() == Some("https");
+        let socket_bytes = if is_tls { TLS_SOCKET_BYTES } else { SOCKET_BYTES };
+        let connector = Self { socket_bytes, ..self.clone() };
         Box::pin(async move {
             let host = uri.host().ok_or_else(|| invalid_address(&uri.to_string()))?;
-            let port =
-                uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 });
+            let port = uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
             Ok(TokioIo::new(connector.connect(host, port).await?))
         })
     }
@@ -208,6 +222,8 @@ impl Service<Uri> for NamespaceConnector {
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
+
+    use boomerang_base::budget::Budgets;
 
     use super::*;
     use crate::dns::tests::name_server;
@@ -239,7 +255,7 @@ mod tests {
         Connector::new(
             resolver,
             AddressGuard::new(allowed, Arc::new(protected)),
-            SocketLimiter::new(10, Arc::default(), 10),
+            SocketLimiter::new(Budgets::default().callback_connections, 10),
             TIMEOUT,
         )
     }

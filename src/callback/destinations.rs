@@ -3,7 +3,7 @@
 //!
 //! A destination is a protocol and a `host:port`. The HTTP path is excluded, because a host that
 //! serves 100,000 webhooks is still one receiver. Each destination's state is behind one lock,
-//! which is never held across a listener call or an await.
+//! which is never held across a notification or an await.
 //!
 //! A broker's destination is its whole URL, because one topic can be unavailable while others work.
 //!
@@ -11,15 +11,17 @@
 //! can make attempts to a healthy receiver hang or fail. Those attempts must not use up another
 //! namespace's in-flight limit or open another namespace's circuit breaker.
 //!
-//! Each destination has an in-flight limit, further capped at a quarter of the node's remaining
-//! capacity so that hanging destinations cannot exhaust it. Each client is also
-//! [limited](crate::client_limiter), however many destinations it uses. A TCP destination is
-//! limited to one attempt per connection until the receiver proves that it supports pipelining
-//! (several requests in flight on one connection). An HTTP destination's limit also
-//! [ramps up](crate::ramp).
+//! Each destination has an in-flight limit. A TCP destination is limited to one attempt per
+//! connection until the receiver proves that it supports pipelining (several requests in flight on
+//! one connection). An HTTP destination's limit also [ramps up](crate::ramp).
+//!
+//! An attempt that its destination admits then acquires its memory from a [`Budget`]. If the
+//! client's share is in use, a destination admits only one attempt, which waits in the budget's
+//! queue. A client's destinations therefore take turns, and each keeps its attempts in order.
 //!
 //! A wait queue cannot stall: it advances whenever a permit is dropped, and a timer advances it
-//! when an open circuit breaker's cool-down ends or the ramp limit is due to rise.
+//! when an open circuit breaker's cool-down ends, the ramp limit is due to rise, or other
+//! destinations may have released memory.
 //!
 //! Only one thread drains a destination's queue at a time, and it loops until no work is left,
 //! including work that arrives meanwhile. The listener therefore sees admissions in order. It can
@@ -29,22 +31,32 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use boomerang_base::budget::{self, Budget, Tenant};
 use boomerang_core::locks::Mutex;
-use boomerang_core::{
-    Callback, ClientNumber, Endpoint, Failure, FailureClass, GroupId, NamespaceId, Protocol,
-};
+use boomerang_core::{Callback, Endpoint, Failure, FailureClass, GroupId, NamespaceId, Protocol};
+use boomerang_workflow::VALUE_BYTES_MAX;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use crate::client_limiter::ClientLimiter;
 use crate::limiter::{Admission, CoolDowns, DestinationLimiter, HealthSignal};
 use crate::ramp::{Ramp, RampTokens};
 use crate::relay::router::Route;
+use crate::socket::{SOCKET_BYTES, TLS_SOCKET_BYTES};
 use crate::{AdmissionListener, CallbackSettings, WaitingAttempt, failures};
+
+/// How often a destination that waits for memory checks the budget again.
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A namespace may have one destination for this many bytes of the budget's capacity.
+const CAPACITY_PER_DESTINATION: usize = 32 * 1024;
+const DESTINATIONS_MIN: usize = 1_024;
+/// The destination that a namespace's further receivers share. No callback matches it, so it has
+/// no circuit breaker and is never relayed.
+const OVERFLOW_NAME: &str = "/";
+/// The number of obsolete entries in the wait queues that is never worth a search.
+const OBSOLETE_TOLERATED: usize = 10_000;
 
 /// Transport variants that differ in their concurrency limit or in what a success proves about the
 /// receiver. Each variant counts as a separate destination.
@@ -94,6 +106,18 @@ impl TransportKind {
         }
     }
 
+    /// The memory of the connection that an attempt may have to open.
+    fn socket_bytes(self, pipelined: bool, is_first: bool) -> usize {
+        match self {
+            TransportKind::Https => TLS_SOCKET_BYTES,
+            TransportKind::Grpc | TransportKind::Broker if is_first => TLS_SOCKET_BYTES,
+            TransportKind::Http | TransportKind::UdpAcknowledged => SOCKET_BYTES,
+            TransportKind::Tcp if is_first || !pipelined => SOCKET_BYTES,
+            TransportKind::Http2 if is_first => SOCKET_BYTES,
+            _ => 0,
+        }
+    }
+
     /// The in-flight limit per destination. `pipelined` is true once a TCP receiver has proved that
     /// it supports pipelining.
     fn limit(self, settings: &CallbackSettings, pipelined: bool) -> usize {
@@ -129,18 +153,26 @@ fn host_and_port(callback: &Callback) -> Cow<'_, str> {
     }
 }
 
-type DestinationsByName = HashMap<Box<str>, Arc<Destination>>;
+/// A namespace's destinations, by transport kind and name.
+type NamespaceDestinations = [HashMap<Box<str>, Arc<Destination>>; TransportKind::COUNT];
+
+fn count(destinations: &NamespaceDestinations) -> usize {
+    destinations.iter().map(HashMap::len).sum()
+}
 
 pub struct Destinations {
-    by_kind: [Mutex<BTreeMap<NamespaceId, DestinationsByName>>; TransportKind::COUNT],
+    by_namespace: Mutex<BTreeMap<NamespaceId, NamespaceDestinations>>,
+    per_namespace_max: usize,
     shared: Arc<SharedState>,
 }
 
 struct SharedState {
     settings: CallbackSettings,
-    /// Outstanding permits across all destinations.
-    in_flight: Arc<AtomicUsize>,
-    client_limiter: ClientLimiter,
+    budget: Budget,
+    /// The capacity of `budget`.
+    capacity: usize,
+    /// The memory for the connections of attempts in flight.
+    socket_capacity: usize,
     ramp_tokens: RampTokens,
     listener: OnceLock<Arc<dyn AdmissionListener>>,
     /// Spawns the timers, which may be set from threads outside the runtime.
@@ -180,19 +212,21 @@ pub struct CallbackCounts {
 }
 
 impl Destinations {
-    /// `in_flight` is updated with the number of attempts in flight.
-    pub fn new(settings: CallbackSettings, in_flight: Arc<AtomicUsize>) -> Self {
-        let listener = OnceLock::new();
-        let runtime = Handle::current();
+    /// `socket_capacity` is the capacity of the budget for connections.
+    pub fn new(settings: CallbackSettings, budget: Budget, socket_capacity: usize) -> Self {
+        let capacity = budget.capacity();
         let shared = Arc::new(SharedState {
             settings,
-            in_flight,
-            client_limiter: ClientLimiter::default(),
+            budget,
+            capacity,
+            // The rest is for idle connections, probes and relayed attempts.
+            socket_capacity: socket_capacity - socket_capacity / 4,
             ramp_tokens: RampTokens::default(),
-            listener,
-            runtime,
+            listener: OnceLock::new(),
+            runtime: Handle::current(),
         });
-        Self { by_kind: Default::default(), shared }
+        let per_namespace_max = (capacity / CAPACITY_PER_DESTINATION).max(DESTINATIONS_MIN);
+        Self { by_namespace: Mutex::default(), per_namespace_max, shared }
     }
 
     pub fn set_listener(&self, listener: Arc<dyn AdmissionListener>) {
@@ -216,7 +250,7 @@ impl Destinations {
         let now = Instant::now();
         let mut state = destination.state.lock();
         state.last_used = now;
-        let has_ramped_up = destination.set_limit(&mut state, 1, now);
+        let has_ramped_up = destination.set_limit(&mut state, Some(&attempt), now);
         let Some(admission) = state.limiter.admit(attempt, now) else {
             destination.set_timer(&mut state, now);
             drop(state);
@@ -226,14 +260,7 @@ impl Destinations {
             return None;
         };
         drop(state);
-        let permit = destination.issue_permit(attempt, admission);
-        if permit.is_none() {
-            // The client is at its limit, so the attempt has given back the destination capacity
-            // that it briefly held. Attempts of other clients may have queued for that capacity in
-            // the meantime.
-            destination.drain_queue();
-        }
-        permit
+        destination.issue_permit(attempt, admission)
     }
 
     fn destination(
@@ -242,52 +269,71 @@ impl Destinations {
         kind: TransportKind,
         name: &str,
     ) -> Arc<Destination> {
-        let mut namespaces = self.by_kind[kind as usize].lock();
-        let destinations = namespaces.entry(namespace).or_default();
-        if let Some(destination) = destinations.get(name) {
+        let mut namespaces = self.by_namespace.lock();
+        let by_kind = namespaces.entry(namespace).or_default();
+        if let Some(destination) = by_kind[kind as usize].get(name) {
             return destination.clone();
         }
-        let destination = Arc::new(Destination::new(namespace, kind, name, self.shared.clone()));
-        destinations.insert(name.into(), destination.clone());
-        destination
+        let name = if count(by_kind) < self.per_namespace_max { name } else { OVERFLOW_NAME };
+        let create = || Arc::new(Destination::new(namespace, kind, name, self.shared.clone()));
+        by_kind[kind as usize].entry(name.into()).or_insert_with(create).clone()
     }
 
-    /// Evicts destinations that have been unused for `idle_for`.
+    fn all(&self) -> Vec<Arc<Destination>> {
+        self.by_namespace.lock().values().flatten().flat_map(HashMap::values).cloned().collect()
+    }
+
+    /// Evicts destinations that have been unused for `idle_for`. A namespace that is near its limit
+    /// loses all of its unused destinations.
     pub fn evict_idle(&self, idle_for: Duration) {
         self.shared.ramp_tokens.evict_full(Instant::now());
-        for namespaces in &self.by_kind {
-            namespaces.lock().retain(|_, destinations| {
+        self.by_namespace.lock().retain(|_, by_kind| {
+            let is_crowded = count(by_kind) > self.per_namespace_max / 2;
+            let idle_for = if is_crowded { Duration::ZERO } else { idle_for };
+            for destinations in by_kind.iter_mut() {
                 // Eviction cannot race with a thread that uses the destination: that thread either
                 // holds a reference already or is blocked on this lock.
                 destinations.retain(|_, destination| {
                     Arc::strong_count(destination) > 1 || !destination.is_unused(idle_for)
                 });
-                !destinations.is_empty()
-            });
+            }
+            count(by_kind) > 0
+        });
+    }
+
+    /// A cancelled task stays in its wait queue, and an edited one joins it again. This removes
+    /// such entries once they are the majority, so that a stalled queue cannot keep growing.
+    pub fn remove_obsolete(&self) {
+        let Some(listener) = self.shared.listener.get() else { return };
+        let excess = self.counts().waiting.saturating_sub(OBSOLETE_TOLERATED);
+        if excess > 0 && excess > 2 * listener.waiting() {
+            for destination in self.all() {
+                let mut state = destination.state.lock();
+                state.limiter.remove_obsolete(|attempt| listener.is_waiting(attempt));
+            }
         }
     }
 
     pub fn counts(&self) -> CallbackCounts {
-        let mut counts = CallbackCounts {
-            waiting: self.shared.client_limiter.waiting(),
-            ..CallbackCounts::default()
-        };
-        for namespaces in &self.by_kind {
-            for destination in namespaces.lock().values().flat_map(HashMap::values) {
-                let state = destination.state.lock();
-                counts.destinations += 1;
-                counts.waiting += state.limiter.waiting();
-                counts.breakers_open += usize::from(state.limiter.is_open());
-            }
+        let waiting = self.shared.budget.usage().iter().map(|(_, usage)| usage.waiting).sum();
+        let mut counts = CallbackCounts { waiting, ..CallbackCounts::default() };
+        for destination in self.all() {
+            let state = destination.state.lock();
+            counts.destinations += 1;
+            counts.waiting += state.limiter.waiting();
+            counts.breakers_open += usize::from(state.limiter.is_open());
         }
         counts
     }
 }
 
 impl SharedState {
-    /// Remaining in-flight capacity across all destinations.
-    fn available(&self) -> usize {
-        self.settings.total_in_flight_max.saturating_sub(self.in_flight.load(Ordering::Relaxed))
+    /// The least that an attempt costs. It takes one slot of `total_in_flight_max`, and as large a
+    /// part of this budget as its connection takes of the sockets. A shortage of sockets therefore
+    /// makes attempts wait here, where they cannot fail.
+    fn attempt_bytes_min(&self, socket_bytes: usize) -> usize {
+        let for_slot = self.capacity.div_ceil(self.settings.total_in_flight_max);
+        for_slot.max(self.capacity * socket_bytes / self.socket_capacity)
     }
 
     fn listener(&self) -> &dyn AdmissionListener {
@@ -321,18 +367,27 @@ impl Destination {
         Self { namespace, name: Name { kind, name: name.into() }, state, route, shared }
     }
 
-    /// `arriving` counts attempts that are about to be admitted or queued. Returns whether the ramp
-    /// limit has risen.
-    fn set_limit(&self, state: &mut State, arriving: usize, now: Instant) -> bool {
+    /// `arriving` is about to be admitted or queued. Returns whether the ramp limit has risen.
+    fn set_limit(
+        &self,
+        state: &mut State,
+        arriving: Option<&WaitingAttempt>,
+        now: Instant,
+    ) -> bool {
         let State { limiter, ramp, pipelined, .. } = state;
-        let limit = self.name.kind.limit(&self.shared.settings, *pipelined);
-        let mut limit = limit.min(self.shared.available() / 4);
+        let is_first = limiter.in_flight() == 0;
+        // The first attempt is admitted alone, because it costs more than the others.
+        let next = limiter.next_waiting().or(arriving).filter(|_| !is_first);
+        let available = next.map_or(0, |next| self.shared.budget.available(next.holder()));
+        let socket_bytes = self.name.kind.socket_bytes(*pipelined, is_first);
+        limiter.set_memory(available, self.shared.attempt_bytes_min(socket_bytes));
+        let mut limit = self.name.kind.limit(&self.shared.settings, *pipelined);
         let mut has_ramped_up = false;
         if let Some(ramp) = ramp {
             // Attempts that wait for an open circuit breaker need no connections.
             let demand = match limiter.is_open() {
                 true => 0,
-                false => limiter.in_flight() + limiter.waiting() + arriving,
+                false => limiter.in_flight() + limiter.waiting() + usize::from(arriving.is_some()),
             };
             let take_token = || self.shared.ramp_tokens.take(self.namespace, now);
             has_ramped_up = ramp.update(demand, limit, now, take_token);
@@ -347,19 +402,8 @@ impl Destination {
         state.limiter.is_idle() && state.last_used.elapsed() >= idle_for
     }
 
-    fn finish(
-        self: &Arc<Self>,
-        admission: Admission,
-        client: ClientNumber,
-        signal: HealthSignal,
-        pipelined: bool,
-    ) {
+    fn finish(self: &Arc<Self>, admission: Admission, signal: HealthSignal, pipelined: bool) {
         let now = Instant::now();
-        self.shared.in_flight.fetch_sub(1, Ordering::Relaxed);
-        let woken_attempts = self.shared.client_limiter.release(client, self.shared.available());
-        if !woken_attempts.is_empty() {
-            self.shared.listener().on_client_capacity(woken_attempts);
-        }
         let error = match &signal {
             HealthSignal::Failed(failure) => Some(failures::reason(failure).to_owned()),
             HealthSignal::NotSent | HealthSignal::Responded => None,
@@ -410,7 +454,7 @@ impl Destination {
         loop {
             let now = Instant::now();
             let failed_batches = state.limiter.take_failed();
-            self.set_limit(&mut state, 0, now);
+            self.set_limit(&mut state, None, now);
             let dequeued = state.limiter.admit_waiting(now);
             state.draining = !failed_batches.is_empty() || !dequeued.is_empty();
             if !state.draining {
@@ -437,28 +481,30 @@ impl Destination {
         }
     }
 
-    /// Applies the client's limit to an attempt that the destination has admitted. Returns `None`
-    /// if the client is at its limit. The attempt then waits in the client's queue.
+    /// Acquires the memory for an attempt that the destination has admitted. Returns `None` if the
+    /// attempt must wait for it. The listener then gets the permit.
     fn issue_permit(
         self: &Arc<Self>,
         attempt: WaitingAttempt,
         admission: Admission,
     ) -> Option<Permit> {
-        let WaitingAttempt { client, group, term, .. } = attempt;
-        if !self.shared.client_limiter.acquire(attempt, self.shared.available()) {
-            self.state.lock().limiter.finish(admission, HealthSignal::NotSent, Instant::now());
-            return None;
-        }
-        self.shared.in_flight.fetch_add(1, Ordering::Relaxed);
-        Some(Permit {
-            destination: self.clone(),
+        let new_permit = move |destination, memory| Permit {
+            destination,
             admission,
-            client,
-            group,
-            term,
+            memory: Some(memory),
+            group: attempt.group,
+            term: attempt.term,
             signal: HealthSignal::NotSent,
             pipelined: false,
-        })
+        };
+        let destination = self.clone();
+        let on_grant = move |memory| {
+            let permit = new_permit(destination.clone(), memory);
+            destination.shared.listener().on_admitted(vec![(attempt, permit)]);
+        };
+        let budget = &self.shared.budget;
+        let memory = budget.acquire_or_notify(attempt.holder(), admission.bytes, on_grant)?;
+        Some(new_permit(self.clone(), memory))
     }
 
     fn circuit_open_failure(&self, probe: &Failure) -> Failure {
@@ -472,13 +518,18 @@ impl Destination {
         Failure::new(FailureClass::CircuitOpen, format!("not sent: {name} is down: {reason}"))
     }
 
-    /// If attempts are waiting for a cool-down to end or the ramp limit to rise, makes sure that a
-    /// timer drains the queue then.
+    /// If attempts are waiting for a cool-down to end, for the ramp limit to rise or for memory,
+    /// makes sure that a timer drains the queue.
     fn set_timer(self: &Arc<Self>, state: &mut State, now: Instant) {
+        let poll_at = state.limiter.waits_for_memory().then(|| now + MEMORY_POLL_INTERVAL);
         let at = state.limiter.wakes_at(now).or_else(|| state.ramp.as_ref()?.wakes_at());
-        let Some(at) = at.filter(|at| state.timer.is_none_or(|timer| *at < timer)) else {
+        let Some(at) = at.or(poll_at).filter(|at| state.timer.is_none_or(|timer| *at < timer))
+        else {
             return;
         };
+        if poll_at.is_some() {
+            self.shared.budget.count_wait(Tenant::Namespace(self.namespace));
+        }
         state.timer = Some(at);
         let destination = self.clone();
         self.shared.runtime.spawn(async move {
@@ -499,11 +550,12 @@ impl fmt::Display for Destination {
     }
 }
 
-/// One unit of a destination's in-flight capacity. Released on drop.
+/// One unit of a destination's in-flight capacity, and the attempt's memory. Released on drop.
 pub struct Permit {
     destination: Arc<Destination>,
     admission: Admission,
-    client: ClientNumber,
+    /// `None` once it has been taken, to be released separately.
+    pub(crate) memory: Option<budget::Permit>,
     /// The attempt's shard, and the Raft term in which this node leads it.
     pub(crate) group: GroupId,
     pub(crate) term: u64,
@@ -523,10 +575,16 @@ impl Permit {
         self.destination.name.matches(callback).then_some(&self.destination)
     }
 
-    /// Whether an attempt to `callback` may use this permit. Permits for job queues and for network
-    /// receivers are not interchangeable.
-    pub fn is_valid_for(&self, callback: &Callback) -> bool {
+    /// Whether an attempt to `callback` that needs `bytes` may use this permit. Permits for job
+    /// queues and for network receivers are not interchangeable.
+    pub fn is_valid_for(&self, callback: &Callback, bytes: u32) -> bool {
         (self.destination.name.kind == TransportKind::Queue) == callback.is_long_running()
+            && bytes as usize <= self.admission.bytes
+    }
+
+    /// Takes the memory for a workflow step's output, which outlives the attempt.
+    pub fn take_output_memory(&mut self) -> budget::Permit {
+        self.memory.as_mut().expect("the attempt has not been sent").split(VALUE_BYTES_MAX)
     }
 
     /// Marks the attempt as started. If the attempt came from the wait queue, new attempts of its
@@ -606,12 +664,9 @@ fn health_signal(result: &Result<(), Failure>) -> HealthSignal {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.destination.finish(
-            self.admission,
-            self.client,
-            std::mem::take(&mut self.signal),
-            self.pipelined,
-        );
+        // The attempts that `finish` admits need the memory.
+        self.memory = None;
+        self.destination.finish(self.admission, std::mem::take(&mut self.signal), self.pipelined);
     }
 }
 

@@ -31,8 +31,8 @@ pub struct CallbackSettings {
     #[arg(env = "BOOMERANG_DESTINATION_IN_FLIGHT_MAX")]
     #[arg(default_value_t = 2_048, value_parser = range::<usize>(1, 1 << 20))]
     pub in_flight_max: usize,
-    /// Maximum attempts in flight across all destinations. Each destination's limit is capped at a
-    /// quarter of the unused part of this capacity.
+    /// Maximum attempts in flight across all destinations. Each attempt costs at least this
+    /// fraction of the `attempts` budget.
     #[arg(skip = 16_384_usize)]
     pub total_in_flight_max: usize,
     /// A further per-destination limit for transports that may need one socket per attempt.

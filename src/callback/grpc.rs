@@ -31,15 +31,21 @@ use tonic::codegen::Service;
 use tonic::transport::{Channel, ClientTlsConfig};
 use tonic::{Code, ConnectError, Request, Status, TimeoutExpired};
 
-use crate::connect::Connector;
+use crate::connect::{Connector, ConnectorError};
 use crate::failures::SendError;
+use crate::pool::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
+use crate::socket::SocketPermit;
 use crate::trust::TrustStore;
-use crate::{CallbackSettings, KEEP_ALIVE, USER_AGENT_TEXT, check_response, failures};
+use crate::{CallbackSettings, KEEP_ALIVE, USER_AGENT_TEXT, check_response, failures, with_owner};
 
 /// Size limit for a response. It is small because a response contains only a status and an error
 /// message.
-const RESPONSE_BYTES_MAX: usize = 64 * 1024;
+const RESPONSE_BYTES_MAX: usize = 16 * 1024;
 const HEADERS_BYTES_MAX: u32 = 16 * 1024;
+/// The memory of a channel without its connection.
+const CHANNEL_BYTES: usize = 16 * 1024;
+/// A TLS channel also keeps eight session tickets, whose size the receiver chooses.
+const TLS_CHANNEL_BYTES: usize = 640 * 1024;
 
 /// The gRPC transport, with one channel per namespace and receiver.
 pub struct GrpcTransport {
@@ -54,13 +60,15 @@ struct CachedChannel {
     last_used: Instant,
     /// Cloned by each in-flight request, so the reference count shows whether the channel is in
     /// use.
-    users: Arc<()>,
+    memory: SocketPermit,
 }
 
 /// Records the attempt's lateness when the request is written to a connection.
 struct TimedChannel {
     channel: Channel,
     lateness: LatenessTimer,
+    /// The attempt's payload, which holds its memory.
+    payload: Bytes,
 }
 
 impl Service<hyper::Request<Body>> for TimedChannel {
@@ -74,9 +82,10 @@ impl Service<hyper::Request<Body>> for TimedChannel {
 
     fn call(&mut self, request: hyper::Request<Body>) -> Self::Future {
         let lateness = self.lateness.clone();
+        let payload = self.payload.clone();
         let record = move |frame: Frame<Bytes>| {
             lateness.record();
-            frame
+            frame.map_data(|data| with_owner(data, payload.clone()))
         };
         Service::call(&mut self.channel, request.map(|body| Body::new(body.map_frame(record))))
     }
@@ -96,8 +105,12 @@ impl GrpcTransport {
     ) -> Result<(), SendError> {
         let endpoint = &delivery.policy.callback.endpoint;
         let target = UrlParts::new(endpoint.as_str()).origin();
-        let (channel, _in_use) = self.channel(namespace, endpoint)?;
-        let channel = TimedChannel { channel, lateness: lateness.clone() };
+        let (channel, _in_use) = self
+            .channel(namespace, endpoint)
+            .await
+            .map_err(|error| failures::cannot_connect(&target, &*error))?;
+        let payload = delivery.payload.clone();
+        let channel = TimedChannel { channel, lateness: lateness.clone(), payload };
         let mut client =
             BoomerangCallbackClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let mut request = Request::new(callback_request(delivery));
@@ -119,35 +132,31 @@ impl GrpcTransport {
         }
     }
 
-    fn channel(
+    async fn channel(
         &self,
         namespace: NamespaceId,
         endpoint: &Endpoint,
-    ) -> Result<(Channel, Arc<()>), Failure> {
+    ) -> Result<(Channel, SocketPermit), ConnectorError> {
         let key = (namespace, endpoint.clone());
-        let mut channels = self.channels.lock();
-        if let Some(cached) = channels.get_mut(&key) {
+        if let Some(cached) = self.channels.lock().get_mut(&key) {
             cached.last_used = Instant::now();
-            return Ok((cached.channel.clone(), cached.users.clone()));
+            return Ok((cached.channel.clone(), cached.memory.clone()));
         }
-        let channel = self.connect_lazy(namespace, endpoint).map_err(|error| {
-            failures::cannot_connect(&UrlParts::new(endpoint.as_str()).origin(), &*error)
-        })?;
-        let users = Arc::default();
-        let cached = CachedChannel {
-            channel: channel.clone(),
-            last_used: Instant::now(),
-            users: Arc::clone(&users),
-        };
-        channels.insert(key, cached);
-        Ok((channel, users))
+        let is_tls = endpoint.as_str().starts_with("https://");
+        let bytes = if is_tls { TLS_CHANNEL_BYTES } else { CHANNEL_BYTES };
+        let memory = self.connector.acquire_memory(namespace, bytes).await?;
+        let channel = self.connect_lazy(namespace, endpoint)?;
+        let created = CachedChannel { channel, last_used: Instant::now(), memory };
+        let mut channels = self.channels.lock();
+        let cached = channels.entry(key).or_insert(created);
+        Ok((cached.channel.clone(), cached.memory.clone()))
     }
 
     fn connect_lazy(
         &self,
         namespace: NamespaceId,
         endpoint: &Endpoint,
-    ) -> Result<Channel, Box<dyn Error>> {
+    ) -> Result<Channel, ConnectorError> {
         let text = endpoint.as_str();
         let url = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
         let secure = url.starts_with("https://");
@@ -156,6 +165,8 @@ impl GrpcTransport {
         let mut connection = Channel::from_shared(url)?
             .user_agent(USER_AGENT_TEXT)?
             .http2_max_header_list_size(HEADERS_BYTES_MAX)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .buffer_size(self.settings.in_flight_max);
@@ -167,11 +178,11 @@ impl GrpcTransport {
     }
 
     /// Closes channels that have no request in flight and have been unused for `idle_for`.
-    pub fn close_idle(&self, idle_for: Duration) {
-        let is_used = |cached: &CachedChannel| {
-            Arc::strong_count(&cached.users) > 1 || cached.last_used.elapsed() < idle_for
-        };
-        self.channels.lock().retain(|_, cached| is_used(cached));
+    pub fn close_idle(&self, idle_for: impl Fn(NamespaceId) -> Duration) {
+        self.channels.lock().retain(|(namespace, _), cached| {
+            Arc::strong_count(&cached.memory) > 1
+                || cached.last_used.elapsed() < idle_for(*namespace)
+        });
     }
 }
 

@@ -49,10 +49,10 @@ use url::Url;
 use crate::connect::Connector;
 use crate::failures::SendError;
 use crate::pool::{Pool, RequestError};
-use crate::trust::TrustStore;
+use crate::trust::{TlsSessions, TrustStore};
 use crate::{
     AttemptResult, CallbackSettings, USER_AGENT_TEXT, cannot_decrypt, envelope, failures,
-    open_secret,
+    open_secret, with_owner,
 };
 
 const REDIRECTS_MAX: usize = 5;
@@ -67,6 +67,8 @@ const REDACTED_BYTES_MIN: usize = 8;
 pub struct TimedBody {
     body: Full<Bytes>,
     lateness: LatenessTimer,
+    /// Holds the attempt's memory even if the payload is empty, in which case `body` drops it.
+    _payload: Bytes,
 }
 
 impl Body for TimedBody {
@@ -102,8 +104,9 @@ impl HttpTransport {
         connector: Connector,
         keyring: Arc<Keyring>,
         trust: TrustStore,
+        sessions: TlsSessions,
     ) -> Self {
-        Self { keyring, pool: Pool::new(settings, connector, trust) }
+        Self { keyring, pool: Pool::new(settings, connector, trust, sessions) }
     }
 
     /// Closes the connections that have reached the idle timeout.
@@ -129,7 +132,7 @@ impl HttpTransport {
         let mut is_same_origin = true;
         let wants_envelope = callback.endpoint.wants_envelope();
         let body = if wants_envelope {
-            Bytes::from(envelope::encode_request(delivery))
+            with_owner(envelope::encode_request(delivery).into(), delivery.payload.clone())
         } else {
             delivery.payload.clone()
         };
@@ -235,8 +238,11 @@ fn request(
     request_url.set_fragment(None);
     let uri: Uri =
         request_url.as_str().parse().map_err(|error| invalid_url(url.as_str(), &error))?;
-    let mut request =
-        Request::new(TimedBody { body: Full::new(payload.clone()), lateness: lateness.clone() });
+    let mut request = Request::new(TimedBody {
+        body: Full::new(payload.clone()),
+        lateness: lateness.clone(),
+        _payload: payload.clone(),
+    });
     let method = match method {
         HttpMethod::Post => Method::POST,
         HttpMethod::Put => Method::PUT,

@@ -2,8 +2,8 @@
 //!
 //! This crate makes one delivery attempt and reports its outcome. It neither retries nor changes
 //! stored state. Each destination (protocol, host and port) has its own connections, concurrency
-//! limit, wait queue and circuit breaker ([`limiter`]). [`client_limiter`] limits the attempts in
-//! flight per client.
+//! limit, wait queue and circuit breaker ([`limiter`]). Attempts and connections are charged to
+//! the node's [`Budgets`].
 //!
 //! ```text
 //!   dispatcher -- admit --> [destination: limit, queue, breaker] -- permit --> deliver
@@ -16,7 +16,6 @@
 //! The cluster crate implements [`Relay`] for destinations that only other nodes can connect to.
 
 pub mod broker;
-mod client_limiter;
 mod connect;
 mod destinations;
 mod dns;
@@ -39,25 +38,24 @@ pub(crate) mod tests;
 pub mod trust;
 mod udp;
 
-use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::AtomicUsize;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use boomerang_base::budget::Budgets;
+use boomerang_base::budget::{self, Budget, Budgets, Holder};
 use boomerang_base::critical;
 use boomerang_base::metric_types::LatenessTimer;
 use boomerang_base::opaque::Opaque;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{
     BROKER_SERVERS_MAX, Callback, ClientNumber, Delivery, Endpoint, Failure, FailureClass, GroupId,
-    InstantMs, NamespaceId, Outcome, Owner, Protocol, Secret, Tags, TaskId,
+    InstantMs, NamespaceId, Outcome, Owner, Policy, Protocol, Secret, Tags, TaskId,
 };
 use boomerang_faults::Fault;
 use boomerang_schema::rows::workflows::Delegation;
 use boomerang_schema::sealing::{Keyring, SealingError};
 use boomerang_wire::proto::{CallbackResponse, Status};
-use boomerang_workflow::NESTING_MAX;
+use boomerang_workflow::{NESTING_MAX, VALUE_BYTES_MAX};
 use broker::BrokerTransport;
 use bytes::Bytes;
 use connect::{ConnectTimeout, Connector};
@@ -71,20 +69,24 @@ use futures::future::{BoxFuture, select_ok};
 use grpc::GrpcTransport;
 use guard::AddressGuard;
 use http::HttpTransport;
-use relay::budget::RelayBudget;
 use relay::router::Router;
 use relay::{ProbeTarget, Relay};
-use socket::SocketLimiter;
+use socket::{RECLAIM_INTERVAL, SocketLimiter};
 use tokio::sync::SetOnce;
-use trust::TrustStore;
+use trust::{TlsSessions, TrustStore};
 use udp::UdpTransport;
 
 /// The `User-Agent` of outbound requests.
 pub const USER_AGENT_TEXT: &str = concat!("boomerang/", env!("CARGO_PKG_VERSION"));
 /// Idle time before an HTTP/2 connection is pinged, and also the timeout of that ping.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// Minimum interval between the extra idle-connection sweeps that run when sockets are scarce.
-const IDLE_SWEEP_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// Interval between sweeps for unused destinations and connections, unless sockets are scarce. It
+/// is short because a client can name thousands of new hosts per second.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// The memory of an attempt's futures, delivery and standard headers.
+const ATTEMPT_BYTES: usize = 4 * 1024;
+/// The most that is kept of an HTTP or gRPC response, with its headers and buffers.
+const RESPONSE_BYTES: usize = 48 * 1024;
 /// Maximum characters kept from a receiver's error message.
 const ERROR_CHARS_MAX: usize = 300;
 /// Maximum attempts per node that have submitted a job and are waiting for it to finish. Further
@@ -109,6 +111,28 @@ pub struct WaitingAttempt {
     pub task: TaskId,
     /// The due time that the task's timer had when it was passed to the dispatcher.
     pub due_ms: InstantMs,
+    /// See [`attempt_bytes`].
+    pub bytes: u32,
+}
+
+impl WaitingAttempt {
+    fn holder(&self) -> Holder {
+        Owner { client: self.client, namespace: self.namespace }.into()
+    }
+}
+
+/// The memory that an attempt needs, without its connection. `task_bytes` is the size of the
+/// payload and of the task's other variable parts.
+pub fn attempt_bytes(policy: &Policy, task_bytes: usize, wants_output: bool) -> u32 {
+    let response_bytes = match policy.callback.protocol {
+        // The output's buffer may have twice its size.
+        Protocol::Http if wants_output => RESPONSE_BYTES + 2 * VALUE_BYTES_MAX,
+        Protocol::Http | Protocol::Grpc => RESPONSE_BYTES,
+        _ => 0,
+    };
+    // The payload is encoded once. The policy's URL and headers are decrypted and then encoded.
+    let bytes = ATTEMPT_BYTES + 2 * task_bytes + 3 * policy.bytes() + response_bytes;
+    u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
 /// Notified when queued attempts stop waiting. May be called from any Tokio task and must not
@@ -126,9 +150,15 @@ pub trait AdmissionListener: Send + Sync + 'static {
         failure: &Failure,
         destination: &DestinationName,
     );
-    /// The attempts were waiting on their client's in-flight limit. They must go through admission
-    /// again, as if they were due now.
-    fn on_client_capacity(&self, attempts: Vec<WaitingAttempt>);
+    /// The number of tasks that wait for a permit.
+    fn waiting(&self) -> usize {
+        usize::MAX / 2
+    }
+    /// False if the attempt's task no longer waits, so that it can be removed from its queue.
+    /// Called under the destination's lock.
+    fn is_waiting(&self, _attempt: &WaitingAttempt) -> bool {
+        true
+    }
 }
 
 type AttemptResult = Result<(), Failure>;
@@ -144,6 +174,13 @@ pub struct Attempt {
     pub wants_output: bool,
     /// Recorded when the request is passed to an open connection, or to a relay node.
     pub lateness: LatenessTimer,
+}
+
+impl Attempt {
+    fn bytes(&self) -> usize {
+        let Delivery { policy, payload, .. } = &self.delivery;
+        attempt_bytes(policy, payload.len(), self.wants_output) as usize
+    }
 }
 
 struct SendReport {
@@ -166,8 +203,7 @@ struct CallbacksInner {
     transports: Arc<Transports>,
     /// Unset on a single node.
     router: OnceLock<Arc<Router>>,
-    /// Limits the work that this node does as a relay node for other nodes.
-    peer_budget: RelayBudget,
+    relay_budget: Budget,
     /// Capacity for attempts that run as jobs or workflow runs. It is separate from `destinations`
     /// because these attempts can hold a permit for hours.
     job_pools: [Destinations; POOL_COUNT],
@@ -295,12 +331,9 @@ impl Callbacks {
         budgets: &Budgets,
         trust: TrustStore,
     ) -> Self {
-        let in_flight = Arc::default();
-        let socket_limiter = SocketLimiter::new(
-            settings.sockets_max,
-            Arc::clone(&in_flight),
-            settings.total_in_flight_max,
-        );
+        let socket_limiter =
+            SocketLimiter::new(budgets.callback_connections.clone(), settings.sockets_max);
+        let sessions = TlsSessions::new(budgets.tls_sessions);
         let connector = Connector::new(
             Resolver::new(budgets),
             guard,
@@ -309,19 +342,14 @@ impl Callbacks {
         );
         Self::from_parts(
             settings,
+            budgets,
             socket_limiter,
-            in_flight,
             Transports::Sockets(Box::new(SocketTransport {
                 settings,
                 tcp: Mutex::default(),
                 grpc: GrpcTransport::new(settings, connector.clone(), trust.clone()),
-                broker: BrokerTransport::new(
-                    settings,
-                    connector.clone(),
-                    keyring.clone(),
-                    trust.clone(),
-                ),
-                http: HttpTransport::new(settings, connector.clone(), keyring, trust),
+                broker: BrokerTransport::new(connector.clone(), keyring.clone(), trust.clone()),
+                http: HttpTransport::new(settings, connector.clone(), keyring, trust, sessions),
                 udp: UdpTransport::new(connector.clone()),
                 connector,
             })),
@@ -333,22 +361,20 @@ impl Callbacks {
         settings: CallbackSettings,
         transport: Arc<dyn CallbackTransport>,
     ) -> Self {
-        let in_flight = Arc::default();
-        Self::from_parts(
-            settings,
-            SocketLimiter::new(0, Arc::clone(&in_flight), 0),
-            in_flight,
-            Transports::Custom(transport),
-        )
+        let budgets = Budgets::default();
+        let socket_limiter =
+            SocketLimiter::new(budgets.callback_connections.clone(), settings.sockets_max);
+        Self::from_parts(settings, &budgets, socket_limiter, Transports::Custom(transport))
     }
 
     fn from_parts(
         settings: CallbackSettings,
+        budgets: &Budgets,
         socket_limiter: SocketLimiter,
-        in_flight: Arc<AtomicUsize>,
         transports: Transports,
     ) -> Self {
-        let destinations = Destinations::new(settings, in_flight);
+        let socket_capacity = budgets.callback_connections.capacity();
+        let destinations = Destinations::new(settings, budgets.attempts.clone(), socket_capacity);
         let job_pools = std::array::from_fn(|pool| {
             let total_in_flight_max = if pool == 0 { JOBS_MAX } else { RUNS_MAX };
             let limits = CallbackSettings {
@@ -356,30 +382,26 @@ impl Callbacks {
                 total_in_flight_max,
                 ..settings
             };
-            Destinations::new(limits, Arc::default())
+            let capacity = budgets.attempts.capacity() / 2 * total_in_flight_max / JOBS_MAX;
+            Destinations::new(limits, budgets.attempts.with_capacity(capacity), socket_capacity)
         });
         let inner = Arc::new(Opaque::new(CallbacksInner {
             settings,
             destinations,
             transports: Arc::new(transports),
             router: OnceLock::new(),
-            peer_budget: RelayBudget::new(&settings),
+            relay_budget: budgets.relayed_attempts.clone(),
             job_pools,
             job_runner: SetOnce::new(),
         }));
         let weak = Arc::downgrade(&inner);
         critical::spawn("idle connection reaper", async move {
-            let mut ticker = tokio::time::interval(settings.idle_timeout / 2);
             loop {
-                let (idle_for, pause) = tokio::select! {
-                    biased;
-                    _ = ticker.tick() => (settings.idle_timeout, Duration::ZERO),
-                    () = socket_limiter.wait_for_pressure() => (Duration::ZERO, IDLE_SWEEP_INTERVAL_MIN),
-                };
+                let crowded = socket_limiter.wait_for_pressure(SWEEP_INTERVAL).await;
                 let Some(inner) = weak.upgrade() else { return };
-                inner.close_idle(idle_for);
+                inner.close_idle(&crowded);
                 drop(inner);
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(RECLAIM_INTERVAL).await;
             }
         });
         Self { inner }
@@ -405,11 +427,13 @@ impl Callbacks {
     /// Lets attempts go through other nodes if this node cannot connect. Must be called at most
     /// once.
     pub fn set_relay(&self, relay: Arc<dyn Relay>) {
-        let router = Router::new(self.inner.settings, self.inner.transports.clone(), relay);
-        assert!(self.inner.router.set(Arc::new(router)).is_ok(), "the relay must be set only once");
+        let inner = &self.inner;
+        let budget = inner.relay_budget.clone();
+        let router = Router::new(inner.settings, inner.transports.clone(), relay, budget);
+        assert!(inner.router.set(Arc::new(router)).is_ok(), "the relay must be set only once");
     }
 
-    /// Acquires a permit under both the destination's and the client's limit. Returns `None` if the
+    /// Acquires a permit from the destination and the `attempts` budget. Returns `None` if the
     /// attempt was queued instead; [`AdmissionListener`] is notified when its wait ends.
     pub fn admit(&self, callback: &Callback, attempt: WaitingAttempt) -> Option<Permit> {
         self.inner.destinations.admit(callback, attempt)
@@ -473,11 +497,12 @@ impl Callbacks {
     pub async fn attempt(
         &self,
         mut permit: Permit,
-        delivery: Delivery,
+        mut delivery: Delivery,
         wants_output: bool,
         lateness: LatenessTimer,
     ) -> Outcome {
         let inner = &self.inner;
+        inner.transports.attach_memory(&mut delivery, &mut permit.memory);
         let time_limit = self.response_timeout(&delivery.policy.callback);
         let attempt =
             Attempt { namespace: permit.namespace(), delivery, time_limit, wants_output, lateness };
@@ -503,6 +528,15 @@ impl Callbacks {
 }
 
 impl Transports {
+    /// Moves an attempt's `memory` into its payload if the request can outlive the attempt. hyper
+    /// and the broker clients keep a request for as long as the receiver refuses to read it.
+    fn attach_memory(&self, delivery: &mut Delivery, memory: &mut Option<budget::Permit>) {
+        let protocol = delivery.policy.callback.protocol;
+        if matches!(self, Self::Sockets(_)) && !matches!(protocol, Protocol::Tcp | Protocol::Udp) {
+            delivery.payload = with_owner(std::mem::take(&mut delivery.payload), memory.take());
+        }
+    }
+
     /// Sends the attempt from this node.
     async fn send(&self, attempt: &Attempt) -> SendReport {
         let delivery = &attempt.delivery;
@@ -541,12 +575,18 @@ impl Transports {
 }
 
 impl CallbacksInner {
-    /// Evicts idle destinations and closes connections that have been unused for `idle_for`.
-    fn close_idle(&self, idle_for: Duration) {
-        self.destinations.evict_idle(self.settings.idle_timeout);
-        self.job_pools.iter().for_each(|pool| pool.evict_idle(self.settings.idle_timeout));
+    /// Evicts unused destinations, and closes connections that have reached the idle timeout. The
+    /// `crowded` namespaces lose all of their idle connections.
+    fn close_idle(&self, crowded: &BTreeSet<NamespaceId>) {
+        let idle_timeout = self.settings.idle_timeout;
+        for destinations in self.job_pools.iter().chain([&self.destinations]) {
+            destinations.remove_obsolete();
+            destinations.evict_idle(idle_timeout);
+        }
         if let Transports::Sockets(sockets) = &*self.transports {
-            sockets.close_idle(idle_for);
+            sockets.close_idle(|namespace| {
+                if crowded.contains(&namespace) { Duration::ZERO } else { idle_timeout }
+            });
         }
     }
 }
@@ -631,17 +671,31 @@ impl SocketTransport {
 
     /// `idle_for` does not apply to HTTP connections, which are closed one at a time when a socket
     /// is needed.
-    fn close_idle(&self, idle_for: Duration) {
+    fn close_idle(&self, idle_for: impl Fn(NamespaceId) -> Duration + Copy) {
         self.http.close_expired();
         self.grpc.close_idle(idle_for);
         self.broker.close_idle(idle_for);
-        self.tcp.lock().retain(|_, destinations| {
+        self.tcp.lock().retain(|namespace, destinations| {
             destinations.retain(|_, destination| {
-                destination.close_idle(idle_for) || Arc::strong_count(destination) > 1
+                destination.close_idle(idle_for(*namespace)) || Arc::strong_count(destination) > 1
             });
             !destinations.is_empty()
         });
     }
+}
+
+/// Returns `bytes`, which now drop `owner` when their last clone is dropped.
+fn with_owner(bytes: Bytes, owner: impl Send + 'static) -> Bytes {
+    struct Owned<T> {
+        bytes: Bytes,
+        _owner: T,
+    }
+    impl<T> AsRef<[u8]> for Owned<T> {
+        fn as_ref(&self) -> &[u8] {
+            &self.bytes
+        }
+    }
+    Bytes::from_owner(Owned { bytes, _owner: owner })
 }
 
 /// Failing to decrypt a secret is this node's problem. The failure has the class `CircuitOpen`,

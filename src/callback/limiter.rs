@@ -11,6 +11,8 @@
 //!
 //! - At most `limit` attempts are admitted at a time, including the probe. The rest wait in FIFO
 //!   order.
+//! - A destination may hold only as much memory as its client could still acquire, so a receiver
+//!   that hangs leaves at least half for the others. One attempt is always allowed.
 //! - While an attempt has left the queue but has not started yet, new attempts of the same shard
 //!   must wait, even if there is capacity. This keeps each shard's attempts in order without making
 //!   shards wait for each other.
@@ -25,7 +27,7 @@
 //!   because it proves that the receiver is up.
 
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use boomerang_core::{Failure, GroupId};
@@ -42,6 +44,11 @@ pub struct DestinationLimiter {
     cool_downs: CoolDowns,
     /// Admitted attempts that have not finished.
     in_flight: usize,
+    /// The memory of those attempts.
+    held_bytes: usize,
+    /// See [`Self::set_memory`].
+    available_bytes: usize,
+    attempt_bytes_min: usize,
     wait_queue: VecDeque<WaitingAttempt>,
     /// Per shard, attempts that were admitted from the queue but have not started.
     unstarted: HashMap<GroupId, usize>,
@@ -74,6 +81,8 @@ enum Breaker {
 /// Permission to make one attempt. Must be returned through [`DestinationLimiter::finish`].
 #[derive(Debug, Clone, Copy)]
 pub struct Admission {
+    /// The memory to charge for the attempt.
+    pub bytes: usize,
     epoch: u64,
     probe: bool,
     /// The attempt's shard, if it was admitted from the queue and has not started.
@@ -106,6 +115,9 @@ impl DestinationLimiter {
             limit,
             cool_downs,
             in_flight: 0,
+            held_bytes: 0,
+            available_bytes: usize::MAX,
+            attempt_bytes_min: 0,
             wait_queue: VecDeque::new(),
             unstarted: HashMap::new(),
             failed_batches: Vec::new(),
@@ -121,11 +133,18 @@ impl DestinationLimiter {
         self.limit = limit.max(1);
     }
 
+    /// Sets how much memory the next attempt's client could acquire, and the least that an attempt
+    /// costs.
+    pub fn set_memory(&mut self, available_bytes: usize, attempt_bytes_min: usize) {
+        self.available_bytes = available_bytes;
+        self.attempt_bytes_min = attempt_bytes_min;
+    }
+
     /// Admits the attempt, or appends it to the wait queue and returns `None`.
     pub fn admit(&mut self, attempt: WaitingAttempt, now: Instant) -> Option<Admission> {
         if self.wait_queue.is_empty()
             && !self.unstarted.contains_key(&attempt.group)
-            && let Some(admission) = self.try_admit(now)
+            && let Some(admission) = self.try_admit(&attempt, now)
         {
             return Some(admission);
         }
@@ -138,7 +157,7 @@ impl DestinationLimiter {
     pub fn admit_waiting(&mut self, now: Instant) -> Vec<(WaitingAttempt, Admission)> {
         let mut admitted = Vec::new();
         while let Some(attempt) = self.wait_queue.front().copied() {
-            let Some(admission) = self.try_admit(now) else { break };
+            let Some(admission) = self.try_admit(&attempt, now) else { break };
             self.wait_queue.pop_front();
             *self.unstarted.entry(attempt.group).or_default() += 1;
             admitted
@@ -159,10 +178,17 @@ impl DestinationLimiter {
         }
     }
 
-    fn try_admit(&mut self, now: Instant) -> Option<Admission> {
+    /// The attempt's cost, or `None` if the destination holds too much memory to admit it.
+    fn affordable_bytes(&self, attempt: &WaitingAttempt) -> Option<usize> {
+        let bytes = self.attempt_bytes_min.max(attempt.bytes as usize);
+        (self.in_flight == 0 || self.held_bytes + bytes <= self.available_bytes).then_some(bytes)
+    }
+
+    fn try_admit(&mut self, attempt: &WaitingAttempt, now: Instant) -> Option<Admission> {
         if self.in_flight >= self.limit {
             return None;
         }
+        let bytes = self.affordable_bytes(attempt)?;
         let probe = match self.breaker {
             Breaker::Closed { .. } => false,
             Breaker::Open { until, cool_down } if now >= until => {
@@ -172,7 +198,9 @@ impl DestinationLimiter {
             Breaker::Open { .. } | Breaker::Probing { .. } => return None,
         };
         self.in_flight += 1;
-        Some(Admission { epoch: self.epoch, probe, unstarted_shard: None })
+        self.held_bytes += bytes;
+        self.available_bytes = self.available_bytes.saturating_sub(bytes);
+        Some(Admission { bytes, epoch: self.epoch, probe, unstarted_shard: None })
     }
 
     /// Records a finished attempt. This may unblock queued attempts or fail them, so call
@@ -180,6 +208,7 @@ impl DestinationLimiter {
     pub fn finish(&mut self, mut admission: Admission, signal: HealthSignal, now: Instant) {
         assert!(self.in_flight > 0, "an admission must be finished only once");
         self.in_flight -= 1;
+        self.held_bytes -= admission.bytes;
         self.start(&mut admission);
         let is_current_epoch = admission.epoch == self.epoch;
         match (signal, self.breaker) {
@@ -237,6 +266,25 @@ impl DestinationLimiter {
 
     pub fn waiting(&self) -> usize {
         self.wait_queue.len()
+    }
+
+    pub fn next_waiting(&self) -> Option<&WaitingAttempt> {
+        self.wait_queue.front()
+    }
+
+    /// Whether only a lack of memory keeps the queue from advancing.
+    pub fn waits_for_memory(&self) -> bool {
+        self.in_flight < self.limit
+            && !self.is_open()
+            && self.next_waiting().is_some_and(|next| self.affordable_bytes(next).is_none())
+    }
+
+    /// Keeps one entry for each queued attempt that `is_waiting`.
+    pub fn remove_obsolete(&mut self, is_waiting: impl Fn(&WaitingAttempt) -> bool) {
+        let mut seen = HashSet::new();
+        self.wait_queue
+            .retain(|attempt| is_waiting(attempt) && seen.insert((attempt.group, attempt.task)));
+        self.wait_queue.shrink_to_fit();
     }
 
     pub fn is_open(&self) -> bool {
@@ -428,7 +476,8 @@ mod tests {
             None,
             "no timer should be set, because a finishing attempt advances the queue"
         );
-        limiter.finish(Admission { epoch: 0, probe: false, unstarted_shard: None }, failed(), now);
+        let hanging = Admission { bytes: 0, epoch: 0, probe: false, unstarted_shard: None };
+        limiter.finish(hanging, failed(), now);
         assert_eq!(attempts_in(&limiter.admit_waiting(now)), [waiting_attempt(9)]);
     }
 

@@ -32,17 +32,19 @@ use tonic::codegen::Service;
 
 use crate::connect::{ConnectTimeout, Connector, ConnectorError};
 use crate::http::TimedBody;
-use crate::socket::Socket;
-use crate::trust::TrustStore;
+use crate::socket::{READ_BYTES_MAX, Socket};
+use crate::trust::{TlsSessions, TrustStore};
 use crate::{CallbackSettings, KEEP_ALIVE};
 
 /// HTTP/2 flow control windows, which limit the unread data that a receiver can send.
-const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
-const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024;
+pub const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
+pub const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024;
 /// How long a request waits for another request's connection, which may turn out to be HTTP/2.
 const NEGOTIATION_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How long an HTTP/1.1 connection may take to become reusable after its attempt has ended.
 const REUSE_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long an origin without idle connections is remembered to use HTTP/1.1.
+const VERSION_MEMORY: Duration = Duration::from_secs(10);
 
 type Stream = MaybeHttpsStream<TokioIo<Socket>>;
 
@@ -96,13 +98,19 @@ pub struct Pool {
     trust: TrustStore,
     /// Created on first use, because it loads the root certificates.
     tls_config: OnceLock<ClientConfig>,
+    sessions: TlsSessions,
     idle: Arc<IdleConnections>,
 }
 
 impl Pool {
-    pub fn new(settings: CallbackSettings, connector: Connector, trust: TrustStore) -> Self {
+    pub fn new(
+        settings: CallbackSettings,
+        connector: Connector,
+        trust: TrustStore,
+        sessions: TlsSessions,
+    ) -> Self {
         let idle = connector.idle_http_connections();
-        Self { settings, connector, trust, tls_config: OnceLock::new(), idle }
+        Self { settings, connector, trust, tls_config: OnceLock::new(), sessions, idle }
     }
 
     /// Sends `request`, whose URI must be absolute and without credentials. `http2` selects HTTP/2
@@ -119,7 +127,9 @@ impl Pool {
             (false, true) => Mode::PlainHttp2,
             (false, false) => Mode::Plain,
         };
-        let Some(authority) = uri.authority().cloned() else {
+        // Copied, because a clone would keep the whole URL in the pool.
+        let Some(Ok(authority)) = uri.authority().map(|authority| authority.as_str().parse())
+        else {
             return Err(RequestError::Connect("the URL has no host".into()));
         };
         let key = Key { namespace, mode, authority };
@@ -183,9 +193,11 @@ impl Pool {
         if key.mode != Mode::Tls {
             return connector.call(uri).await.map(MaybeHttpsStream::Http);
         }
+        let mut config = self.tls_config.get_or_init(|| self.trust.client_config()).clone();
+        config.resumption = self.sessions.for_connection(key.namespace);
         // Offer both HTTP versions through ALPN and let the receiver choose.
         let mut connector = HttpsConnectorBuilder::new()
-            .with_tls_config(self.tls_config.get_or_init(|| self.trust.webhook_config()).clone())
+            .with_tls_config(config)
             .https_or_http()
             .enable_all_versions()
             .wrap_connector(connector);
@@ -204,7 +216,9 @@ impl Pool {
 /// Spawns the task that drives the connection. Its errors reach the requests in flight.
 async fn start_http(stream: Box<Stream>, is_http2: bool) -> Result<Sender, hyper::Error> {
     if !is_http2 {
-        let (sender, connection) = http1::handshake::<_, TimedBody>(stream).await?;
+        let mut builder = http1::Builder::new();
+        builder.max_buf_size(READ_BYTES_MAX);
+        let (sender, connection) = builder.handshake::<_, TimedBody>(stream).await?;
         tokio::spawn(connection);
         return Ok(Sender::Http1(sender));
     }
@@ -247,8 +261,8 @@ pub struct IdleConnections(Mutex<IdleState>);
 #[derive(Default)]
 struct IdleState {
     origins: HashMap<Key, Origin>,
-    /// One entry per connection, by [`IdleConnection::sequence`].
-    by_age: BTreeMap<u64, Key>,
+    /// One entry per connection, by namespace and [`IdleConnection::sequence`].
+    by_age: BTreeMap<(NamespaceId, u64), Key>,
     next_sequence: u64,
 }
 
@@ -272,7 +286,7 @@ impl IdleConnections {
         let mut state = self.0.lock();
         loop {
             let connection = state.origins.get_mut(key)?.connections.pop_back()?;
-            state.by_age.remove(&connection.sequence);
+            state.by_age.remove(&(key.namespace, connection.sequence));
             if connection.sender.is_closed() || connection.since.elapsed() >= idle_timeout {
                 continue;
             }
@@ -308,24 +322,31 @@ impl IdleConnections {
         }
     }
 
-    pub fn count(&self) -> usize {
-        self.0.lock().by_age.len()
-    }
-
-    /// Closes the least recently used connection that is open and has no request in flight. Older
-    /// connections leave the pool.
-    pub fn close_oldest(&self) {
+    /// Closes the namespace's least recently used connection that is open and has no request in
+    /// flight. Older connections leave the pool. Returns false if there is none.
+    pub fn close_oldest(&self, namespace: NamespaceId) -> bool {
         let mut state = self.0.lock();
-        while state.pop_oldest().is_some_and(|connection| !connection.sender.frees_socket()) {}
+        std::iter::from_fn(|| state.pop_oldest(namespace))
+            .any(|connection| connection.sender.frees_socket())
     }
 
     fn close_expired(&self, idle_timeout: Duration) {
         let mut state = self.0.lock();
-        while state.oldest().is_some_and(|connection| connection.since.elapsed() >= idle_timeout) {
-            state.pop_oldest();
-        }
-        state.origins.retain(|_, origin| {
-            !origin.connections.is_empty() || origin.last_used.elapsed() < idle_timeout
+        let IdleState { origins, by_age, .. } = &mut *state;
+        origins.retain(|key, origin| {
+            origin.connections.retain(|connection| {
+                let is_expired =
+                    connection.since.elapsed() >= idle_timeout || connection.sender.is_closed();
+                if is_expired {
+                    by_age.remove(&(key.namespace, connection.sequence));
+                }
+                !is_expired
+            });
+            let is_in_use = match &origin.negotiation {
+                Some(lock) => Arc::strong_count(lock) > 1,
+                None => origin.last_used.elapsed() < VERSION_MEMORY,
+            };
+            is_in_use || !origin.connections.is_empty()
         });
     }
 }
@@ -347,16 +368,12 @@ impl IdleState {
         self.next_sequence += 1;
         let origin = self.origin(&key);
         origin.connections.push_back(IdleConnection { sender, sequence, since: origin.last_used });
-        self.by_age.insert(sequence, key);
+        self.by_age.insert((key.namespace, sequence), key);
     }
 
-    fn oldest(&self) -> Option<&IdleConnection> {
-        let (_, key) = self.by_age.first_key_value()?;
-        self.origins.get(key)?.connections.front()
-    }
-
-    fn pop_oldest(&mut self) -> Option<IdleConnection> {
-        let (_, key) = self.by_age.pop_first()?;
+    fn pop_oldest(&mut self, namespace: NamespaceId) -> Option<IdleConnection> {
+        let (&oldest, _) = self.by_age.range((namespace, 0)..=(namespace, u64::MAX)).next()?;
+        let key = self.by_age.remove(&oldest)?;
         self.origins.get_mut(&key)?.connections.pop_front()
     }
 }

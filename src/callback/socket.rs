@@ -1,111 +1,130 @@
-//! Limits the number of open sockets to receivers.
+//! Divides the connections to receivers among namespaces.
 //!
-//! Clients decide how many receivers are called at once, so callback sockets could use up the file
-//! descriptors that the store also needs. Each socket therefore holds a permit while it is open.
-//! If no permit is free, the least recently used idle HTTP connection is closed. Other idle
-//! connections are pooled only while enough permits remain for every attempt that could still be
-//! admitted.
+//! Clients decide how many receivers are called at once, so callback sockets could use up the
+//! node's memory, and the file descriptors that the store also needs. Each socket therefore holds a
+//! permit while it is open. Idle connections may use the whole budget. When it runs short, they are
+//! closed, starting with the namespace that holds the most.
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use boomerang_base::budget::{Budget, Holder, Permit, Tenant};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{NamespaceId, Owner};
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::guard::RevocableAccess;
 use crate::pool::IdleConnections;
 
-/// How long a caller waits for a permit before it closes another idle HTTP connection.
-const RECLAIM_INTERVAL: Duration = Duration::from_millis(100);
+/// The most that a receiver can make a connection buffer: HTTP/1.1 headers, or a TCP frame.
+pub const READ_BYTES_MAX: usize = 32 * 1024;
+/// The memory of a connection with full buffers.
+pub const SOCKET_BYTES: usize = READ_BYTES_MAX + 16 * 1024;
+/// TLS adds a record buffer, and the receiver's certificates, which may take 64 KiB.
+pub const TLS_SOCKET_BYTES: usize = SOCKET_BYTES + 80 * 1024;
+/// How long a caller waits for a permit before it closes more idle connections.
+pub const RECLAIM_INTERVAL: Duration = Duration::from_millis(100);
+/// Closing a connection takes a moment, so it starts when a namespace can acquire less than the
+/// capacity divided by this number. A namespace that holds less than that keeps its connections,
+/// unless the one that needs a socket holds no more.
+const HEADROOM_DIVISOR: usize = 32;
 
 /// Issues socket permits. Cheap to clone.
 #[derive(Clone)]
 pub struct SocketLimiter {
-    /// One permit for each socket that can still be opened.
-    free: Arc<Semaphore>,
-    max: usize,
-    /// Attempts in flight across all destinations. Limited to `in_flight_max`.
-    in_flight: Arc<AtomicUsize>,
-    in_flight_max: usize,
-    /// Wakes [`Self::wait_for_pressure`].
+    budget: Budget,
+    /// The least that a socket costs, so that the budget also limits their number.
+    pub socket_bytes_min: usize,
+    headroom: usize,
+    /// The namespaces whose idle TCP, gRPC and broker connections should be closed.
+    crowded: Arc<Mutex<BTreeSet<NamespaceId>>>,
+    /// Signals an addition to `crowded`.
     pressure: Arc<Notify>,
     pub idle_http: Arc<IdleConnections>,
 }
 
 /// Held until the socket is closed.
-pub type SocketPermit = Arc<OwnedSemaphorePermit>;
+pub type SocketPermit = Arc<Permit>;
 
-/// No socket permit became available in time, so nothing was sent.
+/// No permit became available in time, so nothing was sent.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
-#[error("all {0} sockets available for callbacks on this node are in use")]
-pub struct SocketsExhausted(usize);
+#[error("the namespace's share of this node's 'callback_connections' budget is in use")]
+pub struct SocketsExhausted;
 
 impl SocketLimiter {
-    /// Allows `max` open sockets. `in_flight` is the shared count of attempts in flight, and
-    /// `in_flight_max` is its limit.
-    pub fn new(max: usize, in_flight: Arc<AtomicUsize>, in_flight_max: usize) -> Self {
+    pub fn new(budget: Budget, sockets_max: usize) -> Self {
+        let capacity = budget.capacity();
         Self {
-            free: Arc::new(Semaphore::new(max)),
-            max,
-            in_flight,
-            in_flight_max,
+            budget,
+            socket_bytes_min: capacity.div_ceil(sockets_max),
+            headroom: capacity / HEADROOM_DIVISOR,
+            crowded: Arc::default(),
             pressure: Arc::default(),
             idle_http: Arc::default(),
         }
     }
 
-    /// Waits up to `time_limit` for a permit to open one socket.
-    pub async fn acquire(&self, time_limit: Duration) -> Result<SocketPermit, SocketsExhausted> {
-        if self.is_under_pressure() {
-            self.pressure.notify_one();
+    pub async fn acquire(
+        &self,
+        namespace: NamespaceId,
+        bytes: usize,
+        time_limit: Duration,
+    ) -> Result<SocketPermit, SocketsExhausted> {
+        // A namespace's clients share its connections.
+        let holder = Holder::from(Owner::whole_namespace(namespace));
+        if self.budget.available(holder) < bytes + self.headroom {
+            self.reclaim(namespace, bytes);
         }
-        if let Ok(permit) = self.free.clone().try_acquire_owned() {
-            return Ok(Arc::new(permit));
-        }
-        let reclaim = async {
-            let mut acquire = pin!(self.free.clone().acquire_owned());
-            loop {
-                // One call may not be enough: no connection may be idle yet, or an earlier caller
-                // may get the permit.
-                self.idle_http.close_oldest();
-                // That may have revealed that the HTTP pool had no socket to give up.
-                if self.is_under_pressure() {
-                    self.pressure.notify_one();
-                }
-                if let Ok(permit) = timeout(RECLAIM_INTERVAL, acquire.as_mut()).await {
-                    return permit;
-                }
+        let mut acquire = pin!(self.budget.acquire_within(holder, bytes, time_limit));
+        loop {
+            match timeout(RECLAIM_INTERVAL, acquire.as_mut()).await {
+                Ok(result) => return result.map(Arc::new).map_err(|_| SocketsExhausted),
+                // No connection was idle yet, or an earlier caller got the permit.
+                Err(_) => self.reclaim(namespace, bytes),
             }
-        };
-        let permit = timeout(time_limit, reclaim).await.map_err(|_| SocketsExhausted(self.max))?;
-        Ok(Arc::new(permit.expect("the semaphore is never closed")))
+        }
     }
 
-    /// Whether pooling one more idle connection could leave a future attempt without a socket.
-    pub fn is_under_pressure(&self) -> bool {
-        // Another `in_flight_max - in_flight` attempts can still be admitted, and each needs a free
-        // permit. Pooling the caller's connection takes two more: one for that connection, which
-        // may not be open yet, and one for the attempt that can take the caller's place once the
-        // caller has finished.
-        let available = self.free.available_permits() + self.in_flight.load(Ordering::Relaxed);
-        let missing = self.in_flight_max.saturating_add(2).saturating_sub(available);
-        // Idle HTTP connections count as free, because they are closed on demand.
-        missing > 0 && missing > self.idle_http.count()
+    /// Closes idle connections, so that `requester` can acquire `bytes`.
+    fn reclaim(&self, requester: NamespaceId, bytes: usize) {
+        let mut usage = self.budget.usage();
+        usage.sort_by_key(|(_, usage)| Reverse(usage.held));
+        let own = usage.iter().find(|(tenant, _)| *tenant == Tenant::Namespace(requester));
+        let own_held = own.map_or(0, |(_, usage)| usage.held);
+        let held_min = own_held.min(self.headroom);
+        let mut missing = bytes.div_ceil(SOCKET_BYTES.max(self.socket_bytes_min));
+        for (tenant, usage) in usage.iter().take_while(|(_, usage)| usage.held >= held_min) {
+            let Tenant::Namespace(namespace) = *tenant else { continue };
+            while missing > 0 && self.idle_http.close_oldest(namespace) {
+                missing -= 1;
+            }
+            if missing == 0 {
+                return;
+            }
+            // A namespace must not be able to make a smaller one reconnect to its brokers.
+            if usage.held >= own_held {
+                self.crowded.lock().insert(namespace);
+                self.pressure.notify_one();
+            }
+        }
     }
 
-    /// Completes when a permit is requested while sockets are scarce. The caller then closes idle
-    /// connections to free their permits.
-    pub async fn wait_for_pressure(&self) {
-        self.pressure.notified().await;
+    /// Waits up to `time_limit` for a shortage. Returns the namespaces whose idle connections the
+    /// caller must close.
+    pub async fn wait_for_pressure(&self, time_limit: Duration) -> BTreeSet<NamespaceId> {
+        let _ = timeout(time_limit, self.pressure.notified()).await;
+        std::mem::take(&mut *self.crowded.lock())
     }
 }
 

@@ -15,6 +15,9 @@
 //! request times out and nothing arrived on the connection in the meantime, the connection gets no
 //! further requests.
 //!
+//! A request's frame must not outlive its attempt, which pays for its memory. A pipelined
+//! connection is therefore closed if a request times out before it has been written.
+//!
 //! A request is never resent, even if a pooled connection turns out to be closed. The receiver may
 //! have seen the request, and could not tell it apart from a copy with the same fencing token. The
 //! attempt fails instead, and the next attempt has a higher token.
@@ -31,7 +34,7 @@ use boomerang_core::{Delivery, Endpoint, Failure, FailureClass};
 use boomerang_wire::convert::callback_request;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::proto::{BoomerangEnvelope, CallbackResponse};
-use boomerang_wire::{FRAME_BYTES_MAX, encode_frame, frame_codec};
+use boomerang_wire::{encode_frame, frame_codec};
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use tokio::io::AsyncWriteExt;
@@ -39,11 +42,12 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::connect::NamespaceConnector;
 use crate::envelope::decode_response;
 use crate::failures::SendError;
-use crate::socket::{Socket, SocketPermit};
+use crate::socket::{READ_BYTES_MAX, Socket, SocketPermit};
 use crate::{AttemptResult, CallbackSettings, check_response, failures};
 
 /// A pipelined connection gets no further requests if a request times out after waiting at least
@@ -58,7 +62,6 @@ const UNPROVEN_IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 /// The connection pool for one receiver.
 pub struct Destination {
     endpoint: Endpoint,
-    settings: CallbackSettings,
     connector: NamespaceConnector,
     next_request_id: AtomicU64,
     /// Idle sequential (not pipelined) connections, each with the time at which it became idle.
@@ -92,7 +95,12 @@ struct SequentialConnection {
 /// A connection that carries many requests at once and matches responses by request ID.
 struct PipelinedConnection {
     /// Encoded requests for [`write_frames`] to send.
-    frames: mpsc::Sender<Bytes>,
+    frames: mpsc::UnboundedSender<Bytes>,
+    /// The number of frames that have been queued. Changed under the lock of `pending`.
+    queued: AtomicU64,
+    /// The number of frames that have been written.
+    written: watch::Receiver<u64>,
+    writer: AbortOnDropHandle<()>,
     /// Requests that await a response, by request ID.
     pending: Mutex<HashMap<u64, oneshot::Sender<MaybeResponse>>>,
     closed: AtomicBool,
@@ -110,7 +118,6 @@ impl Destination {
     ) -> Self {
         Self {
             endpoint,
-            settings,
             connector,
             next_request_id: AtomicU64::new(1),
             idle: Mutex::default(),
@@ -208,9 +215,6 @@ impl Destination {
     /// Returns a connection to the pool after a response, unless keeping it open could block other
     /// requests.
     fn return_to_pool(self: &Arc<Self>, connection: SequentialConnection) {
-        if self.connector.shared.is_pooling_disabled() {
-            return;
-        }
         let mut idle = self.idle.lock();
         if self.serves_concurrently.load(Ordering::Relaxed) {
             idle.push((connection, Instant::now()));
@@ -270,16 +274,21 @@ impl Destination {
         let Request { request_id, frame, lateness } = request;
         let (response_tx, response_rx) = oneshot::channel();
         let sent_at = Instant::now();
-        pipelined.pending.lock().insert(request_id, response_tx);
+        let position = pipelined.enqueue(request_id, frame, response_tx);
         *pipelined.last_used.lock() = sent_at;
         let exchange = async {
-            // Closing the connection drops the response senders, which wakes the waiting requests.
-            let _ = pipelined.frames.send(frame).await;
             lateness.record();
+            // Closing the connection drops the response senders, which wakes the waiting requests.
             if pipelined.closed.load(Ordering::Acquire) {
                 pipelined.fail_all();
             }
-            response_rx.await
+            let response = response_rx.await;
+            // A receiver can guess request IDs, and respond without reading.
+            if !pipelined.has_written(position) {
+                let mut written = pipelined.written.clone();
+                let _ = Box::pin(written.wait_for(|count| *count >= position)).await;
+            }
+            response
         };
         let result = timeout(time_limit, exchange).await;
         match result {
@@ -290,7 +299,11 @@ impl Destination {
             }
             Err(_) => {
                 pipelined.pending.lock().remove(&request_id);
-                if sent_at.elapsed() >= SILENCE_TIMEOUT && !pipelined.has_received_since(sent_at) {
+                if !pipelined.has_written(position) {
+                    pipelined.fail_all();
+                } else if sent_at.elapsed() >= SILENCE_TIMEOUT
+                    && !pipelined.has_received_since(sent_at)
+                {
                     self.retire(pipelined);
                 }
                 Err(failures::response_timeout(self.target(), time_limit))
@@ -331,7 +344,7 @@ impl Destination {
         let stream = stream?;
         let (reader, writer, permit) = stream.into_split();
         Ok(SequentialConnection {
-            reader: FramedRead::new(reader, frame_codec(FRAME_BYTES_MAX)),
+            reader: FramedRead::new(reader, frame_codec(READ_BYTES_MAX)),
             writer,
             permit,
         })
@@ -345,7 +358,7 @@ impl Destination {
     fn enable_pipelining(&self, connection: SequentialConnection) {
         let mut pipelined = self.pipelined.lock();
         if pipelined.is_none() {
-            *pipelined = Some(PipelinedConnection::start(connection, self.settings.pipeline_max));
+            *pipelined = Some(PipelinedConnection::start(connection));
             self.idle.lock().clear();
         }
     }
@@ -435,21 +448,36 @@ impl SequentialConnection {
 }
 
 impl PipelinedConnection {
-    fn start(connection: SequentialConnection, pipeline_max: usize) -> Arc<Self> {
-        let (frames, queue) = mpsc::channel(pipeline_max);
+    fn start(connection: SequentialConnection) -> Arc<Self> {
+        let SequentialConnection { reader, writer, permit } = connection;
+        let (frames, queue) = mpsc::unbounded_channel();
+        let (written_tx, written) = watch::channel(0);
         let pipelined = Arc::new(Self {
             frames,
+            queued: AtomicU64::new(0),
+            written,
+            writer: AbortOnDropHandle::new(tokio::spawn(write_frames(writer, queue, written_tx))),
             pending: Mutex::default(),
             closed: AtomicBool::new(false),
             last_used: Mutex::new(Instant::now()),
             last_received: Mutex::new(Instant::now()),
             reader: Mutex::default(),
         });
-        let SequentialConnection { reader, writer, permit } = connection;
         let reader = tokio::spawn(read_responses(reader, permit, Arc::downgrade(&pipelined)));
         *pipelined.reader.lock() = Some(reader.abort_handle());
-        tokio::spawn(write_frames(writer, queue));
         pipelined
+    }
+
+    /// Returns the frame's position, counted from 1.
+    fn enqueue(&self, id: u64, frame: Bytes, response: oneshot::Sender<MaybeResponse>) -> u64 {
+        let mut pending = self.pending.lock();
+        pending.insert(id, response);
+        let _ = self.frames.send(frame);
+        self.queued.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    fn has_written(&self, position: u64) -> bool {
+        *self.written.borrow() >= position
     }
 
     fn is_idle(&self, idle_for: Duration) -> bool {
@@ -462,10 +490,11 @@ impl PipelinedConnection {
         *self.last_received.lock() >= instant
     }
 
-    /// Fails all pending requests by dropping their response senders.
+    /// Fails all pending requests by dropping their response senders, and drops unwritten frames.
     fn fail_all(&self) {
         self.closed.store(true, Ordering::Release);
         self.pending.lock().clear();
+        self.writer.abort();
     }
 }
 
@@ -477,19 +506,23 @@ impl Drop for PipelinedConnection {
     }
 }
 
-/// Writes queued frames in batches. Exits when all senders are dropped or the connection breaks.
-async fn write_frames(mut writer: Socket<OwnedWriteHalf>, mut queue: mpsc::Receiver<Bytes>) {
-    let mut frames = Vec::with_capacity(FRAMES_PER_WRITE);
-    let mut buffer = BytesMut::new();
+/// Writes queued frames in batches, until the connection is dropped or breaks.
+async fn write_frames(
+    mut writer: Socket<OwnedWriteHalf>,
+    mut queue: mpsc::UnboundedReceiver<Bytes>,
+    written: watch::Sender<u64>,
+) {
+    let mut frames = Vec::new();
     while queue.recv_many(&mut frames, FRAMES_PER_WRITE).await > 0 {
-        buffer.clear();
-        for frame in frames.drain(..) {
-            buffer.extend_from_slice(&frame);
-        }
+        let count = frames.len() as u64;
+        // Not reused, because an idle connection would keep the space of its largest batch.
+        let buffer: Vec<u8> = frames.concat();
+        frames.clear();
         if writer.write_all(&buffer).await.is_err() {
             // The reader sees the closed connection and fails the pending requests.
             return;
         }
+        written.send_modify(|written| *written += count);
     }
 }
 

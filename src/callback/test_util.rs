@@ -20,6 +20,7 @@ pub fn waiting_attempt(number: u64) -> WaitingAttempt {
         term: 1,
         task,
         due_ms: 1_000,
+        bytes: 0,
     }
 }
 
@@ -29,7 +30,6 @@ pub fn dummy_permit() -> Permit {
     impl AdmissionListener for NoopListener {
         fn on_admitted(&self, _: Vec<(WaitingAttempt, Permit)>) {}
         fn on_destination_down(&self, _: Vec<WaitingAttempt>, _: &Failure, _: &DestinationName) {}
-        fn on_client_capacity(&self, _: Vec<WaitingAttempt>) {}
     }
     static FIXTURE: std::sync::LazyLock<(tokio::runtime::Runtime, Destinations)> =
         std::sync::LazyLock::new(|| {
@@ -42,7 +42,7 @@ pub fn dummy_permit() -> Permit {
                 total_in_flight_max: unbounded,
                 ..CallbackSettings::default()
             };
-            let destinations = Destinations::new(settings, Arc::default());
+            let destinations = Destinations::new(settings, Budgets::default().attempts, unbounded);
             destinations.set_listener(Arc::new(NoopListener));
             drop(_entered);
             (runtime, destinations)
@@ -81,9 +81,9 @@ impl axum::serve::Listener for TlsListener {
     }
 }
 
-/// A server configuration with a self-signed certificate for `host`, and the root to trust.
-pub fn self_signed_config(host: &str) -> (rustls::ServerConfig, RootCertStore) {
-    let generated = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap();
+/// A server configuration with a self-signed certificate for `hosts`, and the root to trust.
+pub fn self_signed_config(hosts: Vec<String>) -> (rustls::ServerConfig, RootCertStore) {
+    let generated = rcgen::generate_simple_self_signed(hosts).unwrap();
     let key =
         rustls::pki_types::PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
     let mut roots = RootCertStore::empty();
@@ -100,7 +100,7 @@ pub fn self_signed_config(host: &str) -> (rustls::ServerConfig, RootCertStore) {
 
 /// Serves HTTPS with a self-signed certificate. Returns the port and the root to trust.
 pub async fn serve_tls(router: Router, alpn_protocols: &[&[u8]]) -> (u16, RootCertStore) {
-    let (mut config, roots) = self_signed_config("localhost");
+    let (mut config, roots) = self_signed_config(vec!["localhost".to_owned()]);
     config.alpn_protocols = alpn_protocols.iter().map(|protocol| protocol.to_vec()).collect();
     let inner = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = inner.local_addr().unwrap().port();

@@ -1,8 +1,13 @@
 //! Root certificates for outbound TLS. The system roots are loaded on the first TLS connection;
 //! `SSL_CERT_FILE` and `SSL_CERT_DIR` override them.
 
+use std::fmt::Debug;
+use std::io::Write as _;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use boomerang_core::NamespaceId;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{
     ClientSessionMemoryCache, ClientSessionStore, Resumption, Tls12ClientSessionValue,
@@ -11,9 +16,11 @@ use rustls::client::{
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ConfigBuilder, NamedGroup, RootCertStore};
+use sha2::{Digest, Sha256};
 
-/// Maximum number of webhook hosts whose TLS sessions can be resumed. The rustls default is 32.
-const SESSION_HOSTS_MAX: usize = 4_096;
+/// A larger TLS session is not cached. A receiver chooses the size of its ticket and of the
+/// certificates stored with it, up to 64 KiB each.
+const SESSION_BYTES_MAX: usize = 14 * 1024;
 /// The size of a [`ClientSessionMemoryCache`] is given in tickets, at this many per host.
 const RUSTLS_TICKETS_PER_HOST: usize = 8;
 
@@ -42,14 +49,6 @@ impl TrustStore {
         config_builder(self.roots()).with_no_client_auth()
     }
 
-    /// Like [`Self::client_config`], with a session cache for many hosts.
-    pub(crate) fn webhook_config(&self) -> ClientConfig {
-        let cache = ClientSessionMemoryCache::new(SESSION_HOSTS_MAX * RUSTLS_TICKETS_PER_HOST);
-        let mut config = self.client_config();
-        config.resumption = Resumption::store(Arc::new(SessionCache(cache)));
-        config
-    }
-
     /// Certificate verifier for gRPC clients. Fails if the root store is empty.
     pub fn verifier(
         &self,
@@ -58,39 +57,88 @@ impl TrustStore {
     }
 }
 
-/// Keeps one TLS 1.3 ticket per host instead of eight. A receiver chooses the size of a ticket and
-/// of the certificates stored with it, up to 64 KiB each.
-#[derive(Debug)]
-struct SessionCache(ClientSessionMemoryCache);
+/// The TLS sessions of webhooks, one per namespace and host.
+pub(crate) struct TlsSessions(Arc<ClientSessionMemoryCache>);
 
-impl ClientSessionStore for SessionCache {
+impl TlsSessions {
+    pub fn new(sessions_max: usize) -> Self {
+        Self(Arc::new(ClientSessionMemoryCache::new(sessions_max * RUSTLS_TICKETS_PER_HOST)))
+    }
+
+    pub fn for_connection(&self, namespace: NamespaceId) -> Resumption {
+        let cache = self.0.clone();
+        let has_inserted = AtomicBool::new(false);
+        Resumption::store(Arc::new(ConnectionSessions { cache, namespace, has_inserted }))
+    }
+}
+
+/// One connection's view of the cache.
+#[derive(Debug)]
+struct ConnectionSessions {
+    cache: Arc<ClientSessionMemoryCache>,
+    namespace: NamespaceId,
+    /// Only the first ticket counts, because a receiver can send any number.
+    has_inserted: AtomicBool,
+}
+
+impl ConnectionSessions {
+    /// The cache's keys are server names, so this encodes a hash as an IPv6 address.
+    fn key(&self, host: &ServerName<'_>) -> ServerName<'static> {
+        let digest = Sha256::digest(format!("{}/{}", self.namespace.0, host.to_str()));
+        let octets: [u8; 16] = digest[..16].try_into().expect("the slice has 16 bytes");
+        IpAddr::from(octets).into()
+    }
+
+    /// Removes the host's session and returns its key, unless `session` must not be cached.
+    fn prepare_insert(
+        &self,
+        host: &ServerName<'_>,
+        session: &impl Debug,
+    ) -> Option<ServerName<'static>> {
+        if self.has_inserted.swap(true, Ordering::Relaxed) {
+            return None;
+        }
+        // rustls reveals a session's size only through `Debug`, which prints it in hexadecimal.
+        let mut text = vec![0_u8; 2 * SESSION_BYTES_MAX];
+        write!(&mut text[..], "{session:?}").ok()?;
+        let key = self.key(host);
+        self.cache.remove_tls12_session(&key);
+        while self.cache.take_tls13_ticket(&key).is_some() {}
+        Some(key)
+    }
+}
+
+impl ClientSessionStore for ConnectionSessions {
     fn insert_tls13_ticket(&self, host: ServerName<'static>, ticket: Tls13ClientSessionValue) {
-        while self.0.take_tls13_ticket(&host).is_some() {}
-        self.0.insert_tls13_ticket(host, ticket);
+        if let Some(key) = self.prepare_insert(&host, &ticket) {
+            self.cache.insert_tls13_ticket(key, ticket);
+        }
     }
 
     fn take_tls13_ticket(&self, host: &ServerName<'static>) -> Option<Tls13ClientSessionValue> {
-        self.0.take_tls13_ticket(host)
+        self.cache.take_tls13_ticket(&self.key(host))
     }
 
     fn set_kx_hint(&self, host: ServerName<'static>, group: NamedGroup) {
-        self.0.set_kx_hint(host, group);
+        self.cache.set_kx_hint(self.key(&host), group);
     }
 
     fn kx_hint(&self, host: &ServerName<'_>) -> Option<NamedGroup> {
-        self.0.kx_hint(host)
+        self.cache.kx_hint(&self.key(host))
     }
 
     fn set_tls12_session(&self, host: ServerName<'static>, session: Tls12ClientSessionValue) {
-        self.0.set_tls12_session(host, session);
+        if let Some(key) = self.prepare_insert(&host, &session) {
+            self.cache.set_tls12_session(key, session);
+        }
     }
 
     fn tls12_session(&self, host: &ServerName<'_>) -> Option<Tls12ClientSessionValue> {
-        self.0.tls12_session(host)
+        self.cache.tls12_session(&self.key(host))
     }
 
     fn remove_tls12_session(&self, host: &ServerName<'static>) {
-        self.0.remove_tls12_session(host);
+        self.cache.remove_tls12_session(&self.key(host));
     }
 }
 

@@ -21,6 +21,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout_at};
 
 use crate::connect::{Connector, ConnectorError};
+use crate::socket::SOCKET_BYTES;
 use crate::{AttemptResult, check_response, envelope, failures};
 
 /// Maximum UDP payload over IPv4: 64 KiB minus the IP and UDP headers.
@@ -67,7 +68,7 @@ impl UdpTransport {
         let result = if callback.options.acknowledge {
             let _socket_permit = self
                 .connector
-                .acquire_socket_permit()
+                .acquire_socket_permit(namespace, SOCKET_BYTES)
                 .await
                 .map_err(|error| failures::cannot_connect(target, &error))?;
             let check = |body| {
@@ -96,7 +97,7 @@ impl UdpTransport {
         target: &str,
     ) -> Result<(), ConnectorError> {
         let address = self.connector.resolve_endpoint(namespace, target).await?[0];
-        let _socket_permit = self.connector.acquire_socket_permit().await?;
+        let _socket_permit = self.connector.acquire_socket_permit(namespace, SOCKET_BYTES).await?;
         Ok(bind_ephemeral(address).await?.connect(address).await?)
     }
 

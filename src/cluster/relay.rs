@@ -2,6 +2,7 @@
 //! attempt to a peer ([`PeerRelay`]), which sends it and returns the outcome ([`RelayService`]).
 //! [`boomerang_callback::relay`] decides when to do so.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -12,6 +13,7 @@ use boomerang_base::random;
 use boomerang_callback::relay::{ProbeTarget, Relay, RelayResult, START_TIMEOUT};
 use boomerang_callback::{Attempt, Callbacks};
 use boomerang_core::causes::find_cause;
+use boomerang_core::locks::Mutex;
 use boomerang_core::{
     Callback, ClientId, DeadLetterId, DeadLetterNotice, Delivery, DeliveryId, Failure, Fence,
     GroupId, Headers, InstantMs, NamespaceId, Outcome, Policy, Retry, TaskId,
@@ -154,11 +156,21 @@ pub struct PeerRelay {
     cluster: Cluster,
     clock: Arc<dyn Clock>,
     metrics: Arc<Metrics>,
+    /// The number of relayed destinations of each namespace that has any.
+    relayed: Mutex<BTreeMap<NamespaceId, u32>>,
+}
+
+/// The number of relayed destinations that indicate a fault in this node's network. A tenant can
+/// make its own receivers reject one node, so one namespace alone counts only if it is the default
+/// namespace.
+fn reported_destinations(relayed: &BTreeMap<NamespaceId, u32>) -> u32 {
+    let is_evidence = relayed.len() > 1 || relayed.contains_key(&NamespaceId::DEFAULT);
+    if is_evidence { relayed.values().sum() } else { 0 }
 }
 
 impl PeerRelay {
     pub fn new(cluster: Cluster, clock: Arc<dyn Clock>, metrics: Arc<Metrics>) -> Self {
-        Self { cluster, clock, metrics }
+        Self { cluster, clock, metrics, relayed: Mutex::default() }
     }
 
     /// Returns `None` if the node is unresponsive, starting or stopping.
@@ -225,15 +237,14 @@ impl Relay for PeerRelay {
         })
     }
 
-    fn on_route_changed(&self, is_relayed: bool) {
-        let count = self.cluster.destinations_relayed();
-        if is_relayed {
-            count.fetch_add(1, Ordering::Relaxed);
-            self.metrics.destinations_relayed.inc();
-        } else {
-            count.fetch_sub(1, Ordering::Relaxed);
-            self.metrics.destinations_relayed.dec();
-        }
+    fn on_route_changed(&self, namespace: NamespaceId, is_relayed: bool) {
+        let mut relayed = self.relayed.lock();
+        let count = relayed.entry(namespace).or_default();
+        *count = if is_relayed { *count + 1 } else { *count - 1 };
+        relayed.retain(|_, count| *count > 0);
+        let reported = reported_destinations(&relayed);
+        self.cluster.destinations_relayed().store(reported, Ordering::Relaxed);
+        self.metrics.destinations_relayed.set(reported.into());
     }
 }
 
@@ -374,6 +385,14 @@ mod tests {
         assert_eq!(format!("{received:?}"), format!("{sent:?}"));
         // The debug output omits the secret.
         assert_eq!(received.delivery.policy, sent.delivery.policy);
+    }
+
+    #[test]
+    fn one_tenant_cannot_raise_the_relaying_alarm() {
+        for (namespaces, expected) in [(&[7][..], 0), (&[0][..], 3), (&[7, 8][..], 6)] {
+            let relayed = namespaces.iter().map(|number| (NamespaceId(*number), 3)).collect();
+            assert_eq!(reported_destinations(&relayed), expected, "{namespaces:?}");
+        }
     }
 
     #[test]

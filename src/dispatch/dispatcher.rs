@@ -415,12 +415,17 @@ async fn deliver(
 async fn deliver_step(
     group: GroupId,
     term: u64,
-    outgoing: Box<OutgoingAttempt>,
+    mut outgoing: Box<OutgoingAttempt>,
     deps: Arc<DispatchDeps>,
 ) {
     let _panic_guard = deps.groups.panic_guard("delivery");
     let step_namespace = outgoing.step_namespace;
+    let mut output_memory = outgoing.permit.take_output_memory();
     let completed = attempt(outgoing, &deps.callbacks, &deps.metrics, &*deps.clock).await;
+    output_memory.resize(match &completed.outcome {
+        Outcome::AcknowledgedWithOutput(output) => output.len(),
+        Outcome::Acknowledged | Outcome::Failed(_) => 0,
+    });
     settle_limited(&deps, group, term, completed, step_namespace).await;
 }
 

@@ -1,25 +1,32 @@
-//! Fair queueing of due tasks that wait for dispatch capacity. Each client has its own queue, and
-//! the queues are served round-robin, so a client with a million tasks due at midnight delays only
-//! itself. A client's tasks for a named destination have a separate queue.
+//! Fair queueing of due tasks that wait for dispatch capacity. Namespaces are served round-robin,
+//! and so are the clients of each namespace. A client with a million tasks due at midnight
+//! therefore delays only itself, and a namespace gains nothing by creating clients. A client's
+//! tasks for a named destination have a separate queue.
 //!
-//! Round-robin alone is not enough. Many tasks of one client that are due at once form a burst.
-//! Dispatched at full speed, a burst saturates the CPUs and fills every downstream queue, and other
-//! clients' tasks would wait in those queues instead. Bursts are therefore throttled by
-//! [`BurstThrottle`] while other clients have tasks due.
+//! Round-robin alone is not enough. Many tasks that are due at once form a burst. Dispatched at
+//! full speed, a burst saturates the CPUs and fills every downstream queue, and other tasks would
+//! wait in those queues instead. [`BurstThrottle`] therefore slows a client's burst while other
+//! clients have tasks due, and a namespace's burst while other namespaces have. In the second case
+//! it also slows the namespace's [frequent](DueQueue::is_frequent) tasks.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
 use boomerang_base::rate_limit::{Rate, TokenBucket};
-use boomerang_core::{ClientNumber, InstantMs, TaskId};
+use boomerang_core::{InstantMs, TaskId};
 use boomerang_schema::rows::TaskRow;
+use boomerang_shard::DueQueue;
 
 /// Queue ID for requeued tasks of any client. This queue is served before all others.
 const REQUEUED: u32 = u32::MAX;
+/// A queue ID has 12 bits for the namespace, then this bit, then a hash of the client and subqueue.
+const FREQUENT_BIT: u32 = 1 << 19;
+const CLIENT_MASK: u32 = FREQUENT_BIT - 1;
+const NAMESPACE_SHIFT: u32 = 20;
 /// Spreads a client's subqueues over the queue IDs, away from the small numbers of other clients.
 const SUBQUEUE_FACTOR: u64 = 0x9e37_79b1;
-/// The length at which a client's queue becomes a burst. It then remains a burst until it is empty.
+/// The length at which a queue becomes a burst. It then remains a burst until it is empty.
 const BURST_TASKS_MIN: usize = 256;
 /// A burst consists of the tasks due within this duration of the queue's first task. Later tasks
 /// are steady load or a backlog after an outage, and must not be throttled.
@@ -29,9 +36,11 @@ const THROTTLE_FOR_MS: u64 = 10_000;
 /// How much unused rate the throttle saves up, in milliseconds' worth of tasks. The savings make up
 /// for a timer driver that wakes late.
 const ALLOWANCE_MS_MAX: u32 = 4;
+/// The same for a namespace's frequent tasks, which may all be due at the start of a second.
+const FREQUENT_ALLOWANCE_MS_MAX: u32 = 1_000;
 
-/// A task in the timing wheel, compared and hashed by ID only. The queue ID is the client number
-/// reduced to 32 bits, so two clients may share a queue.
+/// A task in the timing wheel, compared and hashed by ID only. The queue ID has only 32 bits, so
+/// two clients may share a queue.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timer {
     pub id: TaskId,
@@ -39,23 +48,17 @@ pub(crate) struct Timer {
 }
 
 impl Timer {
-    pub fn new(id: TaskId, client: ClientNumber) -> Self {
-        Self::in_subqueue(id, client, 0)
-    }
-
-    /// See [`PolicyId::subqueue`](boomerang_core::PolicyId::subqueue).
-    pub fn in_subqueue(id: TaskId, client: ClientNumber, subqueue: u16) -> Self {
-        // The number of an unregistered client is a hash, which can exceed 32 bits.
-        let number = client.0 ^ (u64::from(subqueue) * SUBQUEUE_FACTOR);
-        Self {
-            id,
-            queue_id: u32::try_from(number % u64::from(REQUEUED))
-                .expect("the remainder fits in 32 bits"),
-        }
+    pub fn new(id: TaskId, queue: DueQueue) -> Self {
+        // The highest number is reserved for `REQUEUED`.
+        let namespace = queue.owner.namespace.0 % (REQUEUED >> NAMESPACE_SHIFT);
+        let frequent = if queue.is_frequent { FREQUENT_BIT } else { 0 };
+        let client = queue.owner.client.0 ^ (u64::from(queue.subqueue) * SUBQUEUE_FACTOR);
+        let client = u32::try_from(client & u64::from(CLIENT_MASK)).expect("the mask has 19 bits");
+        Self { id, queue_id: (namespace << NAMESPACE_SHIFT) | frequent | client }
     }
 
     pub fn of_task(id: TaskId, task: &TaskRow) -> Self {
-        Self::in_subqueue(id, task.owner.client, task.policy.subqueue())
+        Self::new(id, DueQueue::of_task(task))
     }
 }
 
@@ -80,73 +83,91 @@ impl Hash for Timer {
     }
 }
 
-/// Limits the combined dispatch rate of bursts across all shards of a node.
+/// The last two clients or namespaces that dispatched *steady load*, that is, a task outside a
+/// burst. Each comes with the time of that dispatch, and the most recent is first.
+///
+/// One entry would not be enough. A client may have a burst in one shard and steady load in
+/// another. Its own steady load does not throttle its burst, but would overwrite the entry of
+/// another client whose load does.
+#[derive(Default)]
+struct SteadyLoad([Option<(u32, InstantMs)>; 2]);
+
+impl SteadyLoad {
+    fn record(&mut self, id: u32, now_ms: InstantMs) {
+        if self.0[0].is_some_and(|(latest_id, _)| latest_id != id) {
+            self.0[1] = self.0[0];
+        }
+        self.0[0] = Some((id, now_ms));
+    }
+
+    fn has_other_than(&self, id: u32, now_ms: InstantMs) -> bool {
+        let mut entries = self.0.iter().flatten();
+        entries.any(|(steady_id, at_ms)| *steady_id != id && now_ms < at_ms + THROTTLE_FOR_MS)
+    }
+}
+
+/// Limits the combined dispatch rate of bursts across all shards of a node, and the rate of each
+/// namespace's frequent tasks.
 pub(crate) struct BurstThrottle {
     rate: Rate,
     bucket: TokenBucket,
+    frequent_rate: Rate,
+    /// By namespace.
+    frequent_buckets: BTreeMap<u32, TokenBucket>,
     now_ms: InstantMs,
-    /// The last two queues that dispatched *steady load*, that is, a task outside a burst. Each
-    /// comes with the time of that dispatch, and the most recent is first.
-    ///
-    /// One entry would not be enough. A client may have a burst in one shard and steady load in
-    /// another. Its own steady load does not throttle its burst, but would overwrite the entry of
-    /// another client whose load does.
-    steady: [Option<(u32, InstantMs)>; 2],
+    steady_clients: SteadyLoad,
+    steady_namespaces: SteadyLoad,
 }
 
 impl BurstThrottle {
     pub fn new(tasks_per_second: u64) -> Self {
         let tasks_per_ms = u32::try_from(tasks_per_second.div_ceil(1_000)).unwrap_or(u32::MAX);
-        let rate = Rate::new(
-            tasks_per_ms.saturating_mul(ALLOWANCE_MS_MAX),
-            Duration::from_millis(1) / tasks_per_ms,
-        );
-        Self { rate, bucket: TokenBucket::default(), now_ms: 0, steady: [None; 2] }
+        let interval = Duration::from_millis(1) / tasks_per_ms;
+        let rate = |allowance_ms| Rate::new(tasks_per_ms.saturating_mul(allowance_ms), interval);
+        Self {
+            rate: rate(ALLOWANCE_MS_MAX),
+            bucket: TokenBucket::default(),
+            frequent_rate: rate(FREQUENT_ALLOWANCE_MS_MAX),
+            frequent_buckets: BTreeMap::new(),
+            now_ms: 0,
+            steady_clients: SteadyLoad::default(),
+            steady_namespaces: SteadyLoad::default(),
+        }
     }
 
     pub fn advance(&mut self, now_ms: InstantMs) {
         self.now_ms = now_ms;
     }
 
-    fn record_steady(&mut self, queue_id: u32) {
+    fn record_steady(&mut self, queue_id: u32, is_namespace_steady: bool) {
         if queue_id == REQUEUED {
             return;
         }
-        if self.steady[0].is_some_and(|(latest_id, _)| latest_id != queue_id) {
-            self.steady[1] = self.steady[0];
+        self.steady_clients.record(queue_id & !FREQUENT_BIT, self.now_ms);
+        if is_namespace_steady {
+            self.steady_namespaces.record(queue_id >> NAMESPACE_SHIFT, self.now_ms);
         }
-        self.steady[0] = Some((queue_id, self.now_ms));
     }
 
     /// Whether a burst in this queue must be throttled in favor of another client.
-    fn throttles(&self, queue_id: u32) -> bool {
-        self.steady.iter().flatten().any(|(steady_id, at_ms)| {
-            *steady_id != queue_id && self.now_ms < at_ms + THROTTLE_FOR_MS
-        })
+    fn throttles_client(&self, queue_id: u32) -> bool {
+        self.steady_clients.has_other_than(queue_id & !FREQUENT_BIT, self.now_ms)
     }
 
-    /// Whether the first task in a queue may be dispatched now. If so, records the dispatch.
-    fn try_acquire(&mut self, queue_id: u32, queue: &mut ClientQueue) -> bool {
-        if !queue.is_burst {
-            self.record_steady(queue_id);
-        } else if queue.unthrottled > 0 {
-            queue.unthrottled -= 1;
-        } else if self.throttles(queue_id) {
-            let now = Duration::from_millis(self.now_ms);
-            if self.bucket.wait(self.rate, now).is_some() {
-                return false;
-            }
-            self.bucket.take(self.rate, now);
-        }
-        true
+    fn throttles_namespace(&self, queue_id: u32) -> bool {
+        self.steady_namespaces.has_other_than(queue_id >> NAMESPACE_SHIFT, self.now_ms)
+    }
+
+    fn throttles_as_frequent(&self, queue_id: u32) -> bool {
+        queue_id & FREQUENT_BIT != 0 && queue_id != REQUEUED && self.throttles_namespace(queue_id)
     }
 }
 
-/// The due tasks of one client.
+/// Detects a burst among the queued tasks of a client or namespace.
 #[derive(Default)]
-struct ClientQueue {
-    tasks: VecDeque<(InstantMs, TaskId)>,
-    /// Due time of the first task added to this queue.
+struct Backlog {
+    len: usize,
+    /// Due time of the first task that was added.
     first_due_ms: InstantMs,
     is_burst: bool,
     /// Number of tasks exempt from the throttle: one for each task due more than [`BURST_SPAN_MS`]
@@ -154,14 +175,114 @@ struct ClientQueue {
     unthrottled: usize,
 }
 
-/// The client queues of one shard. A queued task is not removed when it finishes or is rescheduled,
+impl Backlog {
+    fn add(&mut self, due_ms: InstantMs) {
+        if self.len == 0 {
+            self.first_due_ms = due_ms;
+        }
+        self.len += 1;
+        self.is_burst |= self.len >= BURST_TASKS_MIN;
+        if self.is_burst && due_ms > self.first_due_ms + BURST_SPAN_MS {
+            self.unthrottled = self.unthrottled.saturating_add(1);
+        }
+    }
+
+    fn remove(&mut self) {
+        self.len -= 1;
+        self.unthrottled = self.unthrottled.saturating_sub(1);
+    }
+
+    fn can_be_throttled(&self) -> bool {
+        self.is_burst && self.unthrottled == 0
+    }
+}
+
+/// The due tasks of one client.
+#[derive(Default)]
+struct ClientQueue {
+    tasks: VecDeque<(InstantMs, TaskId)>,
+    backlog: Backlog,
+}
+
+/// The client queues of one namespace, either for its frequent tasks or for its other tasks.
+#[derive(Default)]
+struct NamespaceQueue {
+    queues: HashMap<u32, ClientQueue>,
+    /// Round-robin order, next at the front. Lists each non-empty queue exactly once.
+    rotation: VecDeque<u32>,
+    backlog: Backlog,
+}
+
+impl NamespaceQueue {
+    fn push(&mut self, due_ms: InstantMs, timer: Timer) {
+        let queue = self.queues.entry(timer.queue_id).or_insert_with(|| {
+            self.rotation.push_back(timer.queue_id);
+            ClientQueue::default()
+        });
+        queue.tasks.push_back((due_ms, timer.id));
+        queue.backlog.add(due_ms);
+        self.backlog.add(due_ms);
+    }
+
+    /// Picks the next queue that may dispatch a task now, and takes the tokens for that task.
+    /// Returns its position in the rotation.
+    fn acquire(&self, throttle: &mut BurstThrottle) -> Option<usize> {
+        let first_id = self.rotation[0];
+        let now = Duration::from_millis(throttle.now_ms);
+        let has_token = throttle.bucket.wait(throttle.rate, now).is_none();
+        let is_throttled =
+            self.backlog.can_be_throttled() && throttle.throttles_namespace(first_id);
+        if is_throttled && !has_token {
+            return None;
+        }
+        let is_client_throttled = |queue_id: &u32| {
+            throttle.throttles_client(*queue_id) && self.queues[queue_id].backlog.can_be_throttled()
+        };
+        let position = self.rotation.iter().position(|id| has_token || !is_client_throttled(id))?;
+        let needs_token = is_throttled || is_client_throttled(&self.rotation[position]);
+        if throttle.throttles_as_frequent(first_id) {
+            let bucket = throttle.frequent_buckets.entry(first_id >> NAMESPACE_SHIFT).or_default();
+            if bucket.wait(throttle.frequent_rate, now).is_some() {
+                return None;
+            }
+            bucket.take(throttle.frequent_rate, now);
+        }
+        if needs_token {
+            throttle.bucket.take(throttle.rate, now);
+        }
+        Some(position)
+    }
+
+    /// Removes the next task in round-robin order. A throttled queue keeps its position.
+    fn pop(&mut self, throttle: &mut BurstThrottle) -> Option<(InstantMs, TaskId)> {
+        let position = self.acquire(throttle)?;
+        let queue_id = self.rotation.remove(position).expect("the position is in the rotation");
+        let queue = self.queues.get_mut(&queue_id).expect("every ID in the rotation has a queue");
+        if !queue.backlog.is_burst {
+            throttle.record_steady(queue_id, !self.backlog.is_burst);
+        }
+        let next = queue.tasks.pop_front().expect("queues in the rotation are not empty");
+        queue.backlog.remove();
+        self.backlog.remove();
+        if queue.tasks.is_empty() {
+            // Free the queue's memory.
+            self.queues.remove(&queue_id);
+        } else {
+            self.rotation.push_back(queue_id);
+        }
+        Some(next)
+    }
+}
+
+/// The queues of one shard. A queued task is not removed when it finishes or is rescheduled,
 /// because the dispatcher checks every task against the store anyway.
 #[derive(Default)]
 pub(crate) struct FairQueue {
     requeued: VecDeque<(InstantMs, TaskId)>,
-    queues: HashMap<u32, ClientQueue>,
-    /// Round-robin order, next at the front. Lists each non-empty queue exactly once.
-    rotation: VecDeque<u32>,
+    /// By queue ID without the client. Has no empty queues.
+    namespaces: BTreeMap<u32, NamespaceQueue>,
+    /// The key in `namespaces` at which the round-robin continues.
+    next_key: u32,
     len: usize,
 }
 
@@ -176,9 +297,12 @@ impl FairQueue {
 
     /// Whether there is exactly one client queue, and that queue is an unthrottled burst.
     pub fn is_lone_burst(&self, throttle: &BurstThrottle) -> bool {
-        self.rotation.len() == 1
-            && self.queues[&self.rotation[0]].is_burst
-            && !throttle.throttles(self.rotation[0])
+        let Some(namespace) = self.namespaces.values().next() else { return false };
+        let queue_id = namespace.rotation[0];
+        self.namespaces.len() == 1
+            && namespace.rotation.len() == 1
+            && namespace.queues[&queue_id].backlog.is_burst
+            && !throttle.throttles_client(queue_id)
     }
 
     /// Enqueues `due` and returns up to `capacity` tasks to dispatch now. Returns fewer if the
@@ -189,18 +313,27 @@ impl FairQueue {
         capacity: usize,
         throttle: &mut BurstThrottle,
     ) -> Vec<(InstantMs, TaskId)> {
-        if self.is_empty() && due.len() <= capacity {
-            due.iter().for_each(|(_, timer)| throttle.record_steady(timer.queue_id));
+        if self.is_empty()
+            && due.len() <= capacity
+            && !due.iter().any(|(_, timer)| throttle.throttles_as_frequent(timer.queue_id))
+        {
+            due.iter().for_each(|(_, timer)| throttle.record_steady(timer.queue_id, true));
             return due.into_iter().map(|(due_ms, timer)| (due_ms, timer.id)).collect();
         }
         due.into_iter().for_each(|(due_ms, timer)| self.push(due_ms, timer));
         std::iter::from_fn(|| self.pop(throttle)).take(capacity).collect()
     }
 
-    /// Exempts the queue of this timer's client from throttling until that queue is empty.
+    /// Exempts the current burst of this timer's client from throttling. The rate of frequent tasks
+    /// stays limited.
     pub fn unthrottle(&mut self, timer: Timer) {
-        if let Some(queue) = self.queues.get_mut(&timer.queue_id) {
-            queue.unthrottled = usize::MAX;
+        for queue_id in [timer.queue_id & !FREQUENT_BIT, timer.queue_id | FREQUENT_BIT] {
+            if let Some(namespace) = self.namespaces.get_mut(&(queue_id & !CLIENT_MASK))
+                && let Some(queue) = namespace.queues.get_mut(&queue_id)
+            {
+                queue.backlog.unthrottled = usize::MAX;
+                namespace.backlog.unthrottled = usize::MAX;
+            }
         }
     }
 
@@ -210,50 +343,73 @@ impl FairQueue {
         if timer.queue_id == REQUEUED {
             return self.requeued.push_back((due_ms, timer.id));
         }
-        let queue = self.queues.entry(timer.queue_id).or_insert_with(|| {
-            self.rotation.push_back(timer.queue_id);
-            ClientQueue { first_due_ms: due_ms, ..ClientQueue::default() }
-        });
-        queue.tasks.push_back((due_ms, timer.id));
-        queue.is_burst |= queue.tasks.len() >= BURST_TASKS_MIN;
-        if queue.is_burst && due_ms > queue.first_due_ms + BURST_SPAN_MS {
-            queue.unthrottled = queue.unthrottled.saturating_add(1);
-        }
+        self.namespaces.entry(timer.queue_id & !CLIENT_MASK).or_default().push(due_ms, timer);
     }
 
-    /// Removes the next task in round-robin order. A throttled queue keeps its position.
+    /// Removes the next task that the throttle allows, in round-robin order.
     fn pop(&mut self, throttle: &mut BurstThrottle) -> Option<(InstantMs, TaskId)> {
         if let Some(next) = self.requeued.pop_front() {
             self.len -= 1;
             return Some(next);
         }
-        let may_dispatch = |queue_id: &u32| {
-            self.queues
-                .get_mut(queue_id)
-                .is_some_and(|queue| throttle.try_acquire(*queue_id, queue))
+        let mut pop = |(key, namespace): (&u32, &mut NamespaceQueue)| {
+            namespace.pop(throttle).map(|next| (next, *key, namespace.rotation.is_empty()))
         };
-        let queue_id = self.rotation.remove(self.rotation.iter().position(may_dispatch)?)?;
-        let queue = self.queues.get_mut(&queue_id).expect("every ID in the rotation has a queue");
-        let next = queue.tasks.pop_front().expect("queues in the rotation are not empty");
-        self.len -= 1;
-        if queue.tasks.is_empty() {
-            // Free the queue's memory.
-            self.queues.remove(&queue_id);
-        } else {
-            self.rotation.push_back(queue_id);
+        let (next, key, is_empty) = (self.namespaces.range_mut(self.next_key..).find_map(&mut pop))
+            .or_else(|| self.namespaces.range_mut(..self.next_key).find_map(&mut pop))?;
+        if is_empty {
+            self.namespaces.remove(&key);
         }
+        self.next_key = key + 1;
+        self.len -= 1;
         Some(next)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use boomerang_core::Slot;
+    use boomerang_core::{ClientNumber, NamespaceId, Owner, Slot};
 
     use super::*;
 
     fn id(n: u64) -> TaskId {
         TaskId::new(1, Slot(0), n)
+    }
+
+    fn queue(namespace: u32, client: u64) -> DueQueue {
+        let owner = Owner { namespace: NamespaceId(namespace), client: ClientNumber(client) };
+        DueQueue { owner, ..DueQueue::default() }
+    }
+
+    #[test]
+    fn namespace_gains_nothing_from_many_clients() {
+        let mut fair_queue = FairQueue::default();
+        let mut throttle = BurstThrottle::new(10_000);
+        throttle.advance(5);
+        let crowd = (0..1_000).map(|n| (5, Timer::new(id(n), queue(1, n))));
+        let other = (5_000..5_002).map(|n| (5, Timer::new(id(n), queue(2, 1))));
+        let batch = fair_queue.next_batch(crowd.chain(other).collect(), 500, &mut throttle);
+        assert_eq!(batch[..4], [0, 5_000, 1, 5_001].map(|n| (5, id(n))));
+        assert_eq!(batch.len(), 43, "expected 1 burst task, 2 other tasks and 40 saved up");
+    }
+
+    #[test]
+    fn frequent_tasks_are_limited_while_another_namespace_has_tasks() {
+        for (other_namespace, expected) in [(1, 1_500), (2, 1_000)] {
+            let mut fair_queue = FairQueue::default();
+            let mut throttle = BurstThrottle::new(1_000);
+            throttle.advance(5);
+            let other = (5, Timer::new(id(0), queue(other_namespace, 0)));
+            fair_queue.next_batch(vec![other], 1, &mut throttle);
+            let mut dispatched = 0;
+            // Each task is dispatched on its own, so no burst forms.
+            for n in 1..=1_500 {
+                let timer = Timer::new(id(n), DueQueue { is_frequent: true, ..queue(1, n) });
+                dispatched += fair_queue.next_batch(vec![(5, timer)], 500, &mut throttle).len();
+                fair_queue.unthrottle(timer);
+            }
+            assert_eq!(dispatched, expected, "beside namespace {other_namespace}");
+        }
     }
 
     #[test]
@@ -262,16 +418,16 @@ mod tests {
         let mut throttle = BurstThrottle::new(1_000_000);
         throttle.advance(9);
         for n in 0..1_000 {
-            fair_queue.push(5, Timer::new(id(n), ClientNumber(1)));
+            fair_queue.push(5, Timer::new(id(n), queue(0, 1)));
         }
         for n in [2_000, 2_001] {
-            fair_queue.push(9, Timer::new(id(n), ClientNumber(2)));
+            fair_queue.push(9, Timer::new(id(n), queue(0, 2)));
         }
         fair_queue.push(
             9,
             Timer::new(
                 id(3_000),
-                ClientNumber::for_unregistered("realm", &"somebody".parse().unwrap()),
+                queue(0, ClientNumber::for_unregistered("realm", &"somebody".parse().unwrap()).0),
             ),
         );
         let first: Vec<_> =
@@ -282,8 +438,7 @@ mod tests {
         assert!(
             fair_queue.is_empty()
                 && fair_queue.pop(&mut throttle).is_none()
-                && fair_queue.queues.is_empty()
-                && fair_queue.rotation.is_empty()
+                && fair_queue.namespaces.is_empty()
         );
     }
 
@@ -305,7 +460,7 @@ mod tests {
         ];
         for (now_ms, shard, client, due, dispatched, expectation) in script {
             throttle.advance(now_ms);
-            let due = (0..due).map(|n| (now_ms, Timer::new(id(n), ClientNumber(client)))).collect();
+            let due = (0..due).map(|n| (now_ms, Timer::new(id(n), queue(0, client)))).collect();
             assert_eq!(
                 shards[shard].next_batch(due, 500, &mut throttle).len(),
                 dispatched,
@@ -321,7 +476,7 @@ mod tests {
         let mut is_lone_after = |now_ms, client, due, capacity| {
             throttle.advance(now_ms);
             fair_queue.next_batch(
-                (0..due).map(|n| (now_ms, Timer::new(id(n), ClientNumber(client)))).collect(),
+                (0..due).map(|n| (now_ms, Timer::new(id(n), queue(0, client)))).collect(),
                 capacity,
                 &mut throttle,
             );
@@ -342,12 +497,12 @@ mod tests {
 
     #[test]
     fn timers_compare_by_task_id() {
-        assert_eq!(Timer::new(id(1), ClientNumber(7)), Timer::from(id(1)));
+        assert_eq!(Timer::new(id(1), queue(0, 7)), Timer::from(id(1)));
     }
 
     #[test]
     fn destination_backlog_does_not_delay_the_same_client() {
-        let timer = |n, subqueue| (5, Timer::in_subqueue(id(n), ClientNumber(1), subqueue));
+        let timer = |n, subqueue| (5, Timer::new(id(n), DueQueue { subqueue, ..queue(0, 1) }));
         let due = (0..1_000).map(|n| timer(n, 9)).chain([timer(1_000, 0)]).collect();
         let batch = FairQueue::default().next_batch(due, 2, &mut BurstThrottle::new(1_000));
         assert!(batch.contains(&(5, id(1_000))), "{batch:?}");

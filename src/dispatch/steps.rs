@@ -33,7 +33,7 @@ use boomerang_callback::{
 use boomerang_core::timetable::BACKFILL_BASE;
 use boomerang_core::{
     DeadLetterNotice, Delivery, DeliveryId, Failure, FailureClass, Fence, GroupId, InstantMs,
-    NamespaceId, Outcome, Owner, Policy, PolicyId, TaskId,
+    NamespaceId, Outcome, Owner, Policy, PolicyId, Tags, TaskId,
 };
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
@@ -67,8 +67,8 @@ const INLINE_READ_ROWS_MAX: usize = 16;
 /// number. Otherwise the tasks at the end of the burst could still be queued when their next
 /// occurrence is due, and would miss an occurrence.
 const THROTTLE_INTERVAL_DIVISOR: u64 = 4;
-/// Maximum number of policies cached for each shard that this node leads.
-const POLICIES_MAX: usize = 1_024;
+/// Size of the policy cache of each shard that this node leads. Holds about 1,000 small policies.
+const POLICY_CACHE_BYTES: usize = 256 * 1024;
 /// Failure message for a task whose client has no callback.
 const NO_CALLBACK: &str = "no callback: the task's client is registered without one";
 
@@ -163,6 +163,13 @@ impl ReadyTask {
             };
             limits.paused || (limits.is_limited() && !has_waited)
         })
+    }
+
+    /// The memory that the task's attempt needs.
+    fn attempt_bytes(&self) -> u32 {
+        let task = &self.task;
+        let task_bytes = task.counted_bytes() + task.tags.as_ref().map_or(0, Tags::bytes);
+        boomerang_callback::attempt_bytes(&self.policy, task_bytes, step_origin(task).is_some())
     }
 
     /// The destination whose gate has unparked the task.
@@ -530,7 +537,8 @@ impl Dispatcher {
         let ReadyTask { id, due_ms, ref task, ref policy, .. } = *ready;
         let Owner { namespace, client } = task.owner;
         let Self { group, term, .. } = *self;
-        let waiter = WaitingAttempt { namespace, client, group, term, task: id, due_ms };
+        let bytes = ready.attempt_bytes();
+        let waiter = WaitingAttempt { namespace, client, group, term, task: id, due_ms, bytes };
         let callbacks = &self.context.callbacks;
         let permit = if policy.callback.is_long_running() {
             let is_cancellation = task.kind.is_cancellation();
@@ -789,11 +797,12 @@ impl Attempt {
 /// The next step of a task that has been read. `ready` is `None` if the task is gone or postponed.
 fn step_after_read(id: TaskId, ready: Option<Box<ReadyTask>>, reason: ReadReason) -> DispatchStep {
     let Some(ready) = ready else { return DispatchStep::Requeue(id) };
-    // The task's callback may have changed while it waited.
+    // The task's callback or payload may have changed while it waited.
     match reason {
         ReadReason::Due => DispatchStep::Decide(ready),
         ReadReason::Admitted(permit)
-            if permit.is_valid_for(&ready.policy.callback) && ready.unresolved.is_none() =>
+            if permit.is_valid_for(&ready.policy.callback, ready.attempt_bytes())
+                && ready.unresolved.is_none() =>
         {
             DispatchStep::Start(ready, permit)
         }
@@ -945,7 +954,10 @@ fn with_client_callback(
 
 /// Lazily filled cache of the shard's policies.
 #[derive(Default)]
-struct PolicyCache(HashMap<PolicyId, Arc<Policy>>);
+struct PolicyCache {
+    policies: HashMap<PolicyId, Arc<Policy>>,
+    bytes: usize,
+}
 
 impl PolicyCache {
     /// Returns `None` if the policy was deleted, which happens only after the last task that used
@@ -956,15 +968,16 @@ impl PolicyCache {
         group: GroupId,
         id: PolicyId,
     ) -> Result<Option<Arc<Policy>>, StoreError> {
-        if let Some(policy) = self.0.get(&id) {
+        if let Some(policy) = self.policies.get(&id) {
             return Ok(Some(policy.clone()));
         }
         let Some(row) = Key::policy(group, id).read(store)? else { return Ok(None) };
-        if self.0.len() >= POLICIES_MAX {
-            self.0.clear();
+        if self.bytes >= POLICY_CACHE_BYTES {
+            *self = Self::default();
         }
+        self.bytes += size_of::<Policy>() + row.policy.bytes();
         let policy = Arc::new(row.policy);
-        self.0.insert(id, policy.clone());
+        self.policies.insert(id, policy.clone());
         Ok(Some(policy))
     }
 }
@@ -981,7 +994,7 @@ mod tests {
     use boomerang_schema::format::Format;
     use boomerang_schema::overlay::Write;
     use boomerang_schema::rows::ShardMetaRow;
-    use boomerang_shard::Effect;
+    use boomerang_shard::{DueQueue, Effect};
     use boomerang_store::memory::MemoryDisk;
     use futures::FutureExt;
     use futures::future::{BoxFuture, pending};
@@ -1084,8 +1097,7 @@ mod tests {
                 .map(|id| Effect::Scheduled {
                     id: *id,
                     due_ms: first_due_ms,
-                    client: boomerang_core::ClientNumber(0),
-                    subqueue: 0,
+                    queue: DueQueue::default(),
                 })
                 .collect();
             self.leader_state.applied(GROUP, &meta, &scheduled);
@@ -1194,8 +1206,7 @@ mod tests {
         assert!(matches!(fixture.dispatch()[..], [StepOutput::Deliver(_)]));
         // The dispatcher can read an unblocked task before the effect arrives.
         let meta = ShardMetaRow { watermark_ms: InstantMs::MAX, ..ShardMetaRow::default() };
-        let client = boomerang_core::ClientNumber(0);
-        let effect = Effect::Rescheduled { id, due_ms: NOW_MS, client, subqueue: 0 };
+        let effect = Effect::Rescheduled { id, due_ms: NOW_MS, queue: DueQueue::default() };
         fixture.leader_state.applied(GROUP, &meta, &[effect]);
         assert!(fixture.dispatch().is_empty(), "the attempt should stay in flight");
         assert_eq!(fixture.leader_state.counts().in_flight, 1);

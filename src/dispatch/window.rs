@@ -20,12 +20,13 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::events::{EventTarget, EventType};
-use boomerang_core::{GroupId, InstantMs};
+use boomerang_core::{GroupId, InstantMs, Owner};
 use boomerang_faults::Fault;
 use boomerang_raft::Group;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::table;
+use boomerang_shard::DueQueue;
 use boomerang_store::Store;
 use openraft::rt::WatchReceiver as _;
 use openraft::{ReadPolicy, ServerState};
@@ -270,7 +271,9 @@ impl WindowLoader {
         let mut timers = Vec::new();
         range.visit(store, |key, row| {
             if !row.is_parked {
-                timers.push((key.due_ms, Timer::in_subqueue(key.id, row.client, row.subqueue)));
+                let owner = Owner { client: row.client, namespace: row.namespace };
+                let queue = DueQueue { owner, subqueue: row.subqueue, is_frequent: false };
+                timers.push((key.due_ms, Timer::new(key.id, queue)));
             }
             timers.len() < self.rows_max
         })?;

@@ -74,8 +74,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use boomerang_core::{
-    AccessScope, ClientId, ClientNumber, DestinationName, Failure, GroupId, IdempotencyHash,
-    InstantMs, NamespaceId, Owner, Partition, Policy, PolicyId, SlotSet, Tags, TaskId,
+    AccessScope, ClientId, DestinationName, Failure, GroupId, IdempotencyHash, InstantMs,
+    NamespaceId, Owner, Partition, Policy, PolicyId, SlotSet, Tags, TaskId,
 };
 use boomerang_schema::keys::{HistoryId, Key};
 use boomerang_schema::overlay::{Overlay, Rows};
@@ -124,16 +124,35 @@ const ROWS_PER_REQUEST: usize = 3;
 /// The number of requests whose rows are prefetched together.
 const PREFETCH_BATCH_SIZE: usize = 128;
 
+/// A recurring task is frequent if its next occurrence is due sooner than this.
+const FREQUENT_MS: u64 = 10_000;
+
+/// Selects the queue in which a due task waits for the dispatcher.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DueQueue {
+    pub owner: Owner,
+    /// See [`PolicyId::subqueue`].
+    pub subqueue: u16,
+    /// The task recurs at short intervals, so it is lasting load that no request has paid for.
+    pub is_frequent: bool,
+}
+
+impl DueQueue {
+    /// The task's queue while it is not frequent.
+    pub fn of_task(task: &TaskRow) -> Self {
+        Self { owner: task.owner, subqueue: task.policy.subqueue(), is_frequent: false }
+    }
+}
+
 /// A side effect to process after the writes are stored. Only the leader processes it, unless noted
 /// otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// The task's next attempt is due at `due_ms`. All earlier attempts are settled. `client` and
-    /// `subqueue` select the queue in which the task waits for the dispatcher.
-    Scheduled { id: TaskId, due_ms: InstantMs, client: ClientNumber, subqueue: u16 },
+    /// The task's next attempt is due at `due_ms`. All earlier attempts are settled.
+    Scheduled { id: TaskId, due_ms: InstantMs, queue: DueQueue },
     /// The task was replaced in place or unblocked, and is due at `due_ms`. Unlike `Scheduled`,
     /// this settles no attempt: the dispatcher may already have started one from the new rows.
-    Rescheduled { id: TaskId, due_ms: InstantMs, client: ClientNumber, subqueue: u16 },
+    Rescheduled { id: TaskId, due_ms: InstantMs, queue: DueQueue },
     /// The task was removed.
     Ended { id: TaskId },
     /// A client was created, updated or removed. Processed on every node.
@@ -605,9 +624,9 @@ impl Shard<'_, '_> {
     }
 
     fn emit_scheduled(&mut self, id: TaskId, task: &TaskRow, due_ms: InstantMs) {
-        let client = task.owner.client;
-        let subqueue = task.policy.subqueue();
-        self.effects.push(Effect::Scheduled { id, due_ms, client, subqueue });
+        let is_frequent = task.is_recurring() && due_ms < self.meta.now_ms + FREQUENT_MS;
+        let queue = DueQueue { is_frequent, ..DueQueue::of_task(task) };
+        self.effects.push(Effect::Scheduled { id, due_ms, queue });
     }
 
     /// Adds a policy that a request has created or imported, so that tasks can refer to it.

@@ -14,7 +14,7 @@ use boomerang_schema::rows::{CursorRow, NEVER, Parking, TaskRow};
 use boomerang_schema::{StoreError, table};
 use serde::{Deserialize, Serialize};
 
-use crate::{Effect, Reply, Shard, withheld_by};
+use crate::{DueQueue, Effect, Reply, Shard, withheld_by};
 
 /// Unparked tasks have their own subqueue. Otherwise they would wait behind the tasks of their
 /// destination that are yet to be parked.
@@ -116,9 +116,8 @@ impl Shard<'_, '_> {
         let in_flight_due_ms = Some(self.watermark_due_ms(&cursor)).filter(|at_ms| *at_ms != NEVER);
         let unparked = CursorRow { due_ms, in_flight_due_ms, parking, ..cursor.clone() };
         self.reschedule(id, &task, &cursor, &unparked);
-        let client = task.owner.client;
-        let subqueue = UNPARKED_SUBQUEUE;
-        self.effects.push(Effect::Scheduled { id, due_ms, client, subqueue });
+        let queue = DueQueue { subqueue: UNPARKED_SUBQUEUE, ..DueQueue::of_task(&task) };
+        self.effects.push(Effect::Scheduled { id, due_ms, queue });
         Ok(())
     }
 

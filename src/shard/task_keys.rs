@@ -21,7 +21,7 @@ use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{CursorRow, TaskKeyRow, TaskKind, TaskRow};
 
-use crate::{DispatchStatus, Effect, ExistingTask, Shard};
+use crate::{DispatchStatus, DueQueue, Effect, ExistingTask, Shard};
 
 /// A holder that is about to be replaced.
 pub(crate) struct Replacement {
@@ -169,9 +169,7 @@ impl Shard<'_, '_> {
     }
 
     fn emit_rescheduled(&mut self, id: TaskId, task: &TaskRow, due_ms: InstantMs) {
-        let client = task.owner.client;
-        let subqueue = task.policy.subqueue();
-        self.effects.push(Effect::Rescheduled { id, due_ms, client, subqueue });
+        self.effects.push(Effect::Rescheduled { id, due_ms, queue: DueQueue::of_task(task) });
     }
 }
 

@@ -627,12 +627,13 @@ impl Policy {
 
     /// Approximate size in bytes.
     pub fn bytes(&self) -> usize {
-        let secret =
-            self.callback.options.secret.as_ref().map_or(0, |secret| secret.expose().len());
-        let headers = self.callback.options.headers.iter();
+        let options = &self.callback.options;
+        let broker = options.broker.iter().flat_map(|broker| broker.secrets());
+        let secrets = options.signing_secrets().chain(broker.map(|(_, secret)| secret));
+        let headers = options.headers.iter();
         self.callback.endpoint.as_str().len()
             + self.dead_letter.as_ref().map_or(0, String::len)
-            + secret
+            + secrets.map(|secret| secret.expose().len()).sum::<usize>()
             + headers.map(|(name, value)| name.len() + value.expose().len()).sum::<usize>()
     }
 

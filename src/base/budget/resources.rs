@@ -173,11 +173,18 @@ resources! {
         /// all, polls of it fail with `overloaded`.
         ready_jobs: bytes(2, 512 * MIB),
 
-        /// Callback attempts in flight, with their payloads.
-        attempts: bytes(14, 4 * GIB),
+        /// Callback attempts in flight, with their payloads and responses. Further attempts wait,
+        /// so their tasks are delivered late.
+        attempts: bytes(7, 4 * GIB),
 
-        /// Attempts that this node sends through other nodes.
-        relayed_attempts: bytes(1, 64 * MIB),
+        /// Connections to receivers and brokers, with their buffers. An attempt that needs another
+        /// one waits while idle connections are closed. If none is idle, it fails as `CIRCUIT_OPEN`
+        /// and follows its retry policy.
+        callback_connections: bytes(6, 4 * GIB),
+
+        /// Attempts and probes that this node sends through other nodes, or for them. An attempt
+        /// that waits for ten seconds fails as `CIRCUIT_OPEN` and follows its retry policy.
+        relayed_attempts: bytes(1, 128 * MIB),
 
         /// DNS lookups of receivers' host names, counted once for each name server that is asked.
         /// The limit is lower if `ulimit -n` is below 4,096. A namespace's share is divided by
@@ -212,6 +219,9 @@ resources! {
         /// Host names with their addresses. When the cache is full, the namespace with the most
         /// names loses them.
         resolved_names: fixed(4_096),
+
+        /// TLS sessions that webhooks can resume, one per namespace and host.
+        tls_sessions: items(1, 16 * KIB, 4_096),
 
         /// Rows of due tasks that wait for their destination. Rows that do not fit are read again.
         task_rows: bytes(1, 16 * MIB),

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::BufMut;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout};
 
 use super::protocol::{
@@ -30,20 +29,17 @@ pub struct Connection {
     correlation_id: i32,
     /// When to replace the connection, because its SASL session is about to expire.
     expires: Option<Instant>,
-    /// Set after the handshake.
-    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Connection {
     pub async fn open(settings: &Settings, address: &Address) -> Result<Self, PublishError> {
         let handshake = async |stream| {
             let stream = settings.secure(address, stream).await?;
-            let mut connection = Self { stream, correlation_id: 0, expires: None, _permit: None };
+            let mut connection = Self { stream, correlation_id: 0, expires: None };
             connection.handshake(settings).await.map_err(|error| error.to_string())?;
             Ok(connection)
         };
-        let (connection, permit) = settings.connect(address, handshake).await?;
-        Ok(Self { _permit: Some(permit), ..connection })
+        settings.connect(address, handshake).await
     }
 
     pub fn is_expired(&self) -> bool {

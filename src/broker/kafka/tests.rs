@@ -11,7 +11,7 @@ use super::pool::MAX_CONNECTIONS;
 use super::protocol::{Reader, put_sized, put_string};
 use super::scram::{SHA_256, Scram};
 use super::*;
-use crate::{BoxError, Connector, Credentials, Mechanism, Quota, Stream};
+use crate::{BoxError, Connector, Credentials, Mechanism, Stream};
 
 const LATENCY: Duration = Duration::from_millis(10);
 const NO_LEADER: i32 = -1;
@@ -79,8 +79,7 @@ impl Cluster {
     fn settings(&self, servers: &[u16], credentials: Credentials) -> Settings {
         let servers = servers.iter().map(|&port| Address { host: "broker".into(), port }).collect();
         let connector = Arc::new(self.clone());
-        let quota = Arc::new(Quota::new(1000));
-        Settings { servers, tls: None, credentials, connector, quota }
+        Settings { servers, tls: None, credentials, connector, quota: Arc::default() }
     }
 
     fn producer(&self, servers: &[u16], credentials: Credentials) -> Producer {
@@ -405,22 +404,6 @@ async fn connection_is_replaced_before_its_session_expires() {
         publish_many(&producer, 2).await;
         assert_eq!(cluster.state().connects, connects, "lifetime {lifetime_ms}");
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn publishers_share_the_connection_quota() {
-    let cluster = Cluster::new(&[2]);
-    let quota = Arc::new(Quota::new(2));
-    let settings = Settings { quota, ..cluster.settings(&[1], Credentials::None) };
-    let first = publisher(settings.clone());
-    let second = publisher(settings);
-    first.publish(message("hello")).await.unwrap();
-    let error = second.publish(message("hello")).await.unwrap_err();
-    assert!(error.to_string().contains("limit of 2 broker connections"), "{error}");
-    assert_eq!(cluster.state().connects, 2);
-
-    drop(first);
-    second.publish(message("hello")).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

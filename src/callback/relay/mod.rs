@@ -12,16 +12,17 @@
 //! handed to a node only if every earlier try provably sent nothing, so a receiver never sees it
 //! twice. A relay node sends directly, and never relays the attempt further.
 //!
-//! [`router`] chooses how each attempt is sent, and [`budget`] bounds the work on both nodes.
+//! [`router`] chooses how each attempt is sent. The budget `relayed_attempts` bounds the work on
+//! both nodes.
 
-pub(crate) mod budget;
 pub(crate) mod router;
 
 use std::time::Duration;
 
+use boomerang_base::budget::{Budget, Holder, Permit, Tenant};
 use boomerang_core::{BrokerUrl, Callback, GroupId, NamespaceId, Outcome, Protocol};
 use futures::future::BoxFuture;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 use url::Url;
 
 use crate::{Attempt, Callbacks, broker, failures};
@@ -30,6 +31,32 @@ use crate::{Attempt, Callbacks, broker, failures};
 /// request that was delayed in the network is therefore not sent long after the leader lost its
 /// lease.
 pub const START_TIMEOUT: Duration = Duration::from_secs(2);
+/// The memory of a probe in progress.
+const PROBE_BYTES: usize = 16 * 1024;
+
+/// A node's part in relaying. The two divide a namespace's share of the budget as clients do, so
+/// two nodes that relay for each other cannot block each other.
+#[derive(Clone, Copy)]
+enum Role {
+    Leader,
+    RelayNode,
+}
+
+impl Role {
+    /// Returns `None` if the memory is not available before `deadline`.
+    async fn reserve(
+        self,
+        budget: &Budget,
+        namespace: NamespaceId,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Option<Permit> {
+        let holder = Holder { tenant: Tenant::Namespace(namespace), client: self as u64 };
+        let time_limit = deadline.saturating_duration_since(Instant::now());
+        let permit = budget.acquire_within(holder, bytes, time_limit).await;
+        permit.ok().filter(|_| Instant::now() < deadline)
+    }
+}
 
 /// The other nodes of the cluster, as seen by a leader. The caller applies timeouts, by dropping
 /// the returned futures.
@@ -52,7 +79,7 @@ pub trait Relay: Send + Sync + 'static {
     fn send<'a>(&'a self, node: u64, attempt: &'a Attempt) -> BoxFuture<'a, RelayResult>;
 
     /// Reports that one destination has started or stopped being relayed. Must not block.
-    fn on_route_changed(&self, is_relayed: bool);
+    fn on_route_changed(&self, namespace: NamespaceId, is_relayed: bool);
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,8 +128,10 @@ impl ProbeTarget {
 impl Callbacks {
     /// Whether this node can connect to `target`.
     pub async fn probe_for_peer(&self, namespace: NamespaceId, target: &ProbeTarget) -> bool {
-        let reserve = self.inner.peer_budget.reserve(namespace, 0);
-        let Ok(_reservation) = timeout(START_TIMEOUT, reserve).await else { return false };
+        let budget = &self.inner.relay_budget;
+        let start_by = Instant::now() + START_TIMEOUT;
+        let reserve = Role::RelayNode.reserve(budget, namespace, PROBE_BYTES, start_by);
+        let Some(_memory) = reserve.await else { return false };
         self.inner.transports.probe(namespace, target).await.is_ok()
     }
 
@@ -114,15 +143,18 @@ impl Callbacks {
         if callback.is_long_running() {
             return RelayResult::Unavailable;
         }
-        let reserve = inner.peer_budget.reserve(attempt.namespace, attempt.delivery.payload.len());
-        let reservation = timeout_at(start_by, reserve).await;
-        if reservation.is_err() || Instant::now() >= start_by {
+        let budget = &inner.relay_budget;
+        let mut memory =
+            Role::RelayNode.reserve(budget, attempt.namespace, attempt.bytes(), start_by).await;
+        if memory.is_none() {
             return RelayResult::Busy;
         }
+        let mut attempt = attempt.clone();
+        inner.transports.attach_memory(&mut attempt.delivery, &mut memory);
         // A TCP attempt may also wait for a pooled connection. This timeout covers that wait, so
         // that the attempt ends before the leader stops waiting for it.
         let time_limit = inner.settings.connect_timeout + attempt.time_limit;
-        match timeout(time_limit, inner.transports.send(attempt)).await {
+        match timeout(time_limit, inner.transports.send(&attempt)).await {
             Ok(report) if report.not_connected => RelayResult::Unavailable,
             Ok(report) => RelayResult::Finished(report.outcome),
             Err(_) => {

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use boomerang_base::budget::{Budget, Permit};
 use boomerang_base::rate_limit::{Rate, TokenBucket};
 use boomerang_core::locks::Mutex;
 use boomerang_core::{Failure, FailureClass, GroupId, Outcome, Policy};
@@ -29,8 +30,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::budget::RelayBudget;
-use super::{ProbeTarget, Relay, RelayResult, START_TIMEOUT};
+use super::{PROBE_BYTES, ProbeTarget, Relay, RelayResult, Role, START_TIMEOUT};
 use crate::destinations::Destination;
 use crate::failures::{self, SendError};
 use crate::{Attempt, CallbackSettings, SendReport, Transports};
@@ -160,7 +160,7 @@ pub(crate) struct Router {
     settings: CallbackSettings,
     transports: Arc<Transports>,
     relay: Arc<dyn Relay>,
-    budget: RelayBudget,
+    budget: Budget,
     log_limiter: Mutex<TokenBucket<Instant>>,
 }
 
@@ -169,9 +169,10 @@ impl Router {
         settings: CallbackSettings,
         transports: Arc<Transports>,
         relay: Arc<dyn Relay>,
+        budget: Budget,
     ) -> Self {
         let log_limiter = Mutex::new(TokenBucket { full_at: Instant::now() });
-        Self { settings, transports, relay, budget: RelayBudget::new(&settings), log_limiter }
+        Self { settings, transports, relay, budget, log_limiter }
     }
 
     /// Sends an attempt of the shard `group`, which this node leads in `term`.
@@ -232,11 +233,9 @@ impl Router {
         let deadline = Instant::now() + WAIT_MAX;
         while let Ok(Some(node)) = timeout_at(deadline, self.find_relay(destination, policy)).await
         {
-            let reserve = self.budget.reserve(attempt.namespace, attempt.delivery.payload.len());
-            let reservation = timeout_at(deadline, reserve).await;
-            if reservation.is_err() || Instant::now() >= deadline {
-                return busy();
-            }
+            let reserve =
+                Role::Leader.reserve(&self.budget, attempt.namespace, attempt.bytes(), deadline);
+            let Some(reservation) = reserve.await else { return busy() };
             // Seconds may have passed since the dispatcher checked the lease.
             if !self.relay.has_lease(group, term) {
                 return no_lease();
@@ -308,6 +307,11 @@ impl Router {
         found
     }
 
+    async fn reserve_probe(&self, destination: &Destination) -> Option<Permit> {
+        let deadline = Instant::now() + WAIT_MAX;
+        Role::Leader.reserve(&self.budget, destination.namespace, PROBE_BYTES, deadline).await
+    }
+
     /// Returns the first of `nodes` that connects to the destination.
     async fn probe_peers(
         &self,
@@ -316,7 +320,7 @@ impl Router {
         nodes: Vec<u64>,
     ) -> Option<u64> {
         let target = ProbeTarget::new(&policy.callback);
-        let _reservation = self.budget.reserve(destination.namespace, 0).await;
+        let _reservation = self.reserve_probe(destination).await?;
         let mut probes = FuturesUnordered::new();
         for node in nodes {
             let probe = self.relay.probe(node, destination.namespace, &target);
@@ -340,7 +344,7 @@ impl Router {
         state.failed_relays.clear();
         if state.reported.replace(node).is_none() {
             destination.route.is_reported.store(true, Ordering::Relaxed);
-            self.relay.on_route_changed(true);
+            self.relay.on_route_changed(destination.namespace, true);
         }
         if self.may_log() {
             tracing::warn!(
@@ -360,7 +364,7 @@ impl Router {
             return;
         }
         destination.route.is_reported.store(false, Ordering::Relaxed);
-        self.relay.on_route_changed(false);
+        self.relay.on_route_changed(destination.namespace, false);
         if self.may_log() {
             let namespace_number = destination.namespace.0;
             tracing::info!(namespace_number, origin = %destination, reason, "stopped relaying");
@@ -435,8 +439,7 @@ impl Router {
         destination: &Arc<Destination>,
         policy: &Arc<Policy>,
     ) {
-        let reserve = self.budget.reserve(destination.namespace, 0);
-        let Ok(reservation) = timeout(WAIT_MAX, reserve).await else { return };
+        let Some(reservation) = self.reserve_probe(destination).await else { return };
         let target = ProbeTarget::new(&policy.callback);
         let result = self.transports.probe(destination.namespace, &target).await;
         drop(reservation);

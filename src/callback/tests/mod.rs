@@ -14,6 +14,7 @@ mod udp;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use boomerang_base::budget::Budgets;
@@ -66,7 +67,8 @@ fn callbacks_with_trust(settings: CallbackSettings, trust: TrustStore) -> Callba
         settings,
         AddressGuard::new(AllowedNetwork::loopback().into(), Arc::new(())),
         Arc::default(),
-        &Budgets::default(),
+        // With this much memory, only the settings limit the number of attempts and sockets.
+        &Budgets::new(64 << 30),
         trust,
     )
 }
@@ -167,7 +169,6 @@ async fn silent_server() -> SocketAddr {
 enum Notification {
     Admitted(Vec<(WaitingAttempt, Permit)>),
     DestinationDown(Vec<WaitingAttempt>, Failure),
-    ClientCapacity(Vec<WaitingAttempt>),
 }
 
 struct ChannelListener(mpsc::UnboundedSender<Notification>);
@@ -184,10 +185,6 @@ impl AdmissionListener for ChannelListener {
         _: &DestinationName,
     ) {
         let _ = self.0.send(Notification::DestinationDown(attempts, failure.clone()));
-    }
-
-    fn on_client_capacity(&self, attempts: Vec<WaitingAttempt>) {
-        let _ = self.0.send(Notification::ClientCapacity(attempts));
     }
 }
 

@@ -69,7 +69,8 @@ async fn every_connection_of_a_burst_is_reused() {
 #[tokio::test(start_paused = true)]
 async fn least_recently_used_connection_is_closed_for_a_new_one() {
     boomerang_testkit::step_paused_clock();
-    let callbacks = loopback_callbacks(CallbackSettings { sockets_max: 3, ..settings() });
+    // One namespace can use three of them.
+    let callbacks = loopback_callbacks(CallbackSettings { sockets_max: 5, ..settings() });
     let mut receivers = Vec::new();
     for _ in 0..4 {
         receivers.push(counting_receiver(1).await);
@@ -85,8 +86,8 @@ async fn least_recently_used_connection_is_closed_for_a_new_one() {
 #[tokio::test(start_paused = true)]
 async fn busy_http2_connection_does_not_delay_closing_an_idle_one() {
     boomerang_testkit::step_paused_clock();
-    // The timeout allows only one try to get a socket.
-    let limits = CallbackSettings { sockets_max: 2, connect_timeout: SHORT_TIMEOUT, ..settings() };
+    // One namespace can use two sockets. The timeout allows only one try to get one.
+    let limits = CallbackSettings { sockets_max: 3, connect_timeout: SHORT_TIMEOUT, ..settings() };
     let callbacks = loopback_callbacks(limits);
     let options = CallbackOptions { http2: true, ..CallbackOptions::default() };
     let silent = callback_with(&format!("http://{}/", silent_server().await), options);
@@ -99,15 +100,18 @@ async fn busy_http2_connection_does_not_delay_closing_an_idle_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_http_connections_do_not_disable_other_pools() {
+async fn namespace_with_most_connections_loses_them_first() {
     boomerang_testkit::step_paused_clock();
-    let limits = CallbackSettings { sockets_max: 6, total_in_flight_max: 3, ..settings() };
-    let callbacks = loopback_callbacks(limits);
-    for _ in 0..6 {
+    let callbacks = loopback_callbacks(CallbackSettings { sockets_max: 10, ..settings() });
+    let (target, connections) = counting_receiver(1).await;
+    let as_other =
+        || attempt_as(&callbacks, other_namespace_attempt(), delivery(target.clone(), 1));
+    as_other().await.unwrap();
+    for _ in 0..20 {
         deliver_once(&callbacks, &counting_receiver(1).await.0).await.unwrap();
     }
-    let Transports::Sockets(transport) = &*callbacks.inner.transports else { unreachable!() };
-    assert!(!transport.connector.is_pooling_disabled());
+    as_other().await.unwrap();
+    assert_eq!(connections.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -139,23 +143,35 @@ async fn first_burst_over_https_needs_one_http2_connection() {
     }
 }
 
-#[tokio::test]
-async fn tls_sessions_of_many_hosts_are_resumed() {
-    let (config, roots) = self_signed_config("*.hooks.test");
+/// Makes one handshake for each host and namespace, and returns how many were resumed.
+async fn resumed_handshakes(extra_names: usize, visits: &[(usize, u32)]) -> usize {
+    let padding = (0..extra_names).map(|number| format!("padding{number}.hooks.test"));
+    let (config, roots) = self_signed_config(padding.chain(["*.hooks.test".to_owned()]).collect());
     let acceptor = TlsAcceptor::from(Arc::new(config));
-    let connector = TlsConnector::from(Arc::new(TrustStore::from_roots(roots).webhook_config()));
-    for expected in [HandshakeKind::Full, HandshakeKind::Resumed] {
-        // More hosts than rustls remembers by default.
-        for number in 0..50 {
-            let host = ServerName::try_from(format!("host{number}.hooks.test")).unwrap();
-            let (client, server) = tokio::io::duplex(64 * 1024);
-            let (mut client, mut server) =
-                tokio::try_join!(connector.connect(host, client), acceptor.accept(server)).unwrap();
-            // The client receives its tickets before this byte.
-            server.write_u8(0).await.unwrap();
-            server.flush().await.unwrap();
-            client.read_u8().await.unwrap();
-            assert_eq!(client.get_ref().1.handshake_kind(), Some(expected), "host {number}");
-        }
+    let mut config = TrustStore::from_roots(roots).client_config();
+    let sessions = TlsSessions::new(100);
+    let mut resumed = 0;
+    for (number, namespace) in visits {
+        config.resumption = sessions.for_connection(NamespaceId(*namespace));
+        let connector = TlsConnector::from(Arc::new(config.clone()));
+        let host = ServerName::try_from(format!("host{number}.hooks.test")).unwrap();
+        let (client, server) = tokio::io::duplex(64 * 1024);
+        let (mut client, mut server) =
+            tokio::try_join!(connector.connect(host, client), acceptor.accept(server)).unwrap();
+        // The client receives its tickets before this byte.
+        server.write_u8(0).await.unwrap();
+        server.flush().await.unwrap();
+        client.read_u8().await.unwrap();
+        resumed += usize::from(client.get_ref().1.handshake_kind() == Some(HandshakeKind::Resumed));
     }
+    resumed
+}
+
+#[tokio::test]
+async fn small_tls_sessions_are_resumed_within_a_namespace() {
+    // More hosts than rustls remembers by default.
+    let twice: Vec<_> = (0..100).map(|number| (number % 50, 0)).collect();
+    assert_eq!(resumed_handshakes(0, &twice).await, 50);
+    assert_eq!(resumed_handshakes(0, &[(0, 0), (0, 1)]).await, 0, "in another namespace");
+    assert_eq!(resumed_handshakes(1_000, &[(0, 0), (0, 0)]).await, 0, "with a large certificate");
 }

@@ -235,10 +235,6 @@ impl AdmissionListener for DroppingListener {
             let _ = self.sender.send((waiting, None));
         }
     }
-
-    fn on_client_capacity(&self, attempts: Vec<WaitingAttempt>) {
-        panic!("the client limit should not be reached: {attempts:?}");
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -350,7 +346,6 @@ async fn dropping_permits_in_listener_does_not_recurse() {
             let _ = self.0.send(admitted.len());
         }
         fn on_destination_down(&self, _: Vec<WaitingAttempt>, _: &Failure, _: &DestinationName) {}
-        fn on_client_capacity(&self, _: Vec<WaitingAttempt>) {}
     }
     let callbacks = loopback_callbacks(CallbackSettings { in_flight_max: 1, ..settings() });
     let (sender, mut batch_sizes) = mpsc::unbounded_channel();
@@ -422,13 +417,9 @@ async fn down_destination_is_probed_once_per_cool_down_and_recovers() {
     let (_, mut permit) = expect_one_admitted(&mut notifications).await;
     permit.record_result(&target, &failed(FailureClass::BadStatus), false);
     drop(permit);
-    let Notification::Admitted(admitted) = notifications.recv().await.unwrap() else {
-        panic!("expected an admission")
-    };
-    assert_eq!(
-        admitted.iter().map(|(waiting, _)| *waiting).collect::<Vec<_>>(),
-        [waiting_attempt(8), waiting_attempt(9)]
-    );
+    let first = expect_one_admitted(&mut notifications).await;
+    let second = expect_one_admitted(&mut notifications).await;
+    assert_eq!([first.0, second.0], [waiting_attempt(8), waiting_attempt(9)]);
     assert_eq!(callbacks.counts().breakers_open, 0);
 }
 
@@ -511,47 +502,109 @@ async fn hanging_attempts_do_not_use_limit_of_other_namespace() {
     assert!(callbacks.admit(&callback("http://h:1/ok"), other_namespace_attempt()).is_some());
 }
 
-/// A client may use only half of the node's in-flight capacity, however many unresponsive
-/// destinations it spreads its attempts over.
+/// Admits one attempt to each of `count` hosts, and returns the permits that were issued at once.
+fn admit_to_hosts(
+    callbacks: &Callbacks,
+    count: u64,
+    attempt: impl Fn(u64) -> WaitingAttempt,
+) -> Vec<Permit> {
+    let admit = |number| callbacks.admit(&callback(&format!("udp://h{number}:1")), attempt(number));
+    (0..count).filter_map(admit).collect()
+}
+
 #[tokio::test]
 async fn one_client_cannot_use_all_node_capacity() {
-    let callbacks = loopback_callbacks(CallbackSettings { total_in_flight_max: 16, ..settings() });
+    let callbacks = loopback_callbacks(CallbackSettings { total_in_flight_max: 64, ..settings() });
     let mut notifications = listen(&callbacks);
-    let client_attempt =
-        |client, number| WaitingAttempt { client: ClientNumber(client), ..waiting_attempt(number) };
-    let mut permits: Vec<Permit> = (0..100)
-        .filter_map(|number| {
-            callbacks
-                .admit(&callback(&format!("http://{number}.test:1")), client_attempt(1, number))
-        })
-        .collect();
-    assert_eq!((permits.len(), callbacks.counts().waiting), (8, 92));
-    let other_client_permit = callbacks
-        .admit(&callback("http://h:1"), client_attempt(2, 100))
-        .expect("half of the capacity should be left for other clients");
-    drop(other_client_permit);
+    let mut permits = admit_to_hosts(&callbacks, 100, waiting_attempt);
+    assert_eq!((permits.len(), callbacks.counts().waiting), (45, 55));
+    let other_client = WaitingAttempt { client: ClientNumber(2), ..waiting_attempt(100) };
+    assert!(callbacks.admit(&callback("udp://h:1"), other_client).is_some());
     drop(permits.pop());
-    let Some(Notification::ClientCapacity(woken_attempts)) = notifications.recv().await else {
-        panic!("expected a client-capacity notification")
-    };
-    assert_eq!(
-        woken_attempts,
-        [client_attempt(1, 8)],
-        "the client's oldest queued attempt should be woken"
-    );
-    drop(permits);
-    let mut woken_count = 1;
-    while let Ok(notification) = notifications.try_recv() {
-        let Notification::ClientCapacity(attempts) = notification else {
-            panic!("{notification:?}")
-        };
-        woken_count += attempts.len();
+    // Dropping each granted permit, as for a cancelled task, admits the next attempt.
+    for number in 45..100 {
+        assert_eq!(expect_one_admitted(&mut notifications).await.0, waiting_attempt(number));
     }
-    assert_eq!(
-        (woken_count, callbacks.counts().waiting),
-        (92, 0),
-        "every queued attempt should be woken"
-    );
+    assert_eq!(callbacks.counts().waiting, 0);
+}
+
+#[tokio::test]
+async fn many_clients_leave_capacity_for_other_namespaces() {
+    let callbacks = loopback_callbacks(CallbackSettings { total_in_flight_max: 64, ..settings() });
+    let _notifications = listen(&callbacks);
+    let permits = admit_to_hosts(&callbacks, 100, |number| WaitingAttempt {
+        client: ClientNumber(number),
+        ..waiting_attempt(number)
+    });
+    assert_eq!(permits.len(), 52);
+    assert!(callbacks.admit(&callback("udp://h:1"), other_namespace_attempt()).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn hanging_receiver_leaves_memory_for_other_receivers() {
+    let callbacks = loopback_callbacks(settings());
+    let mut notifications = listen(&callbacks);
+    // The budget has 4 GiB, of which a client can use 45 such attempts.
+    let large = |number| WaitingAttempt { bytes: 64 << 20, ..waiting_attempt(number) };
+    let fill = |url| -> Vec<Permit> {
+        (0..100).filter_map(|number| callbacks.admit(&callback(url), large(number))).collect()
+    };
+    let first = fill("udp://h:1");
+    let second = fill("udp://h:2");
+    assert_eq!((first.len(), second.len()), (23, 11));
+    assert!(!first[0].is_valid_for(&callback("udp://h:1"), 65 << 20), "the payload has grown");
+
+    drop(second);
+    // Every further permit of the second receiver is dropped too.
+    while notifications.try_recv().is_ok() {}
+    assert_eq!(callbacks.counts().waiting, 77);
+}
+
+#[tokio::test(start_paused = true)]
+async fn destination_notices_memory_that_others_release() {
+    let callbacks = loopback_callbacks(CallbackSettings { total_in_flight_max: 64, ..settings() });
+    let mut notifications = listen(&callbacks);
+    let mut permits = admit_to_hosts(&callbacks, 45, waiting_attempt);
+    assert!(callbacks.admit(&callback("udp://h0:1"), waiting_attempt(45)).is_none());
+    permits.truncate(1);
+    assert_eq!(expect_one_admitted(&mut notifications).await.0, waiting_attempt(45));
+}
+
+#[tokio::test]
+async fn destinations_of_a_namespace_are_bounded() {
+    let budgets = Budgets::new(256 << 20);
+    let destinations = Destinations::new(settings(), budgets.attempts, 1 << 20);
+    for number in 0..2_000 {
+        let target = callback(&format!("udp://h{number}:1"));
+        assert!(destinations.admit(&target, waiting_attempt(number)).is_some());
+    }
+    assert_eq!(destinations.counts().destinations, 1_025, "further hosts should share one");
+    destinations.evict_idle(TIMEOUT);
+    assert_eq!(destinations.counts().destinations, 0);
+}
+
+#[tokio::test]
+async fn obsolete_attempts_leave_a_stalled_queue() {
+    struct OneWaiting;
+    impl AdmissionListener for OneWaiting {
+        fn on_admitted(&self, _: Vec<(WaitingAttempt, Permit)>) {}
+        fn on_destination_down(&self, _: Vec<WaitingAttempt>, _: &Failure, _: &DestinationName) {}
+        fn waiting(&self) -> usize {
+            1
+        }
+        fn is_waiting(&self, attempt: &WaitingAttempt) -> bool {
+            *attempt == waiting_attempt(7)
+        }
+    }
+    let callbacks = loopback_callbacks(CallbackSettings { in_flight_max: 1, ..settings() });
+    callbacks.set_listener(Arc::new(OneWaiting));
+    let target = callback("udp://h:1");
+    let _hanging = callbacks.admit(&target, waiting_attempt(0)).unwrap();
+    for number in 0..20_000 {
+        assert!(callbacks.admit(&target, waiting_attempt(number % 100)).is_none());
+    }
+    callbacks.inner.close_idle(&BTreeSet::new());
+    assert_eq!(callbacks.counts().waiting, 1);
 }
 
 #[tokio::test]
@@ -640,7 +693,6 @@ async fn full_run_pools_leave_capacity_for_steps() {
     impl AdmissionListener for NoopListener {
         fn on_admitted(&self, _: Vec<(WaitingAttempt, Permit)>) {}
         fn on_destination_down(&self, _: Vec<WaitingAttempt>, _: &Failure, _: &DestinationName) {}
-        fn on_client_capacity(&self, _: Vec<WaitingAttempt>) {}
     }
     let callbacks = loopback_callbacks(settings());
     callbacks.set_listener(Arc::new(NoopListener));

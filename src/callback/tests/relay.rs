@@ -153,7 +153,7 @@ impl Relay for FakePeers {
         })
     }
 
-    fn on_route_changed(&self, is_relayed: bool) {
+    fn on_route_changed(&self, _: NamespaceId, is_relayed: bool) {
         self.destinations_relayed.fetch_add(if is_relayed { 1 } else { -1 }, Ordering::Relaxed);
     }
 }
@@ -321,8 +321,8 @@ async fn relay_rejects_late_requests_and_jobs_and_never_relays_again() {
 
 #[tokio::test(start_paused = true)]
 async fn one_namespace_cannot_use_up_the_relay() {
-    // The default share of a namespace is 512 attempts or 8 MiB.
-    for (count, payload_bytes) in [(512, 0), (8, 1 << 20), (1, 9 << 20)] {
+    // The default budget has about 40 MiB.
+    for (count, payload_bytes) in [(1_000, 0), (1, 20 << 20)] {
         let network = FakeNetwork::new(Link::Dropping);
         let relay = callbacks_on(&network);
         let small = relayed_attempt("http://h:1/");

@@ -9,28 +9,25 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn idle_connections_leave_sockets_for_new_attempts() {
     boomerang_testkit::step_paused_clock();
-    let limited_settings =
-        CallbackSettings { sockets_max: 4, total_in_flight_max: 3, ..settings() };
+    // One namespace can use three sockets.
     let callbacks = loopback_callbacks(CallbackSettings {
+        sockets_max: 5,
         connect_timeout: 10 * SHORT_TIMEOUT,
         response_timeout: 10 * SHORT_TIMEOUT,
-        ..limited_settings
+        ..settings()
     });
-    for number in 0..10 {
-        // This receiver never closes an idle connection.
+    for _ in 0..5 {
+        // These receivers never close an idle connection.
         let (address, _requests) = receiver(|_| StatusCode::OK.into_response()).await;
-        let result = deliver_once(&callbacks, &callback(&format!("http://{address}/"))).await;
-        assert!(result.is_ok(), "receiver {number}: {result:?}");
+        deliver_once(&callbacks, &callback(&format!("http://{address}/"))).await.unwrap();
+        let (address, _) = super::grpc::receiver().await;
+        deliver_once(&callbacks, &callback(&format!("grpc://{address}"))).await.unwrap();
     }
-    // Run the maximum number of concurrent attempts, each for a different client and a new
-    // receiver. Each must get a socket and then time out waiting for the response.
+    // Each of these attempts must get a socket, and then time out waiting for the response.
     let mut attempts = Vec::new();
-    for number in 0..3 {
+    for _ in 0..3 {
         let target = callback(&format!("http://{}/", silent_server().await));
-        let callbacks = callbacks.clone();
-        let waiting = WaitingAttempt { client: ClientNumber(number), ..waiting_attempt(number) };
-        attempts
-            .push(async move { attempt_as(&callbacks, waiting, delivery(target, number)).await });
+        attempts.push(attempt(&callbacks, delivery(target, 1)));
     }
     for result in futures::future::join_all(attempts).await {
         assert_failed(result, FailureClass::Timeout, &["no response"]);
@@ -38,17 +35,18 @@ async fn idle_connections_leave_sockets_for_new_attempts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn socket_exhaustion_fails_attempt_without_opening_breaker() {
+async fn socket_exhaustion_fails_own_attempts_without_opening_breaker() {
     boomerang_testkit::step_paused_clock();
+    // One namespace can use seven sockets.
     let callbacks = loopback_callbacks(CallbackSettings {
-        sockets_max: 2,
+        sockets_max: 10,
         connect_timeout: SHORT_TIMEOUT,
         ..settings()
     });
     let hanging_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let target = callback(&format!("tcp://{}", hanging_listener.local_addr().unwrap()));
     let mut hanging_attempts = Vec::new();
-    for _ in 0..2 {
+    for _ in 0..7 {
         let callbacks = callbacks.clone();
         let target = target.clone();
         let attempt = tokio::spawn(async move { deliver_once(&callbacks, &target).await });
@@ -60,9 +58,11 @@ async fn socket_exhaustion_fails_attempt_without_opening_breaker() {
         assert_failed(
             deliver_once(&callbacks, &healthy_target).await,
             FailureClass::CircuitOpen,
-            &["cannot connect: all 2 sockets"],
+            &["cannot connect", "callback_connections"],
         );
     }
+    let other = delivery(healthy_target.clone(), 1);
+    attempt_as(&callbacks, other_namespace_attempt(), other).await.unwrap();
     for (attempt, _) in hanging_attempts {
         attempt.abort();
         let _ = attempt.await;

@@ -100,7 +100,7 @@ async fn closing_idle_connections_cannot_deadlock_with_first_response() {
     let callbacks = loopback_callbacks(settings());
     let target = receiver(|_| ReceiverAction::Respond(Status::Ok, "")).await;
     deliver_once(&callbacks, &target).await.unwrap();
-    callbacks.inner.close_idle(Duration::ZERO);
+    callbacks.inner.close_idle(&BTreeSet::from([NamespaceId::DEFAULT]));
     deliver_once(&callbacks, &target).await.unwrap();
 }
 
@@ -188,6 +188,28 @@ async fn silent_pipelined_connection_is_retired() {
     );
     deliver_once(&callbacks, &target).await.unwrap();
     assert_eq!(request_count.load(Ordering::Relaxed), 3);
+}
+
+#[tokio::test]
+async fn pipelined_connection_does_not_keep_unread_requests() {
+    let callbacks = loopback_callbacks(settings());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let target = callback(&format!("tcp://{}", listener.local_addr().unwrap()));
+    let respond_once = async {
+        let mut frames = Framed::new(listener.accept().await.unwrap().0, frame_codec(1 << 26));
+        let request = decode_envelope(frames.next().await.unwrap().unwrap().freeze()).unwrap();
+        respond(&mut frames, request.request_id, ReceiverAction::Respond(Status::Ok, "")).await;
+        frames
+    };
+    let (result, mut frames) = tokio::join!(deliver_once(&callbacks, &target), respond_once);
+    result.unwrap();
+    // The payload is larger than the kernel's buffers.
+    let options = CallbackOptions { timeout_ms: Some(50), ..CallbackOptions::default() };
+    let mut large = delivery(target.with_options(options).unwrap(), 2);
+    large.payload = vec![0_u8; 1 << 25].into();
+    assert_failed(attempt(&callbacks, large).await, FailureClass::Timeout, &[]);
+    let received = frames.next().await;
+    assert!(!matches!(received, Some(Ok(_))), "the rest of the frame should have been dropped");
 }
 
 #[tokio::test]

@@ -72,9 +72,8 @@ pub(crate) struct Attempts {
     /// In-flight attempts sent by a previous leader.
     inherited: AwaitedAttempts,
     /// Tasks that wait for capacity at their destination. They are neither in the wheel nor in
-    /// flight. A task that finishes while waiting stays in this set until it reaches the front of
-    /// the destination's wait queue. A task that was put on hold and released can be in the wait
-    /// queue more than once.
+    /// flight. A task that finishes while waiting leaves this set, but not the destination's wait
+    /// queue. A task that was put on hold and released can be in the wait queue more than once.
     pub(super) waiting: IdSet,
     /// Due tasks that wait for the previous holder of their key. They are neither in the wheel nor
     /// in flight.

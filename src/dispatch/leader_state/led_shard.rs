@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use boomerang_callback::{DestinationName, Permit, WaitingAttempt};
-use boomerang_core::{Failure, Fence, InstantMs, SlotSet, TaskId};
+use boomerang_core::{Failure, Fence, InstantMs, Owner, SlotSet, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::rows::ShardMetaRow;
 use boomerang_schema::rows::restore::RestoreState;
-use boomerang_shard::Effect;
+use boomerang_shard::{DueQueue, Effect};
 use boomerang_wheel::Wheel;
 use tokio::sync::{mpsc, watch};
 
@@ -357,13 +357,15 @@ impl LedShard {
 
     /// Returns a waiting task to the wheel, unless another path has already admitted or dispatched
     /// it.
-    pub(super) fn requeue_waiter(&mut self, waiter: &WaitingAttempt) {
+    fn requeue_waiter(&mut self, waiter: &WaitingAttempt) {
         let id = waiter.task;
         self.attempts.waiting.remove(&id);
         // The dispatcher may not have marked the task as waiting yet.
         self.attempts.remove_if(id, |stage| matches!(stage, Stage::Queued { .. }));
         if self.attempts.stage(id).is_none() && !self.is_held(id) {
-            self.timers.wheel.insert(waiter.due_ms, Timer::new(id, waiter.client));
+            let owner = Owner { client: waiter.client, namespace: waiter.namespace };
+            let queue = DueQueue { owner, ..DueQueue::default() };
+            self.timers.wheel.insert(waiter.due_ms, Timer::new(id, queue));
         }
     }
 
@@ -421,11 +423,11 @@ impl LedShard {
                 Effect::Rescheduled { id, .. } if self.attempts.sent(id).is_some() => {
                     self.attempts.blocked.remove(&id);
                 }
-                Effect::Scheduled { id, due_ms, client, subqueue }
-                | Effect::Rescheduled { id, due_ms, client, subqueue } => {
+                Effect::Scheduled { id, due_ms, queue }
+                | Effect::Rescheduled { id, due_ms, queue } => {
                     self.forget_attempt(id);
                     if !self.is_held(id) && self.timers.is_in_window(due_ms, id) {
-                        let timer = Timer::in_subqueue(id, client, subqueue);
+                        let timer = Timer::new(id, queue);
                         self.timers.wheel.reschedule(due_ms, timer);
                         wake_ms = wake_ms.min(due_ms.saturating_sub(WATERMARK_LEAD_MS));
                     }
@@ -433,6 +435,7 @@ impl LedShard {
                 Effect::Ended { id } => {
                     self.forget_attempt(id);
                     self.timers.wheel.cancel(&id.into());
+                    self.attempts.waiting.remove(&id);
                 }
                 _ => {}
             }

@@ -16,10 +16,6 @@ use crate::fair_queue::Timer;
 use crate::limits::gates::LedShards;
 use crate::propose::DispatchTracker;
 
-/// Maximum number of attempts moved from a destination's wait queue back to the wheel per
-/// acquisition of a shard lock.
-const REQUEUE_BATCH_MAX: usize = 1_024;
-
 impl Observer for LeaderState {
     fn applied(&self, group: GroupId, meta: &ShardMetaRow, effects: &[Effect]) {
         self.shard(group).apply(meta, effects);
@@ -153,19 +149,13 @@ impl AdmissionListener for LeaderState {
         }
     }
 
-    fn on_client_capacity(&self, waiters: Vec<WaitingAttempt>) {
-        // There can be very many attempts, so release the lock between chunks.
-        for waiters in waiters.chunks(REQUEUE_BATCH_MAX) {
-            for same_group in waiters.chunk_by(|left, right| left.group == right.group) {
-                let mut shard = self.shard(same_group[0].group);
-                for waiter in same_group {
-                    if let Some(led) = shard.led(waiter.term) {
-                        led.requeue_waiter(waiter);
-                    }
-                }
-            }
-        }
-        self.totals.wakeup.wake_at(0);
+    fn waiting(&self) -> usize {
+        self.counts().waiting
+    }
+
+    fn is_waiting(&self, waiter: &WaitingAttempt) -> bool {
+        // The dispatcher may not have marked the task as waiting yet.
+        self.is_in_progress(waiter.group, waiter.term, waiter.task)
     }
 }
 

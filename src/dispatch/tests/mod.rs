@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use boomerang_base::clock::{Clock, ManualClock, SystemClock};
-use boomerang_callback::test_util::{dummy_destination, dummy_permit};
+use boomerang_callback::test_util::{dummy_destination, dummy_permit, waiting_attempt};
 use boomerang_callback::{AdmissionListener, WaitingAttempt};
 use boomerang_core::locks::Mutex;
 use boomerang_core::{
@@ -26,7 +26,7 @@ use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
 use boomerang_schema::rows::{
     CursorRow, NEVER, OwnedRow, Parking, Payload, ShardMetaRow, TaskKind, TaskRow,
 };
-use boomerang_shard::{DispatchStatus, Effect, InFlightAttempt, InFlightAttempts};
+use boomerang_shard::{DispatchStatus, DueQueue, Effect, InFlightAttempt, InFlightAttempts};
 use boomerang_store::Store;
 use boomerang_store::memory::MemoryDisk;
 use tokio::sync::mpsc;
@@ -50,6 +50,11 @@ fn assign_slot_zero(store: &Store, groups: impl IntoIterator<Item = GroupId>) {
     let row = OwnedRow { slots: [Slot(0)].into_iter().collect(), ..OwnedRow::default() };
     let rows = groups.into_iter().map(|group| Key::owned(group).put(Format::NEWEST, &row));
     store.write_state(rows).unwrap();
+}
+
+fn queue_of(client: u64) -> DueQueue {
+    let owner = Owner { client: ClientNumber(client), ..Owner::default() };
+    DueQueue { owner, ..DueQueue::default() }
 }
 
 /// The inverse of [`id`].
@@ -110,12 +115,7 @@ impl Fixture {
     }
 
     fn schedule(&self, n: u64, due_ms: InstantMs) {
-        self.applied(&[Effect::Scheduled {
-            id: id(n),
-            due_ms,
-            client: ClientNumber(0),
-            subqueue: 0,
-        }]);
+        self.applied(&[Effect::Scheduled { id: id(n), due_ms, queue: DueQueue::default() }]);
     }
 
     fn raise_watermark(&mut self, watermark_ms: InstantMs) {
@@ -507,12 +507,8 @@ fn burst_yields_to_other_clients_until_unthrottled() {
     let mut fixture =
         Fixture::new(DispatchSettings { burst_rate: 10_000, ..DispatchSettings::default() }, 0);
     fixture.raise_watermark(10_000);
-    let scheduled = |n, due_ms, client| Effect::Scheduled {
-        id: id(n),
-        due_ms,
-        client: ClientNumber(client),
-        subqueue: 0,
-    };
+    let scheduled =
+        |n, due_ms, client| Effect::Scheduled { id: id(n), due_ms, queue: queue_of(client) };
     fixture.applied(&(0..1_000).map(|n| scheduled(n, 2_000, 1)).collect::<Vec<_>>());
     fixture.applied(&[scheduled(5_000, 1_900, 2), scheduled(5_001, 2_001, 2)]);
     assert_eq!(fixture.advance_to(1_900), [5_000]);
@@ -523,7 +519,7 @@ fn burst_yields_to_other_clients_until_unthrottled() {
     );
     assert_eq!(fixture.advance_to(2_001), [40, 5_001, 41, 42, 43, 44, 45, 46, 47, 48, 49]);
     fixture.leader_state.in_term(GROUP, TERM, |led| {
-        led.timers.fair_queue.unthrottle(crate::fair_queue::Timer::new(id(49), ClientNumber(1)))
+        led.timers.fair_queue.unthrottle(crate::fair_queue::Timer::new(id(49), queue_of(1)))
     });
     assert_eq!(fixture.advance_to(2_002), (50..1_000).collect::<Vec<_>>());
 }
@@ -947,6 +943,7 @@ fn task_queued_twice_for_destination_is_counted_once() {
         term: TERM,
         task: id(1),
         due_ms: 1_100,
+        bytes: 0,
     };
     assert_eq!(fixture.advance_to(1_100), [1]);
     fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(0, id(1))]));
@@ -969,40 +966,21 @@ fn task_queued_twice_for_destination_is_counted_once() {
     assert_eq!((counts.waiting, counts.in_flight, counts.timers), (0, 0, 0));
 }
 
-/// The tasks waited because their client had reached its limit of in-flight attempts.
 #[test]
-fn woken_task_is_requeued_unless_already_dispatched() {
+fn ended_task_is_no_longer_waiting() {
     let mut fixture = fixture();
     fixture.raise_watermark(10_000);
-    let waiter = |n| WaitingAttempt {
-        namespace: NamespaceId::DEFAULT,
-        client: ClientNumber(1),
-        group: GROUP,
-        term: TERM,
-        task: id(n),
-        due_ms: 1_100,
-    };
-    for n in 1..=4 {
-        fixture.store_task(n, 1_100);
-        fixture.schedule(n, 1_100);
-    }
-    assert_eq!(fixture.advance_to(1_100), [1, 2, 3, 4]);
-    for n in 1..=4 {
-        fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(1_100, id(n))]));
-    }
-    fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(1)));
-    // Task 2 is woken before it is marked as waiting, and task 3 has been dispatched meanwhile.
-    fixture.start_attempt(TERM, id(3), 0, 1);
-    fixture.leader_state.on_client_capacity(vec![
-        waiter(1),
-        waiter(2),
-        waiter(3),
-        WaitingAttempt { term: TERM - 1, ..waiter(4) },
-    ]);
-    fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(2)));
-    assert_eq!(fixture.advance_to(1_100), [1, 2]);
-    let counts = fixture.leader_state.counts();
-    assert_eq!((counts.in_flight, counts.waiting, counts.timers), (4, 0, 0));
+    fixture.schedule(1, 1_100);
+    assert_eq!(fixture.advance_to(1_100), [1]);
+    let waiter = WaitingAttempt { term: TERM, task: id(1), ..waiting_attempt(0) };
+    let state = &fixture.leader_state;
+    assert!(state.is_waiting(&waiter), "a task is queued before it is marked as waiting");
+    state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(1_100, id(1))]));
+    state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(1)));
+    assert_eq!((state.is_waiting(&waiter), state.waiting()), (true, 1));
+    assert!(!state.is_waiting(&WaitingAttempt { term: TERM - 1, ..waiter }));
+    fixture.applied(&[Effect::Ended { id: id(1) }]);
+    assert_eq!((state.is_waiting(&waiter), state.waiting()), (false, 0));
 }
 
 /// A stale timer passes the task to the dispatcher before its stored due time. The task is requeued
@@ -1203,12 +1181,7 @@ fn suspended_shard_uses_no_in_flight_capacity() {
     assert_eq!(fixture.advance_to(1_100), [0]);
     assert_eq!(fixture.advance_to(1_200).len(), 9);
     let scheduled: Vec<_> = (0..20)
-        .map(|n| Effect::Scheduled {
-            id: id(100 + n),
-            due_ms: 1_150,
-            client: ClientNumber(0),
-            subqueue: 0,
-        })
+        .map(|n| Effect::Scheduled { id: id(100 + n), due_ms: 1_150, queue: DueQueue::default() })
         .collect();
     fixture.leader_state.applied(other_group, &fixture.meta, &scheduled);
     fixture.advance_to(1_200);
@@ -1290,6 +1263,7 @@ fn destination_waiters_return_to_wheel_while_suspended() {
         term: TERM,
         task: id(n),
         due_ms: 1_100,
+        bytes: 0,
     };
     for n in 1..=6 {
         fixture.schedule(n, 1_100);
@@ -1450,7 +1424,7 @@ fn concurrently_scheduled_tasks_are_dispatched_once() {
                     leader_state.applied(
                         GROUP,
                         &meta(),
-                        &[Effect::Scheduled { id, due_ms, client: ClientNumber(0), subqueue: 0 }],
+                        &[Effect::Scheduled { id, due_ms, queue: DueQueue::default() }],
                     );
                     due_times.insert(number(id), due_ms);
                     if n % 10 == 9 {
@@ -1460,12 +1434,7 @@ fn concurrently_scheduled_tasks_are_dispatched_once() {
                         leader_state.applied(
                             GROUP,
                             &meta(),
-                            &[Effect::Scheduled {
-                                id: far_id,
-                                due_ms,
-                                client: ClientNumber(0),
-                                subqueue: 0,
-                            }],
+                            &[Effect::Scheduled { id: far_id, due_ms, queue: DueQueue::default() }],
                         );
                         leader_state.applied(
                             GROUP,
@@ -1473,8 +1442,7 @@ fn concurrently_scheduled_tasks_are_dispatched_once() {
                             &[Effect::Scheduled {
                                 id: far_id,
                                 due_ms: due_ms + 5,
-                                client: ClientNumber(0),
-                                subqueue: 0,
+                                queue: DueQueue::default(),
                             }],
                         );
                         leader_state.applied(GROUP, &meta(), &[Effect::Ended { id: far_id }]);
@@ -1552,12 +1520,8 @@ fn concurrent_shards_lose_no_driver_wakeup() {
                     tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
                 for round in 0..ROUNDS {
                     let due_ms = clock.now_ms() + round % 2;
-                    let scheduled = |n| Effect::Scheduled {
-                        id: id(n),
-                        due_ms,
-                        client: ClientNumber(0),
-                        subqueue: 0,
-                    };
+                    let scheduled =
+                        |n| Effect::Scheduled { id: id(n), due_ms, queue: DueQueue::default() };
                     leader_state.applied(
                         group,
                         &meta,
@@ -1608,12 +1572,7 @@ fn adjacent_shards_share_capacity_equally() {
             .in_term(group, TERM, |led| Some(led.timers.extend_window((InstantMs::MAX, None))))
             .unwrap();
         let scheduled: Vec<Effect> = (0..100)
-            .map(|n| Effect::Scheduled {
-                id: id(n),
-                due_ms: 1_000 + n,
-                client: ClientNumber(0),
-                subqueue: 0,
-            })
+            .map(|n| Effect::Scheduled { id: id(n), due_ms: 1_000 + n, queue: DueQueue::default() })
             .collect();
         leader_state.applied(group, &meta, &scheduled);
         dispatch_rx

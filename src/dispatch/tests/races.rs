@@ -1194,6 +1194,7 @@ impl<'r> Simulation<'r> {
             term: 0,
             task: dummy_id,
             due_ms: 0,
+            bytes: 0,
         };
         while let Some(permit) = self.callbacks.admit(&policy.callback, waiter) {
             let delivery = Delivery {
@@ -1464,8 +1465,7 @@ fn callbacks(
         // A receiver that has proven responsive gets two attempts at a time.
         connections_max: 1,
         in_flight_max: rng.random_range(1..3),
-        // With a limit of 2, each client may have only one attempt in flight across all
-        // destinations.
+        // With a limit of 2, only one attempt may be in flight across all destinations.
         total_in_flight_max: if rng.random_bool(0.2) { 2 } else { 1_000 },
         cool_down_min: Duration::from_millis(50),
         cool_down_max: Duration::from_millis(100),

@@ -1,5 +1,6 @@
 //! One tenant must not be able to exhaust a node, or to starve or reach another tenant.
 
+mod attempts;
 mod auth;
 mod listeners;
 mod network;
