@@ -469,7 +469,8 @@ impl Host {
         let server = &settings.server;
         let readers = runtimes.readers.handle();
         // These can fail, so they precede the wait.
-        let logs = Logs::open(self.data_dir.path(), server.service.logs, disk.clone())?;
+        let logs =
+            Logs::open(self.data_dir.path(), server.service.logs, &self.budgets, disk.clone())?;
         let tokens = server.tokens.clone().map(JwtVerifier::new).transpose()?;
         let authenticator =
             Authenticator::new(store.clone(), readers.clone(), &self.budgets, settings.dev_mode);

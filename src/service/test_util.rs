@@ -505,7 +505,13 @@ impl TestNode {
         );
         let (disk, disk_rx) = watch::channel(DiskState::Normal);
         let log_dir = tempfile::tempdir().unwrap();
-        let logs = Logs::open(log_dir.path(), LogSettings::default(), disk_rx.clone()).unwrap();
+        let logs = Logs::open(
+            log_dir.path(),
+            LogSettings::default(),
+            &Default::default(),
+            disk_rx.clone(),
+        )
+        .unwrap();
         let components = node_core.build(disk_rx, callbacks.clone(), Handle::current());
         let service = Service::new(ServiceDeps {
             budgets: components.budgets.clone(),

@@ -54,6 +54,7 @@ impl ServiceBuilder {
         let logs = Logs::open(
             Path::new("unused-dir"),
             LogSettings::default(),
+            &components.budgets,
             watch::channel(DiskState::Normal).1,
         );
         let service = Service::new(ServiceDeps {

@@ -165,8 +165,12 @@ resources! {
         /// waiting. Other requests fail with `overloaded` after 5 seconds.
         long_polls: bytes(1, 256 * MIB),
 
-        /// Job log text that is being written.
+        /// Job log text that is being written. Further appends fail with `overloaded`.
         job_log_appends: bytes(1, 64 * MIB),
+
+        /// Readers of job logs that wait on another node for new text. Further readers poll twice a
+        /// second instead.
+        job_log_waits: fixed(2_048),
 
         /// The first waiting jobs of the queue partitions that workers poll. A partition whose
         /// concurrency keys do not all fit serves them in turns. If a partition does not fit at
@@ -215,6 +219,10 @@ resources! {
 
         /// Timers of the tasks that are due soon.
         timers: items(6, 64, 4_000_000),
+
+        /// Entries in the index of job log files: one per file, and eight per queue. Beyond them,
+        /// the namespace that has the most loses its oldest files.
+        job_log_index: items(1, 256, 200_000),
 
         /// Host names with their addresses. When the cache is full, the namespace with the most
         /// names loses them.

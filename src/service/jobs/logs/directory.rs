@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use boomerang_base::files::if_found;
-use boomerang_core::{InstantMs, NamespaceId, QueueSettings, TaskId};
+use boomerang_core::{InstantMs, NamespaceId, TaskId};
 use boomerang_wire::peer::LogPiece;
 use boomerang_wire::proto::LogChunk;
 
@@ -23,13 +23,23 @@ const SEGMENT_BYTES_MAX: u64 = 1 << 20;
 /// Assumed size of a file system block. File sizes are rounded up to whole blocks, to match their
 /// disk usage.
 const BLOCK_BYTES: u64 = 4_096;
-/// Maximum number of segment files on a node. This bounds the startup time and the index's memory
-/// use (about 200 bytes per file).
-const FILES_MAX: usize = 200_000;
+/// A queue needs as much memory in the index as this many files.
+const ENTRIES_PER_QUEUE: u64 = 8;
 /// Maximum number of files that one call removes to enforce the retention time, and likewise to
 /// enforce the size limits. Other requests must wait while files are removed. An append creates
 /// fewer files than this, so removals keep up with appends.
 const REMOVALS_MAX: usize = 1_000;
+
+/// The limits of one queue and of its namespace, on this node.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Retention {
+    pub keep_ms: u64,
+    pub queue_bytes: u64,
+    pub namespace_bytes: u64,
+}
+
+/// Measures a queue's files for one of the limits.
+type Measure = fn(&QueueFiles) -> u64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct SegmentName {
@@ -84,6 +94,14 @@ struct QueueFiles {
 impl QueueFiles {
     fn file(&self, name: SegmentName) -> PathBuf {
         self.path.join(format!("{}_{}_{}.log", name.job, name.claim, name.start))
+    }
+
+    fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    fn index_entries(&self) -> u64 {
+        if self.segments.is_empty() { 0 } else { self.segments.len() as u64 + ENTRIES_PER_QUEUE }
     }
 
     fn add_to_index(&mut self, name: SegmentName, segment: Segment) {
@@ -227,13 +245,14 @@ pub(super) struct LogDirectory {
     path: PathBuf,
     queues: BTreeMap<QueueId, QueueFiles>,
     bytes_max: u64,
-    files_max: usize,
+    /// Bounds the index's memory and the startup time.
+    entries_max: u64,
 }
 
 impl LogDirectory {
     /// Indexes the existing files without reading them. The directory is created by the first
     /// append.
-    pub fn open(path: PathBuf, bytes_max: u64) -> io::Result<Self> {
+    pub fn open(path: PathBuf, bytes_max: u64, entries_max: usize) -> io::Result<Self> {
         let mut queues = BTreeMap::new();
         for (namespace, path) in entries(&path, |name| name.parse().ok().map(NamespaceId))? {
             for (queue_name, path) in entries(&path, |name| name.parse().ok())? {
@@ -248,7 +267,7 @@ impl LogDirectory {
                 queues.insert((namespace, queue_name), queue);
             }
         }
-        Ok(Self { path, queues, bytes_max, files_max: FILES_MAX })
+        Ok(Self { path, queues, bytes_max, entries_max: entries_max as u64 })
     }
 
     pub fn queues(&self) -> Vec<QueueId> {
@@ -262,12 +281,12 @@ impl LogDirectory {
         log: &LogId,
         offset: u64,
         chunks: Vec<LogChunk>,
-        settings: &QueueSettings,
+        retention: Retention,
         now_ms: InstantMs,
     ) -> io::Result<()> {
         // Eviction removes whole files, so keep each one small relative to the limit.
-        let file_bytes_max =
-            (self.limit(settings) / 8).clamp(1, SEGMENT_BYTES_MAX).next_multiple_of(BLOCK_BYTES);
+        let limit = retention.queue_bytes.min(retention.namespace_bytes).min(self.bytes_max);
+        let file_bytes_max = (limit / 8).clamp(1, SEGMENT_BYTES_MAX).next_multiple_of(BLOCK_BYTES);
         let queue = self.queues.entry(log.queue.clone()).or_insert_with_key(|(namespace, name)| {
             QueueFiles {
                 path: self.path.join(namespace.0.to_string()).join(name.as_str()),
@@ -282,7 +301,7 @@ impl LogDirectory {
             now_ms,
         )?;
         if queue.bytes > bytes_before {
-            self.enforce_limits(&log.queue, settings)?;
+            self.enforce_limits(&log.queue, retention)?;
         }
         Ok(())
     }
@@ -306,16 +325,16 @@ impl LogDirectory {
         Ok(LogPiece { known, ..LogPiece::default() })
     }
 
-    /// Removes the queue's logs that have had no append for `settings.keep_ms`, then enforces the
+    /// Removes the queue's logs that have had no append for `retention.keep_ms`, then enforces the
     /// size limits. Returns whether more files may need removing.
     pub fn rotate(
         &mut self,
         id: &QueueId,
-        settings: &QueueSettings,
+        retention: Retention,
         now_ms: InstantMs,
     ) -> io::Result<bool> {
         let Some(queue) = self.queues.get_mut(id) else { return Ok(false) };
-        let is_old = |written_ms: InstantMs| now_ms.saturating_sub(written_ms) > settings.keep_ms;
+        let is_old = |written_ms: InstantMs| now_ms.saturating_sub(written_ms) > retention.keep_ms;
         let expired_segments = queue
             .by_age
             .iter()
@@ -333,39 +352,57 @@ impl LogDirectory {
             let _ = fs::remove_dir(&queue.path);
             self.queues.remove(id);
         }
-        Ok(self.enforce_limits(id, settings)? || expired_segments.len() == REMOVALS_MAX)
+        Ok(self.enforce_limits(id, retention)? || expired_segments.len() == REMOVALS_MAX)
     }
 
-    fn limit(&self, settings: &QueueSettings) -> u64 {
-        if settings.log_bytes == 0 {
-            self.bytes_max
-        } else {
-            settings.log_bytes.min(self.bytes_max)
-        }
-    }
-
-    /// Removes the oldest files until this queue is within its size limit and the node is within
-    /// its size and file count limits. To meet a node limit, files are removed from the largest
-    /// queue. Returns whether more files may need removing.
-    fn enforce_limits(&mut self, id: &QueueId, settings: &QueueSettings) -> io::Result<bool> {
-        let limit = self.limit(settings);
+    /// Removes the oldest files until this queue, its namespace and the node are within their
+    /// limits. Returns whether more files may need removing.
+    fn enforce_limits(&mut self, id: &QueueId, retention: Retention) -> io::Result<bool> {
         for _ in 0..REMOVALS_MAX {
-            let over_limit = if self.queues.get(id).is_some_and(|queue| queue.bytes > limit) {
-                self.queues.get_mut(id)
-            } else if self.queues.values().map(|queue| queue.bytes).sum::<u64>() > self.bytes_max {
-                self.queues.values_mut().max_by_key(|queue| queue.bytes)
-            } else if self.queues.values().map(|queue| queue.segments.len()).sum::<usize>()
-                > self.files_max
-            {
-                self.queues.values_mut().max_by_key(|queue| queue.segments.len())
-            } else {
-                None
-            };
-            let Some(queue) = over_limit else { return Ok(false) };
+            let Some(queue) = self.queue_over_limit(id, retention) else { return Ok(false) };
             queue.remove_oldest()?;
         }
         Ok(true)
     }
+
+    /// The queue that must lose a file. For a limit of the node, it is the largest queue of the
+    /// largest namespace, so a namespace that is below an equal share loses nothing.
+    fn queue_over_limit(&mut self, id: &QueueId, retention: Retention) -> Option<&mut QueueFiles> {
+        if self.queues.get(id).is_some_and(|queue| queue.bytes > retention.queue_bytes) {
+            return self.queues.get_mut(id);
+        }
+        let bytes = self.namespace_totals(QueueFiles::bytes);
+        let is_over_quota = |(namespace, total): &(NamespaceId, u64)| {
+            *namespace == id.0 && *total > retention.namespace_bytes
+        };
+        let (namespace, measure): (_, Measure) = if bytes.iter().any(is_over_quota) {
+            (id.0, QueueFiles::bytes)
+        } else if let Some(largest) = largest_if_over(&bytes, self.bytes_max) {
+            (largest, QueueFiles::bytes)
+        } else {
+            let entries = self.namespace_totals(QueueFiles::index_entries);
+            (largest_if_over(&entries, self.entries_max)?, QueueFiles::index_entries)
+        };
+        let queues = self.queues.iter_mut().filter(|(id, _)| id.0 == namespace);
+        queues.map(|(_, queue)| queue).max_by_key(|queue| measure(queue))
+    }
+
+    fn namespace_totals(&self, measure: Measure) -> Vec<(NamespaceId, u64)> {
+        let mut totals: Vec<(NamespaceId, u64)> = Vec::new();
+        for ((namespace, _), queue) in &self.queues {
+            match totals.last_mut() {
+                Some((last, total)) if last == namespace => *total += measure(queue),
+                _ => totals.push((*namespace, measure(queue))),
+            }
+        }
+        totals
+    }
+}
+
+/// The namespace with the highest total, if all together exceed `limit`.
+fn largest_if_over(totals: &[(NamespaceId, u64)], limit: u64) -> Option<NamespaceId> {
+    let (largest, _) = totals.iter().max_by_key(|(_, total)| total)?;
+    (totals.iter().map(|(_, total)| total).sum::<u64>() > limit).then_some(*largest)
 }
 
 #[cfg(test)]
@@ -380,7 +417,7 @@ mod tests {
     struct Fixture {
         temp: TempDir,
         dir: LogDirectory,
-        settings: QueueSettings,
+        retention: Retention,
         now_ms: InstantMs,
     }
 
@@ -393,24 +430,25 @@ mod tests {
     }
 
     impl Fixture {
-        fn new(node_bytes: u64, log_bytes: u64) -> Self {
+        fn new(node_bytes: u64, queue_bytes: u64) -> Self {
             let temp = tempfile::tempdir().unwrap();
-            let dir = LogDirectory::open(temp.path().into(), node_bytes).unwrap();
+            let dir = LogDirectory::open(temp.path().into(), node_bytes, 1_000).unwrap();
             Self {
                 temp,
                 dir,
-                settings: QueueSettings { log_bytes, ..Default::default() },
+                retention: Retention { keep_ms: 60_000, queue_bytes, namespace_bytes: u64::MAX },
                 now_ms: NOW_MS,
             }
         }
 
         fn restart(&mut self) {
-            self.dir = LogDirectory::open(self.temp.path().into(), self.dir.bytes_max).unwrap();
+            self.dir =
+                LogDirectory::open(self.temp.path().into(), self.dir.bytes_max, 1_000).unwrap();
         }
 
         fn append(&mut self, log: &LogId, offset: u64, text: &str) {
             let chunks = vec![LogChunk { data: text.to_owned().into(), stderr: false }];
-            self.dir.append(log, offset, chunks, &self.settings, self.now_ms).unwrap();
+            self.dir.append(log, offset, chunks, self.retention, self.now_ms).unwrap();
         }
 
         /// Reads the whole log in small pieces, with a dot for each missing byte.
@@ -433,7 +471,7 @@ mod tests {
 
     #[test]
     fn overlapping_appends_in_any_order_store_each_byte_once() {
-        let mut fixture = Fixture::new(1 << 16, 0);
+        let mut fixture = Fixture::new(1 << 16, u64::MAX);
         let log = log("q", 1);
         let mut model = Vec::new();
         for round in 0..100 {
@@ -465,7 +503,7 @@ mod tests {
     fn torn_tail_is_ignored_and_can_be_rewritten() {
         for truncated_len in 0..22 {
             for is_zeroed in [false, true] {
-                let mut fixture = Fixture::new(u64::MAX, 0);
+                let mut fixture = Fixture::new(u64::MAX, u64::MAX);
                 let log = log("q", 1);
                 fixture.append(&log, 0, "one");
                 fixture.append(&log, 3, "two");
@@ -490,13 +528,13 @@ mod tests {
 
     #[test]
     fn oversized_log_loses_its_start_without_affecting_other_queues() {
-        for (node_bytes, log_bytes, files_max) in [
+        for (node_bytes, log_bytes, entries_max) in [
             (u64::MAX, 7 * BLOCK_BYTES, 100),
-            (8 * BLOCK_BYTES, 0, 100),
-            (u64::MAX, 8 * BLOCK_BYTES, 8),
+            (8 * BLOCK_BYTES, u64::MAX, 100),
+            (u64::MAX, 8 * BLOCK_BYTES, 8 + 2 * ENTRIES_PER_QUEUE),
         ] {
             let mut fixture = Fixture::new(node_bytes, log_bytes);
-            fixture.dir.files_max = files_max;
+            fixture.dir.entries_max = entries_max;
             fixture.append(&log("quiet", 1), 0, "older");
             fixture.now_ms += 1;
             fixture.append(&log("loud", 1), 0, &"x".repeat(100_000));
@@ -511,23 +549,43 @@ mod tests {
     }
 
     #[test]
+    fn namespace_with_many_queues_loses_only_its_own_logs() {
+        for (node_bytes, entries_max, namespace_bytes) in [
+            (8 * BLOCK_BYTES, 1_000, u64::MAX),
+            (u64::MAX, 8 + 6 * ENTRIES_PER_QUEUE, u64::MAX),
+            (u64::MAX, 1_000, 5 * BLOCK_BYTES),
+        ] {
+            let mut fixture = Fixture::new(node_bytes, 8 * BLOCK_BYTES);
+            fixture.dir.entries_max = entries_max;
+            let victim = LogId { queue: (NamespaceId(2), "q".parse().unwrap()), ..log("q", 1) };
+            let text = "x".repeat(10_000);
+            fixture.append(&victim, 0, &text);
+            fixture.retention.namespace_bytes = namespace_bytes;
+            let logs: Vec<LogId> = (0..20).map(|number| log(&format!("q{number}"), 1)).collect();
+            logs.iter().for_each(|log| fixture.append(log, 0, "y"));
+            assert!(fixture.text(&victim) == text, "the other namespace's log should be intact");
+            assert_eq!(logs.iter().filter(|log| fixture.text(log) == "y").count(), 5);
+        }
+    }
+
+    #[test]
     fn retention_counts_from_last_append_across_restarts() {
-        let mut fixture = Fixture::new(u64::MAX, 0);
+        let mut fixture = Fixture::new(u64::MAX, u64::MAX);
         let ended_log = log("q", 1);
         let growing_log = log("q", 2);
         fixture.append(&ended_log, 0, "a");
         fixture.append(&growing_log, 0, "b");
-        fixture.now_ms += fixture.settings.keep_ms;
+        fixture.now_ms += fixture.retention.keep_ms;
         fixture.append(&growing_log, 2, "c");
         fixture.restart();
-        fixture.dir.rotate(&ended_log.queue, &fixture.settings, fixture.now_ms + 1).unwrap();
+        fixture.dir.rotate(&ended_log.queue, fixture.retention, fixture.now_ms + 1).unwrap();
         assert_eq!([fixture.text(&ended_log), fixture.text(&growing_log)], ["", "b.c"]);
         fixture
             .dir
             .rotate(
                 &ended_log.queue,
-                &fixture.settings,
-                fixture.now_ms + fixture.settings.keep_ms + 1,
+                fixture.retention,
+                fixture.now_ms + fixture.retention.keep_ms + 1,
             )
             .unwrap();
         assert!(

@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_base::budget::Budgets;
 use boomerang_core::locks::Mutex;
-use boomerang_core::{NamespaceId, QueueSettings, TaskId};
+use boomerang_core::{NamespaceId, Owner, TaskId};
 use boomerang_dispatch::propose::DiskState;
 use boomerang_schema::StoreError;
 use boomerang_store::data_dir::job_logs_path;
@@ -20,25 +21,18 @@ use boomerang_store::space;
 use boomerang_wire::peer::{LogPiece, LogRequest};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::LogChunk;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::directory::LogDirectory;
+use super::directory::{LogDirectory, Retention};
 use super::{BYTES_MAX, LogId, LogSettings, QueueId, length};
 use crate::Service;
 use crate::jobs::queues;
-use crate::node::Node;
 use crate::problem::Problem;
 
 /// Default limit on the total size of a node's job logs. A tenth of the disk is used instead if
 /// that is smaller.
 const NODE_BYTES_DEFAULT: u64 = 10 << 30;
-/// Memory limit for the client appends that are in progress on this node.
-const APPEND_MEMORY_BYTES_MAX: usize = 64 << 20;
-/// Maximum number of this node's readers that may wait for new data on other nodes. Each waiting
-/// reader occupies a stream on the connection to the other node, and forwarded requests need
-/// streams on that connection too.
-const REMOTE_READERS_MAX: usize = 2_048;
 const ROTATE_INTERVAL: Duration = Duration::from_secs(10);
 /// Retry delay suggested to clients when a job log is temporarily unavailable.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(500);
@@ -53,10 +47,6 @@ pub struct Logs {
     pub(super) replicas: usize,
     /// When each node last failed to respond.
     pub(super) last_failure: Mutex<BTreeMap<u64, Instant>>,
-    /// See [`REMOTE_READERS_MAX`].
-    pub(super) reader_permits: Semaphore,
-    /// See [`APPEND_MEMORY_BYTES_MAX`].
-    pub(crate) append_memory: Arc<Semaphore>,
 }
 
 impl Logs {
@@ -64,20 +54,21 @@ impl Logs {
     pub fn open(
         data_dir: &Path,
         settings: LogSettings,
+        budgets: &Budgets,
         disk: watch::Receiver<DiskState>,
     ) -> Result<Self, StoreError> {
         let disk_bytes = space::total_bytes(data_dir).unwrap_or(u64::MAX);
         let bytes_max = settings.bytes_max.unwrap_or(NODE_BYTES_DEFAULT.min(disk_bytes / 10));
         let path = job_logs_path(data_dir);
-        let dir = blocking::in_place(|| LogDirectory::open(path.clone(), bytes_max));
+        let dir = blocking::in_place(|| {
+            LogDirectory::open(path.clone(), bytes_max, budgets.job_log_index)
+        });
         Ok(Self {
             dir: Arc::new(tokio::sync::Mutex::new(dir.map_err(StoreError::file("list", &path))?)),
             disk,
             append_signals: (0..=u8::MAX).map(|_| watch::Sender::new(())).collect(),
             replicas: settings.replicas,
             last_failure: Mutex::default(),
-            reader_permits: Semaphore::new(REMOTE_READERS_MAX),
-            append_memory: Arc::new(Semaphore::new(APPEND_MEMORY_BYTES_MAX)),
         })
     }
 
@@ -114,9 +105,15 @@ pub(crate) fn check_append(offset: u64, chunks: &[LogChunk]) -> Result<(), Probl
     Ok(())
 }
 
-/// The queue's settings, or the defaults if this node has not replicated the queue yet.
-fn settings(node: &Node, (namespace, name): &QueueId) -> Result<QueueSettings, Problem> {
-    Ok(queues::settings(node, *namespace, name)?.unwrap_or_default())
+/// Uses the default settings if this node has not replicated the queue yet.
+fn retention(service: &Service, (namespace, name): &QueueId) -> Result<Retention, Problem> {
+    let settings = queues::settings(&service.node, *namespace, name)?.unwrap_or_default();
+    let quota = service.quotas.get(Owner::whole_namespace(*namespace));
+    Ok(Retention {
+        keep_ms: settings.keep_ms,
+        queue_bytes: if settings.log_bytes == 0 { u64::MAX } else { settings.log_bytes },
+        namespace_bytes: quota.payload_bytes.unwrap_or(u64::MAX),
+    })
 }
 
 /// Handles a request on this node's files: an append if it carries data, and otherwise a read.
@@ -137,9 +134,9 @@ pub(crate) async fn serve(service: &Service, request: LogRequest) -> Result<LogP
         return Err(Problem::overloaded(reason, RETRY_AFTER));
     }
     let job = log.job;
-    let settings = settings(&service.node, &log.queue)?;
+    let retention = retention(service, &log.queue)?;
     let now_ms = service.node.clock.now_ms();
-    service.logs.with_dir(move |dir| dir.append(&log, offset, append, &settings, now_ms)).await?;
+    service.logs.with_dir(move |dir| dir.append(&log, offset, append, retention, now_ms)).await?;
     service.logs.append_signal(job).send_replace(());
     Ok(LogPiece::default())
 }
@@ -178,7 +175,7 @@ pub(crate) async fn rotate(service: Arc<Service>) {
 }
 
 async fn rotate_batch(service: &Service, queue: QueueId) -> Result<bool, Problem> {
-    let settings = settings(&service.node, &queue)?;
+    let retention = retention(service, &queue)?;
     let now_ms = service.node.clock.now_ms();
-    service.logs.with_dir(move |dir| dir.rotate(&queue, &settings, now_ms)).await
+    service.logs.with_dir(move |dir| dir.rotate(&queue, retention, now_ms)).await
 }

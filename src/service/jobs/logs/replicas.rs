@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use boomerang_base::budget::Holder;
 use boomerang_core::TaskId;
 use boomerang_wire::peer::{LogPiece, LogRequest};
 use boomerang_wire::proto::LogChunk;
@@ -169,16 +170,24 @@ async fn search(service: &Service, job: TaskId, request: &LogRequest) -> Result<
 }
 
 /// Waits up to `wait_max` for the highest-ranked available node to have data at or after `offset`.
-pub(crate) async fn wait(service: &Service, log: &LogId, offset: u64, wait_max: Duration) {
+pub(crate) async fn wait(
+    service: &Service,
+    holder: Holder,
+    log: &LogId,
+    offset: u64,
+    wait_max: Duration,
+) {
     let deadline = Instant::now() + wait_max;
     let first_node =
         ranked_nodes(&service.node, log.job).into_iter().find(|node| !is_skipped(service, *node));
-    // Waiting on another node takes one permit, and waiting locally takes none.
+    // Only waiting on another node takes a permit. It occupies a stream on the connection to that
+    // node, which forwarded requests need too.
+    let acquire = |node| {
+        let is_remote = node != service.node.cluster.node_id();
+        service.node.budgets.job_log_waits.try_acquire(holder, is_remote.into())
+    };
     if let Some(node) = first_node
-        && let Ok(_permit) = service
-            .logs
-            .reader_permits
-            .try_acquire_many((node != service.node.cluster.node_id()).into())
+        && let Ok(_permit) = acquire(node)
     {
         let wait_ms = wait_max.as_millis() as u32;
         let request = LogRequest { limit_bytes: 1, wait_ms, ..request(log, offset) };

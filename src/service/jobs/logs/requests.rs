@@ -12,14 +12,13 @@ use boomerang_wire::proto::{
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::local::{RETRY_AFTER, check_append};
+use super::local::check_append;
 use super::{BYTES_MAX, LogId, length, replicas};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::{keys, read};
 use crate::operation::Respond;
 use crate::problem::Problem;
-use crate::routing::leader::spawn_holding;
 use crate::routing::pages::page_bytes;
 
 /// Estimated memory of an in-progress append, excluding its chunks.
@@ -42,16 +41,19 @@ pub(crate) async fn append(
     }
     request.chunks.retain(|chunk| !chunk.data.is_empty());
     request.chunks.shrink_to_fit();
-    let bytes = REQUEST_OVERHEAD_BYTES
-        + length(&request.chunks)
-        + request.chunks.len() * size_of::<LogChunk>();
-    match service.logs.append_memory.clone().try_acquire_many_owned(bytes as u32) {
-        Ok(permit) => spawn_holding(permit, respond, store(service.clone(), session, request)),
-        Err(_) => respond(Err(Problem::overloaded(
-            "too many log appends are in progress; retry the request",
-            RETRY_AFTER,
-        ))),
-    }
+    let chunk_bytes = length(&request.chunks) + request.chunks.len() * size_of::<LogChunk>();
+    // The chunks are encoded once more, for a file or for another node.
+    let bytes = REQUEST_OVERHEAD_BYTES + 2 * chunk_bytes;
+    let permit = match service.budgets().job_log_appends.try_acquire(session.caller.holder(), bytes)
+    {
+        Ok(permit) => permit,
+        Err(exhausted) => return respond(Err(exhausted.into())),
+    };
+    let stored = Box::pin(store(service.clone(), session, request));
+    tokio::spawn(async move {
+        respond(stored.await);
+        drop(permit);
+    });
 }
 
 async fn store(
@@ -120,7 +122,7 @@ pub(crate) async fn read(
                 // Keep reading this attempt even if a new one starts during the wait, because the
                 // offset refers to this attempt's log.
                 request.claim = log.claim;
-                replicas::wait(service, &log, request.offset, wait).await;
+                replicas::wait(service, session.caller.holder(), &log, request.offset, wait).await;
             }
             None => tokio::time::sleep(wait).await,
         }
