@@ -38,7 +38,7 @@ fn entry(now_ms: u64, request: impl Fn((u64, TaskId)) -> Request) -> Batch {
         format: Format::NEWEST,
         now_ms,
         watermark_ms: now_ms,
-        history_per_client_max: u64::MAX,
+        history_per_namespace_max: u64::MAX,
         requests,
         ..Batch::default()
     }

@@ -279,7 +279,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A client is at {{ $value | humanizePercentage }} of its dead-letter limit.
+          summary: A namespace is at {{ $value | humanizePercentage }} of its dead-letter limit.
           runbook_url: docs/operations/runbooks.md#dead-letters
       # Copies are retried about hourly at the end of a long outage, so this clears slowly.
       - alert: BoomerangDeadLetterCopiesPending

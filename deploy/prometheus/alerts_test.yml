@@ -744,7 +744,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: boomerang}
             exp_annotations:
-              summary: A client is at 80% of its dead-letter limit.
+              summary: A namespace is at 80% of its dead-letter limit.
               runbook_url: docs/operations/runbooks.md#dead-letters
 
   - name: BoomerangDeadLetterCopiesPending

@@ -125,11 +125,12 @@ metrics! {
     pub dead_letter_copies_pending: Gauge,
     /// Dead letters removed by the age or count limits
     pub dead_letters_expired: Counter,
-    /// Highest usage of --dead-letters-per-client-max by any client; above 1 the oldest are removed
+    /// Highest usage of --dead-letters-per-namespace-max by any namespace; above 1 the oldest are
+    /// removed
     pub dead_letters_limit_usage_ratio: FloatGauge,
     /// Age of the oldest dead letter divided by --dead-letters-retention; above 1 it is removed
     pub dead_letters_retention_usage_ratio: FloatGauge,
-    /// Highest usage of --history-per-client-max by any client; above 1 history is not recorded
+    /// Highest usage of --history-per-namespace-max by any namespace; above 1 history has gaps
     pub history_limit_usage_ratio: FloatGauge,
     /// Pending tasks in the shards that this node leads, including those that drive workflow runs
     pub tasks_pending: Gauge,
@@ -143,6 +144,8 @@ metrics! {
     pub attempts_waiting: Gauge,
     /// Occurrences of recurring tasks skipped or merged
     pub occurrences_missed: Counter,
+    /// Times that a quota has postponed an occurrence of a recurring task
+    pub occurrences_postponed: Counter,
     /// Callback origins with an open circuit breaker, which receive only probes
     pub destinations_down: Gauge,
     /// Callback origins that this node reaches only through another node; 0 if all belong to one

@@ -192,8 +192,8 @@ impl NodeCore {
             store: store.clone(),
             slots,
             budget: budgets.proposals.clone(),
-            history_per_client_max: if dispatch.history_ms > 0 {
-                dispatch.history_per_client_max.unwrap_or(u64::MAX)
+            history_per_namespace_max: if dispatch.history_ms > 0 {
+                dispatch.history_per_namespace_max.unwrap_or(u64::MAX)
             } else {
                 0
             },

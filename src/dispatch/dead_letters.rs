@@ -1,14 +1,14 @@
 //! Removes old dead letters, which are occurrences that exhausted their attempts. A dead letter is
-//! removed when it is older than the retention period. Each client also has a per-shard limit, and
-//! a client that exceeds it loses its oldest dead letters. The limit keeps one client from filling
-//! the disk.
+//! removed when it is older than the retention period. Each namespace also has a per-shard limit,
+//! which keeps it from filling the disk. Beyond it, the clients that have the most lose their
+//! oldest dead letters.
 //!
 //! A dead letter whose copy has not been delivered is neither removed nor counted toward the limit.
 //! Otherwise an outage of the dead-letter destination would lose dead letters.
 //!
 //! The server log, the audit log and the metrics `dead_letters_limit_usage_ratio` and
 //! `dead_letters_retention_usage_ratio` warn before any removal. The check runs once a minute, so a
-//! client that goes from 80% to 100% of its limit within a minute is warned only just before the
+//! namespace that goes from 80% to 100% of its limit within a minute is warned only just before the
 //! removal. Both logs also record the removals.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -18,7 +18,7 @@ use std::time::Duration;
 use boomerang_base::blocking;
 use boomerang_base::clock::Clock;
 use boomerang_base::flags::{defaults, millis, range};
-use boomerang_core::{ClientNumber, DeadLetterId, GroupId, InstantMs, Owner};
+use boomerang_core::{ClientNumber, DeadLetterId, GroupId, InstantMs, NamespaceId, Owner};
 use boomerang_raft::Groups;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{AuditRow, DeadLetterRow, UsageRow};
@@ -42,7 +42,7 @@ const RESCAN_INTERVAL: Duration = Duration::from_secs(3600);
 const REMOVE_BATCH_MAX: usize = 1_000;
 /// Approximate limit on the bytes of dead letter rows read to build one removal request.
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Warning threshold, in percent of a client's limit or of the retention period.
+/// Warning threshold, in percent of a namespace's limit or of the retention period.
 pub(crate) const NEARLY_FULL_PERCENT: u64 = 80;
 /// Minimum interval between repeated age warnings or removal reports in the server log and the
 /// audit log.
@@ -52,7 +52,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 pub type AuditSender = mpsc::UnboundedSender<AuditRow>;
 
 /// Builds an audit entry for an action that the node took on its own. `affected` is the affected
-/// client, if there is just one.
+/// client or namespace, if there is just one.
 pub(crate) fn audit_entry(
     at_ms: InstantMs,
     action: &str,
@@ -60,6 +60,7 @@ pub(crate) fn audit_entry(
     note: String,
     count: u64,
 ) -> AuditRow {
+    let client = affected.filter(|owner| !owner.is_whole_namespace());
     AuditRow {
         at_ms,
         client: String::new(),
@@ -67,7 +68,7 @@ pub(crate) fn audit_entry(
         address: None,
         namespace: affected.map(|owner| owner.namespace),
         action: action.into(),
-        subject: affected.map(|owner| format!("#{}", owner.client.0)).unwrap_or_default(),
+        subject: client.map(|owner| format!("#{}", owner.client.0)).unwrap_or_default(),
         note,
         count,
     }
@@ -83,14 +84,15 @@ pub struct DeadLetterRetention {
     #[arg(env = "BOOMERANG_DEAD_LETTERS_RETENTION")]
     #[arg(value_parser = millis("1s", "36500d"))]
     pub age_ms: Option<u64>,
-    /// Maximum number of dead letters per client and shard. Beyond it the oldest are removed, with
-    /// an audit log entry. The dead_letters_limit_usage_ratio metric warns near the limit
-    #[arg(long = "dead-letters-per-client-max", value_name = "N")]
-    #[arg(env = "BOOMERANG_DEAD_LETTERS_PER_CLIENT_MAX")]
+    /// Maximum number of dead letters per namespace and shard. Beyond it, the clients that have the
+    /// most lose their oldest, with an audit log entry. The dead_letters_limit_usage_ratio metric
+    /// warns near the limit
+    #[arg(long = "dead-letters-per-namespace-max", value_name = "N")]
+    #[arg(env = "BOOMERANG_DEAD_LETTERS_PER_NAMESPACE_MAX")]
     #[arg(default_value_t = 100_000, value_parser = range::<u64>(1, 1 << 40))]
-    pub per_client_max: u64,
-    /// Percentage of the disk that one client's dead letter payloads may use. The space is divided
-    /// among the shards. Beyond a shard's share, the client's oldest dead letters are removed
+    pub per_namespace_max: u64,
+    /// Percentage of the disk that one namespace's dead letters may use. The space is divided among
+    /// the shards. Beyond a shard's share, the clients that have the most lose their oldest
     #[arg(long = "dead-letters-disk-percent", value_name = "PERCENT")]
     #[arg(env = "BOOMERANG_DEAD_LETTERS_DISK_PERCENT")]
     #[arg(default_value_t = 10, value_parser = range::<u64>(1, 100))]
@@ -106,9 +108,9 @@ impl Default for DeadLetterRetention {
     }
 }
 
-/// Limits on one client's dead letters in one shard.
+/// Limits on the dead letters of a namespace or client in one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ClientLimits {
+pub struct DeadLetterLimits {
     pub dead_letters: u64,
     pub bytes: u64,
 }
@@ -120,27 +122,27 @@ impl DeadLetterRetention {
         group: GroupId,
         groups: &Groups,
         owners: &SlotOwners,
-    ) -> Result<ClientLimits, StoreError> {
+    ) -> Result<DeadLetterLimits, StoreError> {
         let slots_of = |group| owners.owned(group).map(|owned| u64::from(owned.len()));
         let shards = groups.all().into_iter().filter(|group| group.id.shard().is_some());
         let node_slots = shards.map(|group| slots_of(group.id)).sum::<Result<u64, StoreError>>()?;
-        Ok(self.client_limits(slots_of(group)?, node_slots))
+        Ok(self.shard_limits(slots_of(group)?, node_slots))
     }
 
     /// The limits for one shard. `slots` is the number of slots that the shard owns, and
     /// `node_slots` is the total for all shards on this node. The disk allowance is divided in that
     /// proportion.
-    fn client_limits(&self, slots: u64, node_slots: u64) -> ClientLimits {
+    fn shard_limits(&self, slots: u64, node_slots: u64) -> DeadLetterLimits {
         let bytes = u128::from(self.disk_bytes) * u128::from(self.disk_percent * slots);
         let bytes = bytes / u128::from(100 * node_slots.max(1));
-        ClientLimits {
-            dead_letters: self.per_client_max,
+        DeadLetterLimits {
+            dead_letters: self.per_namespace_max,
             bytes: u64::try_from(bytes).unwrap_or(u64::MAX),
         }
     }
 }
 
-impl ClientLimits {
+impl DeadLetterLimits {
     fn allows(self, usage: &UsageRow) -> bool {
         usage.dead_letters <= self.dead_letters && usage.dead_letter_bytes <= self.bytes
     }
@@ -150,6 +152,26 @@ impl ClientLimits {
         let percent = |used: u64, limit: u64| used.saturating_mul(100) / limit.max(1);
         percent(usage.dead_letters, self.dead_letters)
             .max(percent(usage.dead_letter_bytes, self.bytes))
+    }
+
+    /// The highest limits per client that keep these clients together within `self`.
+    fn per_client(self, clients: &[(Owner, UsageRow)]) -> Self {
+        let limit = |mut remaining: u64, amount: fn(&UsageRow) -> u64| {
+            let mut amounts: Vec<u64> = clients.iter().map(|(_, usage)| amount(usage)).collect();
+            amounts.sort_unstable();
+            for (index, amount) in amounts.iter().enumerate() {
+                let share = remaining / (amounts.len() - index) as u64;
+                if *amount > share {
+                    return share;
+                }
+                remaining -= amount;
+            }
+            u64::MAX
+        };
+        Self {
+            dead_letters: limit(self.dead_letters, |usage| usage.dead_letters),
+            bytes: limit(self.bytes, |usage| usage.dead_letter_bytes),
+        }
     }
 }
 
@@ -164,7 +186,7 @@ pub(crate) struct DeadLetterExpiry {
     /// Where the next round continues in the index of each client that is still over its limit.
     excess_from: BTreeMap<Owner, Key>,
     expiry_starts_at: Instant,
-    /// Clients that have already been reported as near their limit.
+    /// Namespaces that have already been reported as near their limit.
     warned: HashSet<Owner>,
     /// When the last warning about approaching the retention period was logged.
     last_age_warning: Option<Instant>,
@@ -284,11 +306,10 @@ impl DeadLetterExpiry {
         for (owner, percent) in nearly_full {
             if self.warned.insert(owner) {
                 let group = self.group;
-                let client_number = owner.client.0;
                 let namespace_number = owner.namespace.0;
-                tracing::warn!(shard = %group, namespace_number, client_number, percent, "client is near its dead letter limit; the oldest will be removed above it");
+                tracing::warn!(shard = %group, namespace_number, percent, "namespace is near its dead letter limit; the oldest will be removed above it");
                 let reason = format!(
-                    "the client is at {percent}% of its per-shard limit; above 100% the oldest \
+                    "the namespace is at {percent}% of its per-shard limit; above 100% the oldest \
                      are removed"
                 );
                 let _ = self.audit.send(audit_entry(
@@ -341,7 +362,7 @@ impl DeadLetterExpiry {
             let group = self.group;
             let count = removals.count;
             let reason = match owner {
-                Some(_) => "the client exceeded its limit, so the oldest were removed",
+                Some(_) => "the namespace exceeded its limit, so this client's oldest were removed",
                 None => "older than the retention period",
             };
             let entry = audit_entry(
@@ -407,39 +428,41 @@ fn find_old(
 
 #[derive(Debug, Default, PartialEq)]
 struct UsageScan {
-    /// Highest usage of the limit by any client, in percent.
+    /// Highest usage of the limit by any namespace, in percent.
     max_percent: u64,
-    /// Clients at or above [`NEARLY_FULL_PERCENT`], with their percentages.
+    /// Namespaces at or above [`NEARLY_FULL_PERCENT`], with their percentages.
     nearly_full: Vec<(Owner, u64)>,
-    /// For each client over its limit, the oldest dead letters.
+    /// For each client over its part of the limit, the oldest dead letters.
     excess: Vec<(Owner, Candidates)>,
 }
 
 fn find_excess(
     group: GroupId,
     store: &Store,
-    limits: ClientLimits,
+    limits: DeadLetterLimits,
     excess_from: &BTreeMap<Owner, Key>,
 ) -> Result<UsageScan, StoreError> {
     let mut scan = UsageScan::default();
-    let mut range = table::Usage::range(group);
-    while !range.is_empty() {
-        for (table::Usage { owner }, usage) in range.scan(store, REMOVE_BATCH_MAX)? {
-            // A namespace's row is only the sum of its clients' rows.
-            if owner.is_whole_namespace() {
-                continue;
-            }
-            let usage = usage.without_pending_copies();
+    let mut namespaces = BTreeMap::<NamespaceId, Vec<(Owner, UsageRow)>>::new();
+    table::Usage::range(group).visit(store, |table::Usage { owner }, usage| {
+        let usage = usage.without_pending_copies();
+        if owner.is_whole_namespace() {
             let percent = limits.usage_percent(&usage);
             scan.max_percent = scan.max_percent.max(percent);
             if percent >= NEARLY_FULL_PERCENT {
                 scan.nearly_full.push((owner, percent));
             }
-            if !limits.allows(&usage) {
-                let oldest =
-                    oldest_excess(group, store, owner, usage, limits, excess_from.get(&owner))?;
-                scan.excess.push((owner, oldest));
-            }
+        } else if usage.dead_letters > 0 {
+            namespaces.entry(owner.namespace).or_default().push((owner, usage));
+        }
+        true
+    })?;
+    for clients in namespaces.into_values() {
+        let limits = limits.per_client(&clients);
+        for (owner, usage) in clients.into_iter().filter(|(_, usage)| !limits.allows(usage)) {
+            let oldest =
+                oldest_excess(group, store, owner, usage, limits, excess_from.get(&owner))?;
+            scan.excess.push((owner, oldest));
         }
     }
     Ok(scan)
@@ -452,7 +475,7 @@ fn oldest_excess(
     store: &Store,
     owner: Owner,
     mut usage: UsageRow,
-    limits: ClientLimits,
+    limits: DeadLetterLimits,
     from: Option<&Key>,
 ) -> Result<Candidates, StoreError> {
     let range = table::ClientDeadLetter::range(group).owner(owner);
@@ -534,7 +557,7 @@ mod tests {
         }
         put_dead_letter(&store, last, 0, CopyState::Delivered);
         let start = table::DeadLetter::range(group).from;
-        let limits = ClientLimits { dead_letters: 0, bytes: 0 };
+        let limits = DeadLetterLimits { dead_letters: 0, bytes: 0 };
         for is_by_age in [true, false] {
             let find = |from: Option<&Key>| match is_by_age {
                 true => find_old(group, &store, from.unwrap_or(&start), last + 1),
@@ -550,15 +573,15 @@ mod tests {
     }
 
     #[test]
-    fn finds_clients_near_or_over_their_limits() {
+    fn largest_clients_lose_when_namespace_exceeds_its_limit() {
         let retention = DeadLetterRetention {
-            per_client_max: 5,
+            per_namespace_max: 5,
             disk_percent: 10,
             disk_bytes: 10_000,
             ..DeadLetterRetention::default()
         };
-        let limits = retention.client_limits(50, 100);
-        assert_eq!(limits, ClientLimits { dead_letters: 5, bytes: 500 });
+        let limits = retention.shard_limits(50, 100);
+        assert_eq!(limits, DeadLetterLimits { dead_letters: 5, bytes: 500 });
         let used = |dead_letters, dead_letter_bytes| {
             limits.usage_percent(&usage_row(dead_letters, dead_letter_bytes))
         };
@@ -571,7 +594,7 @@ mod tests {
         let store = MemoryDisk::default().open();
         let group = GroupId(1);
         let owner_of = |client| Owner { client: ClientNumber(client), ..Owner::default() };
-        for (client, dead_letters) in [(1, 3), (2, 4), (3, 6)] {
+        for (client, dead_letters) in [(0, 9), (1, 1), (2, 2), (3, 6)] {
             let row = codec::encode(Format::NEWEST, &usage_row(dead_letters, 0));
             store
                 .write_state([(Key::usage(group, owner_of(client)).into(), Write::Put(row))])
@@ -580,13 +603,13 @@ mod tests {
         let scan = find_excess(group, &store, limits, &BTreeMap::new()).unwrap();
         assert_eq!(
             (scan.max_percent, scan.nearly_full),
-            (120, vec![(owner_of(2), 80), (owner_of(3), 120)]),
-            "every client near or over the limit should be reported"
+            (180, vec![(owner_of(0), 180)]),
+            "the namespace should be reported"
         );
         assert_eq!(
             scan.excess,
             [(owner_of(3), Candidates::default())],
-            "a client over its limit should be listed even if its dead letters are already gone"
+            "only the largest client should be listed, even if its dead letters are already gone"
         );
     }
 

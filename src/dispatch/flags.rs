@@ -11,7 +11,7 @@ use boomerang_wheel::{LEVELS_MAX, TICK_MS_MAX, WheelConfig};
 
 use crate::dead_letters::DeadLetterRetention;
 
-/// By default, one client's history may use at most a tenth of the disk.
+/// By default, one namespace's history may use about a tenth of the disk.
 const HISTORY_DISK_DIVISOR: u64 = 10;
 /// Default burst rate per CPU core, in tasks per second. Well below what one core can deliver and
 /// settle, so that the core is usually idle when another client's task becomes due.
@@ -66,12 +66,13 @@ pub struct DispatchSettings {
     )]
     #[arg(default_value = "1d", value_parser = millis("0s", "31d"))]
     pub history_ms: u64,
-    /// Maximum number of history entries, of about 100 bytes each, per client and hour. Tasks that
-    /// finish beyond it are not retained. The history_limit_usage_ratio metric and the audit log
-    /// warn near the limit [default: as many as fit in 10% of the disk]
-    #[arg(long, value_name = "N", env = "BOOMERANG_HISTORY_PER_CLIENT_MAX")]
+    /// Maximum number of history entries, of about 100 bytes each, per namespace and hour. Tasks
+    /// that finish beyond it are not retained, unless their client has used little. The
+    /// history_limit_usage_ratio metric and the audit log warn near the limit [default: as many as
+    /// fit in 10% of the disk]
+    #[arg(long, value_name = "N", env = "BOOMERANG_HISTORY_PER_NAMESPACE_MAX")]
     #[arg(value_parser = range::<u64>(1, 1 << 40))]
-    pub history_per_client_max: Option<u64>,
+    pub history_per_namespace_max: Option<u64>,
     #[command(flatten)]
     pub dead_letters: DeadLetterRetention,
 }
@@ -89,7 +90,7 @@ impl DispatchSettings {
         let hours = self.history_ms.div_ceil(HISTORY_BUCKET_MS).max(1);
         let entries =
             |total: u64| (total / HISTORY_DISK_DIVISOR / HISTORY_ENTRY_BYTES / hours).max(1);
-        self.history_per_client_max = self.history_per_client_max.or(total.map(entries));
+        self.history_per_namespace_max = self.history_per_namespace_max.or(total.map(entries));
         self
     }
 }

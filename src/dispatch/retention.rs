@@ -69,7 +69,9 @@ pub(crate) async fn run(
             None => false,
             Some(prune) => {
                 // Anything beyond this batch is found in the next round.
-                let may_have_more = !prune.idempotency.is_empty() || !prune.senders.is_empty();
+                let may_have_more = !prune.idempotency.is_empty()
+                    || !prune.senders.is_empty()
+                    || prune.history_uses.len() == INDEX_ROWS_MAX;
                 let result = deps
                     .proposer
                     .submit_and_wait(group, Proposal::Plain(Request::Prune(prune)))
@@ -169,12 +171,16 @@ fn find_expired(
     // If history is disabled, `history_ms` is 0, so any remaining history is removed immediately.
     let history_before = now_ms.saturating_sub(deps.leader_state.settings().history_ms);
     let hour_ms = history_hour(history_before);
-    let has_old_history = table::History::range(group).below(hour_ms).first(&deps.store)?.is_some()
+    let old_uses =
+        table::HistoryUse::range(group).below(hour_ms).scan(&deps.store, INDEX_ROWS_MAX)?;
+    let history_uses: Vec<_> = old_uses.into_iter().map(|(key, _)| (key.hour, key.owner)).collect();
+    let has_old_history = !history_uses.is_empty()
+        || table::History::range(group).below(hour_ms).first(&deps.store)?.is_some()
         || table::FinishedTaskKey::range(group).below(hour_ms).first(&deps.store)?.is_some();
     let history_before = if has_old_history { history_before } else { 0 };
     let senders = find_senders(group, deps, now_ms.saturating_sub(SENDER_RETENTION_MS))?;
     let has_expired_data = has_old_history || !idempotency.is_empty() || !senders.is_empty();
-    Ok(has_expired_data.then_some(Prune { idempotency, senders, history_before }))
+    Ok(has_expired_data.then_some(Prune { idempotency, senders, history_before, history_uses }))
 }
 
 /// Finds senders last seen before `before_ms`. The scan stays short, because only senders that

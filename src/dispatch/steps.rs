@@ -41,7 +41,7 @@ use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::workflows::{StepTask, WorkflowTaskKind};
 use boomerang_schema::rows::{CursorRow, Parking, Payload, TaskKind, TaskRow};
 use boomerang_schema::{StoreError, codec};
-use boomerang_shard::{CatchUp, Park, Plan, Request, Settle};
+use boomerang_shard::{CatchUp, Park, Plan, Postpone, Request, Settle};
 use boomerang_store::Store;
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -50,6 +50,7 @@ use crate::fair_queue::Timer;
 use crate::leader_state::{DispatchMessage, DueIds, LeaderState, LedShard};
 use crate::limits::DestinationLimits;
 use crate::limits::gates::GatePass;
+use crate::occurrences::DueOccurrence;
 use crate::propose::Proposal;
 use crate::propose::limiter::WorkKind;
 use crate::propose::planner::PlanInput;
@@ -290,11 +291,18 @@ pub(crate) enum Transition {
     /// Fires an internal workflow task, which continues a run or ends a sleep or timeout.
     Wake(TaskId, NamespaceId, WorkKind),
     /// Moves a recurring task past its missed occurrences, or plans its next one.
-    CatchUp { id: TaskId, occurrence: u64 },
+    CatchUp {
+        id: TaskId,
+        occurrence: u64,
+    },
     /// Turns the occurrence into a child task, so that the next occurrence does not wait for it.
-    Detach { id: TaskId, occurrence: u64 },
+    Detach {
+        id: TaskId,
+        occurrence: u64,
+    },
     /// Skips or dead-letters a task that was overdue when delivery resumed after a restore.
     Overdue(TaskId),
+    Postpone(Postpone),
 }
 
 impl Transition {
@@ -302,6 +310,7 @@ impl Transition {
         match self {
             Transition::Wake(id, ..) => Proposal::Plain(Request::Wake(id)),
             Transition::Overdue(id) => Proposal::Plain(Request::SettleOverdue(id)),
+            Transition::Postpone(postpone) => Proposal::Plain(Request::Postpone(postpone)),
             Transition::CatchUp { id, occurrence } => {
                 Proposal::Plain(Request::CatchUp(CatchUp { id, occurrence, plan }))
             }
@@ -469,6 +478,10 @@ impl Dispatcher {
             return StepOutput::Advance(ready.id, transition);
         }
         let now_ms = self.context.clock.now_ms();
+        if let Some(postpone) = self.postponement(&ready, now_ms) {
+            self.context.metrics.occurrences_postponed.inc();
+            return StepOutput::Advance(ready.id, Transition::Postpone(postpone));
+        }
         if let Some(transition) = self.recurrence_transition(&ready, now_ms) {
             return match PlanInput::from_task(&ready.task, &ready.cursor) {
                 Some(plan_input) => StepOutput::AdvanceWithPlan(ready.id, transition, plan_input),
@@ -492,6 +505,30 @@ impl Dispatcher {
         let ReadyTask { id, task, cursor, policy, .. } = ready;
         boomerang_shard::withheld_by(self.restore, *id, task, cursor).is_some()
             && !boomerang_shard::may_have_restored_job(restore, task, cursor, &policy.callback)
+    }
+
+    /// Postpones an occurrence that has not started, if its owner's quota does not allow it now.
+    fn postponement(&self, ready: &ReadyTask, now_ms: InstantMs) -> Option<Postpone> {
+        let ReadyTask { id, ref task, ref cursor, .. } = *ready;
+        if !task.is_recurring()
+            || !cursor.is_planned()
+            || cursor.attempt > 1
+            || cursor.is_unparked()
+        {
+            return None;
+        }
+        let occurrence = DueOccurrence {
+            owner: task.owner,
+            late_ms: now_ms.saturating_sub(boomerang_shard::delivered_due(task, cursor)),
+            becomes_child_task: task.detaches(),
+            is_missed: boomerang_shard::needs_catch_up(task, cursor, now_ms),
+        };
+        let leader_state = &self.context.leader_state;
+        let until_ms = leader_state.occurrences().admit(occurrence, now_ms).err()?;
+        // A previous leader may have sent it, and a later due time would hide that.
+        let may_have_started =
+            leader_state.maybe_dispatched_earlier(self.group, self.term, cursor.watermark_due_ms());
+        (!may_have_started).then_some(Postpone { id, occurrence: cursor.occurrence, until_ms })
     }
 
     /// The transition to propose for a recurring task, or `None` to deliver it.
@@ -1079,6 +1116,7 @@ mod tests {
                 owner: Owner::default(),
                 client: "me".parse().unwrap(),
                 policy: POLICY,
+                policy_bytes: 0,
                 first_due_ms,
                 first_occurrence: 0,
                 recurrence,

@@ -210,6 +210,7 @@ impl Service {
             groups.panic_guarded("job log rotation", jobs::logs::local::rotate(self.clone())),
             groups.panic_guarded("sealing key rotation", sealing_key::run(self.node.clone())),
             groups.panic_guarded("queue maintenance", jobs::maintenance::run(self.clone())),
+            groups.panic_guarded("quota monitor", quotas::monitor::run(self.clone())),
             groups.panic_guarded("bulk runner", bulk::runner::run(self.clone())),
             groups.panic_guarded("destination grants", self.grants.clone().run()),
             groups.panic_guarded("node liveness", admin::liveness::run(self.node.clone())),

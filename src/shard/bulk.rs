@@ -11,7 +11,10 @@ use crate::{BulkStep, Reply, Shard};
 
 /// The maximum number of bulk changes retained per owner. At the limit, a new change evicts the
 /// oldest finished one, or is rejected if all the retained changes are still running.
-pub const BULK_RETAINED_MAX: usize = 16;
+const BULK_RETAINED_MAX: usize = 16;
+/// The maximum number of bulk changes retained per namespace. From a quarter of it, a client that
+/// has a change gets no additional one, so that the other clients can still start their first.
+const NAMESPACE_RETAINED_MAX: u64 = 1_024;
 
 impl Shard<'_, '_> {
     pub(crate) fn bulk(
@@ -21,7 +24,18 @@ impl Shard<'_, '_> {
         step: BulkStep,
     ) -> Result<Reply, StoreError> {
         let mut row = self.rows.get(&Key::bulk(owner))?.unwrap_or_default();
-        let reply = apply_step(&mut row.0, number, step, self.meta.now_ms);
+        let mut counters = self.namespace_counters(owner.namespace)?;
+        let before = row.0.len();
+        let retained_max = match counters.bulk_changes {
+            count if count < NAMESPACE_RETAINED_MAX / 4 => BULK_RETAINED_MAX,
+            count if count < NAMESPACE_RETAINED_MAX => 1,
+            _ => 0,
+        };
+        let reply = apply_step(&mut row.0, retained_max, number, step, self.meta.now_ms);
+        if row.0.len() != before {
+            counters.bulk_changes = counters.bulk_changes + row.0.len() as u64 - before as u64;
+            self.rows.put(Key::namespace_counters(owner.namespace), &counters);
+        }
         match row.0.is_empty() {
             true => self.rows.delete(Key::bulk(owner)),
             false => self.rows.put(Key::bulk(owner), &row),
@@ -32,6 +46,7 @@ impl Shard<'_, '_> {
 
 fn apply_step(
     changes: &mut Vec<BulkChange>,
+    retained_max: usize,
     number: u64,
     step: BulkStep,
     now_ms: InstantMs,
@@ -39,7 +54,7 @@ fn apply_step(
     match (step, changes.iter_mut().find(|change| change.number == number)) {
         (BulkStep::Start(..), Some(_)) => return Reply::Exists,
         (BulkStep::Start(spec, client, roles), None) => {
-            if changes.len() >= BULK_RETAINED_MAX {
+            if changes.len() >= retained_max {
                 let Some(ended_index) = changes.iter().position(|change| !change.is_running())
                 else {
                     return Reply::OverQuota;
@@ -80,9 +95,12 @@ fn apply_step(
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::{ClientNumber, GroupId};
+    use boomerang_schema::overlay::{MemoryRows, Overlay};
     use boomerang_schema::rows::{BulkAction, BulkResource, BulkSpec};
 
     use super::*;
+    use crate::{Batch, Request, apply};
 
     fn start() -> BulkStep {
         let spec = BulkSpec {
@@ -98,7 +116,10 @@ mod tests {
     fn only_finished_changes_are_evicted() {
         let mut changes = Vec::new();
         for number in 0..BULK_RETAINED_MAX as u64 {
-            assert_eq!(apply_step(&mut changes, number, start(), 0), Reply::Done);
+            assert_eq!(
+                apply_step(&mut changes, BULK_RETAINED_MAX, number, start(), 0),
+                Reply::Done
+            );
         }
         let steps = [
             (3, start(), Reply::Exists),
@@ -109,7 +130,7 @@ mod tests {
         ];
         for (number, step, reply) in steps {
             assert_eq!(
-                apply_step(&mut changes, number, step.clone(), 0),
+                apply_step(&mut changes, BULK_RETAINED_MAX, number, step.clone(), 0),
                 reply,
                 "{number}: {step:?}"
             );
@@ -121,13 +142,28 @@ mod tests {
     }
 
     #[test]
+    fn namespace_limit_lets_further_clients_start_one_change() {
+        let rows = MemoryRows::default();
+        let mut overlay = Overlay::new(&rows);
+        let mut started_by = |client| {
+            let owner = Owner { client: ClientNumber(client), ..Owner::default() };
+            let requests = (0..20).map(|number| Request::Bulk(owner, number, start().into()));
+            let batch = Batch { requests: requests.collect(), ..Batch::default() };
+            let applied = apply(GroupId::SYSTEM, &mut overlay, &mut Default::default(), batch);
+            applied.unwrap().replies.iter().filter(|reply| **reply == Reply::Done).count()
+        };
+        let started: Vec<usize> = (1..=800).map(&mut started_by).collect();
+        assert_eq!([0, 15, 16, 783, 784].map(|index| started[index]), [16, 16, 1, 1, 0]);
+    }
+
+    #[test]
     fn late_report_does_not_rewind_or_restart_change() {
         let advance = |steps, done| {
             BulkStep::Advance(BulkProgress { steps, done, ..BulkProgress::default() })
         };
         let mut changes = Vec::new();
         for step in [start(), advance(1, 10), BulkStep::Stop, advance(2, 20), advance(1, 5)] {
-            apply_step(&mut changes, 0, step, 0);
+            apply_step(&mut changes, BULK_RETAINED_MAX, 0, step, 0);
         }
         assert_eq!((changes[0].progress.state, changes[0].progress.done), (BulkState::Stopped, 20));
     }

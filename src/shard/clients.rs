@@ -2,7 +2,7 @@
 //! audit log.
 
 use boomerang_core::{
-    ClientId, ClientNumber, Grants, GroupId, InstantMs, NamespaceId, NamespaceName,
+    ClientId, ClientNumber, Grants, GroupId, InstantMs, NamespaceId, NamespaceName, Owner, Quota,
 };
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{
@@ -17,6 +17,10 @@ use crate::{Effect, Reply, Shard};
 const PRUNE_BATCH_MAX: u64 = 10_000;
 /// More clients or namespaces than the lost log entries of a system shard can have created.
 const SKIPPED_NUMBERS: u32 = 1_000_000;
+/// Maximum number of clients per namespace, unless its quota has another.
+const CLIENTS_DEFAULT: u64 = 1_000;
+/// A namespace may have this many API keys for each client that it may have.
+const API_KEYS_PER_CLIENT: u64 = 10;
 
 impl Shard<'_, '_> {
     pub(crate) fn administer(&mut self, administer: Administer) -> Result<Reply, StoreError> {
@@ -102,6 +106,37 @@ impl Shard<'_, '_> {
         self.rows.get(&Key::client(client.as_str()))
     }
 
+    pub(crate) fn quota(&self, owner: Owner) -> Result<Quota, StoreError> {
+        Ok(self.rows.get(&Key::quota(owner))?.map(|QuotaRow(quota)| quota).unwrap_or_default())
+    }
+
+    fn clients_max(&self, namespace: NamespaceId) -> Result<u64, StoreError> {
+        Ok(self.quota(Owner::whole_namespace(namespace))?.clients.unwrap_or(CLIENTS_DEFAULT))
+    }
+
+    /// Writes or deletes a client's row, and updates the counters of its namespace.
+    fn store_client(
+        &mut self,
+        client: &ClientId,
+        new: Option<&ClientRow>,
+    ) -> Result<(), StoreError> {
+        let old = self.client(client)?;
+        for (row, change) in [(old.as_ref(), -1), (new, 1)] {
+            let Some(row) = row else { continue };
+            let Some(namespace) = row.grants.sole_namespace() else { continue };
+            let mut counters = self.namespace_counters(namespace)?;
+            let keys = change * row.api_keys.len() as i64;
+            counters.clients = counters.clients.saturating_add_signed(change);
+            counters.api_keys = counters.api_keys.saturating_add_signed(keys);
+            self.rows.put(Key::namespace_counters(namespace), &counters);
+        }
+        match new {
+            Some(row) => self.rows.put(Key::client(client.as_str()), row),
+            None => self.rows.delete(Key::client(client.as_str())),
+        }
+        Ok(())
+    }
+
     /// Creates or updates a client. An existing client keeps its number and creation time. It also
     /// keeps its API keys, unless the new grants extend beyond the one namespace that it was
     /// limited to (see [`leaves_namespace`]). In that case the keys are revoked and listed in the
@@ -120,6 +155,15 @@ impl Shard<'_, '_> {
         }
         if existing.as_ref().is_some_and(|row| is_out_of_scope(row, admin_namespace)) {
             return Ok(Reply::OutOfScope);
+        }
+        if let Some(namespace) = admin_namespace.filter(|_| existing.is_none()) {
+            let limit = self.clients_max(namespace)?;
+            if self.namespace_counters(namespace)?.clients >= limit {
+                return Ok(Reply::NamespaceLimit {
+                    limit,
+                    description: "clients; remove one first",
+                });
+            }
         }
         if let Some(secret) = bootstrap_secret {
             meta.secret = Redacted(secret);
@@ -142,7 +186,7 @@ impl Shard<'_, '_> {
         };
         let password_hash = Redacted(password_hash);
         let row = ClientRow { number, password_hash, grants, policy, limits, since_ms, api_keys };
-        self.rows.put(Key::client(client.as_str()), &row);
+        self.store_client(&client, Some(&row))?;
         self.effects.push(Effect::ClientChanged { client });
         Ok(Reply::Done)
     }
@@ -164,7 +208,7 @@ impl Shard<'_, '_> {
         for key_id in &row.api_keys {
             self.rows.delete(Key::api_key(key_id));
         }
-        self.rows.delete(Key::client(client.as_str()));
+        self.store_client(client, None)?;
         self.rows.delete(Key::logouts(number));
         self.rows.delete_range(table::Quota::range().with::<ClientNumber>(number));
         self.effects.push(Effect::QuotasChanged);
@@ -180,6 +224,15 @@ impl Shard<'_, '_> {
         let Some(mut row) = self.client(&put.client)? else { return Ok(Reply::NotFound) };
         if is_out_of_scope(&row, admin_namespace) {
             return Ok(Reply::OutOfScope);
+        }
+        if let Some(namespace) = admin_namespace {
+            let limit = self.clients_max(namespace)?.saturating_mul(API_KEYS_PER_CLIENT);
+            if self.namespace_counters(namespace)?.api_keys >= limit {
+                return Ok(Reply::NamespaceLimit {
+                    limit,
+                    description: "API keys; revoke one first",
+                });
+            }
         }
         if let Some((old_key_id, until_ms)) = &put.replaces {
             let existing = self.api_key(old_key_id)?.filter(|key| key.client == put.client);
@@ -201,7 +254,7 @@ impl Shard<'_, '_> {
         }
         remaining.push(put.key_id.clone());
         row.api_keys = remaining;
-        self.rows.put(Key::client(put.client.as_str()), &row);
+        self.store_client(&put.client, Some(&row))?;
         self.rows.put(Key::api_key(&put.key_id.clone()), &put.into_row(self.meta.now_ms));
         Ok(Reply::Done)
     }
@@ -221,7 +274,7 @@ impl Shard<'_, '_> {
                 return Ok(Reply::OutOfScope);
             }
             row.api_keys.retain(|id| id != key_id);
-            self.rows.put(Key::client(key_row.client.as_str()), &row);
+            self.store_client(&key_row.client, Some(&row))?;
         }
         self.rows.delete(Key::api_key(key_id));
         self.effects.push(Effect::KeyChanged { key_id: key_id.to_owned() });

@@ -42,9 +42,8 @@ pub struct Batch {
     /// dispatched. Only [`Request::RewindClock`] lowers the shard's watermark. Ignored while
     /// delivery is paused.
     pub watermark_ms: InstantMs,
-    /// The maximum number of occurrences recorded in the task history per client and hour. 0
-    /// disables history.
-    pub history_per_client_max: u64,
+    /// This shard's limit on the history entries per namespace and hour. 0 disables history.
+    pub history_per_namespace_max: u64,
     /// Used only to test storage format upgrades.
     pub test_field: TestField,
     /// The policies that this batch's create requests refer to by index.
@@ -116,6 +115,10 @@ pub enum Request {
     /// Pauses delivery as a restore does, so that [`Request::ResumeDelivery`] decides what happens
     /// to the existing tasks that are overdue.
     PauseDelivery,
+    Postpone(Postpone),
+    /// Reports that the history of these clients or namespaces fills its part of their byte quota.
+    /// The shard records none of it for [`HISTORY_FULL_FOR_MS`](crate::HISTORY_FULL_FOR_MS).
+    HistoryFull(Vec<Owner>),
 }
 
 /// Raises the fencing terms and the dispatch watermark as a restore does, for a shard that may have
@@ -353,6 +356,15 @@ pub struct CatchUp {
     pub plan: Option<Box<Plan>>,
 }
 
+/// Makes an occurrence due again later, because a quota does not allow it now. If it is missed by
+/// then, the task catches up as usual.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Postpone {
+    pub id: TaskId,
+    pub occurrence: u64,
+    pub until_ms: InstantMs,
+}
+
 /// Turns this occurrence into a child task with the ID `child_task`, so that the next occurrence
 /// does not wait for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -421,6 +433,8 @@ pub struct Prune {
     pub senders: Vec<(IdempotencyHash, InstantMs)>,
     /// Deletes the task history of every hour that ended by this time.
     pub history_before: InstantMs,
+    /// The hour and owner of each history count to delete and subtract from the usage.
+    pub history_uses: Vec<(InstantMs, Owner)>,
 }
 
 /// An administrative action and its audit log entry, which are stored atomically.
@@ -597,6 +611,12 @@ pub enum Reply {
     StaleSequence,
     /// The client has reached its quota or its limit of bulk changes. Nothing was stored.
     OverQuota,
+    /// The namespace has `limit` clients or API keys. Nothing was stored.
+    NamespaceLimit {
+        limit: u64,
+        /// What the limit counts, and how to get below it.
+        description: &'static str,
+    },
     /// A different request already used the idempotency key, and created the task `id`. Nothing
     /// was stored.
     IdempotencyKeyConflict {

@@ -3,11 +3,13 @@
 //! Rows changed: task, payload, due-time index, policy, idempotency key, expiry index, sender,
 //! schedule, task key.
 
-use boomerang_core::{InstantMs, TaskId};
+use boomerang_core::{InstantMs, Owner, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::{CursorRow, IdempotencyRow, NEVER, ScheduleRow, TaskKind, TaskRow};
+use boomerang_schema::rows::{
+    CursorRow, IdempotencyRow, NEVER, ScheduleRow, TaskKind, TaskRow, task_metadata_bytes,
+};
 
 use crate::{Create, Idempotency, NewTimetable, OnKeyConflict, Reply, Shard};
 
@@ -66,7 +68,7 @@ impl Shard<'_, '_> {
                 let due_ms = holder.cursor.due_ms;
                 // A repeated request must not create a task once the holder has finished.
                 if let Some(idempotency) = idempotency {
-                    self.put_idempotency_key(idempotency, id, due_ms);
+                    self.put_idempotency_key(idempotency, owner, id, due_ms)?;
                 }
                 return Ok(Reply::Created { id, due_ms, duplicate: true });
             }
@@ -79,21 +81,25 @@ impl Shard<'_, '_> {
         };
         let replaced =
             previous.as_ref().or(replacement.as_ref().map(|replacement| &replacement.holder));
+        let (policy, content) = self.policies.get(usize::from(policy)).ok_or_else(|| {
+            StoreError::corrupt("a log entry", "a create request's policy index is out of range")
+        })?;
+        let policy = *policy;
+        let policy_bytes = content.bytes();
         // Check the quota after deduplication, so that a retry succeeds even when the client is
         // over quota. A task needs no additional quota if it is no larger than the one that it
         // replaces, unless that one is a key holder that has started.
         let fits_replaced = || {
-            let timetable_bytes =
-                create.timetable.as_ref().map_or(0, |new| new.timetable.counted_bytes());
-            replaced.is_some_and(|old| payload.len() + timetable_bytes <= old.task.counted_bytes())
+            let bytes = payload.len()
+                + create.timetable.as_ref().map_or(0, |new| new.timetable.counted_bytes())
+                + policy_bytes
+                + task_metadata_bytes(tags.as_ref(), headers.as_deref());
+            replaced.is_some_and(|old| bytes <= old.task.counted_bytes())
                 && replacement.as_ref().is_none_or(|replacement| !replacement.has_started)
         };
         if create.over_quota && !fits_replaced() {
             return Ok(Reply::OverQuota);
         }
-        let (policy, _) = *self.policies.get(usize::from(policy)).ok_or_else(|| {
-            StoreError::corrupt("a log entry", "a create request's policy index is out of range")
-        })?;
         let (id, version) = match &replacement {
             Some(replacement) => self.begin_replacement(replacement, id)?,
             None => (id, 1),
@@ -114,6 +120,7 @@ impl Shard<'_, '_> {
             owner,
             client,
             policy,
+            policy_bytes,
             first_due_ms: start_ms,
             first_occurrence: 0,
             recurrence,
@@ -147,7 +154,7 @@ impl Shard<'_, '_> {
             self.add_at(id, &task, &cursor)?;
         }
         if let Some(idempotency) = idempotency {
-            self.put_idempotency_key(idempotency, id, due_ms);
+            self.put_idempotency_key(idempotency, owner, id, due_ms)?;
         }
         if let Some(sequence) = sequence {
             self.record_sequence(sequence, id, due_ms);
@@ -186,15 +193,18 @@ impl Shard<'_, '_> {
     pub(crate) fn put_idempotency_key(
         &mut self,
         idempotency: Idempotency,
+        owner: Owner,
         id: TaskId,
         due_ms: InstantMs,
-    ) {
+    ) -> Result<(), StoreError> {
         let Idempotency { hash, expires_ms, request_hash } = idempotency;
-        self.rows.put(
-            Key::idempotency(self.group, hash),
-            &IdempotencyRow { id, due_ms, expires_ms, request_hash },
-        );
+        let key = Key::idempotency(self.group, hash);
+        if let Some(expired) = self.rows.get(&key)? {
+            self.count_idempotency_key(expired.owner, -1)?;
+        }
+        self.rows.put(key, &IdempotencyRow { owner, id, due_ms, expires_ms, request_hash });
         self.expiries.entry(expires_ms).or_default().push(hash);
+        self.count_idempotency_key(owner, 1)
     }
 
     /// Adds this batch's idempotency keys to the expiry index, with one row per expiry time.

@@ -46,11 +46,13 @@ impl Shard<'_, '_> {
             None => (child_task, 1, 0, tags.and_then(Tags::without_key)),
         };
         let payload = new_payload.map_or(payload, |bytes| self.add_payload(id, version, bytes));
+        let policy_bytes = policy.bytes();
         let policy = self.add_policy(policy);
         let task = TaskRow {
             owner,
             client,
             policy,
+            policy_bytes,
             first_due_ms: self.meta.now_ms,
             first_occurrence,
             recurrence: None,

@@ -44,11 +44,13 @@ impl Shard<'_, '_> {
         }
         if callback.is_some() || retry.is_some() || dead_letter.is_some() {
             let current = self.policy(before.policy)?;
-            task.policy = self.add_policy(Policy {
+            let policy = Policy {
                 callback: callback.unwrap_or(current.callback),
                 retry: retry.unwrap_or(current.retry),
                 dead_letter: dead_letter.unwrap_or(current.dead_letter),
-            });
+            };
+            task.policy_bytes = policy.bytes();
+            task.policy = self.add_policy(policy);
         }
         // The attempt is not in flight (checked above), so clear any `in_flight_due_ms` that a
         // pause or a clock repair has left in the cursor.

@@ -1,10 +1,11 @@
-//! Records the outcomes of occurrences, up to an hourly limit per client.
+//! Records the outcomes of occurrences, up to an hourly limit per namespace and a part of the byte
+//! quota.
 //!
 //! The row with which a task finishes also describes the task, and is indexed by the task's name,
 //! labels and key. That is all that remains of a finished task.
 //!
-//! Rows changed: task history, its index, finished task key, and each client's hourly count of
-//! history entries.
+//! Rows changed: task history, its index, finished task key, the hourly counts of history entries,
+//! and usage.
 
 use boomerang_core::{Failure, GroupId, InstantMs, Owner, Tags, TaskId};
 use boomerang_schema::keys::{HistoryId, HistoryTag, Key, RowKey};
@@ -15,7 +16,20 @@ use boomerang_schema::rows::{
 };
 use boomerang_schema::{StoreError, table};
 
-use crate::{DeadLetterInfo, Effect, Incident, Shard, SkippedRange, delivered_as, delivered_due};
+use crate::{
+    DeadLetterInfo, Effect, Incident, Reply, Shard, SkippedRange, delivered_as, delivered_due,
+};
+
+/// How long a report that an owner's history is full stays in effect. The leader repeats the report
+/// for as long as it is true.
+pub const HISTORY_FULL_FOR_MS: u64 = 30_000;
+
+/// Whether a client may reach `client` entries in an hour, and its namespace `namespace`. Beyond
+/// the `limit`, another eighth is open to the clients that have less than what remains of it. A
+/// busy client thus loses its history before the others do.
+fn is_within_limit(limit: u64, namespace: u64, client: u64) -> bool {
+    namespace <= limit || client <= limit.saturating_add(limit / 8).saturating_sub(namespace)
+}
 
 /// A row for occurrences without attempts.
 fn unattempted(owner: Owner, ended: OccurrenceEnd, count: u64, due_ms: InstantMs) -> HistoryRow {
@@ -110,7 +124,7 @@ impl Shard<'_, '_> {
     /// has no occurrence left.
     pub(crate) fn record_finished(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) {
         let (delivered_id, occurrence) = delivered_as(id, task, cursor.occurrence);
-        if self.history_per_client_max == 0 || delivered_id != id || task.kind.is_internal() {
+        if self.history_per_namespace_max == 0 || delivered_id != id || task.kind.is_internal() {
             return;
         }
         let finished = Some(Box::new(FinishedTask {
@@ -197,37 +211,70 @@ impl Shard<'_, '_> {
     }
 
     fn push_history(&mut self, id: TaskId, occurrence: u64, row: HistoryRow) {
-        if self.history_per_client_max > 0 {
+        if self.history_per_namespace_max > 0 {
             let id = HistoryId { task: id, occurrence, ended_ms: self.meta.now_ms };
             self.history.entry(row.owner).or_default().push((id, row));
         }
     }
 
-    /// Writes the batch's history rows, dropping those that exceed the owner's limit for this hour.
+    pub(crate) fn mark_history_full(&mut self, owners: Vec<Owner>) -> Result<Reply, StoreError> {
+        for owner in owners {
+            self.usage(owner)?.history_full_ms = Some(self.meta.now_ms);
+        }
+        Ok(Reply::Done)
+    }
+
+    fn is_history_full(&mut self, owner: Owner) -> Result<bool, StoreError> {
+        let full_ms = self.usage(owner)?.history_full_ms;
+        Ok(full_ms.is_some_and(|full_ms| full_ms.abs_diff(self.meta.now_ms) < HISTORY_FULL_FOR_MS))
+    }
+
+    fn history_use(&self, owner: Owner) -> Result<HistoryUseRow, StoreError> {
+        let key = Key::history_use(self.group, self.meta.now_ms, owner);
+        Ok(self.rows.get(&key)?.unwrap_or_default())
+    }
+
+    /// Writes the batch's history rows, omitting those that exceed a limit.
     pub(crate) fn store_history(&mut self) -> Result<(), StoreError> {
         for (owner, rows) in std::mem::take(&mut self.history) {
-            let key = Key::history_use(self.group, self.meta.now_ms, owner);
-            let HistoryUseRow { mut ended } = self.rows.get(&key)?.unwrap_or_default();
+            let namespace = Owner::whole_namespace(owner.namespace);
+            let is_full = self.is_history_full(owner)? || self.is_history_full(namespace)?;
+            let client_use = self.history_use(owner)?;
+            let namespace_use = self.history_use(namespace)?;
+            let mut stored = 0;
+            let mut omitted = 0;
             for (id, row) in rows {
                 let index_keys = index_keys(self.group, id, &row);
                 let tags = row.finished.as_ref().and_then(|task| task.tags.as_ref());
                 let task_key = tags.and_then(|tags| tags.key_hash(owner));
-                let index_entries = index_keys.len() + usize::from(task_key.is_some());
-                ended = ended.saturating_add(entries(&row, index_entries));
-                if ended <= self.history_per_client_max {
-                    self.rows.put(Key::history(self.group, id.ended_ms, owner.namespace, id), &row);
-                    for index_key in index_keys {
-                        self.rows.put(index_key, &());
-                    }
-                    if let Some(task_key) = task_key {
-                        self.rows.put(
-                            Key::finished_task_key(self.group, id.ended_ms, task_key),
-                            &TaskKeyRow { holder: id.task, predecessor: None },
-                        );
-                    }
+                let entries = entries(&row, index_keys.len() + usize::from(task_key.is_some()));
+                let fits = is_within_limit(
+                    self.history_per_namespace_max,
+                    namespace_use.stored + stored + entries,
+                    client_use.stored + stored + entries,
+                );
+                if is_full || !fits {
+                    omitted += entries;
+                    continue;
+                }
+                stored += entries;
+                self.rows.put(Key::history(self.group, id.ended_ms, owner.namespace, id), &row);
+                for index_key in index_keys {
+                    self.rows.put(index_key, &());
+                }
+                if let Some(task_key) = task_key {
+                    self.rows.put(
+                        Key::finished_task_key(self.group, id.ended_ms, task_key),
+                        &TaskKeyRow { holder: id.task, predecessor: None },
+                    );
                 }
             }
-            self.rows.put(key, &HistoryUseRow { ended });
+            for (owner, mut counts) in [(owner, client_use), (namespace, namespace_use)] {
+                counts.stored += stored;
+                counts.omitted += omitted;
+                self.rows.put(Key::history_use(self.group, self.meta.now_ms, owner), &counts);
+                self.usage(owner)?.history_bytes += stored * HISTORY_ENTRY_BYTES;
+            }
         }
         Ok(())
     }

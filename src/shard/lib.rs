@@ -87,17 +87,18 @@ use boomerang_schema::rows::{
     ShardMetaRow, TaskKind, TaskRow,
 };
 use boomerang_schema::{StoreError, codec, rows};
-pub use bulk::BULK_RETAINED_MAX;
 use bytes::Bytes;
 pub use clients::api_key_expiry;
 pub use clock_repair::is_ahead;
 pub use command::{
     AdminAction, Administer, AuditBatch, Backfill, Batch, BulkStep, Cancel, CatchUp, Change,
     Create, Detach, DispatchStatus, DueIndexProbe, Edit, Idempotency, InFlightAttempt,
-    InFlightAttempts, NewSchedule, OnKeyConflict, Pause, Prune, Purge, PutApiKey, PutClient,
-    RaiseFence, Replay, Reply, Request, RewindClock, SenderSequence, Settle, ShardClock, Trigger,
+    InFlightAttempts, NewSchedule, OnKeyConflict, Pause, Postpone, Prune, Purge, PutApiKey,
+    PutClient, RaiseFence, Replay, Reply, Request, RewindClock, SenderSequence, Settle, ShardClock,
+    Trigger,
 };
 pub use destinations::DestinationChange;
+pub use history::HISTORY_FULL_FOR_MS;
 use interval::occurrence_due;
 pub use interval::past_occurrences;
 use jobs::JobEffect;
@@ -242,7 +243,7 @@ pub fn apply(
     // write identical rows even if they run different releases.
     meta.format = meta.format.max(batch.format);
     rows.set_format(meta.format);
-    let Batch { entry, history_per_client_max, policies, requests, .. } = batch;
+    let Batch { entry, history_per_namespace_max, policies, requests, .. } = batch;
     rows.reserve(requests.len() * ROWS_PER_REQUEST);
     let mut shard = Shard {
         group,
@@ -250,7 +251,7 @@ pub fn apply(
         feed_records: feed::enabled_feeds(group, rows, meta)?,
         rows,
         meta,
-        history_per_client_max,
+        history_per_namespace_max,
         history: BTreeMap::new(),
         policies: policies.into_iter().map(|policy| (policy.id(), policy)).collect(),
         policy_changes: BTreeMap::new(),
@@ -281,9 +282,9 @@ pub fn apply(
     }
     shard.store_policy_changes()?;
     shard.store_payloads()?;
-    shard.store_usage();
     shard.store_labels()?;
     shard.store_history()?;
+    shard.store_usage();
     shard.store_feed_records()?;
     shard.store_expiries();
     shard.store_senders();
@@ -306,8 +307,8 @@ struct Shard<'a, 'b> {
     group: GroupId,
     rows: &'a mut Overlay<'b>,
     meta: &'a mut ShardMetaRow,
-    /// The maximum number of occurrences recorded in the task history per client and hour.
-    history_per_client_max: u64,
+    /// See [`Batch::history_per_namespace_max`].
+    history_per_namespace_max: u64,
     /// History rows of the occurrences that ended in this batch.
     history: BTreeMap<Owner, Vec<(HistoryId, HistoryRow)>>,
     feed_records: feed::PendingRecords,
@@ -386,6 +387,8 @@ impl Shard<'_, '_> {
             Request::Pause(pause) => self.pause(pause),
             Request::CatchUp(catch_up) => self.catch_up(catch_up),
             Request::Detach(detach) => self.detach(detach),
+            Request::Postpone(postpone) => self.postpone(postpone),
+            Request::HistoryFull(owners) => self.mark_history_full(owners),
             Request::Replay(replay) => self.replay(replay),
             Request::LogOut(client, started_ms, id) => self.log_out(client, started_ms, id),
             Request::Purge(purge) => self.purge(purge),

@@ -12,7 +12,7 @@
 //! If overlap is allowed, each occurrence becomes a child task when it starts, and the next
 //! occurrence waits only for its own due time.
 //!
-//! Rows changed: task, due-time index, cursor, policy, child tasks, history.
+//! Rows changed: task, due-time index, cursor, policy, child tasks, history, usage.
 
 use boomerang_core::timetable::{BACKFILL_BASE, Overlap};
 use boomerang_core::{InstantMs, Missed, Tags, TaskId};
@@ -24,8 +24,8 @@ use boomerang_schema::rows::{ChildTasksRow, CursorRow, NEVER, OccurrenceEnd, Tas
 
 use crate::interval::{is_missed, occurrence_due};
 use crate::{
-    CatchUp, Detach, Plan, Reply, Shard, SkipRule, SkippedRange, delivered_due, first_attempt,
-    timing_of, withheld_by,
+    CatchUp, Detach, Plan, Postpone, Reply, Shard, SkipRule, SkippedRange, delivered_due,
+    first_attempt, timing_of, withheld_by,
 };
 
 /// The maximum number of child tasks per task. Further overlapping occurrences are skipped.
@@ -218,6 +218,21 @@ impl Shard<'_, '_> {
             None => NextOccurrence::by_interval(&task, occurrence, now_ms, None),
         };
         self.continue_at(id, &task, &cursor, next, false).map(|_| Reply::Settled)
+    }
+
+    pub(crate) fn postpone(&mut self, postpone: Postpone) -> Result<Reply, StoreError> {
+        let Postpone { id, occurrence, until_ms } = postpone;
+        let found = self.task_at(id, occurrence)?;
+        let Some((task, cursor)) =
+            found.filter(|(task, cursor)| task.is_recurring() && cursor.due_ms < until_ms)
+        else {
+            return Ok(Reply::Stale);
+        };
+        for owner in task.owner.usage_owners() {
+            self.usage(owner)?.postponed_until_ms = until_ms;
+        }
+        self.advance(id, &task, &cursor, CursorRow { due_ms: until_ms, ..cursor.clone() })?;
+        Ok(Reply::Settled)
     }
 
     /// Returns the task if it is waiting to start `occurrence`, and is not paused.

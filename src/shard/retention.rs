@@ -1,16 +1,17 @@
 //! Deletes rows whose retention period has passed.
 //!
 //! Rows changed: idempotency key, expiry index, sender, task history and its index, hourly history
-//! count, finished task key.
+//! count, finished task key, usage.
 
 use boomerang_schema::keys::{Key, history_hour};
+use boomerang_schema::rows::HISTORY_ENTRY_BYTES;
 use boomerang_schema::{StoreError, table};
 
 use crate::{Prune, Reply, Shard};
 
 impl Shard<'_, '_> {
     pub(crate) fn prune(&mut self, command: Prune) -> Result<Reply, StoreError> {
-        let Prune { idempotency, senders, history_before } = command;
+        let Prune { idempotency, senders, history_before, history_uses } = command;
         for (sender, seen_ms) in senders {
             self.prune_sender(sender, seen_ms)?;
         }
@@ -23,8 +24,9 @@ impl Shard<'_, '_> {
                 let row = self.rows.get(&key)?;
                 // Keep an idempotency key that was reused after it expired. It now has a new
                 // expiry time, and is listed in another row of the expiry index.
-                if row.is_some_and(|row| row.expires_ms == expires_ms) {
+                if let Some(row) = row.filter(|row| row.expires_ms == expires_ms) {
                     self.rows.delete(key);
+                    self.count_idempotency_key(row.owner, -1)?;
                 }
             }
             self.rows.delete(index);
@@ -34,8 +36,14 @@ impl Shard<'_, '_> {
             let hour_ms = history_hour(history_before.min(self.meta.now_ms));
             self.rows.delete_range(table::History::range(group).below(hour_ms));
             self.rows.delete_range(table::HistoryByTag::range(group).below(hour_ms));
-            self.rows.delete_range(table::HistoryUse::range(group).below(hour_ms));
             self.rows.delete_range(table::FinishedTaskKey::range(group).below(hour_ms));
+        }
+        for (hour_ms, owner) in history_uses {
+            let key = Key::history_use(self.group, hour_ms, owner);
+            if let Some(row) = self.rows.get(&key)? {
+                self.rows.delete(key);
+                self.usage(owner)?.history_bytes -= row.stored * HISTORY_ENTRY_BYTES;
+            }
         }
         Ok(Reply::Done)
     }

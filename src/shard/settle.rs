@@ -11,7 +11,7 @@
 //! Rows changed: task, due-time index, cursor, policy, dead letter, child tasks, history.
 
 use boomerang_core::timetable::split_mix;
-use boomerang_core::{DeadLetterId, Failure, FailureClass, Outcome, TaskId};
+use boomerang_core::{DeadLetterId, Failure, FailureClass, Outcome, Owner, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -23,7 +23,7 @@ use boomerang_schema::rows::{
 use crate::recur::one_shot_copy;
 use crate::{DeadLetterInfo, Effect, InFlightAttempts, Reply, Settle, Shard, delivered_as};
 
-/// While a client has this many undelivered copies in a shard, the new dead letters of its
+/// While a namespace has this many undelivered copies in a shard, the new dead letters of its
 /// recurring tasks get no copy.
 pub(crate) const PENDING_COPIES_MAX: u64 = 100_000;
 
@@ -181,10 +181,7 @@ impl Shard<'_, '_> {
             step *= 2;
         }
         let due_ms = crate::delivered_due(task, cursor);
-        // The dead letter of a recurring task or child task shares a payload that is already
-        // counted for the original task, so it adds no bytes to the quota usage.
         let ends_task = delivered_id == id && !task.is_recurring();
-        let own_bytes = if ends_task { task.payload.size() } else { 0 };
         // A retry finds the task's last history row by the dead letter's time.
         let ended_task = (ends_task && dead_letter_id.died_ms == self.meta.now_ms)
             .then_some(EndedTask { version: task.version, cursor_occurrence: cursor.occurrence });
@@ -193,9 +190,10 @@ impl Shard<'_, '_> {
         let random = deterministic_random(id, cursor.occurrence, dead_letter_id.died_ms);
         let copy_id = TaskId::new(self.meta.now_ms, id.slot(), random);
         let copy = policy.for_dead_letter_copy();
+        let namespace = Owner::whole_namespace(task.owner.namespace);
         let copy_state = if copy.is_none() {
             CopyState::None
-        } else if ends_task || self.usage(task.owner)?.pending_copies < PENDING_COPIES_MAX {
+        } else if ends_task || self.usage(namespace)?.pending_copies < PENDING_COPIES_MAX {
             CopyState::InProgress(copy_id)
         } else {
             let text = format!("not sent: {PENDING_COPIES_MAX} earlier copies are undelivered");
@@ -213,7 +211,7 @@ impl Shard<'_, '_> {
             failure: failure.clone(),
             copy: copy_state,
             policy,
-            counted_bytes: own_bytes as u64,
+            counted_bytes: (task.counted_bytes() + failure.bytes()) as u64,
             ended_task,
         };
         self.use_payload(&row.payload, 1);
@@ -224,9 +222,10 @@ impl Shard<'_, '_> {
         if let Some(policy) = copy.filter(|_| row.has_pending_copy()) {
             let copy_of =
                 CopyOf { dead_letter_id, occurrence, due_ms, attempts: cursor.attempt, failure };
+            let policy_bytes = policy.bytes();
             let policy = self.add_policy(policy);
             let copy = one_shot_copy(task, TaskKind::Copy(copy_of.into()), self.meta.now_ms);
-            self.add(copy_id, &TaskRow { policy, ..copy })?;
+            self.add(copy_id, &TaskRow { policy, policy_bytes, ..copy })?;
         }
         let DeadLetterRow { attempts, failure, headers, .. } = row;
         let dead_letter = DeadLetterInfo { attempts, failure, headers };

@@ -135,6 +135,7 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         Request::Pause(pause) => single(pause.id.slot()),
         Request::CatchUp(catch_up) => single(catch_up.id.slot()),
         Request::Detach(detach) => single(detach.id.slot()),
+        Request::Postpone(postpone) => single(postpone.id.slot()),
         Request::Trigger(trigger) => single(trigger.id.slot()),
         Request::Backfill(backfill) => single(backfill.id.slot()),
         Request::Replay(replay) => single(replay.dead_letter_id.task.slot()),
@@ -152,6 +153,7 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         | Request::Parking(_)
         | Request::Feed(_)
         | Request::Prune(_)
+        | Request::HistoryFull(_)
         | Request::DigestMarker(_)
         | Request::Expire(_)
         | Request::Migration(_)
@@ -179,6 +181,7 @@ impl Shard<'_, '_> {
             Request::Settle(_)
             | Request::CatchUp(_)
             | Request::Detach(_)
+            | Request::Postpone(_)
             | Request::Wake(_)
             | Request::SettleOverdue(_) => Reply::Stale,
             _ => Reply::WrongShard,
@@ -337,6 +340,10 @@ impl Shard<'_, '_> {
             StateKey::Task(_) => self.count_task(&codec::decode(value)?, change)?,
             StateKey::DeadLetter(_) => self.count_dead_letter(&codec::decode(value)?, change)?,
             StateKey::Job(_) => self.count_job(&codec::decode(value)?, change)?,
+            StateKey::Idempotency(_) => {
+                let row: IdempotencyRow = codec::decode(value)?;
+                self.count_idempotency_key(row.owner, change)?;
+            }
             StateKey::Run(_) => {
                 let RunRow { spec, progress } = codec::decode(value)?;
                 self.add_task_usage(spec.owner, 0, change * progress.stored_bytes.cast_signed())?;

@@ -35,7 +35,7 @@ impl Shard<'_, '_> {
             // one-shot task creates no copy, so nothing would limit the number of keys stored for
             // it.
             if let Some(idempotency) = idempotency {
-                self.put_idempotency_key(idempotency, copy, due_ms);
+                self.put_idempotency_key(idempotency, task.owner, copy, due_ms)?;
             }
             return Ok(Reply::Triggered { id: copy, due_ms });
         }

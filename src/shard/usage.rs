@@ -1,5 +1,5 @@
-//! Tracks quota usage in a shard: tasks, unfinished jobs, dead letters and their payload bytes.
-//! Usage is counted per client and per namespace.
+//! Tracks quota usage in a shard: the numbers of tasks, unfinished jobs and dead letters, and the
+//! size of everything that is retained. Usage is counted per client and per namespace.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use boomerang_core::Owner;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::jobs::JobRow;
-use boomerang_schema::rows::{DeadLetterRow, TaskRow, UsageRow};
+use boomerang_schema::rows::{COUNTED_ROW_BYTES, DeadLetterRow, TaskRow, UsageRow};
 
 use crate::Shard;
 
@@ -30,14 +30,13 @@ impl Shard<'_, '_> {
     }
 
     /// Adds a job to the usage (`change` is 1) or subtracts it (-1). A job counts as a task until
-    /// it finishes. Its `input_bytes` and `attempt_bytes` count as task bytes until it is removed.
+    /// it finishes. Its size counts until it is removed.
     ///
-    /// Each subtraction must match the earlier addition. The job's state and sizes may therefore
-    /// change only after `unindex_job` has subtracted the job, and before `store_job` adds it
-    /// again.
+    /// Each subtraction must match the earlier addition. The job's state and size may therefore
+    /// change only after it has been subtracted, as by `unindex_job`, and before it is added again.
     pub(crate) fn count_job(&mut self, job: &JobRow, change: i64) -> Result<(), StoreError> {
         let tasks = if job.state.has_ended() { 0 } else { change };
-        let bytes = change * (job.input_bytes + job.attempt_bytes).cast_signed();
+        let bytes = change * job.counted_bytes().cast_signed();
         self.add_task_usage(job.owner, tasks, bytes)
     }
 
@@ -85,6 +84,18 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
+    /// Adds an idempotency key to the usage (`change` is 1) or subtracts it (-1).
+    pub(crate) fn count_idempotency_key(
+        &mut self,
+        owner: Owner,
+        change: i64,
+    ) -> Result<(), StoreError> {
+        for owner in owner.usage_owners() {
+            add(&mut self.usage(owner)?.idempotency_key_bytes, change * COUNTED_ROW_BYTES as i64);
+        }
+        Ok(())
+    }
+
     pub(crate) fn usage(&mut self, owner: Owner) -> Result<&mut UsageRow, StoreError> {
         use std::collections::btree_map::Entry;
         Ok(match self.usage.entry(owner) {
@@ -99,8 +110,9 @@ impl Shard<'_, '_> {
     pub(crate) fn store_usage(&mut self) {
         for (owner, usage) in std::mem::take(&mut self.usage) {
             let key = Key::usage(self.group, owner);
-            match usage {
-                UsageRow { dead_letters: 0, tasks: 0, task_bytes: 0, .. } => self.rows.delete(key),
+            // Every task and dead letter has a size.
+            match usage.bytes_without_history() + usage.history_bytes {
+                0 => self.rows.delete(key),
                 _ => self.rows.put(key, &usage),
             }
         }

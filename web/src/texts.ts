@@ -177,7 +177,8 @@ export const t = {
     overlap: "Keep the old key valid for",
     payloadBytes: "Payload bytes",
     payloads: "Payloads",
-    quotaHint: (name: string) => `Limits for ${name}. Leave a field empty for no limit.`,
+    quotaHint: (name: string) =>
+      `Limits for ${name}. Leave a field empty for no limit, or for 1,000 queues or clients.`,
     create: "Create",
     registrationsPerSecond: "Registrations per second",
     remove: "Remove",

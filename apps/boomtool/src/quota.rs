@@ -14,10 +14,23 @@ pub(super) async fn run(command: QuotaCommand, context: &Context) -> Result<(), 
     let client = context.connect().await?;
     match command {
         QuotaCommand::Set(QuotaSet {
-            client_id, tasks, payload_bytes, dead_letters, rate, ..
+            client_id,
+            tasks,
+            payload_bytes,
+            dead_letters,
+            rate,
+            clients,
+            queues,
+            ..
         }) => {
-            let quota =
-                Quota { tasks, payload_bytes, dead_letters, registrations_per_second: rate };
+            let quota = Quota {
+                tasks,
+                payload_bytes,
+                dead_letters,
+                registrations_per_second: rate,
+                clients,
+                queues,
+            };
             let quota = quota.into_message()?;
             let result = if quota == Default::default() { "not limited" } else { "limited" };
             let request = PutQuotaRequest {

@@ -117,8 +117,15 @@ async fn count(client: &Client, groups: &[u32]) -> Result<Totals, ToolError> {
                 break;
             }
         }
+        let mut namespaces = BTreeMap::<u32, (u64, u64)>::new();
+        for owner in owners.values() {
+            let (dead_letters, bytes) = namespaces.entry(owner.namespace_number).or_default();
+            *dead_letters += owner.dead_letters;
+            *bytes += owner.bytes;
+        }
         for owner in owners.into_values() {
-            if owner.dead_letters > owner.dead_letters_free || owner.bytes > owner.bytes_free {
+            let (dead_letters, bytes) = namespaces[&owner.namespace_number];
+            if dead_letters > owner.dead_letters_free || bytes > owner.bytes_free {
                 *totals.over_dead_letter_limit.entry(owner.client_id).or_default() += 1;
             }
         }
@@ -145,9 +152,9 @@ fn limit_warning(totals: &Totals) -> Option<String> {
     let clients: Vec<&str> = totals.over_dead_letter_limit.keys().map(String::as_str).collect();
     (!clients.is_empty()).then(|| {
         format!(
-            "with --overdue dead-letter, these clients would exceed their dead letter limit and \
-             lose their oldest dead letters: {}; restart the nodes with a higher \
-             --dead-letters-per-client-max or --dead-letters-disk-percent",
+            "with --overdue dead-letter, these clients would exceed their namespace's dead letter \
+             limit and may lose their oldest dead letters: {}; restart the nodes with a \
+             higher --dead-letters-per-namespace-max or --dead-letters-disk-percent",
             clients.join(", ")
         )
     })

@@ -4,25 +4,36 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Usage limits. `None` means unlimited. While a limit is exceeded, new tasks are
+/// Usage limits. `None` means unlimited, unless noted. While a limit is exceeded, new tasks are
 /// rejected, but existing data is not deleted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quota {
     /// Tasks that are waiting for their due time or next attempt, or are paused.
     pub tasks: Option<u64>,
-    /// Total bytes of task payloads, timetables, jobs and workflow runs, including finished jobs
-    /// and runs.
+    /// Total size of the retained tasks, jobs, workflow runs, dead letters, idempotency keys and
+    /// history.
     pub payload_bytes: Option<u64>,
     /// Dead letters that have not been replayed or purged.
     pub dead_letters: Option<u64>,
-    /// New tasks per second.
+    /// New tasks per second. Also limits the occurrences of recurring tasks.
     pub registrations_per_second: Option<u64>,
+    /// Clients that have roles only in the namespace. `None` means 1,000.
+    pub clients: Option<u64>,
+    /// A namespace's queues, where `None` means 1,000. For a client, the queues that its jobs have
+    /// created.
+    pub queues: Option<u64>,
 }
 
 impl Quota {
     /// Whether no limit is set.
     pub fn is_none(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// The part of [`Self::payload_bytes`] that history may use. History cannot be deleted, so it
+    /// must leave most of the quota to other data.
+    pub fn history_bytes_max(&self) -> u64 {
+        self.payload_bytes.map_or(u64::MAX, |bytes| bytes / 4)
     }
 }
 

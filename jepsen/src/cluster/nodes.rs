@@ -84,7 +84,7 @@ impl Cluster {
         command.args(["--raft-log-retention", if node.is_multiple_of(2) { "10m" } else { "0s" }]);
         // The checkers need the complete task history. The default limit depends on the disk size,
         // and on these small disks a workload can exceed it within twenty minutes.
-        command.args(["--history-per-client-max", "100000000"]);
+        command.args(["--history-per-namespace-max", "100000000"]);
         command.args(["--node-grace", &format!("{}ms", settings.node_grace.as_millis())]);
         command.args(self.inner.certs.flags(&machine_name(machine.host)));
         // Plaintext is safe: the clients run in this process, and the network is private.

@@ -65,6 +65,7 @@ use crate::DispatchSettings;
 use crate::activity::DispatchActivity;
 use crate::fair_queue::{BurstThrottle, Timer};
 use crate::limits::gates::Gates;
+use crate::occurrences::OccurrenceLimiter;
 
 /// How early tasks fire when [`Fault::FireEarly`] is injected.
 const EARLY_MS: u64 = 250;
@@ -94,6 +95,7 @@ pub struct LeaderState {
     /// The minute, counted from the Unix epoch, of the last warning about paused delivery.
     paused_warning_minute: AtomicU64,
     gates: Arc<Gates>,
+    occurrences: OccurrenceLimiter,
     /// Cancelled when the node stops, which ends all waits for jobs.
     stopping: CancellationToken,
     store: Store,
@@ -118,6 +120,7 @@ impl LeaderState {
             throttle: Mutex::new(BurstThrottle::new(settings.burst_rate)),
             paused_warning_minute: AtomicU64::new(0),
             gates: Arc::default(),
+            occurrences: OccurrenceLimiter::default(),
             stopping: CancellationToken::new(),
             store,
             clock,
@@ -144,6 +147,10 @@ impl LeaderState {
     /// This node's share of the limits of named destinations.
     pub fn gates(&self) -> &Arc<Gates> {
         &self.gates
+    }
+
+    pub fn occurrences(&self) -> &OccurrenceLimiter {
+        &self.occurrences
     }
 
     /// See [`DispatchActivity::backlog_progress`]. Always `None` once dispatch has stopped.
@@ -552,10 +559,10 @@ pub struct Counts {
     pub missed: u64,
     /// Dead letters that the age or size limits removed while this process led their shard.
     pub expired: u64,
-    /// Highest usage of the per-shard dead letter limit by any client, in percent.
+    /// Highest usage of the per-shard dead letter limit by any namespace, in percent.
     pub dead_letters_limit_percent: u64,
     /// Age of the oldest dead letter, in percent of the retention period.
     pub dead_letters_retention_percent: u64,
-    /// Highest usage of the per-shard hourly history limit by any client, in percent.
+    /// Highest usage of the per-shard hourly history limit by any namespace, in percent.
     pub history_limit_percent: u64,
 }

@@ -121,7 +121,7 @@ pub(crate) struct BatchBuilder {
     last_timestamp_ms: InstantMs,
     /// The dispatch watermark that is known to be committed.
     pub watermark_ms: InstantMs,
-    history_per_client_max: u64,
+    history_per_namespace_max: u64,
     slots: Arc<SlotOwners>,
     /// The slots that the group owned at the last create request. The set is used to detect a
     /// change of ownership, and the list to pick a slot at random.
@@ -143,14 +143,14 @@ fn slot_migrating() -> ProposeError {
 }
 
 impl BatchBuilder {
-    /// For `history_per_client_max`, see [`ProposerDeps`](super::ProposerDeps). `random` is used to
-    /// generate task IDs and to pick a slot for each new task.
+    /// For `history_per_namespace_max`, see [`ProposerDeps`](super::ProposerDeps). `random` is used
+    /// to generate task IDs and to pick a slot for each new task.
     pub fn new(
         group: GroupId,
         slots: Arc<SlotOwners>,
         clock: Arc<dyn Clock>,
         tracker: Arc<dyn DispatchTracker>,
-        history_per_client_max: u64,
+        history_per_namespace_max: u64,
         random: SmallRng,
     ) -> Self {
         Self {
@@ -161,7 +161,7 @@ impl BatchBuilder {
             known_format: Format::NEWEST,
             last_timestamp_ms: 0,
             watermark_ms: 0,
-            history_per_client_max,
+            history_per_namespace_max,
             slots,
             slot_cache: None,
             random,
@@ -219,10 +219,11 @@ impl BatchBuilder {
         // task then gets slot 0, and `apply` rejects it. A storage error can be ignored here,
         // because `apply` also hits it.
         let owned = self.slots.owned(self.group).ok();
-        let history_per_client_max = owned.as_ref().map_or(self.history_per_client_max, |owned| {
-            shard_share(self.history_per_client_max, owned)
-        });
-        let mut batch = Batch { format, now_ms, history_per_client_max, ..Batch::default() };
+        let history_per_namespace_max =
+            owned.as_ref().map_or(self.history_per_namespace_max, |owned| {
+                shard_share(self.history_per_namespace_max, owned)
+            });
+        let mut batch = Batch { format, now_ms, history_per_namespace_max, ..Batch::default() };
         let mut policies: BTreeMap<PolicyId, u16> = BTreeMap::new();
         let mut last_policy: Option<(Arc<Policy>, u16)> = None;
         let mut entry = Entry {

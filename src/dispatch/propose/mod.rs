@@ -405,9 +405,9 @@ pub struct ProposerDeps {
     pub slots: Arc<SlotOwners>,
     /// The `proposals` budget.
     pub budget: Budget,
-    /// Maximum number of occurrences recorded in the task history per client and hour, summed over
-    /// all shards. A value of 0 disables history.
-    pub history_per_client_max: u64,
+    /// Maximum number of occurrences recorded in the task history per namespace and hour, summed
+    /// over all shards. A value of 0 disables history.
+    pub history_per_namespace_max: u64,
 }
 
 impl ProposerInner {
@@ -557,7 +557,7 @@ async fn run(
         deps.slots.clone(),
         clock,
         tracker,
-        deps.history_per_client_max,
+        deps.history_per_namespace_max,
         random::new_rng(),
     );
     let mut disk = deps.disk.clone();

@@ -77,7 +77,7 @@ impl TestNode {
             store: replica.store(),
             slots: SlotOwners::new(replica.store(), 1).unwrap(),
             budget: Budgets::default().proposals,
-            history_per_client_max: u64::MAX,
+            history_per_namespace_max: u64::MAX,
         });
         Self { replica, proposer, disk: disk_tx }
     }
@@ -344,7 +344,7 @@ impl Incarnation {
             store: store.clone(),
             slots: SlotOwners::new(store.clone(), 1).unwrap(),
             budget: Budgets::default().proposals,
-            history_per_client_max: 0,
+            history_per_namespace_max: 0,
         });
         Self { groups, store, proposer, _running: (syncing, disk_tx) }
     }

@@ -129,6 +129,7 @@ impl Fixture {
             owner: Owner::default(),
             client: "me".parse().unwrap(),
             policy: PolicyId([0; 16]),
+            policy_bytes: 0,
             first_due_ms,
             first_occurrence: 0,
             recurrence: None,

@@ -110,7 +110,7 @@ impl TestNode {
             store: store.clone(),
             slots: SlotOwners::new(store.clone(), 1).unwrap(),
             budget: Budgets::default().proposals,
-            history_per_client_max: u64::MAX,
+            history_per_namespace_max: u64::MAX,
         });
         let dispatch = Dispatch::start(crate::DispatchDeps {
             leader_state: leader_state.clone(),

@@ -83,7 +83,7 @@ impl GroupModel {
         let mut batch = Batch {
             now_ms,
             watermark_ms: now_ms + 20,
-            history_per_client_max: u64::MAX,
+            history_per_namespace_max: u64::MAX,
             policies,
             ..Batch::default()
         };

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use super::COUNTED_ROW_BYTES;
 use crate::keys::jobs::Hash;
 
 /// A job's settings, fixed once the job has started. `idempotency_key`, `key` and `concurrency_key`
@@ -36,7 +37,8 @@ pub struct JobSpec {
 }
 
 impl JobSpec {
-    /// A generous estimate of the encoded size.
+    /// A generous estimate of the encoded size. Stored totals depend on this formula, so it is part
+    /// of the storage format.
     pub fn bytes(&self) -> usize {
         let resources: usize =
             self.resources.labels.iter().map(|(key, value)| key.len() + value.len()).sum();
@@ -122,6 +124,13 @@ pub struct JobRow {
 impl JobRow {
     /// Maximum number of attempts retained per job.
     pub const ATTEMPTS_RETAINED: u32 = 100;
+
+    /// The job's contribution to [`UsageRow::task_bytes`](super::UsageRow::task_bytes).
+    pub fn counted_bytes(&self) -> u64 {
+        let keys = self.other_idempotency_keys.len() * COUNTED_ROW_BYTES;
+        let row = self.spec.bytes() + self.progress.len() + keys;
+        self.input_bytes + self.attempt_bytes + row as u64
+    }
 
     /// The client that may read and cancel the job. For a workflow step this is the workflow's
     /// author; the job still counts against the quota of the client that started the workflow run.
@@ -309,13 +318,20 @@ pub struct QueueRow {
     pub settings: QueueSettings,
     /// The version of the [`NamespaceCountersRow`] when the settings were stored.
     pub version: u64,
+    /// The client whose job created the queue. `None` if it was created explicitly.
+    pub creator: Option<ClientNumber>,
 }
 
-/// A namespace's queue count, worker count and queue settings version.
+/// Counts a namespace's rows in the system shard, and versions its queue settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamespaceCountersRow {
     pub queues: u32,
     pub workers: u32,
+    /// The clients that have roles only in this namespace.
+    pub clients: u64,
+    /// The API keys of those clients.
+    pub api_keys: u64,
+    pub bulk_changes: u64,
     /// Incremented whenever the settings of a queue in the namespace change.
     pub version: u64,
 }

@@ -35,6 +35,10 @@ use crate::sealing::WrappedKey;
 /// Length of the start of a payload that `Debug` prints.
 const PAYLOAD_PREVIEW_BYTES: usize = 32;
 
+/// What a row and its index entries count toward the byte quota, apart from their contents. Stored
+/// totals depend on this value, so it is part of the storage format.
+pub const COUNTED_ROW_BYTES: usize = 64;
+
 /// A field that `Debug`, and therefore `boomerang inspect`, never prints.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Redacted<T>(pub T);
@@ -104,6 +108,8 @@ pub struct TaskRow {
     /// The owner's name at creation, which is sent to receivers.
     pub client: ClientId,
     pub policy: PolicyId,
+    /// [`Policy::bytes`] of `policy`. Every task counts them, even if it shares the policy.
+    pub policy_bytes: usize,
     pub first_due_ms: InstantMs,
     /// The occurrence that is due at `first_due_ms`: 0, unless the task was rescheduled.
     pub first_occurrence: u64,
@@ -142,10 +148,20 @@ pub struct TaskKeyRow {
     pub predecessor: Option<TaskId>,
 }
 
+/// What a task counts toward the byte quota, apart from its payload, timetable and policy.
+pub fn task_metadata_bytes(tags: Option<&Tags>, headers: Option<&Headers>) -> usize {
+    // Each label has its own index entries.
+    let tags = tags.map_or(0, |tags| tags.bytes() + tags.labels().len() * COUNTED_ROW_BYTES);
+    COUNTED_ROW_BYTES + tags + headers.map_or(0, Headers::bytes)
+}
+
 impl TaskRow {
     /// The task's contribution to [`UsageRow::task_bytes`].
     pub fn counted_bytes(&self) -> usize {
-        self.payload.size() + self.timetable().map_or(0, StoredTimetable::counted_bytes)
+        self.payload.size()
+            + self.timetable().map_or(0, StoredTimetable::counted_bytes)
+            + self.policy_bytes
+            + task_metadata_bytes(self.tags.as_ref(), self.headers.as_deref())
     }
 
     pub fn timetable(&self) -> Option<&StoredTimetable> {
@@ -431,17 +447,26 @@ pub enum CopyState {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageRow {
     pub dead_letters: u64,
-    /// Payload bytes of dead letters. Excludes the dead letters of recurring tasks, because all
-    /// dead letters of such a task share one payload.
+    /// Each dead letter counts its whole payload, even if it shares it. The payload outlives the
+    /// task, and the task's edits.
     pub dead_letter_bytes: u64,
     /// Includes the tasks that deliver copies of dead letters.
     pub tasks: u64,
-    /// Bytes of task payloads and timetables, plus the data stored by jobs and workflow runs.
+    /// The size of the tasks, jobs and workflow runs.
     pub task_bytes: u64,
     /// The part of `dead_letters` whose copies are still being delivered.
     pub pending_copies: u64,
     /// The part of `dead_letter_bytes` that belongs to those dead letters.
     pub pending_copy_bytes: u64,
+    /// Includes the keys that have expired, until they are pruned.
+    pub idempotency_key_bytes: u64,
+    /// The total of the owner's [`HistoryUseRow`]s. Like them, it stays in the shard when slots
+    /// migrate.
+    pub history_bytes: u64,
+    /// When the leader last found that the owner's history fills its part of the byte quota.
+    pub history_full_ms: Option<InstantMs>,
+    /// The new due time of the last occurrence that a quota has postponed; 0 if none.
+    pub postponed_until_ms: InstantMs,
 }
 
 /// Counts an owner's tasks with one label in one shard, by state. Deleted when all counts reach
@@ -575,15 +600,22 @@ impl BulkChange {
     }
 }
 
-/// Counts an owner's history entries in one shard and hour. Expires with that hour's history.
+/// Counts the history entries of a client or namespace in one shard and hour. Expires with that
+/// hour's history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryUseRow {
-    /// Includes the entries that exceeded the limit and were not stored. See
-    /// [`HISTORY_ENTRY_BYTES`].
-    pub ended: u64,
+    /// See [`HISTORY_ENTRY_BYTES`].
+    pub stored: u64,
+    /// The entries that exceeded a limit and were not stored.
+    pub omitted: u64,
 }
 
 impl UsageRow {
+    /// Everything that counts toward the byte quota, except history.
+    pub fn bytes_without_history(&self) -> u64 {
+        self.task_bytes + self.dead_letter_bytes + self.idempotency_key_bytes
+    }
+
     /// The usage that the retention limits of dead letters apply to.
     pub fn without_pending_copies(self) -> Self {
         Self {
@@ -610,6 +642,7 @@ impl UsageRow {
 /// The result of a create request with an idempotency key, retained until the key expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdempotencyRow {
+    pub owner: Owner,
     pub id: TaskId,
     pub due_ms: InstantMs,
     pub expires_ms: InstantMs,

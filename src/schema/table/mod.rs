@@ -7,6 +7,18 @@
 //!   cost of listing one client's tasks does not depend on the other clients' tasks.
 //! - Payloads are sorted by slot, so a slot migration finds its payloads without scanning the rest.
 //! - History is bucketed by hour, so expiring an hour takes one range deletion.
+//!
+//! Every row that a tenant can create needs a bound per namespace:
+//!
+//! | Rows | Bound |
+//! | --- | --- |
+//! | Tasks, jobs, runs, dead letters, history and idempotency keys | The byte quota |
+//! | Their indexes, cursors, policies, payloads and counters | The rows that they belong to |
+//! | Senders, which expire after ten minutes | The rate quota |
+//! | Clients, API keys, queues, workers and bulk changes | [`NamespaceCountersRow`] |
+//! | Logouts and client quotas | They are deleted with their client |
+//! | Workflows, date lists, destinations and the feed | Their own limits per namespace |
+//! | Audit entries | A rate limit per namespace, and the retention period |
 
 mod declare;
 
@@ -126,7 +138,7 @@ rows! {
     HistoryByTag [85]:
         history_by_tag(hour: Hour, namespace: NamespaceId, tag: Finished, id: HistoryId) -> (),
         SCAN, slot = id.task.slot();
-    /// Counts the owner's occurrences that ended in the hour.
+    /// Counts the history entries of a client or namespace in the hour.
     HistoryUse [22]: history_use(hour: Hour, owner: Owner) -> HistoryUseRow, POINT;
     /// Maps the hash of a task key to the last task that finished with it in the hour.
     FinishedTaskKey [81]: finished_task_key(hour: Hour, key: IdempotencyHash) -> TaskKeyRow,
@@ -176,6 +188,8 @@ rows! {
         POINT | CACHED;
     NamespaceCounters [39] in SYSTEM: namespace_counters(namespace: NamespaceId)
         -> NamespaceCountersRow, POINT | CACHED;
+    /// Counts the queues whose [creator](QueueRow::creator) is this client. Deleted at 0.
+    CreatedQueues [74] in SYSTEM: created_queues(owner: Owner) -> u64, POINT;
     QueuePartition [32]: partition(partition: Partition) -> PartitionRow,
         POINT, slot = partition.slot;
     /// Keeps a delayed request from adding a job to a deleted queue. The value is the version that

@@ -19,6 +19,7 @@ use boomerang_wire::proto::{AlarmKind, AlarmSeverity, raft_group};
 use tokio::time::timeout;
 
 use super::cluster::LIVENESS_TIMEOUT;
+use super::quotas::quota_from_proto;
 use crate::auth::sessions::Session;
 use crate::metrics::budgets::{ADMINISTRATORS, ANONYMOUS};
 use crate::node::Node;
@@ -328,6 +329,16 @@ impl AlarmCollector {
                 );
                 self.raise(AlarmKind::Quota, Some(name.to_owned()), text);
             }
+        }
+        if usage.postponed {
+            let text = format!("{owner_label} has recurring tasks that a quota is postponing.");
+            self.raise(AlarmKind::Quota, None, text);
+        }
+        if usage.history_bytes >= quota_from_proto(*quota).history_bytes_max() {
+            let text = format!(
+                "{owner_label} gets no new history, because history uses a quarter of its quota."
+            );
+            self.raise(AlarmKind::Quota, Some("payload_bytes".to_owned()), text);
         }
     }
 

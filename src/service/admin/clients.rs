@@ -385,6 +385,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn namespace_admin_cannot_exceed_the_limits_on_clients_and_keys() {
+        let fixture = TestNode::start().await;
+        let quota = Some(proto::Quota { clients: 1, ..Default::default() });
+        let put = proto::PutQuotaRequest { quota, ..Default::default() };
+        fixture.call(&fixture.admin(), put).await.unwrap();
+        let tenant = fixture.with_role(Role::Admin);
+        fixture.call(&tenant, orders()).await.unwrap();
+        fixture.call(&tenant, orders()).await.expect("an update should need no quota");
+        let second = ClientRegistrationRequest { client_id: "second".into(), ..orders() };
+        let rejection = fixture.expect_rejection(&tenant, second).await;
+        assert_problem("second client", &rejection, Code::LimitReached, "1 clients");
+        let key =
+            || proto::CreateApiKeyRequest { client_id: "orders".into(), ..Default::default() };
+        for _ in 0..10 {
+            fixture.call(&tenant, key()).await.unwrap();
+        }
+        let rejection = fixture.expect_rejection(&tenant, key()).await;
+        assert_problem("eleventh key", &rejection, Code::LimitReached, "10 API keys");
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn logouts_are_throttled_per_client() {
         let fixture = TestNode::start().await;
         let client = fixture.client();

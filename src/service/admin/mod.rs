@@ -91,6 +91,10 @@ pub(crate) async fn administer(
     {
         Reply::NotFound => Err(not_found),
         Reply::OutOfScope => Err(out_of_scope()),
+        Reply::NamespaceLimit { limit, description } => Err(Problem::new(
+            Code::LimitReached,
+            format!("quota: this namespace may have {limit} {description}"),
+        )),
         _ => Ok(()),
     }
 }

@@ -18,7 +18,6 @@ use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::quotas::messages::QuotaUsage;
 use crate::quotas::usage;
 use crate::routing::forward::CALL_WAIT_MAX;
 
@@ -26,6 +25,9 @@ const CLIENTS_MAX: usize = 1_000;
 /// Number of owners (clients or namespaces) whose usage is counted in one cluster-wide request.
 /// Bounds how long each node scans its shards before other requests can run.
 const OWNERS_PER_BATCH: usize = 64;
+/// How long after its new due time a postponed occurrence is reported. It is not postponed again
+/// until then, and a rate quota may postpone it only briefly.
+const POSTPONED_FOR_MS: u64 = 10_000;
 
 /// Sets the quota of one client, or the quota shared by all clients of a namespace.
 pub(crate) async fn put(
@@ -58,6 +60,9 @@ pub(crate) async fn put(
             session.caller.check(Permission::ManageCluster)?;
             Owner::whole_namespace(namespace)
         }
+        _ if quota.clients.is_some() => {
+            return Err(Problem::invalid("clients: applies only to the quota of a namespace"));
+        }
         name => {
             let client: ClientId = name.parse()?;
             Owner { client: client_in_scope(node, session, &client)?.number, namespace }
@@ -70,13 +75,15 @@ pub(crate) async fn put(
     Ok(PutQuotaResponse::default())
 }
 
-fn quota_from_proto(quota: proto::Quota) -> Quota {
+pub(super) fn quota_from_proto(quota: proto::Quota) -> Quota {
     let limit = |value| Some(value).filter(|value| *value > 0);
     Quota {
         tasks: limit(quota.tasks),
         payload_bytes: limit(quota.payload_bytes),
         dead_letters: limit(quota.dead_letters),
         registrations_per_second: limit(quota.registrations_per_second),
+        clients: limit(quota.clients),
+        queues: limit(quota.queues),
     }
 }
 
@@ -87,16 +94,21 @@ fn quota_to_proto(quota: Quota) -> proto::Quota {
         payload_bytes: quota.payload_bytes.unwrap_or_default(),
         dead_letters: quota.dead_letters.unwrap_or_default(),
         registrations_per_second: quota.registrations_per_second.unwrap_or_default(),
+        clients: quota.clients.unwrap_or_default(),
+        queues: quota.queues.unwrap_or_default(),
     }
 }
 
 fn display_text(quota: &Quota) -> String {
-    let Quota { tasks, payload_bytes, dead_letters, registrations_per_second } = *quota;
+    let Quota { tasks, payload_bytes, dead_letters, registrations_per_second, clients, queues } =
+        *quota;
     let limits = [
         ("tasks", tasks),
         ("payload bytes", payload_bytes),
         ("dead letters", dead_letters),
         ("registrations per second", registrations_per_second),
+        ("clients", clients),
+        ("queues", queues),
     ];
     let limits: Vec<String> =
         limits.iter().filter_map(|(unit, limit)| Some(format!("{} {unit}", (*limit)?))).collect();
@@ -144,16 +156,16 @@ pub(crate) async fn usage(
         let _permit = readers.acquire_within(session.caller.holder(), 1, CALL_WAIT_MAX).await?;
         loads.extend(usage::cluster_usage(&service.node, &service.quotas, batch).await.stored);
     }
-    let mut usages = subjects.into_iter().zip(loads).map(|((client_id, target), load)| {
-        let QuotaUsage { amount, dead_letters, dead_letter_bytes } = load;
-        Usage {
-            client_id,
-            tasks: amount.tasks,
-            payload_bytes: amount.bytes,
-            dead_letters,
-            dead_letter_bytes,
-            quota: Some(quota_to_proto(service.quotas.get(target))),
-        }
+    let mut usages = subjects.into_iter().zip(loads).map(|((client_id, target), load)| Usage {
+        client_id,
+        tasks: load.amount.tasks,
+        payload_bytes: load.total_bytes(),
+        dead_letters: load.dead_letters,
+        dead_letter_bytes: load.dead_letter_bytes,
+        idempotency_key_bytes: load.idempotency_key_bytes,
+        history_bytes: load.history_bytes,
+        postponed: load.postponed_until_ms + POSTPONED_FOR_MS > service.node.clock.now_ms(),
+        quota: Some(quota_to_proto(service.quotas.get(target))),
     });
     let client = usages.next();
     let namespace = visible_namespace.and_then(|_| usages.next());
@@ -299,7 +311,7 @@ mod tests {
         let fixture = TestNode::start().await;
         let shop = register_client(&fixture, "shop").await;
         let quota = proto::Quota {
-            payload_bytes: 2_600,
+            payload_bytes: 3_600,
             registrations_per_second: 5,
             ..Default::default()
         };
@@ -307,11 +319,11 @@ mod tests {
         fixture.call(&shop, with_payload(2_000)).await.unwrap();
         assert_problem(
             "too large",
-            &fixture.expect_rejection(&shop, with_payload(1_000)).await,
+            &fixture.expect_rejection(&shop, with_payload(1_600)).await,
             Code::LimitReached,
-            "2600 bytes",
+            "3600 bytes",
         );
-        fixture.call(&shop, with_payload(500)).await.unwrap();
+        fixture.call(&shop, with_payload(100)).await.unwrap();
         let batch = CreateTasksRequest { tasks: vec![local_task(); 6], origin: None };
         let responses = fixture.call(&shop, batch).await.unwrap().responses;
         let rejected: Vec<_> = responses.iter().filter(|response| response.status != 0).collect();
@@ -346,6 +358,12 @@ mod tests {
             "1000 bytes",
         );
         fixture.call(&shop, update(10)).await.expect("a smaller payload should need no quota");
+        let long_url = format!("http://receiver/{}", "x".repeat(1_000));
+        let callback = boomerang_core::Callback::from_url(&long_url).unwrap().unwrap();
+        let callback = Some(boomerang_wire::convert::callback_to(&callback));
+        let longer = UpdateTaskRequest { callback, payload: None, ..update(0) };
+        let rejection = fixture.expect_rejection(&shop, longer).await;
+        assert_problem("longer callback", &rejection, Code::LimitReached, "1000 bytes");
         fixture.call(&shop, with_payload(1)).await.unwrap();
         let trigger = TriggerTaskRequest { task_id: tick, ..Default::default() };
         let rejection = fixture.expect_rejection(&shop, trigger.clone()).await;

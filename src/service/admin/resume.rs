@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use boomerang_core::{GroupId, InstantMs, JobState, SlotSet, TaskId};
+use boomerang_core::{GroupId, InstantMs, JobState, Owner, SlotSet, TaskId};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -146,12 +146,11 @@ pub(super) fn count_overdue(
             Entry::Vacant(entry) => entry.insert(owner_of(node, group, &task)?),
         };
         owner.dead_letters += 1;
+        owner.bytes += task.counted_bytes() as u64;
         if task.is_recurring() {
             counts.recurring += 1;
         } else {
             counts.one_time += 1;
-            // A child task's dead letter shares its payload, which is not counted again.
-            owner.bytes += task.parent_task().map_or(task.payload.size() as u64, |_| 0);
         }
     }
     counts.owners = owners.into_values().collect();
@@ -163,11 +162,12 @@ fn position(due_ms: InstantMs, id: TaskId) -> OverduePosition {
     OverduePosition { due_ms, id_high: (id >> 64) as u64, id_low: id as u64 }
 }
 
-/// The task's owner, and its remaining dead-letter capacity in this shard.
+/// The task's owner, and its namespace's remaining dead-letter capacity in this shard.
 fn owner_of(node: &Node, group: GroupId, task: &TaskRow) -> Result<OverdueOwner, StoreError> {
     let retention = node.cluster.leader_state().settings().dead_letters;
     let limits = retention.limits_of(group, node.cluster.groups(), node.proposer.slots())?;
-    let usage = Key::usage(group, task.owner).read(&node.store)?.unwrap_or_default();
+    let namespace = Owner::whole_namespace(task.owner.namespace);
+    let usage = Key::usage(group, namespace).read(&node.store)?.unwrap_or_default();
     Ok(OverdueOwner {
         client_id: task.client.to_string(),
         client_number: task.owner.client.0,
@@ -338,7 +338,7 @@ mod tests {
             old.create_task().await;
         }
         let mut settings = DispatchSettings::default();
-        settings.dead_letters.per_client_max = 5;
+        settings.dead_letters.per_namespace_max = 5;
         let fixture = old.restore_after(DOWNTIME_MS, settings).await;
         let first = count(&fixture, None).await;
         let second = count(&fixture, first.next).await;
@@ -347,7 +347,8 @@ mod tests {
             (PAGE_TASKS_MAX as u64, 7, None)
         );
         let [owner] = &second.owners[..] else { panic!("expected one owner: {second:?}") };
-        assert_eq!((owner.dead_letters, owner.bytes, owner.dead_letters_free), (7, 63, 5));
+        assert_eq!((owner.dead_letters, owner.dead_letters_free), (7, 5));
+        assert!(owner.bytes > 7 * "a payload".len() as u64, "{owner:?}");
     }
 
     #[tokio::test(start_paused = true)]

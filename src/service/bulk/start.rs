@@ -2,7 +2,7 @@
 
 use boomerang_core::{AccessScope, IdempotencyHash, Permission};
 use boomerang_schema::rows::{BulkAction, BulkResource, BulkSpec};
-use boomerang_shard::{BULK_RETAINED_MAX, BulkStep, Reply};
+use boomerang_shard::{BulkStep, Reply};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::start_bulk_change_request::Filter;
@@ -40,10 +40,8 @@ pub(crate) async fn start(
     );
     let step = BulkStep::Start(spec.clone(), caller.client.clone(), caller.roles);
     if store(service, caller.owner, number, step).await? == Reply::OverQuota {
-        let text = format!(
-            "this client has {BULK_RETAINED_MAX} bulk changes running; wait for one to finish, or \
-             stop one"
-        );
+        let text = "this client or its namespace has too many bulk changes; wait for one to \
+                    finish, or stop one";
         return Err(Problem::new(Code::LimitReached, text));
     }
     let change = read(&service.node, caller.owner, number)?;

@@ -153,8 +153,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn per_client_limit_evicts_oldest_and_is_audited() {
-        let retention = DeadLetterRetention { per_client_max: 2, ..DeadLetterRetention::default() };
+    async fn namespace_limit_evicts_oldest_and_is_audited() {
+        let retention =
+            DeadLetterRetention { per_namespace_max: 2, ..DeadLetterRetention::default() };
         let settings = DispatchSettings { dead_letters: retention, ..DispatchSettings::default() };
         let mut fixture = TestNode::start_with(settings).await;
         let mut created_ids = Vec::new();
@@ -172,9 +173,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn per_client_limit_waits_for_pending_copies() {
+    async fn namespace_limit_waits_for_pending_copies() {
         use crate::test_util::{ReceiverBehavior, local_task};
-        let retention = DeadLetterRetention { per_client_max: 2, ..DeadLetterRetention::default() };
+        let retention =
+            DeadLetterRetention { per_namespace_max: 2, ..DeadLetterRetention::default() };
         let settings = DispatchSettings { dead_letters: retention, ..DispatchSettings::default() };
         let fixture = TestNode::start_with(settings).await;
         fixture.set_receiver_behavior(ReceiverBehavior::Reject);

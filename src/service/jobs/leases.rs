@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use boomerang_core::{JobState, truncate_utf8};
+use boomerang_core::{JobState, Owner, truncate_utf8};
 use boomerang_schema::rows::jobs::{JobRow, OutputRow, Report};
 use boomerang_shard::jobs::{Finish, JobReply, JobRequest};
 use boomerang_wire::proto::finish_job_request::Outcome;
@@ -15,7 +15,6 @@ use super::read::{change_job, lease};
 use super::state::propose;
 use crate::Service;
 use crate::auth::sessions::Session;
-use crate::node::Node;
 use crate::operation::Respond;
 use crate::problem::Problem;
 
@@ -24,6 +23,7 @@ const RESULT_BYTES_MAX: usize = 64 * 1024;
 const STORED_ERROR_BYTES_MAX: usize = 2 * 1024;
 const STORED_STACK_BYTES_MAX: usize = 8 * 1024;
 const STORED_LOG_TAIL_BYTES_MAX: usize = 4 * 1024;
+const OVER_QUOTA_ERROR_BYTES_MAX: usize = 128;
 
 /// Extends a job lease. The response comes from the state machine, so the worker learns of an
 /// extension only after it has been replicated.
@@ -68,12 +68,11 @@ pub(crate) async fn finish(
     request: FinishJobRequest,
     respond: Respond<FinishJobResponse>,
 ) {
-    let node = &service.node;
-    change_job(node, validate_finish(node, &session, request), respond, finished).await;
+    change_job(&service.node, validate_finish(service, &session, request), respond, finished).await;
 }
 
 fn validate_finish(
-    node: &Node,
+    service: &Service,
     session: &Session,
     request: FinishJobRequest,
 ) -> Result<JobRequest, Problem> {
@@ -90,13 +89,19 @@ fn validate_finish(
         job_id, token, result, exit_code, error, log_tail, stack, delay_ms, ..
     } = request;
     check_field_size("result", result.len(), RESULT_BYTES_MAX)?;
-    node.config.limits.check_delay(delay_ms.unwrap_or(0))?;
-    let error = truncate_utf8(error, STORED_ERROR_BYTES_MAX);
-    let output = OutputRow {
+    service.node.config.limits.check_delay(delay_ms.unwrap_or(0))?;
+    let mut error = truncate_utf8(error, STORED_ERROR_BYTES_MAX);
+    let mut output = OutputRow {
         result,
         log_tail: log_tail.slice(log_tail.len().saturating_sub(STORED_LOG_TAIL_BYTES_MAX)..),
         stack: truncate_utf8(stack, STORED_STACK_BYTES_MAX),
     };
+    // An outcome is never rejected, but a small job could retain a hundred attempts with output.
+    let namespace = Owner::whole_namespace(session.caller.owner.namespace);
+    if report != Report::Complete && service.quotas.is_far_over_quota(namespace) {
+        error = truncate_utf8(error, OVER_QUOTA_ERROR_BYTES_MAX) + " (output omitted: over quota)";
+        output = OutputRow::default();
+    }
     Ok(JobRequest::Finish(
         lease(session, &job_id, &token)?,
         Finish { report, delay_ms, exit_code, error, output },

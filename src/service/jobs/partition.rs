@@ -92,6 +92,10 @@ pub(crate) async fn handle(
             queues::store(&service.node, namespace, &request.queue.parse()?, &settings).await?;
             response.version = queues::version(&service.node, namespace)?;
         }
+        Action::Create(_) => {
+            queues::store_new(&service.node, session.caller.owner, request.queue.parse()?).await?;
+            response.version = queues::version(&service.node, namespace)?;
+        }
         Action::LookUp(_) => response.version = queues::version(&service.node, namespace)?,
         Action::Renew(closed_version) => {
             queues::store_renewal(

@@ -108,7 +108,7 @@ fn matching_queues(node: &Node, namespace: NamespaceId, name: &str) -> Result<Ve
         return Ok(vec![Queue::existing(node, namespace, &name.parse()?)?]);
     }
     let rows = table::Queue::range().namespace(namespace).all_rows(&node.store)?;
-    let queue = |(table::Queue { namespace, name }, QueueRow { settings, version })| Queue {
+    let queue = |(table::Queue { namespace, name }, QueueRow { settings, version, .. })| Queue {
         namespace,
         name,
         settings,

@@ -7,7 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_core::{GroupId, NamespaceId, Partition, QueueName, QueueSettings, RetryDefaults};
+use boomerang_core::{
+    GroupId, NamespaceId, Owner, Partition, QueueName, QueueSettings, RetryDefaults,
+};
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::jobs::QueueRow;
 use boomerang_shard::jobs::{JobReply, JobRequest};
@@ -48,21 +50,6 @@ pub(crate) fn settings(
 pub(crate) fn version(node: &Node, namespace: NamespaceId) -> Result<u64, Problem> {
     let counters = Key::namespace_counters(namespace).read(&node.store)?;
     Ok(counters.map_or(0, |counters| counters.version))
-}
-
-/// A queue is normally created automatically on first use. This check prevents that when the
-/// namespace is close to its queue limit, so that operators can still create queues explicitly.
-pub(super) fn check_auto_create_limit(node: &Node, namespace: NamespaceId) -> Result<(), Problem> {
-    const AUTO_CREATE_QUEUES_MAX: u32 = 800;
-    let counters = Key::namespace_counters(namespace).read(&node.store)?;
-    if counters.is_some_and(|counters| counters.queues >= AUTO_CREATE_QUEUES_MAX) {
-        let text = format!(
-            "the namespace has {AUTO_CREATE_QUEUES_MAX} or more queues; an operator must create \
-             this one or delete some"
-        );
-        return Err(Problem::new(Code::LimitReached, text));
-    }
-    Ok(())
 }
 
 /// Waits until this node has applied the namespace's queue settings up to `min_version`.
@@ -169,6 +156,14 @@ pub(super) fn total_counts(responses: &[PartitionResponse]) -> proto::QueueCount
         total.cancelled += counts.cancelled;
     }
     total
+}
+
+/// Handles [`Queue::create`] on the system shard's leader.
+pub(crate) async fn store_new(node: &Node, creator: Owner, name: QueueName) -> Result<(), Problem> {
+    let defaults = node.retry_defaults(creator.namespace)?;
+    let settings = merge_settings(None, defaults, &proto::QueueSettings::default())?;
+    let request = JobRequest::CreateQueue(creator, name, settings);
+    propose_and_wait(node, GroupId::SYSTEM, request).await.map(drop)
 }
 
 /// Creates or updates a queue, on the system shard's leader.
@@ -289,7 +284,7 @@ impl Queue {
         name: &QueueName,
     ) -> Result<Option<Self>, Problem> {
         let row = Key::queue(namespace, name).read(&node.store)?;
-        Ok(row.map(|QueueRow { settings, version }| Self {
+        Ok(row.map(|QueueRow { settings, version, .. }| Self {
             namespace,
             name: name.clone(),
             settings,
@@ -322,6 +317,17 @@ impl Queue {
         settings: proto::QueueSettings,
     ) -> Result<Self, Problem> {
         call_registry(service, session, name.to_string(), Action::Put(settings)).await?;
+        Self::existing(&service.node, session.caller.owner.namespace, name)
+    }
+
+    /// Creates a queue with default settings for the caller's job, unless it exists. This has lower
+    /// limits than [`Self::put`].
+    pub async fn create(
+        service: &Arc<Service>,
+        session: &Arc<Session>,
+        name: &QueueName,
+    ) -> Result<Self, Problem> {
+        call_registry(service, session, name.to_string(), Action::Create(true)).await?;
         Self::existing(&service.node, session.caller.owner.namespace, name)
     }
 

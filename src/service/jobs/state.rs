@@ -110,6 +110,11 @@ pub(super) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> P
             BUSY_RETRY_AFTER,
         ),
         JobRejection::OverQuota => Problem::new(Code::LimitReached, "quota exceeded"),
+        JobRejection::TooManyCreatedQueues => Problem::new(
+            Code::LimitReached,
+            "the client or its namespace has too many queues; an operator must create this one or \
+             delete some",
+        ),
         JobRejection::Limit(limit, resource) => {
             Problem::new(Code::LimitReached, format!("the limit of {limit} {resource} is reached"))
         }
@@ -122,7 +127,7 @@ fn holder(request: &JobRequest) -> Option<Holder> {
         JobRequest::Submit(submit) => submit.owner.into(),
         JobRequest::Claim(claim) => claim.holder.into(),
         JobRequest::Heartbeat(lease, _) | JobRequest::Finish(lease, _) => lease.holder.into(),
-        JobRequest::Worker(owner, ..) => (*owner).into(),
+        JobRequest::Worker(owner, ..) | JobRequest::CreateQueue(owner, ..) => (*owner).into(),
         JobRequest::Cancel(_, access_scope)
         | JobRequest::Retry(_, access_scope)
         | JobRequest::Reschedule(_, access_scope, _) => (*access_scope).into(),

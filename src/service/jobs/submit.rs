@@ -155,11 +155,10 @@ pub(crate) async fn submit(
     let queue = match Queue::find(&service.node, session.caller.owner.namespace, name)? {
         Some(queue) => queue,
         None => {
-            queues::check_auto_create_limit(&service.node, session.caller.owner.namespace)?;
             match rejection_by_new_queue(service, session, jobs.clone(), task).boxed().await {
-                None => Queue::put(service, session, name, proto::QueueSettings::default())
-                    .await
-                    .map_err(queues::retry_if_deleted)?,
+                None => {
+                    Queue::create(service, session, name).await.map_err(queues::retry_if_deleted)?
+                }
                 Some(rejection) => {
                     // A new queue would reject these jobs. But this node's replica may lag, so
                     // check whether the queue exists after all. An existing queue might allow more
@@ -238,7 +237,7 @@ async fn rejection_by_new_queue(
     }
     // Jobs are admitted individually, so the queue is needed as long as the smallest job fits the
     // quota.
-    let bytes = jobs.iter().map(|job| job.input.len()).min()?;
+    let bytes = jobs.iter().map(NewJob::bytes).min()?;
     let shortfall = service.quotas.probe(&service.node, session.caller.owner, bytes).await.err()?;
     Some(Ok(vec![JobCreated::rejecting(Problem::from(shortfall)); jobs.len()]))
 }
@@ -264,7 +263,7 @@ pub(crate) async fn store(
     let owner = session.caller.owner;
     let settings = validation_settings(queue.settings, task);
     let mut jobs = check_all(&service.node, session, &settings, submission.jobs)?;
-    let bytes = jobs.iter().map(|job| job.input.len()).sum();
+    let bytes = jobs.iter().map(NewJob::bytes).sum();
     let mut quota = if task.is_some() {
         QuotaReservation::unlimited()
     } else {
@@ -272,7 +271,7 @@ pub(crate) async fn store(
     };
     let mut reservations = Vec::with_capacity(jobs.len());
     for job in &mut jobs {
-        let reservation = quota.take_task(job.input.len());
+        let reservation = quota.take_task(|| job.bytes());
         job.spec.task = task;
         job.spec.run = run;
         job.spec.author = submission.author.map(ClientNumber);

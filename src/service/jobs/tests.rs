@@ -721,6 +721,30 @@ async fn finished_job_counts_against_byte_quota_until_removed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn failed_attempts_store_no_output_far_over_the_byte_quota() {
+    let fixture = Fixture::start(QueueSettings::default()).await;
+    let node = &fixture.test_node;
+    tokio::spawn(crate::quotas::monitor::run(node.service.clone()));
+    set_quota(node, Quota { payload_bytes: 10_000, ..Default::default() }).await;
+    fixture.submit([with_payload(1)]).await;
+    for _ in 0..10 {
+        let lease = fixture.claim_one().await;
+        let release = FinishJobRequest {
+            job_id: lease.job.unwrap().job_id,
+            token: lease.token,
+            outcome: Outcome::Release.into(),
+            stack: "x".repeat(8_000),
+            ..Default::default()
+        };
+        node.call(&fixture.worker, release).await.unwrap();
+        sleep(SECOND).await;
+    }
+    let stats = node.call(&node.client(), GetStatsRequest::default()).await.unwrap();
+    let bytes = stats.client.unwrap().payload_bytes;
+    assert!((24_000..30_000).contains(&bytes), "three outputs should be stored, got {bytes} bytes");
+}
+
+#[tokio::test(start_paused = true)]
 async fn rejected_submission_creates_no_queue() {
     let request =
         |queue: &str, job: NewJob| CreateJobsRequest { queue: queue.into(), jobs: vec![job] };

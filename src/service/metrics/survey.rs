@@ -19,9 +19,6 @@ const DUE_TASKS_MAX: usize = 200_000;
 const PARTITIONS_MAX: usize = 50_000;
 const LANES_MAX: usize = 10_000;
 const WORKERS_MAX: u64 = 50_000;
-const QUOTAS_MAX: usize = 10_000;
-/// Keeps the peers' responses well below the message size limit.
-const QUOTAS_PER_REQUEST: usize = 250;
 const LANES_PER_PARTITION_MAX: usize = 64;
 /// How many tasks that are not due yet are read per shard, and how far ahead. If the node stalls,
 /// they become overdue without another read.
@@ -212,21 +209,15 @@ fn read_workers(node: &Node) -> Result<SystemSurvey, StoreError> {
 /// Computes [`SystemSurvey::quota_ratios`] from the usage of all nodes.
 pub(super) async fn quota_ratios(node: &Node, quotas: &Quotas) -> [f64; 3] {
     let mut ratios = [0.0_f64; 3];
-    let mut owners = quotas.owners();
-    owners.truncate(QUOTAS_MAX);
-    for owners in owners.chunks(QUOTAS_PER_REQUEST) {
-        let stored = Box::pin(usage::cluster_usage(node, quotas, owners)).await.stored;
-        for (owner, used) in owners.iter().zip(stored) {
-            let quota = quotas.get(*owner);
-            let resources = [
-                (used.amount.tasks, quota.tasks),
-                (used.amount.bytes, quota.payload_bytes),
-                (used.dead_letters, quota.dead_letters),
-            ];
-            for (ratio, (used, limit)) in ratios.iter_mut().zip(resources) {
-                if let Some(limit) = limit {
-                    *ratio = ratio.max(used as f64 / limit.max(1) as f64);
-                }
+    for (_, quota, used) in usage::of_all_quotas(node, quotas).await {
+        let resources = [
+            (used.amount.tasks, quota.tasks),
+            (used.total_bytes(), quota.payload_bytes),
+            (used.dead_letters, quota.dead_letters),
+        ];
+        for (ratio, (used, limit)) in ratios.iter_mut().zip(resources) {
+            if let Some(limit) = limit {
+                *ratio = ratio.max(used as f64 / limit.max(1) as f64);
             }
         }
     }

@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering;
 use boomerang_core::{GroupId, Owner, Quota, QuotaResource};
 use tokio::time::{Duration, Instant};
 
-use super::messages::{Amount, QuotaDemand, QuotaGrant, QuotaShortfall};
+use super::messages::{Amount, QuotaDemand, QuotaGrant, QuotaShortfall, QuotaUsage};
 use super::window::SlidingWindow;
 use super::{Quotas, usage};
 use crate::node::Node;
@@ -59,7 +59,8 @@ struct Account {
     version: u64,
     /// The capacity that can still be granted. Effectively infinite for a resource without a limit.
     remaining: Amount,
-    dead_letters: u64,
+    /// The usage at the last poll.
+    used: QuotaUsage,
     polled_at: Instant,
     /// [`MIGRATION_RETRY_AFTER`] if a slot migration was in progress at the last poll, otherwise
     /// zero.
@@ -81,11 +82,18 @@ impl Account {
         let is_rate_only = Quota { registrations_per_second: None, ..quota }.is_none();
         let is_fresh =
             is_rate_only || (self.version == version && now < self.polled_at + USAGE_TTL);
-        let dead_letters_fit = quota.dead_letters.is_none_or(|limit| self.dead_letters < limit);
+        let dead_letters_fit = self.reached_dead_letter_limit(requested).is_none();
         let fits = requested.tasks <= self.remaining.tasks
             && requested.bytes <= self.remaining.bytes
             && dead_letters_fit;
         self.quota == quota && is_fresh && fits
+    }
+
+    /// The limit prevents only new tasks. It must not prevent an edit that repairs a callback.
+    fn reached_dead_letter_limit(&self, requested: Amount) -> Option<u64> {
+        self.quota
+            .dead_letters
+            .filter(|limit| requested.tasks > 0 && self.used.dead_letters >= *limit)
     }
 
     /// Returns how much of `requested` fits. If not all of it does, also returns the exhausted
@@ -95,8 +103,8 @@ impl Account {
         requested: Amount,
         now: Instant,
     ) -> (Amount, Option<(QuotaResource, u64, Duration)>) {
-        let Quota { tasks, payload_bytes, dead_letters, registrations_per_second } = self.quota;
-        if let Some(limit) = dead_letters.filter(|limit| self.dead_letters >= *limit) {
+        let Quota { tasks, payload_bytes, registrations_per_second, .. } = self.quota;
+        if let Some(limit) = self.reached_dead_letter_limit(requested) {
             return (
                 Amount::default(),
                 Some((QuotaResource::DeadLetters, limit, self.retry_after)),
@@ -122,6 +130,10 @@ impl Account {
                 available.tasks = creations;
                 shortfall = Some((QuotaResource::Registrations, limit, retry_after));
             }
+        }
+        if available.tasks == 0 && requested.tasks > 0 {
+            // The request could not use them, and would keep them from others.
+            available.bytes = 0;
         }
         (available, shortfall)
     }
@@ -235,12 +247,12 @@ impl Accounts {
                 bytes: quota.payload_bytes.unwrap_or(u64::MAX),
             };
             let mut remaining = limit;
-            remaining.subtract(used.amount);
+            remaining.subtract(Amount { bytes: used.total_bytes(), ..used.amount });
             let account = self.by_owner.entry(owner).or_insert_with(|| Account {
                 quota,
                 version,
                 remaining,
-                dead_letters: 0,
+                used,
                 polled_at: now,
                 retry_after,
                 creations: SlidingWindow::starting_at(now),
@@ -249,7 +261,7 @@ impl Accounts {
             account.version = version;
             account.remaining = remaining;
             account.polled_at = now;
-            account.dead_letters = used.dead_letters;
+            account.used = used;
             account.retry_after = retry_after;
         }
     }
@@ -270,6 +282,7 @@ impl Accounts {
                     limit,
                     of_namespace: owner.is_whole_namespace(),
                     retry_after,
+                    usage: Box::new(account.used),
                 });
             }
             grant.amount = available;

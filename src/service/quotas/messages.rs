@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use boomerang_core::{ClientNumber, GroupId, NamespaceId, Owner, QuotaResource};
+use boomerang_core::{ClientNumber, GroupId, NamespaceId, Owner, Quota, QuotaResource};
 use boomerang_wire::peer;
 
-/// A number of tasks and their total payload size.
+/// A number of tasks and their total size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Amount {
     pub tasks: u64,
@@ -55,6 +55,7 @@ pub struct QuotaShortfall {
     /// Time until more capacity is available. Zero if waiting does not help because usage must drop
     /// first.
     pub retry_after: Duration,
+    pub usage: Box<QuotaUsage>,
 }
 
 /// The part of a demand that was granted.
@@ -67,9 +68,14 @@ pub struct QuotaGrant {
 /// The quota usage of one client or namespace.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct QuotaUsage {
+    /// The bytes include dead letters and idempotency keys, but not history.
     pub amount: Amount,
     pub dead_letters: u64,
     pub dead_letter_bytes: u64,
+    pub idempotency_key_bytes: u64,
+    pub history_bytes: u64,
+    /// See [`UsageRow::postponed_until_ms`](boomerang_schema::rows::UsageRow::postponed_until_ms).
+    pub postponed_until_ms: u64,
 }
 
 impl QuotaUsage {
@@ -77,6 +83,18 @@ impl QuotaUsage {
         self.amount.add(other.amount);
         self.dead_letters += other.dead_letters;
         self.dead_letter_bytes += other.dead_letter_bytes;
+        self.idempotency_key_bytes += other.idempotency_key_bytes;
+        self.history_bytes += other.history_bytes;
+        self.postponed_until_ms = self.postponed_until_ms.max(other.postponed_until_ms);
+    }
+
+    /// Ignores history beyond its part of the quota, which may be older than the quota.
+    pub fn counted_by(self, quota: Quota) -> Self {
+        Self { history_bytes: self.history_bytes.min(quota.history_bytes_max()), ..self }
+    }
+
+    pub fn total_bytes(&self) -> u64 {
+        self.amount.bytes.saturating_add(self.history_bytes)
     }
 }
 
@@ -125,7 +143,8 @@ impl From<peer::QuotaDemand> for QuotaDemand {
 impl From<QuotaGrant> for peer::QuotaGrant {
     fn from(QuotaGrant { amount, shortfall }: QuotaGrant) -> Self {
         let grant = Self { tasks: amount.tasks, payload_bytes: amount.bytes, ..Self::default() };
-        let Some(QuotaShortfall { resource, limit, of_namespace, retry_after }) = shortfall else {
+        let Some(QuotaShortfall { resource, limit, of_namespace, retry_after, usage }) = shortfall
+        else {
             return grant;
         };
         let retry_after_ms = u64::try_from(retry_after.as_millis()).unwrap_or(u64::MAX);
@@ -134,6 +153,7 @@ impl From<QuotaGrant> for peer::QuotaGrant {
             quota_max: limit,
             of_namespace,
             retry_after_ms,
+            usage: Some((*usage).into()),
             ..grant
         }
     }
@@ -146,6 +166,7 @@ impl From<peer::QuotaGrant> for QuotaGrant {
             limit: grant.quota_max,
             of_namespace: grant.of_namespace,
             retry_after: Duration::from_millis(grant.retry_after_ms),
+            usage: Box::new(grant.usage.unwrap_or_default().into()),
         });
         Self { amount: Amount { tasks: grant.tasks, bytes: grant.payload_bytes }, shortfall }
     }
@@ -153,15 +174,28 @@ impl From<peer::QuotaGrant> for QuotaGrant {
 
 impl From<QuotaUsage> for peer::QuotaUsage {
     fn from(usage: QuotaUsage) -> Self {
-        let QuotaUsage { amount: Amount { tasks, bytes }, dead_letters, dead_letter_bytes } = usage;
-        Self { tasks, payload_bytes: bytes, dead_letters, dead_letter_bytes }
+        Self {
+            tasks: usage.amount.tasks,
+            payload_bytes: usage.amount.bytes,
+            dead_letters: usage.dead_letters,
+            dead_letter_bytes: usage.dead_letter_bytes,
+            idempotency_key_bytes: usage.idempotency_key_bytes,
+            history_bytes: usage.history_bytes,
+            postponed_until_ms: usage.postponed_until_ms,
+        }
     }
 }
 
 impl From<peer::QuotaUsage> for QuotaUsage {
     fn from(usage: peer::QuotaUsage) -> Self {
-        let peer::QuotaUsage { tasks, payload_bytes, dead_letters, dead_letter_bytes } = usage;
-        Self { amount: Amount { tasks, bytes: payload_bytes }, dead_letters, dead_letter_bytes }
+        Self {
+            amount: Amount { tasks: usage.tasks, bytes: usage.payload_bytes },
+            dead_letters: usage.dead_letters,
+            dead_letter_bytes: usage.dead_letter_bytes,
+            idempotency_key_bytes: usage.idempotency_key_bytes,
+            history_bytes: usage.history_bytes,
+            postponed_until_ms: usage.postponed_until_ms,
+        }
     }
 }
 

@@ -12,16 +12,19 @@
 //! up. A create request that gets no capacity is therefore still proposed, and the state machine
 //! accepts it only if it is a duplicate.
 //!
+//! History and the occurrences of recurring tasks need no request, so the [`monitor`] limits them.
+//!
 //! Quotas fail open: without a reachable coordinator, every create request is admitted.
 
 mod coordinator;
 pub mod messages;
+pub(crate) mod monitor;
 #[cfg(test)]
 mod tests;
 pub mod usage;
 mod window;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -30,7 +33,7 @@ use boomerang_core::locks::{Mutex, RwLock};
 use boomerang_core::{GroupId, Owner, Quota, QuotaResource};
 use boomerang_raft::Observer;
 use boomerang_schema::StoreError;
-use boomerang_schema::rows::{QuotaRow, ShardMetaRow};
+use boomerang_schema::rows::{COUNTED_ROW_BYTES, QuotaRow, ShardMetaRow};
 use boomerang_schema::table;
 use boomerang_shard::Effect;
 use boomerang_store::Store;
@@ -41,7 +44,7 @@ use boomerang_wire::proto::Detail;
 use boomerang_wire::proto::detail::UsedUp;
 use coordinator::Coordinator;
 use futures::future::BoxFuture;
-use messages::{Amount, QuotaDemand, QuotaGrant, QuotaShortfall};
+use messages::{Amount, QuotaDemand, QuotaGrant, QuotaShortfall, QuotaUsage};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
@@ -61,14 +64,20 @@ const COORDINATOR_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 impl From<QuotaShortfall> for Problem {
     fn from(shortfall: QuotaShortfall) -> Self {
-        let QuotaShortfall { resource, limit, of_namespace, retry_after } = shortfall;
+        let QuotaShortfall { resource, limit, of_namespace, retry_after, usage } = shortfall;
         let subject = if of_namespace { "this namespace" } else { "this client" };
         let text = match resource {
             QuotaResource::Tasks => format!("{subject} may have {limit} tasks at a time"),
             QuotaResource::PayloadBytes => {
+                let QuotaUsage { dead_letter_bytes, idempotency_key_bytes, history_bytes, .. } =
+                    *usage;
+                let work =
+                    usage.amount.bytes.saturating_sub(dead_letter_bytes + idempotency_key_bytes);
                 format!(
-                    "{subject} may have {limit} bytes of payloads; finished jobs and workflow \
-                     runs count until removed"
+                    "{subject} may store {limit} bytes, and has {work} in tasks, jobs and workflow \
+                     runs, {dead_letter_bytes} in dead letters, {idempotency_key_bytes} in \
+                     idempotency keys and {history_bytes} in history; cancel tasks, or purge dead \
+                     letters or finished jobs"
                 )
             }
             QuotaResource::DeadLetters => {
@@ -115,6 +124,8 @@ pub struct Quotas {
     /// number of the last request.
     request_lock: tokio::sync::Mutex<u64>,
     coordinator: Coordinator,
+    /// The owners that use more than twice their byte quota, as of the last poll.
+    far_over_quota: RwLock<BTreeSet<Owner>>,
 }
 
 /// Capacity granted to this node for create requests that are not yet stored or rejected.
@@ -163,10 +174,13 @@ impl QuotaReservation {
         Self { holder: None, remaining: Amount::default(), shortfall: None }
     }
 
-    /// Splits off the capacity for one task with a payload of `bytes`.
-    pub fn take_task(&mut self, bytes: usize) -> Result<TaskReservation, QuotaShortfall> {
+    /// Splits off the capacity for one task. `bytes` is called only if a quota applies.
+    pub fn take_task(
+        &mut self,
+        bytes: impl FnOnce() -> usize,
+    ) -> Result<TaskReservation, QuotaShortfall> {
         let Some((quotas, owner)) = &self.holder else { return Ok(TaskReservation(None)) };
-        let needed = Amount { tasks: 1, bytes: bytes as u64 };
+        let needed = Amount { tasks: 1, bytes: bytes() as u64 };
         if let Some(shortfall) = &self.shortfall
             && (self.remaining.tasks == 0 || self.remaining.bytes < needed.bytes)
         {
@@ -212,6 +226,7 @@ impl Quotas {
             pending: Mutex::default(),
             request_lock: tokio::sync::Mutex::default(),
             coordinator: Coordinator::default(),
+            far_over_quota: RwLock::default(),
         };
         quotas.reload()?;
         Ok(Arc::new(quotas))
@@ -248,6 +263,11 @@ impl Quotas {
         self.by_owner.read().keys().copied().collect()
     }
 
+    /// Whether the owner uses more than twice its byte quota.
+    pub(crate) fn is_far_over_quota(&self, owner: Owner) -> bool {
+        self.far_over_quota.read().contains(&owner)
+    }
+
     /// Whether the cluster has no quotas.
     pub(crate) fn is_empty(&self) -> bool {
         self.is_empty.load(Ordering::Acquire)
@@ -262,7 +282,7 @@ impl Quotas {
         owner.usage_owners().iter().any(|owner| by_owner.contains_key(owner))
     }
 
-    /// Reserves capacity for `tasks` tasks with `bytes` of payload in total. May grant only a part.
+    /// Reserves capacity for `tasks` tasks of `bytes` in total. May grant only a part.
     pub(crate) async fn reserve_capacity(
         self: &Arc<Self>,
         node: &Node,
@@ -278,7 +298,7 @@ impl Quotas {
         self.reserve_batched(node, demand).await
     }
 
-    /// Checks that one more task with a payload of `bytes` would be admitted now. Keeps no
+    /// Checks that one more task of `bytes` would be admitted now. Keeps no
     /// reservation and does not count against the creation rate.
     pub(crate) async fn probe(
         self: &Arc<Self>,
@@ -292,6 +312,16 @@ impl Quotas {
                 .require_full()?;
         }
         self.reserve_capacity(node, owner, 0, bytes).await.require_full().map(drop)
+    }
+
+    /// Checks that an idempotency key fits. A request that keeps or replaces the holder of a key
+    /// succeeds over quota, but must not store idempotency keys without limit.
+    pub(crate) async fn probe_idempotency_key(
+        self: &Arc<Self>,
+        node: &Node,
+        owner: Owner,
+    ) -> Result<(), QuotaShortfall> {
+        self.reserve_capacity(node, owner, 0, COUNTED_ROW_BYTES).await.require_full().map(drop)
     }
 
     async fn reserve_batched(

@@ -7,13 +7,18 @@ use boomerang_core::{GroupId, SlotMove};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_shard::{MapStep, Request, SlotMapUpdate};
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::{CreateTasksRequest, PutQuotaRequest, Quota, Task};
+use boomerang_wire::proto::{
+    CancellationRequest, CreateTasksRequest, GetStatsRequest, PurgeDeadLettersRequest,
+    PutQuotaRequest, Quota, Task, Usage,
+};
 use futures::poll;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::messages::Amount;
+use super::monitor;
 use crate::test_util::{
-    LOCAL_SHARD, REMOTE_SHARD, TestNode, assert_problem, local_task, unrouted_task,
+    LOCAL_SHARD, REMOTE_SHARD, ReceiverBehavior, TestNode, assert_problem, local_task,
+    unrouted_task,
 };
 
 /// In simulated time. Only a hang exceeds it.
@@ -213,4 +218,92 @@ async fn retrying_client_reaches_its_rate_limit() {
         (90..=100).contains(&stored_count),
         "a limit of 20 per second should admit 90 to 100 tasks in 5 s, got {stored_count}"
     );
+}
+
+async fn usage(node: &TestNode) -> Usage {
+    node.call(&node.client(), GetStatsRequest::default()).await.unwrap().client.unwrap()
+}
+
+async fn has_alarm(node: &TestNode, text: &str) -> bool {
+    let alarms = node.service.alarms(&node.admin()).await.unwrap();
+    alarms.iter().any(|alarm| alarm.text.contains(text))
+}
+
+fn every(repeat_interval_ms: u64) -> Task {
+    Task { repeat_interval_ms, delay_ms: 1_000, ..local_task() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn recurring_task_waits_until_dead_letters_are_purged() {
+    let by_count = Quota { dead_letters: 3, ..Default::default() };
+    let by_size = Quota { payload_bytes: 500, ..Default::default() };
+    for quota in [by_count, by_size] {
+        let node = TestNode::start().await.with_all_shards().await;
+        tokio::spawn(monitor::run(node.service.clone()));
+        set_quota(&node, quota).await;
+        node.set_receiver_behavior(ReceiverBehavior::Reject);
+        node.call(&node.client(), every(1_000)).await.unwrap();
+        sleep(Duration::from_secs(60)).await;
+        let held = usage(&node).await;
+        assert!((3..=6).contains(&held.dead_letters) && held.postponed, "{held:?}");
+        assert!(has_alarm(&node, "postponing").await);
+        let metrics = &node.node.metrics;
+        assert!(metrics.occurrences_postponed.get() < 10, "the checks should back off");
+
+        node.set_receiver_behavior(ReceiverBehavior::Accept);
+        let purge = PurgeDeadLettersRequest { all: true, ..Default::default() };
+        node.call(&node.client(), purge).await.unwrap();
+        let before = metrics.dispatches.get();
+        sleep(Duration::from_secs(80)).await;
+        assert!(metrics.dispatches.get() >= before + 15, "the task should resume by itself");
+        assert!(!has_alarm(&node, "postponing").await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn occurrences_count_against_the_rate_quota() {
+    let node = TestNode::start().await.with_all_shards().await;
+    tokio::spawn(monitor::run(node.service.clone()));
+    set_quota(&node, Quota { registrations_per_second: 5, ..Default::default() }).await;
+    for _ in 0..5 {
+        node.call(&node.client(), every(100)).await.unwrap();
+    }
+    sleep(Duration::from_secs(11)).await;
+    let dispatches = node.node.metrics.dispatches.get();
+    assert!((25..=56).contains(&dispatches), "{dispatches} occurrences in 10 s");
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_stops_at_a_quarter_of_the_byte_quota() {
+    let node = TestNode::start().await.with_all_shards().await;
+    tokio::spawn(monitor::run(node.service.clone()));
+    set_quota(&node, Quota { payload_bytes: 4_000, ..Default::default() }).await;
+    for _ in 0..50 {
+        let task_id = node.create_task().await;
+        node.call(&node.client(), CancellationRequest { task_id }).await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+    }
+    assert_eq!(usage(&node).await.payload_bytes, 1_000);
+    assert!(has_alarm(&node, "no new history").await);
+    set_quota(&node, Quota::default()).await;
+    assert_eq!(usage(&node).await.history_bytes, 1_000, "no more should have been recorded");
+}
+
+#[tokio::test(start_paused = true)]
+async fn idempotency_keys_count_even_if_no_task_is_stored() {
+    let node = TestNode::start().await.with_all_shards().await;
+    set_quota(&node, Quota { payload_bytes: 1_000, ..tasks(1) }).await;
+    let client = node.client();
+    let request = |number: u32| Task {
+        key: "k".into(),
+        idempotency_key: number.to_string(),
+        ..unrouted_task()
+    };
+    let mut accepted = 0;
+    for number in 0..50 {
+        accepted += u64::from(node.call(&client, request(number)).await.is_ok());
+    }
+    assert!((10..=15).contains(&accepted), "{accepted} keys were stored");
+    assert_eq!(usage(&node).await.idempotency_key_bytes, accepted * 64);
+    assert!(node.call(&client, request(1)).await.unwrap().duplicate);
 }

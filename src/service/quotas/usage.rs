@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use boomerang_base::blocking;
-use boomerang_core::{GroupId, Owner};
+use boomerang_core::{GroupId, Owner, Quota};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{Key, RowKey};
@@ -25,10 +25,19 @@ const USAGE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Nodes that have been silent for this long are not polled. Their shards have new leaders by then.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Keeps the peers' responses well below the message size limit.
+const OWNERS_PER_REQUEST: usize = 250;
+
 impl From<UsageRow> for QuotaUsage {
     fn from(row: UsageRow) -> Self {
-        let UsageRow { dead_letters, dead_letter_bytes, tasks, task_bytes, .. } = row;
-        Self { amount: Amount { tasks, bytes: task_bytes }, dead_letters, dead_letter_bytes }
+        Self {
+            amount: Amount { tasks: row.tasks, bytes: row.bytes_without_history() },
+            dead_letters: row.dead_letters,
+            dead_letter_bytes: row.dead_letter_bytes,
+            idempotency_key_bytes: row.idempotency_key_bytes,
+            history_bytes: row.history_bytes,
+            postponed_until_ms: row.postponed_until_ms,
+        }
     }
 }
 
@@ -38,6 +47,7 @@ pub(crate) struct ClusterUsage {
     /// The [`NodeUsage::acked_sequence`] of each node that responded, by node ID.
     pub acked_sequences: HashMap<u64, u64>,
     pub in_flight: Vec<Amount>,
+    /// As [counted by](QuotaUsage::counted_by) each owner's quota.
     pub stored: Vec<QuotaUsage>,
     /// Whether every node responded and every shard was reported by its leader. If not, the real
     /// usage may be higher.
@@ -120,7 +130,22 @@ pub(crate) async fn cluster_usage(node: &Node, quotas: &Quotas, owners: &[Owner]
     for shard in shards.into_values() {
         total.stored.iter_mut().zip(shard.by_owner).for_each(|(sum, more)| sum.add(more));
     }
+    for (usage, owner) in total.stored.iter_mut().zip(owners) {
+        *usage = usage.counted_by(quotas.get(*owner));
+    }
     total
+}
+
+/// The quota and cluster-wide usage of every client and namespace that has a quota.
+pub(crate) async fn of_all_quotas(node: &Node, quotas: &Quotas) -> Vec<(Owner, Quota, QuotaUsage)> {
+    let mut all = Vec::new();
+    for owners in quotas.owners().chunks(OWNERS_PER_REQUEST) {
+        let stored = Box::pin(cluster_usage(node, quotas, owners)).await.stored;
+        all.extend(
+            owners.iter().zip(stored).map(|(owner, used)| (*owner, quotas.get(*owner), used)),
+        );
+    }
+    all
 }
 
 /// Fetches another node's usage. `None` on failure or timeout.

@@ -122,7 +122,9 @@ fn partition_effect(request: &peer::PartitionRequest) -> Effect {
         Some(Action::Submit(submit)) => jobs_effect(&submit.jobs),
         Some(Action::Claim(claim)) if claim.slots > 0 => Effect::NonIdempotent,
         Some(Action::Purge(_)) => Effect::NonIdempotent,
-        Some(Action::Put(_) | Action::Close(_) | Action::Renew(_)) => Effect::Idempotent,
+        Some(Action::Put(_) | Action::Create(_) | Action::Close(_) | Action::Renew(_)) => {
+            Effect::Idempotent
+        }
         Some(Action::Claim(_) | Action::Count(_) | Action::LookUp(_) | Action::FindKey(_))
         | None => Effect::ReadOnly,
     }

@@ -104,7 +104,7 @@ pub(crate) async fn trigger(
     }
     // Triggering a recurring task creates a one-off copy, which counts against the quota.
     let copy_usage =
-        |task: &TaskRow| if task.is_recurring() { (1, task.payload.size()) } else { (0, 0) };
+        |task: &TaskRow| if task.is_recurring() { (1, task.counted_bytes()) } else { (0, 0) };
     let reservation = reserve_quota(service, &target, copy_usage).await?;
     let idempotency = key.map(|hash| (hash, TRIGGER_KEY_TTL_MS));
     let reply = service
@@ -236,7 +236,7 @@ async fn prepare_backfill(
         match past_occurrences(task, &cursor, request.from_ms, request.until_ms)
             .map_or(0, Iterator::count)
         {
-            count if count <= CHILD_TASKS_MAX => (count, count * task.payload.size()),
+            count if count <= CHILD_TASKS_MAX => (count, count * task.counted_bytes()),
             // The shard rejects this many occurrences regardless of quota, with a more specific
             // error.
             _ => (0, 0),

@@ -10,9 +10,11 @@ use boomerang_core::{
 };
 use boomerang_dispatch::propose::{Admission, PROPOSAL_BYTES, Proposal, ProposeError};
 use boomerang_schema::codec::write_fields;
-use boomerang_schema::rows::Schedule;
 use boomerang_schema::rows::schedules::{StoredTimetable, TimetableCursor};
-use boomerang_shard::{CHILD_TASKS_MAX, NewSchedule, NewTimetable, Reply, SenderSequence};
+use boomerang_schema::rows::{COUNTED_ROW_BYTES, Schedule};
+use boomerang_shard::{
+    CHILD_TASKS_MAX, NewSchedule, NewTimetable, OnKeyConflict, Reply, SenderSequence,
+};
 use boomerang_wire::convert::{headers_from, move_job_to_payload, recurrence_from};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{Headers, Origin, RegistrationResponse, Task, TaskState};
@@ -53,7 +55,7 @@ pub(crate) async fn create(
         return create_one(service, &session, &mut task, QuotaReservation::unlimited(), respond)
             .await;
     }
-    let bytes = stored_payload_bytes(&mut task);
+    let bytes = quota_bytes(&session, &mut task);
     let permit = match quota_wait_permit(&service.node, &session, 1, bytes) {
         Ok(permit) => permit,
         Err(problem) => return respond(Err(problem)),
@@ -128,11 +130,16 @@ async fn create_one(
     admission.send();
 }
 
-/// The size of the payload once the task's job, if it has one, is encoded in it.
-pub(crate) fn stored_payload_bytes(task: &mut Task) -> usize {
+/// The bytes to reserve for a task and its idempotency key, except for its timetable. The estimate
+/// is slightly high, and is replaced by the actual size once the task is stored.
+pub(crate) fn quota_bytes(session: &Session, task: &mut Task) -> usize {
     // `propose_task` reports an invalid job.
     let _ = move_job_to_payload(task);
-    task.payload.len()
+    let rows = 1 + task.labels.len() + usize::from(!task.idempotency_key.is_empty());
+    rows * COUNTED_ROW_BYTES
+        + session.policy.as_deref().map_or(0, Policy::bytes)
+        + task.encoded_len()
+        - task.timetable.as_ref().map_or(0, Message::encoded_len)
 }
 
 /// Forwards the task to a shard leader. A generated idempotency key selects the shard and makes
@@ -236,17 +243,18 @@ pub(super) async fn propose_task(
     // origin.
     let may_be_duplicate =
         is_deduplicated(task) || route.as_ref().is_ok_and(|route| route.sequence.is_some());
-    let (task_reservation, mut shortfall) = match reservation.take_task(task.payload.len()) {
-        Ok(task_reservation) => (Some(task_reservation), None),
-        // Propose the task even though the client is over quota. If this request retries a task
-        // that is already stored, the client must learn that the first request succeeded.
-        Err(shortfall)
-            if may_be_duplicate && shortfall.resource != QuotaResource::Registrations =>
-        {
-            (None, Some(shortfall))
-        }
-        Err(shortfall) => return respond(Err(shortfall.into())),
-    };
+    let (task_reservation, mut shortfall) =
+        match reservation.take_task(|| quota_bytes(session, task)) {
+            Ok(task_reservation) => (Some(task_reservation), None),
+            // Propose the task even though the client is over quota. If this request retries a task
+            // that is already stored, the client must learn that the first request succeeded.
+            Err(shortfall)
+                if may_be_duplicate && shortfall.resource != QuotaResource::Registrations =>
+            {
+                (None, Some(shortfall))
+            }
+            Err(shortfall) => return respond(Err(shortfall.into())),
+        };
     if references::has_references(session, task)
         && let Err(problem) = references::check_task(&service.node, session, task).boxed().await
     {
@@ -277,12 +285,21 @@ pub(super) async fn propose_task(
             Err(timetable_shortfall) => return respond(Err(timetable_shortfall.into())),
         }
     }
-    let (group, proposal) = match route.and_then(|route| {
+    let owner = session.caller.owner;
+    let lacks_key_quota = shortfall.is_some()
+        && !task.key.is_empty()
+        && !task.idempotency_key.is_empty()
+        && service.quotas.probe_idempotency_key(&service.node, owner).boxed().await.is_err();
+    let (group, mut proposal) = match route.and_then(|route| {
         build_proposal(&service.node, session, task, route, shortfall.is_some(), planned)
     }) {
         Ok(found) => found,
         Err(problem) => return respond(Err(problem)),
     };
+    if lacks_key_quota && let Proposal::Create { on_conflict, .. } = &mut proposal {
+        // Only a repeated request can succeed now.
+        *on_conflict = OnKeyConflict::Reject;
+    }
     // A task without a delay is due at the timestamp of its log entry, which is not known yet.
     let has_delay = task.delay_ms > 0
         || task.due_ms > 0
@@ -290,7 +307,6 @@ pub(super) async fn propose_task(
         || task.timetable.is_some();
     let now_ms = service.node.clock.now_ms();
     let queued_until_ms = if has_delay { now_ms } else { InstantMs::MAX };
-    let owner = session.caller.owner;
     let respond = with_state(service.node.clone(), owner, queued_until_ms, respond);
     if is_dry_run {
         return respond(dry_run(&service.node, owner, &task.name, group, &proposal).boxed().await);
@@ -346,7 +362,8 @@ pub(super) async fn propose_task(
                 })
             }
             Ok(Reply::InvalidChange(reason)) => Err(reason.into()),
-            Ok(Reply::OverQuota) => {
+            Ok(Reply::KeyHeld { id }) if !lacks_key_quota => Err(keys::conflict(id)),
+            Ok(Reply::OverQuota | Reply::KeyHeld { .. }) => {
                 Err(shortfall.expect("only a proposal marked as over quota gets this reply").into())
             }
             Ok(Reply::IdempotencyKeyConflict { id }) => {
@@ -355,7 +372,6 @@ pub(super) async fn propose_task(
                 );
                 Err(Problem::new(Code::Conflict, text))
             }
-            Ok(Reply::KeyHeld { id }) => Err(keys::conflict(id)),
             Ok(Reply::StaleSequence) => Err(Problem::invalid(
                 "origin.number: already completed or abandoned by this sender; nothing was stored",
             )),

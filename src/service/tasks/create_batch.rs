@@ -18,7 +18,7 @@ use prost::Message;
 
 use super::batch_results::BatchResults;
 use super::create::{
-    TaskRoute, generate_idempotency_key, propose_task, quota_wait_permit, stored_payload_bytes,
+    TaskRoute, generate_idempotency_key, propose_task, quota_bytes, quota_wait_permit,
 };
 use crate::Service;
 use crate::auth::sessions::Session;
@@ -50,7 +50,7 @@ pub(crate) async fn create(
         return create_all(service, &session, batch, first, QuotaReservation::unlimited(), respond)
             .await;
     }
-    let bytes = batch.tasks.iter_mut().map(stored_payload_bytes).sum();
+    let bytes = batch.tasks.iter_mut().map(|task| quota_bytes(&session, task)).sum();
     let permit = match quota_wait_permit(&service.node, &session, count, bytes) {
         Ok(permit) => permit,
         Err(problem) => return respond(Err(problem)),

@@ -406,7 +406,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn task_beyond_the_hourly_limit_is_not_retained() {
         // Each of the two shards has half of the limit. Index entries count toward it.
-        let settings = DispatchSettings { history_per_client_max: Some(8), ..Default::default() };
+        let settings =
+            DispatchSettings { history_per_namespace_max: Some(8), ..Default::default() };
         let fixture = TestNode::start_with(settings).await;
         let mut is_retained = Vec::new();
         for _ in 0..3 {

@@ -95,7 +95,7 @@ impl TargetTask {
     }
 }
 
-/// Reserves quota for the `(tasks, payload bytes)` that a change adds to the task owner's usage.
+/// Reserves quota for the `(tasks, bytes)` that a change adds to the task owner's usage.
 /// Keep the reservation until the change is stored.
 pub(crate) async fn reserve_quota(
     service: &Service,

@@ -6,11 +6,12 @@ use boomerang_base::events::EventType;
 use boomerang_core::Invalid;
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::PolicyRow;
+use boomerang_schema::rows::{PolicyRow, TaskRow};
 use boomerang_shard::{Change, Reply};
 use boomerang_wire::convert::{callback_from, dead_letter_from, headers_from, retry_from};
 use boomerang_wire::proto::{UpdateTaskRequest, UpdateTaskResponse};
 use bytes::Bytes;
+use prost::Message;
 
 use super::{ChangeEvent, TargetTask, due_or_zero, finished, reserve_quota};
 use crate::auth::sessions::Session;
@@ -78,6 +79,8 @@ pub(crate) async fn update(
     if let Some(payload) = &request.payload {
         service.node.config.limits.for_client(session.limits).check_payload(payload.len())?;
     }
+    let policy_bytes = request.callback.as_ref().map_or(0, Message::encoded_len)
+        + request.dlq.as_ref().map_or(0, Message::encoded_len);
     let mut change = Change {
         due_ms: None,
         payload: request.payload,
@@ -114,9 +117,10 @@ pub(crate) async fn update(
     }
     let version = (request.expected_version > 0).then_some(request.expected_version);
     let bytes = change.payload.as_ref().map_or(0, Bytes::len);
-    let reservation =
-        reserve_quota(service, &target, |task| (0, bytes.saturating_sub(task.payload.size())))
-            .await?;
+    let added_bytes = |task: &TaskRow| {
+        bytes.saturating_sub(task.payload.size()) + policy_bytes.saturating_sub(task.policy_bytes)
+    };
+    let reservation = reserve_quota(service, &target, |task| (0, added_bytes(task))).await?;
     let proposal =
         Proposal::Edit { id: target.id, access_scope: target.access_scope, version, due, change };
     let node = service.node.clone();

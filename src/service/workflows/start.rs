@@ -14,7 +14,7 @@ use boomerang_core::{
 };
 use boomerang_schema::keys::workflows::{app_key_hash, hash_fields};
 use boomerang_schema::rows::Redacted;
-use boomerang_schema::rows::workflows::{AppKey, ConcurrencyLimit, RunSpec};
+use boomerang_schema::rows::workflows::{AppKey, ConcurrencyLimit, OnConflict, RunSpec};
 use boomerang_shard::workflows::{ChunkedDefinition, NewRun, RunRejection, RunReply, RunRequest};
 use boomerang_wire::peer::place_run_request::Action;
 use boomerang_wire::peer::{PlaceRunRequest, PlaceRunResponse};
@@ -420,13 +420,22 @@ pub(crate) async fn place_run(
         Action::Find => {
             let key = idempotency_key(session, &request)
                 .ok_or_else(|| Problem::invalid("idempotency_key: is empty"))?;
-            let find = RunRequest::Find {
-                slot: target_slot,
-                key,
-                reserve: request.reserve.map(parse_slot).transpose()?,
+            let owner = session.caller.owner;
+            let reserve = request.reserve.map(parse_slot).transpose()?;
+            let quota = match reserve {
+                Some(_) if !request.precancelled => {
+                    Box::pin(service.quotas.probe_idempotency_key(&service.node, owner)).await
+                }
+                _ => Ok(()),
             };
+            let reserve = reserve.filter(|_| quota.is_ok());
+            let find = RunRequest::Find { owner, slot: target_slot, key, reserve };
             let group = service.node.slots().group_of(target_slot);
-            propose(&service.node, session.caller.holder(), group, find).await?
+            let reply = propose(&service.node, session.caller.holder(), group, find).await?;
+            if reply == RunReply::Done {
+                quota?;
+            }
+            reply
         }
         Action::Start => store(service, session, target_slot, request).await?,
     };
@@ -469,7 +478,7 @@ async fn store(
         mut input,
         tags,
         due,
-        key,
+        mut key,
         concurrency_limit,
         author,
         may_sign,
@@ -479,12 +488,19 @@ async fn store(
     let owner = session.caller.owner;
     let bytes = definition.bytes + input.as_str().len() + tags.bytes();
     let mut quota = service.quotas.reserve_capacity(&service.node, owner, 1, bytes).await;
-    let reservation = quota.take_task(bytes);
+    let reservation = quota.take_task(|| bytes);
     if reservation.is_err() && request.precancelled {
         definition = Arc::new(ChunkedDefinition::from(
             Document::from_json(PLACEHOLDER)?.compile(&workflow, None)?,
         ));
         input = definition.head.head.input(b"")?;
+    }
+    let lacks_key_quota = reservation.is_err()
+        && !request.idempotency_key.is_empty()
+        && Box::pin(service.quotas.probe_idempotency_key(&service.node, owner)).await.is_err();
+    if lacks_key_quota && let Some(key) = &mut key {
+        // Only a repeated request can succeed now.
+        key.on_conflict = OnConflict::Reject;
     }
     let head = definition.head.clone();
     let spec = RunSpec {
@@ -543,6 +559,9 @@ async fn store(
     }
     match (reply, reservation) {
         (RunReply::Rejected(RunRejection::OverQuota), Err(shortfall)) => Err(shortfall.into()),
+        (RunReply::Rejected(RunRejection::KeyInUse(_)), Err(shortfall)) if lacks_key_quota => {
+            Err(shortfall.into())
+        }
         (reply, _) => Ok(reply),
     }
 }

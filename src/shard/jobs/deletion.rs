@@ -25,7 +25,7 @@
 //! close the current versions of other queues in the same slot. Those queues get a new version on
 //! their next submission.
 
-use boomerang_core::{NamespaceId, Partition, QueueName};
+use boomerang_core::{NamespaceId, Owner, Partition, QueueName};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::AuditRow;
@@ -77,8 +77,11 @@ impl Shard<'_, '_> {
         audit_entry: AuditRow,
     ) -> Result<JobReply, StoreError> {
         let key = Key::queue(namespace, &name);
-        if self.rows.get(&key)?.is_none_or(|queue| queue.version != version) {
+        let Some(queue) = self.rows.get(&key)?.filter(|queue| queue.version == version) else {
             return Ok(JobReply::Changed(0));
+        };
+        if let Some(client) = queue.creator {
+            self.count_created_queue(Owner { client, namespace }, -1)?;
         }
         let mut counters = self.namespace_counters(namespace)?;
         counters.queues -= 1;
@@ -175,6 +178,24 @@ pub(crate) mod tests {
             panic!("unexpected rows remain: {remaining:?}")
         };
         assert_eq!(decode::<NamespaceCountersRow>(counters).unwrap().queues, 0);
+    }
+
+    #[test]
+    fn deletion_lets_the_creator_create_another_queue() {
+        let mut shard = TestShard::default();
+        let mut create = |name: &str| {
+            let name = name.parse().unwrap();
+            shard.request(1, JobRequest::CreateQueue(OWNER, name, QueueSettings::default()))
+        };
+        assert_eq!([create("q"), create("q")], [JobReply::Changed(1), JobReply::Changed(0)]);
+        shard.request(1, put(1));
+        let count = |shard: &TestShard| {
+            let row = shard.rows().find(|(key, _)| matches!(key, StateKey::CreatedQueues(_)));
+            row.map(|(_, count)| decode::<u64>(count).unwrap())
+        };
+        assert_eq!(count(&shard), Some(1));
+        shard.request(1, delete(2));
+        assert_eq!(count(&shard), None);
     }
 
     #[test]

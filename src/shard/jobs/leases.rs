@@ -147,7 +147,11 @@ impl Shard<'_, '_> {
             self.emit_job_effect(JobEffect::Deadline(until_ms));
             attempt.lease_until_ms = until_ms;
         }
-        job.progress = progress.unwrap_or(job.progress);
+        if let Some(progress) = progress {
+            self.count_job(&job, -1)?;
+            job.progress = progress;
+            self.count_job(&job, 1)?;
+        }
         self.rows.put(Key::job(self.group, lease.id), &job);
         Ok(JobReply::Extended { until_ms, remaining_ms: until_ms - now_ms, cancel })
     }

@@ -56,7 +56,10 @@ impl Shard<'_, '_> {
             JobRequest::Trim(partition, retention) => self.trim(partition, retention),
             JobRequest::Purge(_, state, jobs) => self.purge_jobs(state, jobs),
             JobRequest::PutQueue(namespace, name, version, settings) => {
-                self.put_queue(namespace, name, version, settings)
+                self.put_queue(namespace, name, version, settings, None)
+            }
+            JobRequest::CreateQueue(owner, name, settings) => {
+                self.create_queue(owner, name, settings)
             }
             JobRequest::Worker(owner, id, step) => self.update_worker(owner, id, step),
             JobRequest::Close(partition, version) => self.close_partition(partition, version),
@@ -141,7 +144,9 @@ impl Shard<'_, '_> {
                     OnConflict::Reject => return Ok(Err(JobRejection::KeyHeld(id))),
                     OnConflict::Keep => {
                         if let Some(key) = idempotency {
+                            self.count_job(&job, -1)?;
                             self.add_job_idempotency_key(id, &mut job, key);
+                            self.count_job(&job, 1)?;
                             self.rows.put(Key::job(self.group, id), &job);
                         }
                         return Ok(Ok(Submitted { id, job, outcome: SubmitOutcome::Duplicate }));
@@ -154,7 +159,10 @@ impl Shard<'_, '_> {
         // Check the quota after deduplication, so that a duplicate returns the existing job even if
         // the quota is exhausted. A replacement needs quota only if it is larger.
         let input_bytes = input.len() as u64;
-        if over_quota && replaced.as_ref().is_none_or(|(_, old)| input_bytes > old.input_bytes) {
+        let is_larger = |old: &JobRow| {
+            input_bytes + spec.bytes() as u64 > old.input_bytes + old.spec.bytes() as u64
+        };
+        if over_quota && replaced.as_ref().is_none_or(|(_, old)| is_larger(old)) {
             return Ok(Err(JobRejection::OverQuota));
         }
         let flow = Flow::new(submit.owner.client, &spec);

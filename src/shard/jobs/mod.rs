@@ -86,6 +86,8 @@ pub enum JobRequest {
     DeleteQueue(NamespaceId, QueueName, u64, Box<AuditRow>),
     /// Changes the due time of a job that has not started.
     Reschedule(TaskId, AccessScope, Due),
+    /// Creates a queue for this client's first job, unless it exists. System shard only.
+    CreateQueue(Owner, QueueName, QueueSettings),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,6 +120,12 @@ pub struct NewJob {
     /// not checked. Only tasks submit such jobs, and their jobs have no `key`.
     pub is_precancelled: bool,
     pub on_conflict: OnConflict,
+}
+
+impl NewJob {
+    pub fn bytes(&self) -> usize {
+        self.spec.bytes() + self.input.len()
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -214,6 +222,7 @@ impl JobRequest {
             Self::Submit(_)
             | Self::Trim(..)
             | Self::PutQueue(..)
+            | Self::CreateQueue(..)
             | Self::Worker(..)
             | Self::Close(..)
             | Self::DeleteQueue(..) => &[],
@@ -223,9 +232,7 @@ impl JobRequest {
     /// Approximate size that the request counts toward a log entry's size limit.
     pub fn bytes(&self) -> usize {
         match self {
-            Self::Submit(submit) => {
-                submit.jobs.iter().map(|job| job.spec.bytes() + job.input.len()).sum()
-            }
+            Self::Submit(submit) => submit.jobs.iter().map(NewJob::bytes).sum(),
             Self::Heartbeat(_, progress) => progress.as_ref().map_or(0, Bytes::len),
             Self::Finish(_, finish) => finish.output.bytes() + finish.error.len(),
             _ => self.jobs().len().max(1) * JOB_REFERENCE_BYTES,
@@ -308,6 +315,8 @@ pub enum JobRejection {
     OverQuota,
     /// A limit was reached. Contains the limit and a description of what it counts.
     Limit(u64, &'static str),
+    /// The client's jobs may not create another queue.
+    TooManyCreatedQueues,
     /// The slot rejects the request's queue version because of a queue deletion. See [`deletion`].
     Closed,
 }

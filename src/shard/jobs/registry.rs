@@ -1,7 +1,7 @@
 //! The queues and workers of each namespace. They are stored in the system shard, which every node
 //! replicates.
 
-use boomerang_core::{NamespaceId, Owner, QueueName, QueueSettings, WorkerId};
+use boomerang_core::{ClientNumber, NamespaceId, Owner, QueueName, QueueSettings, WorkerId};
 use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::jobs::{NamespaceCountersRow, QueueRow, WorkerRow};
 use boomerang_schema::{StoreError, table};
@@ -9,40 +9,83 @@ use boomerang_schema::{StoreError, table};
 use super::{JobEffect, JobRejection, JobReply, WorkerAction};
 use crate::Shard;
 
-/// Maximum number of queues per namespace.
-const QUEUES_MAX: u32 = 1_000;
+/// Maximum number of queues per namespace, unless its quota has another.
+const QUEUES_DEFAULT: u64 = 1_000;
 /// Maximum number of workers per namespace.
 const WORKERS_MAX: u32 = 10_000;
 
 impl Shard<'_, '_> {
-    pub(super) fn namespace_counters(
+    pub(crate) fn namespace_counters(
         &self,
         namespace: NamespaceId,
     ) -> Result<NamespaceCountersRow, StoreError> {
         Ok(self.rows.get(&Key::namespace_counters(namespace))?.unwrap_or_default())
     }
 
+    fn queues_max(&self, namespace: NamespaceId) -> Result<u64, StoreError> {
+        Ok(self.quota(Owner::whole_namespace(namespace))?.queues.unwrap_or(QUEUES_DEFAULT))
+    }
+
+    /// Jobs may create four fifths of the namespace's queues, so that operators can still create
+    /// the rest. A client may create four times as many as it leaves for the other clients.
+    pub(super) fn create_queue(
+        &mut self,
+        owner: Owner,
+        name: QueueName,
+        settings: QueueSettings,
+    ) -> Result<JobReply, StoreError> {
+        if self.rows.contains(&Key::queue(owner.namespace, &name))? {
+            return Ok(JobReply::Changed(0));
+        }
+        let queues = self.namespace_counters(owner.namespace)?.queues;
+        let queues_max = self.queues_max(owner.namespace)?;
+        let free = (queues_max - queues_max / 5).saturating_sub(queues.into());
+        let limit = free.saturating_mul(4).min(self.quota(owner)?.queues.unwrap_or(u64::MAX));
+        if self.rows.get(&Key::created_queues(owner))?.unwrap_or(0) >= limit {
+            return Ok(JobReply::Rejected(JobRejection::TooManyCreatedQueues));
+        }
+        self.count_created_queue(owner, 1)?;
+        self.put_queue(owner.namespace, name, 0, settings, Some(owner.client))
+    }
+
+    pub(super) fn count_created_queue(
+        &mut self,
+        creator: Owner,
+        change: i64,
+    ) -> Result<(), StoreError> {
+        let key = Key::created_queues(creator);
+        match self.rows.get(&key)?.unwrap_or(0).saturating_add_signed(change) {
+            0 => self.rows.delete(key),
+            count => self.rows.put(key, &count),
+        }
+        Ok(())
+    }
+
+    /// `creator` applies only to a new queue.
     pub(super) fn put_queue(
         &mut self,
         namespace: NamespaceId,
         name: QueueName,
         version: u64,
         settings: QueueSettings,
+        creator: Option<ClientNumber>,
     ) -> Result<JobReply, StoreError> {
         let key = Key::queue(namespace, &name);
-        if self.rows.get(&key)?.map_or(0, |queue| queue.version) != version {
+        let existing = self.rows.get(&key)?;
+        if existing.map_or(0, |queue| queue.version) != version {
             return Ok(JobReply::Changed(0));
         }
         let mut counters = self.namespace_counters(namespace)?;
-        counters.queues += u32::from(version == 0);
-        if counters.queues > QUEUES_MAX {
-            return Ok(JobReply::Rejected(JobRejection::Limit(
-                QUEUES_MAX.into(),
-                "queues in a namespace",
-            )));
+        if existing.is_none() {
+            let limit = self.queues_max(namespace)?;
+            if u64::from(counters.queues) >= limit {
+                return Ok(JobReply::Rejected(JobRejection::Limit(limit, "queues in a namespace")));
+            }
+            counters.queues += 1;
         }
         counters.version += 1;
-        self.rows.put(key, &QueueRow { settings, version: counters.version });
+        let creator = existing.map_or(creator, |queue| queue.creator);
+        self.rows.put(key, &QueueRow { settings, version: counters.version, creator });
         self.rows.put(Key::namespace_counters(namespace), &counters);
         self.emit_job_effect(JobEffect::Registry(namespace));
         Ok(JobReply::Changed(1))

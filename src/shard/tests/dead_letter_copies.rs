@@ -118,7 +118,7 @@ fn only_recurring_tasks_have_a_limit_on_pending_copies() {
         [("create a due=2000", true), ("create a due=2000 every=1000", false)]
     {
         let mut shard = script::shard_after(with_copy("tcp://graveyard:1"), 1_000, create);
-        let key = Key::usage(GROUP, owner("me"));
+        let key = Key::usage(GROUP, Owner::whole_namespace(NamespaceId::DEFAULT));
         let stored: UsageRow = shard.get(&key).unwrap();
         let dead_letters = PENDING_COPIES_MAX;
         let pending_copies = PENDING_COPIES_MAX;

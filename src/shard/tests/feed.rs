@@ -62,7 +62,7 @@ pub(crate) fn kind(record: &FeedRecord) -> &'static str {
 
 /// An entry whose occurrences are not added to the task history.
 fn batch_at(now_ms: InstantMs, request: Request) -> Batch {
-    Batch { history_per_client_max: 0, ..script::batch(three_attempts(), now_ms, request) }
+    Batch { history_per_namespace_max: 0, ..script::batch(three_attempts(), now_ms, request) }
 }
 
 fn with_feed_rows<T>(shard: &TestShard, use_rows: impl FnOnce(&FeedRows<'_>) -> T) -> T {

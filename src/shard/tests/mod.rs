@@ -10,6 +10,7 @@ mod dead_letter_copies;
 pub(crate) mod feed;
 mod golden;
 mod parking;
+mod quotas;
 mod recurrence_races;
 mod restore;
 mod script;
@@ -25,12 +26,12 @@ use boomerang_core::{
 use boomerang_faults::Fault;
 use boomerang_schema::codec;
 use boomerang_schema::format::Format;
-use boomerang_schema::keys::{HistoryId, Key};
+use boomerang_schema::keys::{HistoryId, Key, history_hour};
 use boomerang_schema::overlay::MemoryRows;
 use boomerang_schema::rows::{
-    AuditRow, ChildTasksRow, CopyState, DeadLetterRow, HistoryUseRow, IdempotencyRow, LabelUseRow,
-    NEVER, PayloadId, PayloadRow, PayloadUsesRow, Schedule, ScheduleRow, SenderRow, TaskKeyRow,
-    UsageRow,
+    AuditRow, COUNTED_ROW_BYTES, ChildTasksRow, CopyState, DeadLetterRow, HISTORY_ENTRY_BYTES,
+    HistoryUseRow, IdempotencyRow, LabelUseRow, NEVER, PayloadId, PayloadRow, PayloadUsesRow,
+    Schedule, ScheduleRow, SenderRow, TaskKeyRow, UsageRow,
 };
 use boomerang_schema::table::{self, StateKey};
 use boomerang_seed as seed;
@@ -93,20 +94,35 @@ impl TestShard {
         found.is_none_or(|(_, cursor)| cursor.is_paused() || cursor.due_ms <= self.meta.now_ms)
     }
 
-    /// Asserts that only task history remains: one record and one counter for each of `hours`
-    /// hours. Even the policy row must be gone.
+    /// Asserts that only task history remains: one record and two counters for each of `hours`
+    /// hours, and their usage. Even the policy row must be gone.
     fn assert_only_history(&self, hours: usize) {
         let kinds: Vec<StateKey> =
             self.rows.0.keys().map(|key| StateKey::parse(key.as_ref()).unwrap().1).collect();
         assert!(
-            kinds.iter().all(|kind| matches!(kind, StateKey::History(_) | StateKey::HistoryUse(_))),
+            kinds.iter().all(|kind| matches!(
+                kind,
+                StateKey::History(_) | StateKey::HistoryUse(_) | StateKey::Usage(_)
+            )),
             "{kinds:?}"
         );
         assert_eq!(
             kinds.len(),
-            2 * hours,
-            "each hour should have one record and one counter: {kinds:?}"
+            3 * hours + 2,
+            "each hour should have one record and two counters: {kinds:?}"
         );
+    }
+
+    /// The request with which the leader deletes the hours that ended by `history_before`.
+    fn prune_history(&self, history_before: InstantMs) -> Request {
+        let range = table::HistoryUse::range(GROUP).below(history_hour(history_before));
+        let old = self.rows.0.keys().filter(|key| (&range.from..&range.until).contains(key));
+        let history_uses = old.map(|key| match StateKey::parse(key.as_ref()).unwrap().1 {
+            StateKey::HistoryUse(key) => (key.hour, key.owner),
+            other => panic!("{other:?} should be a history count"),
+        });
+        let history_uses = history_uses.collect();
+        Request::Prune(Prune { history_before, history_uses, ..Prune::default() })
     }
 
     /// Formats a task's history, for example `0 acknowledged, 1-3 skipped`.
@@ -177,6 +193,9 @@ impl TestShard {
                     tasks += 1;
                     let (task, cursor) = read_task(&self.rows, GROUP, id).unwrap().unwrap();
                     *policy_uses.entry(task.policy).or_default() += 1;
+                    let PolicyRow { policy, .. } =
+                        self.get(&Key::policy(GROUP, task.policy)).unwrap();
+                    assert_eq!(task.policy_bytes, policy.bytes(), "policy size of {id}");
                     for usage_owner in task.owner.usage_owners() {
                         let usage = expected_usage.entry(usage_owner).or_default();
                         usage.tasks += 1;
@@ -288,6 +307,10 @@ impl TestShard {
                 StateKey::Idempotency(table::Idempotency { hash }) => {
                     let row: IdempotencyRow = self.get(key).unwrap();
                     idempotency_rows.insert((row.expires_ms, hash));
+                    for usage_owner in row.owner.usage_owners() {
+                        let usage = expected_usage.entry(usage_owner).or_default();
+                        usage.idempotency_key_bytes += COUNTED_ROW_BYTES as u64;
+                    }
                 }
                 // The row may list a key that has since been reused with a later expiry time.
                 StateKey::IdempotencyExpiry(table::IdempotencyExpiry {
@@ -377,9 +400,17 @@ impl TestShard {
                 StateKey::Payload(_) => payloads += 1,
                 StateKey::Usage(table::Usage { owner }) => {
                     let row: UsageRow = self.get(key).unwrap();
+                    let row = UsageRow { history_full_ms: None, postponed_until_ms: 0, ..row };
                     stored_usage.insert(owner, row);
                 }
-                StateKey::Owned(_) | StateKey::PayloadUses(_) | StateKey::HistoryUse(_) => {}
+                StateKey::HistoryUse(table::HistoryUse { owner, .. }) => {
+                    let HistoryUseRow { stored, .. } = self.get(key).unwrap();
+                    if stored > 0 {
+                        let usage = expected_usage.entry(owner).or_default();
+                        usage.history_bytes += stored * HISTORY_ENTRY_BYTES;
+                    }
+                }
+                StateKey::Owned(_) | StateKey::PayloadUses(_) => {}
                 other => panic!("unexpected row in a shard: {other:?}"),
             }
         }
@@ -1037,7 +1068,7 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
             format,
             now_ms,
             watermark_ms: now_ms,
-            history_per_client_max: u64::MAX,
+            history_per_namespace_max: u64::MAX,
             policies,
             ..Batch::default()
         };
@@ -1266,27 +1297,27 @@ fn client_and_api_key_lifecycle() {
     let other_namespace = Some(NamespaceId(7));
     let revoke = |key_id: &str| AdminAction::RemoveApiKey(key_id.into());
     // The last column is the total number of rows. Each stored action adds an audit log row, and
-    // the first action also creates the access metadata row.
+    // the first action also creates the access metadata row and the namespace's counters.
     for (case, action, admin_namespace, reply, rows) in [
-        ("the first client", put("orders", "one", Some(vec![1])), None, Reply::Done, 3),
-        ("the first client again", put("orders", "two", Some(vec![2])), None, Reply::Exists, 3),
-        ("a key", key("k1", "orders", None), None, Reply::Done, 5),
-        ("a key for an unknown client", key("k3", "nobody", None), None, Reply::NotFound, 5),
-        ("a key rotation", key("k2", "orders", Some(("k1", 9))), None, Reply::Done, 7),
+        ("the first client", put("orders", "one", Some(vec![1])), None, Reply::Done, 4),
+        ("the first client again", put("orders", "two", Some(vec![2])), None, Reply::Exists, 4),
+        ("a key", key("k1", "orders", None), None, Reply::Done, 6),
+        ("a key for an unknown client", key("k3", "nobody", None), None, Reply::NotFound, 6),
+        ("a key rotation", key("k2", "orders", Some(("k1", 9))), None, Reply::Done, 8),
         (
             "rotation of an unknown key",
             key("k3", "orders", Some(("k9", 9))),
             None,
             Reply::NotFound,
-            7,
+            8,
         ),
-        ("revocation from another namespace", revoke("k1"), other_namespace, Reply::OutOfScope, 7),
-        ("a revocation", revoke("k1"), None, Reply::Done, 7),
-        ("a repeated revocation", revoke("k1"), None, Reply::NotFound, 7),
-        ("a new password keeps the keys", put("orders", "three", None), None, Reply::Done, 8),
-        ("removal with the wrong number", remove(2), None, Reply::NotFound, 8),
-        ("removal deletes the client's keys", remove(1), None, Reply::Done, 7),
-        ("a repeated removal", remove(1), None, Reply::NotFound, 7),
+        ("revocation from another namespace", revoke("k1"), other_namespace, Reply::OutOfScope, 8),
+        ("a revocation", revoke("k1"), None, Reply::Done, 8),
+        ("a repeated revocation", revoke("k1"), None, Reply::NotFound, 8),
+        ("a new password keeps the keys", put("orders", "three", None), None, Reply::Done, 9),
+        ("removal with the wrong number", remove(2), None, Reply::NotFound, 9),
+        ("removal deletes the client's keys", remove(1), None, Reply::Done, 8),
+        ("a repeated removal", remove(1), None, Reply::NotFound, 8),
     ] {
         assert_eq!(submit(administer(action, admin_namespace)), (reply, rows), "{case}");
     }
@@ -1306,7 +1337,7 @@ fn overlapping_occurrences_are_capped() {
             vec![Request::Detach(Detach { id: id_of("a"), occurrence, child_task, plan: None })];
         shard.apply(vec![Batch {
             now_ms: 2000,
-            history_per_client_max: u64::MAX,
+            history_per_namespace_max: u64::MAX,
             requests,
             ..Batch::default()
         }]);
@@ -1326,7 +1357,7 @@ fn dead_letter_copy_is_delivered() {
         shard
             .apply(vec![Batch {
                 now_ms,
-                history_per_client_max: u64::MAX,
+                history_per_namespace_max: u64::MAX,
                 requests,
                 ..Batch::default()
             }])
@@ -1433,7 +1464,7 @@ fn cancel_targets_only_jobs_that_may_exist() {
 }
 
 #[test]
-fn history_is_limited_per_client_and_hour() {
+fn history_is_limited_per_namespace_and_hour() {
     const HOUR: u64 = 3_600_000;
     let mut shard = TestShard::default();
     // Finishes `count` tasks of the busy client and one task of the quiet client.
@@ -1479,7 +1510,7 @@ fn history_is_limited_per_client_and_hour() {
         shard.apply(vec![Batch {
             format,
             now_ms,
-            history_per_client_max: 4,
+            history_per_namespace_max: 40,
             policies,
             requests,
             ..Batch::default()
@@ -1495,27 +1526,27 @@ fn history_is_limited_per_client_and_hour() {
         };
         let used = shard
             .get(&Key::history_use(GROUP, now_ms, owner("busy")))
-            .map(|HistoryUseRow { ended }| ended);
+            .map(|HistoryUseRow { stored, omitted }| (stored, omitted));
         (history_count("busy"), history_count("quiet"), used)
     };
-    assert_eq!(finish_tasks(&mut shard, HOUR + 1, 3), (3, 1, Some(3)));
+    assert_eq!(finish_tasks(&mut shard, HOUR + 1, 30), (30, 1, Some((30, 0))));
     assert_eq!(
-        finish_tasks(&mut shard, HOUR + 2, 3),
-        (4, 2, Some(6)),
-        "only one more row should fit for the busy client"
+        finish_tasks(&mut shard, HOUR + 2, 30),
+        (39, 2, Some((39, 21))),
+        "the busy client should stop at the namespace's limit, and the quiet client should not"
     );
     assert_eq!(
         finish_tasks(&mut shard, 2 * HOUR, 3),
-        (7, 3, Some(3)),
+        (42, 3, Some((3, 0))),
         "the limit should reset every hour"
     );
-    let prune = Request::Prune(Prune { history_before: 2 * HOUR, ..Prune::default() });
+    let prune = shard.prune_history(2 * HOUR);
     shard.apply(vec![Batch { now_ms: 3 * HOUR, requests: vec![prune], ..Batch::default() }]);
     let remaining =
         shard.rows.0.keys().filter(|key| {
             matches!(StateKey::parse(key.as_ref()), Some((_, StateKey::HistoryUse(_))))
         });
-    assert_eq!(remaining.count(), 2, "the first hour's counters should be pruned too");
+    assert_eq!(remaining.count(), 3, "the first hour's counters should be pruned too");
 }
 
 #[test]
@@ -1538,9 +1569,9 @@ fn history_is_optional_and_pruned_by_hour() {
     const HOUR: u64 = 3_600_000;
     let mut shard = TestShard::default();
     for hour in 0..3 {
-        for history_per_client_max in [u64::MAX, 0] {
+        for history_per_namespace_max in [u64::MAX, 0] {
             let now_ms = HOUR * hour + 5;
-            let id = TaskId::new(now_ms, Slot(0), history_per_client_max);
+            let id = TaskId::new(now_ms, Slot(0), history_per_namespace_max);
             let create = Create {
                 id,
                 owner: owner("me"),
@@ -1570,7 +1601,7 @@ fn history_is_optional_and_pruned_by_hour() {
             let requests = vec![Request::Create(create), Request::Settle(settle)];
             shard.apply(vec![Batch {
                 now_ms,
-                history_per_client_max,
+                history_per_namespace_max,
                 policies: vec![three_attempts()],
                 requests,
                 ..Batch::default()
@@ -1579,9 +1610,9 @@ fn history_is_optional_and_pruned_by_hour() {
     }
     shard.assert_only_history(3);
     let mut prune = |history_before| {
-        let requests = vec![Request::Prune(Prune { history_before, ..Prune::default() })];
+        let requests = vec![shard.prune_history(history_before)];
         shard.apply(vec![Batch { now_ms: 3 * HOUR, requests, ..Batch::default() }]);
         shard.rows.0.len()
     };
-    assert_eq!((prune(HOUR - 1), prune(HOUR), prune(2 * HOUR + 9), prune(9 * HOUR)), (6, 4, 2, 0));
+    assert_eq!((prune(HOUR - 1), prune(HOUR), prune(2 * HOUR + 9), prune(9 * HOUR)), (11, 8, 5, 0));
 }

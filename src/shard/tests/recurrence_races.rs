@@ -168,7 +168,7 @@ impl Simulation {
         let batch = Batch {
             now_ms: self.now_ms,
             watermark_ms: self.now_ms,
-            history_per_client_max: u64::MAX,
+            history_per_namespace_max: u64::MAX,
             policies: vec![three_attempts()],
             requests: vec![request],
             ..Batch::default()

@@ -196,7 +196,7 @@ pub fn batch(policy: Policy, now_ms: InstantMs, request: Request) -> Batch {
     Batch {
         now_ms,
         watermark_ms: now_ms,
-        history_per_client_max: u64::MAX,
+        history_per_namespace_max: u64::MAX,
         policies,
         requests,
         ..Batch::default()

@@ -36,10 +36,10 @@ fn task_added_in_same_batch_is_replaced_in_place() {
 
 #[test]
 fn finished_key_follows_history_retention_and_limit() {
-    let finish = |history_per_client_max| {
+    let finish = |history_per_namespace_max| {
         let mut shard = script::shard_after(three_attempts(), 1, "create a due=5 task-key=k");
         let settle = script::batch(three_attempts(), 5, script::request("settle a 0.1 ok"));
-        shard.apply(vec![Batch { history_per_client_max, ..settle }]);
+        shard.apply(vec![Batch { history_per_namespace_max, ..settle }]);
         shard
     };
     assert_eq!(finish(0).rows, MemoryRows::default(), "without history, no row should remain");
@@ -49,7 +49,7 @@ fn finished_key_follows_history_retention_and_limit() {
     let mut shard = finish(3);
     let row = shard.get::<TaskKeyRow>(&Key::finished_task_key(GROUP, 5, key));
     assert_eq!(row.map(|row| row.holder), Some(id_of("a")));
-    let prune = Request::Prune(Prune { history_before: HISTORY_BUCKET_MS, ..Prune::default() });
+    let prune = shard.prune_history(HISTORY_BUCKET_MS);
     shard.apply(vec![script::batch(three_attempts(), HISTORY_BUCKET_MS, prune)]);
     assert_eq!(shard.rows, MemoryRows::default(), "no row should outlive the history");
 }

@@ -29,8 +29,8 @@ impl Shard<'_, '_> {
             RunRequest::Delete { namespace, access_scope, name, entry } => {
                 self.delete_workflow(namespace, access_scope, &name, *entry)
             }
-            RunRequest::Find { slot, key, reserve } => {
-                Ok(self.find_run(slot, key, reserve)?.unwrap_or(RunReply::Done))
+            RunRequest::Find { owner, slot, key, reserve } => {
+                Ok(self.find_run(owner, slot, key, reserve)?.unwrap_or(RunReply::Done))
             }
             RunRequest::Start(id, new_run) => self.start_run(id, *new_run),
             RunRequest::Load(id, step_definitions) => self.load_run(id, &step_definitions),

@@ -59,7 +59,7 @@ impl Driver<'_, '_, '_> {
             }
         };
         if let Some(hash) = self.spec.idempotency {
-            self.shard.put_idempotency_alias(hash, holder_id);
+            self.shard.put_idempotency_alias(hash, self.spec.owner, holder_id)?;
         }
         self.shard.started_reply(holder_id, !replaced, replaced).map(Some)
     }

@@ -93,7 +93,7 @@ pub enum RunRequest {
     },
     /// Looks up an idempotency key in a slot. If the key is unknown, records `reserve` as the slot
     /// in which the key's run will be stored.
-    Find { slot: Slot, key: IdempotencyHash, reserve: Option<Slot> },
+    Find { owner: Owner, slot: Slot, key: IdempotencyHash, reserve: Option<Slot> },
     /// Creates a run with this ID from the first chunk of its step definitions.
     Start(TaskId, Box<NewRun>),
     /// Adds the next chunk of step definitions to a run. The run starts when the last chunk

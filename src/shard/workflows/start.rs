@@ -18,7 +18,7 @@
 //! Rows used: the run with its definition and input, its keys, the run listings, and reservations
 //! and aliases (both stored as idempotency rows).
 
-use boomerang_core::{IdempotencyHash, Slot, TaskId};
+use boomerang_core::{IdempotencyHash, Owner, Slot, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::keys::workflows::{app_key_list, hash_fields, list};
 use boomerang_schema::keys::{Key, RowKey};
@@ -50,6 +50,7 @@ impl Shard<'_, '_> {
     /// `None`.
     pub(super) fn find_run(
         &mut self,
+        owner: Owner,
         slot: Slot,
         hash: IdempotencyHash,
         reserve: Option<Slot>,
@@ -74,7 +75,7 @@ impl Shard<'_, '_> {
         }
         let Some(reserve) = reserve.filter(|reserve| *reserve != slot) else { return Ok(None) };
         // An idempotency row stores a task ID. For a reservation, only the slot in that ID matters.
-        self.put_idempotency_key(idempotency, TaskId::new(0, reserve, 0), 0);
+        self.put_idempotency_key(idempotency, owner, TaskId::new(0, reserve, 0), 0)?;
         Ok(Some(RunReply::Reserved(reserve)))
     }
 
@@ -91,9 +92,14 @@ impl Shard<'_, '_> {
         self.run_idempotency(hash_fields(&[&hash.0]).in_slot(slot))
     }
 
-    pub(super) fn put_idempotency_alias(&mut self, hash: IdempotencyHash, id: TaskId) {
+    pub(super) fn put_idempotency_alias(
+        &mut self,
+        hash: IdempotencyHash,
+        owner: Owner,
+        id: TaskId,
+    ) -> Result<(), StoreError> {
         let alias = self.alias(hash, id.slot());
-        self.put_idempotency_key(alias, id, 0);
+        self.put_idempotency_key(alias, owner, id, 0)
     }
 
     pub(super) fn started_reply(
@@ -170,7 +176,8 @@ impl Driver<'_, '_, '_> {
     /// is full. See [`Self::resolve_key_conflict`] for `input`.
     fn check_start(&mut self, input: Option<&Bytes>) -> Result<Option<RunReply>, StoreError> {
         if let Some(key) = self.spec.idempotency
-            && let Some(existing) = self.shard.find_run(self.id.slot(), key, None)?
+            && let Some(existing) =
+                self.shard.find_run(self.spec.owner, self.id.slot(), key, None)?
         {
             return Ok(Some(existing));
         }

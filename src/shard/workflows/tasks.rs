@@ -306,10 +306,12 @@ impl Driver<'_, '_, '_> {
         callback: Callback,
         retry: Retry,
     ) -> TaskRow {
+        let policy = Policy { callback, retry, dead_letter: None };
         TaskRow {
             owner: self.spec.owner,
             client: self.spec.client.clone(),
-            policy: self.shard.add_policy(Policy { callback, retry, dead_letter: None }),
+            policy_bytes: policy.bytes(),
+            policy: self.shard.add_policy(policy),
             first_due_ms: due_ms,
             first_occurrence: 0,
             recurrence: None,

@@ -366,7 +366,7 @@ pub(crate) fn sample_log() -> Vec<Bytes> {
         name: "x".parse().unwrap(),
         entry,
     });
-    shard.request(RunRequest::Find { slot: Slot(0), key: KEY, reserve: None });
+    shard.request(RunRequest::Find { owner: OWNER, slot: Slot(0), key: KEY, reserve: None });
     let id = shard.start_with(&definition, |new_run| new_run.spec.idempotency = Some(KEY));
     shard.request(RunRequest::Link { task: shard.due().1[0].id, to: id });
     for action in [

@@ -111,11 +111,13 @@ async fn register_until_admitted(nodes: &Nodes<'_>, task: &Value) {
 
 pub async fn payload_bytes_are_limited(nodes: &Nodes<'_>) {
     let task_of_size = |bytes: usize| task_in_an_hour(&"x".repeat(bytes));
-    set_quota(nodes, json!({"payload_bytes": 100})).await;
-    register_until_admitted(nodes, &task_of_size(60)).await;
-    assert_each_node_rejects(nodes, &task_of_size(41), "payload_bytes", 100).await;
-    register_until_admitted(nodes, &task_of_size(40)).await;
-    nodes.get_until("/v1/stats", |stats| stats["namespace"]["payload_bytes"] == 100).await;
+    set_quota(nodes, json!({"payload_bytes": 100_000})).await;
+    register_until_admitted(nodes, &task_of_size(60_000)).await;
+    assert_each_node_rejects(nodes, &task_of_size(40_000), "payload_bytes", 100_000).await;
+    register_until_admitted(nodes, &task_of_size(38_000)).await;
+    nodes
+        .get_until("/v1/stats", |stats| stats["namespace"]["payload_bytes"].as_u64() > Some(98_000))
+        .await;
 }
 
 pub async fn rate_limit_rejection_has_ratelimit_headers(nodes: &Nodes<'_>) {

@@ -255,7 +255,7 @@ pub struct QuotaSet {
     /// Maximum number of pending tasks
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub tasks: Option<u64>,
-    /// Maximum total payload size of pending tasks, such as 64KiB or 1MiB
+    /// Maximum total size of tasks, jobs, runs, dead letters and history, such as 64KiB or 1MiB
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     pub payload_bytes: Option<u64>,
     /// Maximum number of stored dead letters
@@ -264,6 +264,13 @@ pub struct QuotaSet {
     /// Maximum new tasks per second
     #[arg(long, value_name = "N", value_parser = parse_per_second)]
     pub rate: Option<u64>,
+    /// Maximum number of clients in the namespace [default: 1000]
+    #[arg(long, value_name = "N", conflicts_with = "client_id")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    pub clients: Option<u64>,
+    /// Maximum number of queues in the namespace, or that a client's jobs create [default: 1000]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub queues: Option<u64>,
 }
 
 /// Parses `5` or `5/s`.

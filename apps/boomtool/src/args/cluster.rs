@@ -275,7 +275,7 @@ pub struct ResumeArgs {
     /// Count the overdue tasks without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Dead-letter overdue tasks even if clients then exceed their limit and lose dead letters
+    /// Dead-letter overdue tasks even if namespaces then exceed their limit and lose dead letters
     #[arg(long)]
     pub force: bool,
 }

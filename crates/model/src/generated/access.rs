@@ -513,7 +513,8 @@ pub struct Quota {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1)]
     pub tasks: Option<u64>,
-    /// Maximum total payload size of pending tasks, in bytes.
+    /// Maximum total size of the retained tasks, jobs, workflow runs, dead letters, idempotency
+    /// keys and history, in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1)]
     pub payload_bytes: Option<u64>,
@@ -521,10 +522,21 @@ pub struct Quota {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1)]
     pub dead_letters: Option<u64>,
-    /// Maximum number of new tasks in any one-second window.
+    /// Maximum number of new tasks in any one-second window. Each node also starts at most this
+    /// many occurrences of recurring tasks per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1)]
     pub registrations_per_second: Option<u64>,
+    /// For a namespace only: the number of clients up to which its administrators may register
+    /// more. The default is 1,000.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1)]
+    pub clients: Option<u64>,
+    /// Maximum number of queues in a namespace, by default 1,000. For a client, the number of
+    /// queues that its jobs may create.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1)]
+    pub queues: Option<u64>,
 }
 
 impl From<proto::Quota> for Quota {
@@ -535,6 +547,8 @@ impl From<proto::Quota> for Quota {
             dead_letters: (message.dead_letters > 0).then_some(message.dead_letters),
             registrations_per_second: (message.registrations_per_second > 0)
                 .then_some(message.registrations_per_second),
+            clients: (message.clients > 0).then_some(message.clients),
+            queues: (message.queues > 0).then_some(message.queues),
         }
     }
 }
@@ -549,6 +563,8 @@ impl Quota {
                 "registrations_per_second",
                 self.registrations_per_second,
             )?,
+            clients: convert::quota_limit("clients", self.clients)?,
+            queues: convert::quota_limit("queues", self.queues)?,
         })
     }
 }
@@ -607,11 +623,21 @@ pub struct Usage {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client: Option<String>,
     pub tasks: u64,
+    /// The size of everything that counts toward the quota of this name.
     pub payload_bytes: u64,
     pub dead_letters: u64,
+    /// The part of `payload_bytes` that dead letters use.
     pub dead_letter_bytes: u64,
     /// The limits that apply.
     pub quota: Quota,
+    /// The part of `payload_bytes` that idempotency keys use.
+    pub idempotency_key_bytes: u64,
+    /// The part of `payload_bytes` that history uses. It counts up to a quarter of the quota, and
+    /// is not recorded beyond that.
+    pub history_bytes: u64,
+    /// A quota is postponing occurrences of recurring tasks, or has done so in the last ten
+    /// seconds.
+    pub postponed: bool,
 }
 
 impl From<proto::Usage> for Usage {
@@ -623,6 +649,9 @@ impl From<proto::Usage> for Usage {
             dead_letters: message.dead_letters,
             dead_letter_bytes: message.dead_letter_bytes,
             quota: Quota::from(message.quota.unwrap_or_default()),
+            idempotency_key_bytes: message.idempotency_key_bytes,
+            history_bytes: message.history_bytes,
+            postponed: message.postponed,
         }
     }
 }

@@ -792,7 +792,10 @@ pub struct PartitionRequest {
     #[prost(uint32, tag = "13")]
     pub partitions: u32,
     /// The operation to perform.
-    #[prost(oneof = "partition_request::Action", tags = "4, 5, 6, 7, 8, 9, 11, 12, 14")]
+    #[prost(
+        oneof = "partition_request::Action",
+        tags = "4, 5, 6, 7, 8, 9, 11, 12, 14, 15"
+    )]
     pub action: ::core::option::Option<partition_request::Action>,
 }
 /// Nested message and enum types in `PartitionRequest`.
@@ -863,6 +866,9 @@ pub mod partition_request {
         /// Returns the ID of the caller's job that this `NewJob.key` refers to.
         #[prost(string, tag = "14")]
         FindKey(::prost::alloc::string::String),
+        /// Sent to the system shard's leader: creates the queue for the caller's job, unless it exists.
+        #[prost(bool, tag = "15")]
+        Create(bool),
     }
 }
 /// The result of a `PartitionRequest`. Which fields are set depends on the operation.
@@ -1372,6 +1378,9 @@ pub struct QuotaGrant {
     /// Time until more quota may be available, or 0 if unknown.
     #[prost(uint64, tag = "6")]
     pub retry_after_ms: u64,
+    /// What uses the exhausted quota.
+    #[prost(message, optional, tag = "7")]
+    pub usage: ::core::option::Option<QuotaUsage>,
 }
 /// Requests a node's share of the usage of some clients or namespaces. The quota coordinator sums
 /// the responses of all nodes.
@@ -1414,12 +1423,20 @@ pub struct ShardUsage {
 pub struct QuotaUsage {
     #[prost(uint64, tag = "1")]
     pub tasks: u64,
+    /// Includes dead letters and idempotency keys, but not history.
     #[prost(uint64, tag = "2")]
     pub payload_bytes: u64,
     #[prost(uint64, tag = "3")]
     pub dead_letters: u64,
     #[prost(uint64, tag = "4")]
     pub dead_letter_bytes: u64,
+    #[prost(uint64, tag = "5")]
+    pub idempotency_key_bytes: u64,
+    #[prost(uint64, tag = "6")]
+    pub history_bytes: u64,
+    /// The new due time of an occurrence that a quota has postponed last, or 0.
+    #[prost(uint64, tag = "7")]
+    pub postponed_until_ms: u64,
 }
 /// Appends to or reads from a job log on the receiving node's disk. The sender has already checked
 /// the job lease and the caller's permissions.

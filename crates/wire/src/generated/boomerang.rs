@@ -2730,23 +2730,33 @@ pub struct Namespace {
     #[prost(string, repeated, tag = "20")]
     pub callback_allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// Limits for a client or namespace. 0 means unlimited. Once a limit is reached, new tasks
-/// are rejected, but existing data is kept.
+/// Limits for a client or namespace. 0 means unlimited, unless noted. Once a limit is reached, new
+/// tasks are rejected, but existing data is kept.
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Quota {
     /// Maximum number of pending tasks, whether scheduled, retrying or paused.
     #[prost(uint64, tag = "1")]
     pub tasks: u64,
-    /// Maximum total payload size of pending tasks, in bytes.
+    /// Maximum total size of the retained tasks, jobs, workflow runs, dead letters, idempotency keys
+    /// and history, in bytes.
     #[prost(uint64, tag = "2")]
     pub payload_bytes: u64,
     /// Maximum number of stored dead letters.
     #[prost(uint64, tag = "3")]
     pub dead_letters: u64,
-    /// Maximum number of new tasks in any one-second window.
+    /// Maximum number of new tasks in any one-second window. Each node also starts at most this many
+    /// occurrences of recurring tasks per second.
     #[prost(uint64, tag = "4")]
     pub registrations_per_second: u64,
+    /// For a namespace only: the number of clients up to which its administrators may register more.
+    /// The default is 1,000.
+    #[prost(uint64, tag = "5")]
+    pub clients: u64,
+    /// Maximum number of queues in a namespace, by default 1,000. For a client, the number of queues
+    /// that its jobs may create.
+    #[prost(uint64, tag = "6")]
+    pub queues: u64,
 }
 /// Sets the quota of a client or of a whole namespace. Administrators only. A namespace quota
 /// requires `admin@*`.
@@ -2816,15 +2826,27 @@ pub struct Usage {
     pub client_id: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     pub tasks: u64,
+    /// The size of everything that counts toward the quota of this name.
     #[prost(uint64, tag = "3")]
     pub payload_bytes: u64,
     #[prost(uint64, tag = "4")]
     pub dead_letters: u64,
+    /// The part of `payload_bytes` that dead letters use.
     #[prost(uint64, tag = "5")]
     pub dead_letter_bytes: u64,
     /// The limits that apply.
     #[prost(message, optional, tag = "6")]
     pub quota: ::core::option::Option<Quota>,
+    /// The part of `payload_bytes` that idempotency keys use.
+    #[prost(uint64, tag = "7")]
+    pub idempotency_key_bytes: u64,
+    /// The part of `payload_bytes` that history uses. It counts up to a quarter of the quota, and is
+    /// not recorded beyond that.
+    #[prost(uint64, tag = "8")]
+    pub history_bytes: u64,
+    /// A quota is postponing occurrences of recurring tasks, or has done so in the last ten seconds.
+    #[prost(bool, tag = "9")]
+    pub postponed: bool,
 }
 /// Switches the cluster to the newest storage format that all its nodes support. Afterwards,
 /// releases that do not support the format can no longer start. Requires `admin@*`.
@@ -4955,13 +4977,13 @@ pub struct OverdueOwner {
     /// Number of dead letters that the page's tasks would become.
     #[prost(uint64, tag = "4")]
     pub dead_letters: u64,
-    /// Payload bytes of those dead letters that count toward the limit.
+    /// Size of those dead letters.
     #[prost(uint64, tag = "5")]
     pub bytes: u64,
-    /// How many more dead letters the shard keeps for this owner before it removes the oldest.
+    /// How many more dead letters the shard keeps for the namespace before it removes the oldest.
     #[prost(uint64, tag = "6")]
     pub dead_letters_free: u64,
-    /// Like `dead_letters_free`, in payload bytes.
+    /// Like `dead_letters_free`, in bytes.
     #[prost(uint64, tag = "7")]
     pub bytes_free: u64,
 }

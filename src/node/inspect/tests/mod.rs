@@ -172,7 +172,10 @@ fn every_request() -> Vec<Request> {
             idempotency: vec![(50, hash)],
             senders: vec![(hash, 4)],
             history_before: 3,
+            history_uses: vec![(0, owner)],
         }),
+        Request::Postpone(boomerang_shard::Postpone { id: id(), occurrence: 1, until_ms: 9 }),
+        Request::HistoryFull(vec![owner]),
         Request::DigestMarker(7),
     ];
     requests.extend(administer);
@@ -380,6 +383,8 @@ fn quota() -> Quota {
         payload_bytes: Some(2_000),
         dead_letters: None,
         registrations_per_second: Some(u64::from(u32::MAX)),
+        clients: Some(3),
+        queues: Some(4),
     }
 }
 
@@ -409,6 +414,7 @@ pub fn fill(store: &Store) {
             owner,
             client: client.clone(),
             policy: policy().id(),
+            policy_bytes: policy().bytes(),
             first_due_ms: 5,
             first_occurrence: 0,
             recurrence: Some(Recurrence::every(9)),
@@ -456,7 +462,7 @@ pub fn fill(store: &Store) {
     put(
         store,
         Key::idempotency(GROUP, key),
-        &IdempotencyRow { id: id(), due_ms: 5, expires_ms: 50, request_hash: Some([8; 8]) },
+        &IdempotencyRow { owner, id: id(), due_ms: 5, expires_ms: 50, request_hash: Some([8; 8]) },
     );
     put(store, Key::idempotency_expiry(GROUP, 50, key), &vec![key]);
     put(store, Key::schedule(GROUP, key), &ScheduleRow(id()));
@@ -498,9 +504,13 @@ pub fn fill(store: &Store) {
         task_bytes: 40,
         pending_copies: 1,
         pending_copy_bytes: 100,
+        idempotency_key_bytes: 64,
+        history_bytes: 200,
+        history_full_ms: Some(3),
+        postponed_until_ms: 9,
     };
     put(store, Key::usage(GROUP, owner), &usage);
-    put(store, Key::history_use(GROUP, 4, owner), &HistoryUseRow { ended: 300 });
+    put(store, Key::history_use(GROUP, 4, owner), &HistoryUseRow { stored: 2, omitted: 300 });
     let dead_letter = DeadLetterRow {
         owner,
         client: client.clone(),
@@ -583,6 +593,7 @@ pub fn fill(store: &Store) {
     logouts.add(5, 6);
     put(store, Key::logouts(owner.client), &logouts);
     put(store, Key::quota(owner), &QuotaRow(quota()));
+    put(store, Key::created_queues(owner), &1);
     put(store, Key::bulk(owner), &bulk_changes());
     let row = AuditRow {
         at_ms: 1,

@@ -5,4 +5,5 @@ mod auth;
 mod listeners;
 mod network;
 mod observe;
+mod quotas;
 mod work;

@@ -77,22 +77,25 @@ const QUOTA_FIELDS = [
   ["payload_bytes", t.access.payloadBytes],
   ["dead_letters", t.deadLettersTitle],
   ["registrations_per_second", t.access.registrationsPerSecond],
+  ["queues", t.queues],
+  ["clients", t.clients],
 ] as const;
 
 function QuotaForm({ usage: { client, quota } }: { usage: Api["Usage"] }) {
   const { namespace } = useSession();
   const name = client ?? namespace;
+  const fields = QUOTA_FIELDS.filter(([field]) => field !== "clients" || !client);
   const put = (quota: Api["Quota"]) =>
     call(client ? "put /v1/clients/{name}/quota" : "put /v1/namespaces/{name}/quota", { name }, quota);
   async function submit(values: FormValues) {
-    await put(Object.fromEntries(QUOTA_FIELDS.map(([field]) => [field, values.number(field)])));
+    await put(Object.fromEntries(fields.map(([field]) => [field, values.number(field)])));
     return { text: t.saved, undo: () => put(quota) };
   }
   return (
     <FormDialog title={t.access.setQuota} submit={submit}>
       <p>{t.access.quotaHint(name)}</p>
       <div className="fields">
-        {QUOTA_FIELDS.map(([field, label]) => (
+        {fields.map(([field, label]) => (
           <NumberField key={field} name={field} label={label} initial={quota[field]} />
         ))}
       </div>
