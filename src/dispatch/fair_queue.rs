@@ -14,7 +14,7 @@ use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
 use boomerang_base::rate_limit::{Rate, TokenBucket};
-use boomerang_core::{InstantMs, TaskId};
+use boomerang_core::{InstantMs, NamespaceId, TaskId};
 use boomerang_schema::rows::TaskRow;
 use boomerang_shard::DueQueue;
 
@@ -39,6 +39,17 @@ const ALLOWANCE_MS_MAX: u32 = 4;
 /// The same for a namespace's frequent tasks, which may all be due at the start of a second.
 const FREQUENT_ALLOWANCE_MS_MAX: u32 = 1_000;
 
+/// The part of a queue ID that identifies the namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct NamespaceKey(u32);
+
+impl From<NamespaceId> for NamespaceKey {
+    fn from(namespace: NamespaceId) -> Self {
+        // The highest number is reserved for `REQUEUED`.
+        Self(namespace.0 % (REQUEUED >> NAMESPACE_SHIFT))
+    }
+}
+
 /// A task in the timing wheel, compared and hashed by ID only. The queue ID has only 32 bits, so
 /// two clients may share a queue.
 #[derive(Debug, Clone, Copy)]
@@ -49,12 +60,15 @@ pub(crate) struct Timer {
 
 impl Timer {
     pub fn new(id: TaskId, queue: DueQueue) -> Self {
-        // The highest number is reserved for `REQUEUED`.
-        let namespace = queue.owner.namespace.0 % (REQUEUED >> NAMESPACE_SHIFT);
+        let NamespaceKey(namespace) = queue.owner.namespace.into();
         let frequent = if queue.is_frequent { FREQUENT_BIT } else { 0 };
         let client = queue.owner.client.0 ^ (u64::from(queue.subqueue) * SUBQUEUE_FACTOR);
         let client = u32::try_from(client & u64::from(CLIENT_MASK)).expect("the mask has 19 bits");
         Self { id, queue_id: (namespace << NAMESPACE_SHIFT) | frequent | client }
+    }
+
+    pub fn namespace(self) -> NamespaceKey {
+        NamespaceKey(self.queue_id >> NAMESPACE_SHIFT)
     }
 
     pub fn of_task(id: TaskId, task: &TaskRow) -> Self {
@@ -293,6 +307,12 @@ impl FairQueue {
 
     pub fn is_empty(&self) -> bool {
         self.len == 0
+    }
+
+    /// The number of queued tasks by namespace. A namespace may appear twice.
+    pub fn lengths(&self) -> impl Iterator<Item = (NamespaceKey, usize)> {
+        let queues = self.namespaces.iter();
+        queues.map(|(key, queue)| (NamespaceKey(key >> NAMESPACE_SHIFT), queue.backlog.len))
     }
 
     /// Whether there is exactly one client queue, and that queue is an unthrottled burst.

@@ -107,7 +107,7 @@ pub(crate) enum DispatchStep {
     /// Fails the attempt without sending it.
     FailUnsent(Box<ReadyTask>, Arc<DownDestination>),
     /// Marks the task as waiting, because its destination has no capacity.
-    Wait(TaskId),
+    Wait(TaskId, NamespaceId),
     Requeue(TaskId),
     /// Handles attempts that left their destination's wait queue because the destination is down.
     /// Normally the second field is `Some`, and the attempts fail without being sent. It is `None`
@@ -445,7 +445,9 @@ impl Dispatcher {
             DispatchStep::FailUnsent(mut ready, down) => {
                 return Ok(Some(self.fail(&mut ready, &down.failure)));
             }
-            DispatchStep::Wait(id) => self.in_term(|led| led.attempts.mark_waiting(id)),
+            DispatchStep::Wait(id, namespace) => {
+                self.in_term(|led| led.attempts.mark_waiting(id, namespace))
+            }
             DispatchStep::Requeue(id) => leader_state.requeue(self.group, self.term, id)?,
             DispatchStep::EndWait(waiters, down) => {
                 let due = leader_state.end_wait(&waiters);
@@ -589,7 +591,7 @@ impl Dispatcher {
         if let Some(row) = ready.row {
             self.in_term(|led| led.cache_row(id, row));
         }
-        DispatchStep::Wait(id)
+        DispatchStep::Wait(id, namespace)
     }
 
     /// See [`DispatchStep::Start`].

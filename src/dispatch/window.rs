@@ -32,8 +32,8 @@ use openraft::rt::WatchReceiver as _;
 use openraft::{ReadPolicy, ServerState};
 use tokio::task::JoinSet;
 
-use crate::fair_queue::Timer;
-use crate::leader_state::{LeaderState, WindowBound, WindowSignals};
+use crate::fair_queue::{NamespaceKey, Timer};
+use crate::leader_state::{LeaderState, Refill, WindowBound, WindowSignals};
 use crate::limits::unparker;
 use crate::{DispatchDeps, calendar_review, dispatcher, feed, retention};
 
@@ -44,6 +44,8 @@ const ROWS_PER_CHUNK: usize = 2_048;
 /// rebuilt.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time between checks whether a namespace needs a refill.
+const REFILL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// How long a new leader waits before dispatching when [`Fault::DelayFirstDispatch`] is injected.
 const LATE_START_DELAY: Duration = Duration::from_secs(20);
 
@@ -156,6 +158,7 @@ async fn lead(group: &Group, term: u64, deps: &Arc<DispatchDeps>) {
         biased;
         _ = group.wait_for_step_down(term) => Ok(()),
         result = read_ahead(group.id, term, deps, &signals) => result,
+        Err(error) = Box::pin(refill(group.id, term, deps, &signals)) => Err(error),
         // Returns on a storage error.
         () = dispatcher::run(group, term, messages, deps) => Ok(()),
         Err(error) = Box::pin(calendar_review::run(group.id, deps)) => Err(error),
@@ -198,6 +201,33 @@ async fn read_ahead(
     }
 }
 
+/// Loads the skipped tasks of namespaces that had too many timers. Returns only on an error.
+async fn refill(
+    group: GroupId,
+    term: u64,
+    deps: &Arc<DispatchDeps>,
+    signals: &WindowSignals,
+) -> Result<(), StoreError> {
+    let leader_state = &deps.leader_state;
+    loop {
+        while !leader_state.in_term(group, term, |led| led.has_overflow()) {
+            signals.overflowed.notified().await;
+        }
+        let now_ms = deps.clock.now_ms();
+        let Some(refill) = leader_state.in_term(group, term, |led| led.start_refill(now_ms)) else {
+            // Each check visits all timers. With a higher limit, they also last longer.
+            let limit = leader_state.in_term(group, term, |led| led.timer_limit());
+            let interval = Duration::from_micros(limit as u64);
+            tokio::time::sleep(interval.clamp(REFILL_INTERVAL_MIN, POLL_INTERVAL)).await;
+            continue;
+        };
+        let store = deps.store.clone();
+        let loader = WindowLoader::for_refill(group, term, &refill);
+        let rows = blocking::spawn(move || loader.read(&store)).await.expect("refill panicked")?;
+        leader_state.in_term(group, term, |led| led.finish_refill(&refill, &rows));
+    }
+}
+
 /// Loads chunks until the window is complete or full. Never returns [`LoadStatus::More`].
 async fn load(
     mut loader: WindowLoader,
@@ -226,6 +256,15 @@ pub(crate) struct WindowLoader {
     /// Rows per chunk. Must be at least 2, because each chunk repeats the last row of the previous
     /// one.
     rows_max: usize,
+    /// If set, the tasks of other namespaces are ignored.
+    namespace: Option<NamespaceKey>,
+}
+
+fn index_key(group: GroupId, position: WindowBound) -> Key {
+    match position {
+        (due_ms, None) => table::DueIndex::range(group).at_least(due_ms).from,
+        (due_ms, Some(id)) => Key::due_index(group, due_ms, id).into(),
+    }
 }
 
 /// Result of loading one chunk.
@@ -251,11 +290,14 @@ impl WindowLoader {
     ) -> Option<Self> {
         let loaded =
             leader_state.in_term(group, term, |led| Some(led.timers.extend_window(until)))?;
-        let from = match loaded {
-            (due_ms, None) => table::DueIndex::range(group).at_least(due_ms).from,
-            (due_ms, Some(id)) => Key::due_index(group, due_ms, id).into(),
-        };
-        Some(Self { group, term, from, until, rows_max })
+        Some(Self { group, term, from: index_key(group, loaded), until, rows_max, namespace: None })
+    }
+
+    /// A loader that only [reads](Self::read) the rows for `refill`.
+    pub fn for_refill(group: GroupId, term: u64, refill: &Refill) -> Self {
+        let Refill { namespace, from, until, rows_max } = *refill;
+        let from = index_key(group, from);
+        Self { group, term, from, until, rows_max, namespace: Some(namespace) }
     }
 
     /// Reads the next chunk from the current state. Skips parked tasks.
@@ -270,7 +312,7 @@ impl WindowLoader {
             .start_at(self.from.clone());
         let mut timers = Vec::new();
         range.visit(store, |key, row| {
-            if !row.is_parked {
+            if !row.is_parked && self.namespace.is_none_or(|key| key == row.namespace.into()) {
                 let owner = Owner { client: row.client, namespace: row.namespace };
                 let queue = DueQueue { owner, subqueue: row.subqueue, is_frequent: false };
                 timers.push((key.due_ms, Timer::new(key.id, queue)));

@@ -215,6 +215,11 @@ impl<K: TimerId> Wheel<K> {
         self.index.find(&self.slab, id).is_some()
     }
 
+    /// All timers as (due time, ID), in no particular order.
+    pub fn timers(&self) -> impl Iterator<Item = (u64, K)> {
+        self.slab.iter()
+    }
+
     /// The number of timers, including ready ones.
     #[must_use]
     pub fn len(&self) -> usize {

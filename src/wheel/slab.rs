@@ -125,6 +125,12 @@ impl<K: Copy> Slab<K> {
         (self.used - self.holes) as usize
     }
 
+    /// The timers with their due times, in no particular order.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, K)> {
+        let keys = (0..self.used).filter(|&key| self[key].due != HOLE);
+        keys.map(|key| (self.due_ms(key), self[key].id))
+    }
+
     /// Adds an unlinked timer and returns its key.
     pub(super) fn insert(&mut self, due_ms: u64, id: K) -> u32 {
         let entry = Entry { due: 0, id, prev: NIL, next: NIL };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
-use boomerang_core::{InstantMs, SlotSet, TaskId};
+use boomerang_core::{InstantMs, NamespaceId, SlotSet, TaskId};
 use boomerang_shard::InFlightAttempt;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::DropGuard;
@@ -74,7 +74,7 @@ pub(crate) struct Attempts {
     /// Tasks that wait for capacity at their destination. They are neither in the wheel nor in
     /// flight. A task that finishes while waiting leaves this set, but not the destination's wait
     /// queue. A task that was put on hold and released can be in the wait queue more than once.
-    pub(super) waiting: IdSet,
+    pub(super) waiting: IdMap<NamespaceId>,
     /// Due tasks that wait for the previous holder of their key. They are neither in the wheel nor
     /// in flight.
     pub(super) blocked: IdSet,
@@ -96,7 +96,7 @@ impl Attempts {
             counted: 0,
             long_running: IdMap::default(),
             inherited,
-            waiting: IdSet::default(),
+            waiting: IdMap::default(),
             blocked: IdSet::default(),
             draining: None,
             completions: watch::Sender::new(()),
@@ -227,9 +227,9 @@ impl Attempts {
 
     /// Marks a queued task as waiting for its destination, unless the destination has already
     /// admitted it.
-    pub fn mark_waiting(&mut self, id: TaskId) {
+    pub fn mark_waiting(&mut self, id: TaskId, namespace: NamespaceId) {
         if self.remove_if(id, |stage| stage == Stage::Queued { read_started: true }) {
-            self.waiting.insert(id);
+            self.waiting.insert(id, namespace);
         }
     }
 

@@ -14,6 +14,7 @@ use boomerang_wheel::Wheel;
 use tokio::sync::{mpsc, watch};
 
 use super::attempts::{Attempts, AwaitedAttempts, Stage};
+use super::overflow::{Overflow, Refill, Usage};
 use super::timers::{DueIds, Timers, WindowBound};
 use super::totals::NodeTotals;
 use super::watermark::{WATERMARK_LEAD_MS, Watermark};
@@ -36,6 +37,8 @@ const LONE_BURST_BACKLOG_MAX: usize = 2_048;
 const SHARD_BACKLOG_MIN: usize = 8;
 /// Upper bound on [`LedShard::soon_ms`].
 const DUE_SOON_MS_MAX: u64 = 10_000;
+/// A task that waits for its destination takes as much memory as this many timers.
+const TIMERS_PER_WAITING_TASK: usize = 2;
 /// How far a wheel may fall behind in moving timers down to its lower levels. Beyond this lag, the
 /// driver advances the wheel even though no task is due.
 const WHEEL_LAG_MS_MAX: u64 = 60_000;
@@ -71,6 +74,7 @@ pub(crate) struct LedShard {
     pub(super) term: u64,
     totals: Arc<NodeTotals>,
     pub timers: Timers,
+    overflow: Overflow,
     pub attempts: Attempts,
     pub(super) watermark: Watermark,
     /// Borrowed from the [`Shard`](super::shard::Shard) for this term.
@@ -111,6 +115,7 @@ impl LedShard {
             term,
             totals: totals.clone(),
             timers: Timers::new(wheel, if Fault::SkipOverdue.is_on() { now_ms } else { 0 }),
+            overflow: Overflow::default(),
             attempts: Attempts::new(totals.clone(), inherited),
             watermark: Watermark::new(meta),
             held: HeldTasks::default(),
@@ -153,12 +158,12 @@ impl LedShard {
         self.totals.wakeup.wake_at(due_ms.saturating_sub(WATERMARK_LEAD_MS));
     }
 
-    fn timer_limit(&self) -> usize {
+    pub fn timer_limit(&self) -> usize {
         self.totals.share_of(self.totals.settings.timers_max)
     }
 
     /// Timers due by the returned time stay in the wheel even when it is full, because they could
-    /// not be reloaded in time.
+    /// not be reloaded in time. [`Overflow`] limits their number.
     fn soon_ms(&self, now_ms: InstantMs) -> InstantMs {
         now_ms + DUE_SOON_MS_MAX.min(self.totals.settings.window_ms / 4)
     }
@@ -166,14 +171,68 @@ impl LedShard {
     /// See [`Timers::load`].
     pub fn load(&mut self, rows: &[(InstantMs, Timer)], upto: WindowBound) -> bool {
         let limit = self.timer_limit();
-        let rows = rows.iter().filter(|(_, timer)| {
+        let rows = rows.iter().filter(|(due_ms, timer)| {
             self.slots.contains(timer.id.slot())
                 && self.attempts.stage(timer.id).is_none()
                 && !self.held.is_held(self.term, timer.id)
+                && self.overflow.admit(*due_ms, *timer)
         });
         let has_capacity = self.timers.load(rows, upto, self.attempts.waiting.len(), limit);
         self.wake_for(self.timers.wheel.next_wake_ms().unwrap_or(InstantMs::MAX));
+        self.check_overflow(upto.0);
         has_capacity
+    }
+
+    /// Counts the timers that are due by `until_ms`, and the tasks that are due and wait.
+    fn timer_usage(&self, until_ms: InstantMs) -> Usage {
+        let timers = self.timers.wheel.timers().filter(|(due_ms, _)| *due_ms <= until_ms);
+        let timers = timers.map(|(_, timer)| (timer.namespace(), 1));
+        let waiting = self.attempts.waiting.values();
+        let waiting = waiting.map(|namespace| ((*namespace).into(), TIMERS_PER_WAITING_TASK));
+        let mut usage = Usage::new();
+        for (namespace, count) in timers.chain(waiting).chain(self.timers.fair_queue.lengths()) {
+            *usage.entry(namespace).or_default() += count;
+        }
+        usage
+    }
+
+    /// Call after adding timers that are due by `until_ms`.
+    fn check_overflow(&mut self, until_ms: InstantMs) {
+        let limit = self.timer_limit();
+        let total = self.timers.count() + TIMERS_PER_WAITING_TASK * self.attempts.waiting.len();
+        if self.overflow.needs_check(total, limit) {
+            let usage = self.timer_usage(until_ms);
+            self.overflow.check(&usage, limit);
+            self.timers.signals.overflowed.notify_one();
+        }
+    }
+
+    pub fn has_overflow(&self) -> bool {
+        !self.overflow.is_empty()
+    }
+
+    /// See [`Overflow::start_refill`]. Pass the rows to [`Self::finish_refill`].
+    pub fn start_refill(&mut self, now_ms: InstantMs) -> Option<Refill> {
+        let soon_ms = self.soon_ms(now_ms);
+        let usage = self.timer_usage(soon_ms);
+        self.overflow.start_refill(&usage, self.timer_limit(), (soon_ms, None))
+    }
+
+    pub fn finish_refill(&mut self, refill: &Refill, rows: &[(InstantMs, Timer)]) {
+        for &(due_ms, timer) in rows {
+            let id = timer.id;
+            let is_in_progress =
+                self.attempts.stage(id).is_some() || self.attempts.waiting.contains_key(&id);
+            if self.slots.contains(id.slot()) && !is_in_progress && !self.is_held(id) {
+                self.timers.insert_stored(due_ms, timer);
+            }
+        }
+        match rows.last().filter(|_| rows.len() == refill.rows_max) {
+            Some((due_ms, last)) => self.overflow.skip(refill.namespace, (*due_ms, Some(last.id))),
+            // The other skipped tasks are due late enough for the window loader.
+            None => self.timers.end_window_at(refill.from.max(refill.until)),
+        }
+        self.wake_for(self.timers.wheel.next_wake_ms().unwrap_or(InstantMs::MAX));
     }
 
     /// Whether window loading should pause: the shard has reached three quarters of its share of
@@ -336,7 +395,7 @@ impl LedShard {
 
     /// Sets the timer of a task whose last hold was released.
     pub(super) fn reschedule(&mut self, timer: Timer, timer_ms: InstantMs) {
-        if self.needs_timer(timer.id, timer_ms) {
+        if self.needs_timer(timer.id, timer_ms) && self.overflow.admit(timer_ms, timer) {
             self.timers.wheel.reschedule(timer_ms, timer);
             self.wake_for(timer_ms);
         }
@@ -426,8 +485,11 @@ impl LedShard {
                 Effect::Scheduled { id, due_ms, queue }
                 | Effect::Rescheduled { id, due_ms, queue } => {
                     self.forget_attempt(id);
-                    if !self.is_held(id) && self.timers.is_in_window(due_ms, id) {
-                        let timer = Timer::new(id, queue);
+                    let timer = Timer::new(id, queue);
+                    if !self.is_held(id)
+                        && self.timers.is_in_window(due_ms, id)
+                        && self.overflow.admit(due_ms, timer)
+                    {
                         self.timers.wheel.reschedule(due_ms, timer);
                         wake_ms = wake_ms.min(due_ms.saturating_sub(WATERMARK_LEAD_MS));
                     }
@@ -451,6 +513,7 @@ impl LedShard {
         }
         let waiting = self.attempts.waiting.len();
         self.timers.shrink_window(waiting, self.timer_limit(), self.soon_ms(meta.now_ms));
+        self.check_overflow(self.soon_ms(meta.now_ms));
         self.attempts.notify_removed();
         self.totals.wakeup.wake_at(wake_ms);
     }

@@ -109,7 +109,7 @@ impl LedShards for LeaderState {
 
     fn is_in_progress(&self, group: GroupId, term: u64, id: TaskId) -> bool {
         self.in_term(group, term, |led| {
-            led.attempts.stage(id).is_some() || led.attempts.waiting.contains(&id)
+            led.attempts.stage(id).is_some() || led.attempts.waiting.contains_key(&id)
         })
     }
 }

@@ -7,6 +7,7 @@
 //!   '- Shard              one per shard: what outlasts a term
 //!      '- LedShard        one per term: moves tasks between the following parts
 //!         +- Timers       the timer window, the timing wheel and the fair queue
+//!         +- Overflow     the namespaces with too many due tasks to get more timers
 //!         +- Attempts     tasks that have left the wheel and are not settled
 //!         +- HeldTasks    tasks on hold, which are not dispatched while a change is pending
 //!         +- Watermark    the due time up to which tasks may be dispatched
@@ -29,6 +30,7 @@
 mod attempts;
 mod led_shard;
 mod listeners;
+mod overflow;
 mod shard;
 mod timers;
 mod totals;
@@ -55,6 +57,7 @@ use boomerang_shard::{InFlightAttempt, InFlightAttempts};
 use boomerang_store::Store;
 use led_shard::OwnedSlots;
 pub(crate) use led_shard::{DispatchMessage, LedShard};
+pub(crate) use overflow::Refill;
 use shard::Shard;
 pub(crate) use timers::{DueIds, WindowBound, WindowSignals};
 use tokio::sync::{mpsc, watch};

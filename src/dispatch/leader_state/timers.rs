@@ -29,11 +29,13 @@ pub(crate) struct WindowSignals {
     pub capacity_freed: Notify,
     /// The window shrank because there were too many timers, or it must be reloaded or extended.
     pub shrunk: Notify,
+    /// A namespace may have stopped getting timers, and will then need a refill.
+    pub overflowed: Notify,
 }
 
 /// The *timer window*: the range of due times whose tasks are loaded from the on-disk due-time
-/// index into the timing wheel. Every stored task before `loaded` has a timer, is on hold, or is in
-/// the shard's [`Attempts`](super::attempts::Attempts).
+/// index into the timing wheel. Every stored task before `loaded` has a timer, is on hold, is in
+/// the shard's [`Attempts`](super::attempts::Attempts), or awaits a [refill](super::overflow).
 ///
 /// The wheel may hold stale timers, because the index is read while the state machine's `apply`
 /// changes it. A stale timer is harmless, because the dispatcher checks each task against the store
@@ -122,12 +124,8 @@ impl Timers {
         let has_shrunk = self.window_end < upto;
         let upto = upto.min(self.window_end);
         for &(due_ms, timer) in rows {
-            // The old timer is later if the task migrated away and back, and is now due earlier.
-            if (due_ms, Some(timer.id)) <= upto
-                && !self.wheel.insert(due_ms, timer)
-                && self.wheel.due_of(&timer).is_some_and(|current_ms| current_ms > due_ms)
-            {
-                self.wheel.reschedule(due_ms, timer);
+            if (due_ms, Some(timer.id)) <= upto {
+                self.insert_stored(due_ms, timer);
             }
         }
         self.loaded = self.loaded.max(upto);
@@ -137,6 +135,23 @@ impl Timers {
             self.loaded = upto;
         }
         has_capacity
+    }
+
+    /// Adds the timer of a row in the due-time index, unless the task has an earlier one.
+    pub fn insert_stored(&mut self, due_ms: InstantMs, timer: Timer) {
+        // The old timer is later if the task migrated away and back, and is now due earlier.
+        if !self.wheel.insert(due_ms, timer)
+            && self.wheel.due_of(&timer).is_some_and(|current_ms| current_ms > due_ms)
+        {
+            self.wheel.reschedule(due_ms, timer);
+        }
+    }
+
+    /// Ends the window at `end` or earlier, so that the tasks from there on are loaded again.
+    pub fn end_window_at(&mut self, end: WindowBound) {
+        self.window_end = self.window_end.min(end);
+        self.loaded = self.loaded.min(self.window_end);
+        self.signals.shrunk.notify_one();
     }
 
     /// Whether the shard has reached `limit` tasks in memory. The tasks that are `waiting` for a
@@ -163,8 +178,7 @@ impl Timers {
             self.window_end = self.window_end.min((due_ms, None));
         }
         if evicted > 0 {
-            self.loaded = self.loaded.min(self.window_end);
-            self.signals.shrunk.notify_one();
+            self.end_window_at(self.window_end);
         }
     }
 

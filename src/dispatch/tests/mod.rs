@@ -24,7 +24,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Write;
 use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
 use boomerang_schema::rows::{
-    CursorRow, NEVER, OwnedRow, Parking, Payload, ShardMetaRow, TaskKind, TaskRow,
+    CursorRow, DueIndexRow, NEVER, OwnedRow, Parking, Payload, ShardMetaRow, TaskKind, TaskRow,
 };
 use boomerang_shard::{DispatchStatus, DueQueue, Effect, InFlightAttempt, InFlightAttempts};
 use boomerang_store::Store;
@@ -36,6 +36,7 @@ use crate::driver::Driver;
 use crate::leader_state::{DispatchMessage, DueIds, LeaderState, WindowSignals};
 use crate::leader_transfer::{record_in_flight, with_slots_on_hold};
 use crate::propose::DispatchTracker;
+use crate::window::WindowLoader;
 
 const GROUP: GroupId = GroupId(1);
 const TERM: u64 = 7;
@@ -479,6 +480,47 @@ fn window_shrinks_when_new_timers_exceed_limit() {
         fixture.leader_state.has_capacity(GROUP, TERM),
         "loading should resume when the first evicted timer is due soon"
     );
+}
+
+#[test]
+fn namespace_with_too_many_due_tasks_is_refilled_and_delays_no_other() {
+    const TASKS: u64 = 10_000;
+    let mut fixture =
+        Fixture::new(DispatchSettings { timers_max: 1_000, ..DispatchSettings::default() }, 0);
+    let large = queue_of(1);
+    let small = DueQueue { owner: Owner { namespace: NamespaceId(9), ..large.owner }, ..large };
+    let index_row = DueIndexRow {
+        occurrence: 0,
+        attempt: 1,
+        recurring: false,
+        namespace: large.owner.namespace,
+        client: large.owner.client,
+        subqueue: 0,
+        is_parked: false,
+    };
+    let rows =
+        (0..TASKS).map(|n| Key::due_index(GROUP, 2_000, id(n)).put(Format::NEWEST, &index_row));
+    fixture.store.write_state(rows).unwrap();
+    for n in 0..TASKS {
+        fixture.applied(&[Effect::Scheduled { id: id(n), due_ms: 2_000, queue: large }]);
+    }
+    fixture.applied(&[Effect::Scheduled { id: id(TASKS), due_ms: 2_000, queue: small }]);
+    fixture.raise_watermark(100_000);
+    let mut dispatched = std::collections::BTreeSet::new();
+    for round in 0..100 {
+        assert!(fixture.leader_state.counts().timers <= 1_300, "too many timers in round {round}");
+        // The long steps keep the burst throttle out of the way.
+        let now_ms = 2_000 + round * 20_000;
+        dispatched.extend(fixture.advance_to(now_ms));
+        assert!(dispatched.contains(&TASKS), "the small namespace should not wait for a refill");
+        let state = &fixture.leader_state;
+        if let Some(refill) = state.in_term(GROUP, TERM, |led| led.start_refill(now_ms)) {
+            let rows = WindowLoader::for_refill(GROUP, TERM, &refill).read(&fixture.store).unwrap();
+            state.in_term(GROUP, TERM, |led| led.finish_refill(&refill, &rows));
+        }
+    }
+    assert!(dispatched.into_iter().eq(0..=TASKS), "every task should be dispatched");
+    assert!(!fixture.leader_state.in_term(GROUP, TERM, |led| led.has_overflow()));
 }
 
 /// Extends the window to the last of `rows` and loads them, as a scan of the due-time index would.
@@ -948,7 +990,9 @@ fn task_queued_twice_for_destination_is_counted_once() {
     };
     assert_eq!(fixture.advance_to(1_100), [1]);
     fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(0, id(1))]));
-    fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(1)));
+    fixture
+        .leader_state
+        .in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(1), NamespaceId::DEFAULT));
     fixture.leader_state.hold(GROUP, TERM, id(1));
     fixture.leader_state.release(GROUP, TERM, id(1));
     assert_eq!(fixture.advance_to(1_100), [1]);
@@ -977,7 +1021,7 @@ fn ended_task_is_no_longer_waiting() {
     let state = &fixture.leader_state;
     assert!(state.is_waiting(&waiter), "a task is queued before it is marked as waiting");
     state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(1_100, id(1))]));
-    state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(1)));
+    state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(1), NamespaceId::DEFAULT));
     assert_eq!((state.is_waiting(&waiter), state.waiting()), (true, 1));
     assert!(!state.is_waiting(&WaitingAttempt { term: TERM - 1, ..waiter }));
     fixture.applied(&[Effect::Ended { id: id(1) }]);
@@ -1272,7 +1316,9 @@ fn destination_waiters_return_to_wheel_while_suspended() {
     assert_eq!(fixture.advance_to(1_100), [1, 2, 3, 4, 5, 6]);
     for n in 1..=4 {
         fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(1_100, id(n))]));
-        fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(n)));
+        fixture
+            .leader_state
+            .in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(n), NamespaceId::DEFAULT));
     }
     // Task 5 is admitted before it is marked as waiting, and task 6 just before the leader lease
     // expires.
@@ -1286,7 +1332,9 @@ fn destination_waiters_return_to_wheel_while_suspended() {
         (waiter(2), dummy_permit()),
         (waiter(5), dummy_permit()),
     ]);
-    fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(5)));
+    fixture
+        .leader_state
+        .in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(5), NamespaceId::DEFAULT));
     let failure = Failure::new(FailureClass::CircuitOpen, "down");
     fixture.leader_state.on_destination_down(vec![waiter(3)], &failure, &dummy_destination());
     let mut admitted = Vec::new();

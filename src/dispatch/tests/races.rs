@@ -1037,7 +1037,7 @@ impl<'r> Simulation<'r> {
             Some(DispatchStep::Start(ready, _) | DispatchStep::FailUnsent(ready, _)) => {
                 starting_task = Some(ready.clone())
             }
-            Some(DispatchStep::Wait(_)) => {
+            Some(DispatchStep::Wait(..)) => {
                 self.coverage.waits += 1;
                 // The task may be admitted before `LeaderState` has marked it as waiting.
                 if self.rng.random_bool(0.1) {

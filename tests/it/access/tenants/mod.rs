@@ -3,6 +3,7 @@
 mod attempts;
 mod auth;
 mod listeners;
+mod memory;
 mod network;
 mod observe;
 mod quotas;

@@ -1,0 +1,50 @@
+//! Stored work does not take a node above `--memory-max`.
+
+use std::collections::HashSet;
+
+use boomerang_client::{Client, Credentials, Options};
+use boomerang_core::{Callback, Protocol};
+use boomerang_receiver::Receiver;
+use boomerang_wire::proto;
+
+use crate::common::TIMEOUT;
+use crate::common::node::{ADMIN_PASSWORD, NodeProcess, run_boomerang};
+use crate::common::tasks::create_all;
+
+#[test]
+fn memory_limit_is_reported() {
+    let node = NodeProcess::start(&["--memory-max", "256"]);
+    node.wait_for_metric("boomerang_memory_max_bytes", f64::from(256 << 20));
+    let dir = tempfile::tempdir().unwrap();
+    let data_dir = dir.path().to_str().unwrap();
+    let output = run_boomerang(&["doctor", "--data-dir", data_dir, "--memory-max", "256"]);
+    assert!(output.stdout.contains("may use 256 MiB (--memory-max)"), "{output:?}");
+}
+
+/// Tasks that are due within ten seconds are always inside the timer window.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: waits for the tasks to be due"]
+async fn tasks_due_at_once_stay_within_the_timer_limit() {
+    const TASKS: usize = 10_000;
+    let node = NodeProcess::start(&["--shards", "1", "--timers-max", "1000"]);
+    let (receiver, mut deliveries) = Receiver::channel("127.0.0.1:0", 2 * TASKS).await.unwrap();
+    let client_id = "admin".parse().unwrap();
+    let credentials = Credentials::Password { client_id, password: ADMIN_PASSWORD.to_owned() };
+    let mut options = Options::new(vec![node.started.tcp.to_string()], credentials);
+    options.callback =
+        Some(Callback::new(Protocol::Tcp, &receiver.local_addr().to_string()).unwrap());
+    let client = Client::connect(options).await.unwrap();
+    let payload = bytes::Bytes::from_static(b"due");
+    let task = proto::Task { payload, delay_ms: 5_000, ..Default::default() };
+    let created = create_all(&client, vec![task; TASKS]).await;
+
+    // One apply batch or one chunk of the index may exceed the limit.
+    let timers = tokio::task::block_in_place(|| node.metric("boomerang_wheel_timers"));
+    assert!(timers <= 5_000.0, "{timers} timers are in memory");
+    let mut expected: HashSet<_> = created.into_iter().map(|created| created.task_id).collect();
+    while !expected.is_empty() {
+        let received = tokio::time::timeout(TIMEOUT, deliveries.recv()).await;
+        let received = received.unwrap_or_else(|_| panic!("{} tasks did not fire", expected.len()));
+        expected.remove(&received.unwrap().task_id);
+    }
+}
