@@ -540,7 +540,7 @@ mod tests {
                 dispatch.timers_max,
             )
         };
-        assert_eq!(sizes("--memory-max 256"), (17, 8, 251_658));
+        assert_eq!(sizes("--memory-max 256"), (17, 7, 251_658));
         assert_eq!(sizes("--memory-max 4096"), (256, 32, 4_000_000));
         assert_eq!(sizes("--memory-max 65536"), (256, 32, 4_000_000));
         let explicit =

@@ -208,7 +208,7 @@ resources! {
 
         /// Writes that the store has not flushed: `--write-buffers-max`, and as much again while
         /// flushes fall behind. When it is full, writes wait.
-        write_buffers: bytes(7, 64 * MIB),
+        write_buffers: bytes(6, 64 * MIB),
 
         /// Raft log entries on their way to followers. When a shard's part is full, its leader
         /// waits for an acknowledgment before it sends more.
