@@ -123,7 +123,7 @@ fn open_session(
     // A certificate proves only a name. Any namespace's administrator can register an unused name,
     // and would then receive the work of the certificate's holder.
     if request.namespace.is_empty()
-        && from.cert_identity.as_ref().is_some_and(|cert| uses_certificate(request, &cert.client))
+        && certificate(request, from).is_some()
         && identity.grants.sole_namespace().is_some_and(|sole| sole != NamespaceId::DEFAULT)
     {
         return Err(Problem::unauthorized(format!(
