@@ -2,9 +2,8 @@
 //! namespace).
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 
-use boomerang_core::{AccessScope, ClientNumber, InstantMs, NamespaceId, Owner};
+use boomerang_core::{AccessScope, InstantMs, NamespaceId, Owner};
 
 use super::{EventType, SECOND_MS};
 
@@ -22,16 +21,9 @@ pub struct Tally {
     pub lateness_us: BTreeMap<u64, u64>,
 }
 
-/// An owner that sorts by namespace first.
-type OwnerKey = (NamespaceId, ClientNumber);
-
-fn keys_of(namespace: NamespaceId) -> RangeInclusive<OwnerKey> {
-    (namespace, ClientNumber(0))..=(namespace, ClientNumber(u64::MAX))
-}
-
-/// Tallies by Unix second and owner.
+/// Tallies by Unix second, namespace and owner.
 #[derive(Default)]
-pub(super) struct Activity(BTreeMap<u64, BTreeMap<OwnerKey, Tally>>);
+pub(super) struct Activity(BTreeMap<u64, BTreeMap<NamespaceId, BTreeMap<Owner, Tally>>>);
 
 impl Activity {
     fn tally(&mut self, now_ms: InstantMs, owner: Owner) -> &mut Tally {
@@ -39,11 +31,10 @@ impl Activity {
         if !self.0.contains_key(&second) {
             self.0.retain(|stored_second, _| stored_second.abs_diff(second) <= SECONDS + 1);
         }
-        let owners = self.0.entry(second).or_default();
-        let has_capacity = owners.contains_key(&(owner.namespace, owner.client))
-            || owners.range(keys_of(owner.namespace)).count() < CLIENTS_MAX;
+        let owners = self.0.entry(second).or_default().entry(owner.namespace).or_default();
+        let has_capacity = owners.len() < CLIENTS_MAX || owners.contains_key(&owner);
         let owner = if has_capacity { owner } else { Owner::whole_namespace(owner.namespace) };
-        owners.entry((owner.namespace, owner.client)).or_default()
+        owners.entry(owner).or_default()
     }
 
     pub fn count(&mut self, now_ms: InstantMs, owner: Owner, event_type: EventType, count: u64) {
@@ -61,14 +52,10 @@ impl Activity {
 
     pub fn sum_at(&self, at_ms: InstantMs, access_scope: AccessScope) -> Tally {
         let mut sum = Tally::default();
-        let Some(owners) = self.0.get(&(at_ms / SECOND_MS)) else { return sum };
-        let keys = match access_scope {
-            AccessScope::Own(Owner { client, namespace }) => {
-                (namespace, client)..=(namespace, client)
-            }
-            AccessScope::Namespace(namespace) => keys_of(namespace),
-        };
-        for (_, tally) in owners.range(keys) {
+        let namespaces = self.0.get(&(at_ms / SECOND_MS));
+        let owners = namespaces.and_then(|namespaces| namespaces.get(&access_scope.namespace()));
+        let owners = owners.into_iter().flatten();
+        for (_, tally) in owners.filter(|(owner, _)| access_scope.contains(**owner)) {
             for (event_type, count) in &tally.events {
                 *sum.events.entry(*event_type).or_default() += count;
             }
