@@ -56,7 +56,7 @@ pub struct RecoverOptions {
 fn hide_unused(flag: clap::Arg) -> clap::Arg {
     match flag.get_long().unwrap_or_default() {
         "yes" | "recreate-empty" | "etcd" | "cluster" => flag.hide_short_help(false),
-        "peer-cert" | "peer-key" | "peer-ca" | "cluster-secret-file" => flag,
+        "peer-cert" | "peer-key" | "peer-ca" | "revoked-certs" | "cluster-secret-file" => flag,
         name if name.starts_with("etcd-") => flag,
         _ => flag.hide(true),
     }
@@ -74,7 +74,7 @@ pub(crate) fn run(options: RecoverOptions) -> Result<(), CommandError> {
             invalid_flag("--etcd", "is required; pass the flags of a surviving node").into()
         );
     };
-    let peers = flags.peers.check(Some(Vec::new()), None)?;
+    let peers = flags.peers.check(Some(Vec::new()), flags.server.revoked_certs())?;
     let cluster = flags.cluster;
     let runtime = start_runtime(&mut Builder::new_multi_thread())?;
     let credentials = {
