@@ -38,8 +38,8 @@ use super::password_logins::{PasswordLogin, PasswordLogins};
 use super::passwords::PasswordPool;
 use crate::problem::Problem;
 
-/// How long a login waits for its turn to query the system shard's leader.
-const LOOKUP_WAIT: Duration = Duration::from_secs(3);
+/// How long a login waits for the budget `credential_lookups`.
+pub(crate) const LOOKUP_WAIT: Duration = Duration::from_secs(3);
 /// How long a new password waits to be hashed. Less than the timeout of a forwarded request.
 const HASH_WAIT: Duration = Duration::from_secs(5);
 /// Retry delay suggested to a caller whose credentials could not be checked.

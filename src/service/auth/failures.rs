@@ -1,13 +1,13 @@
 //! Rate limits on failed logins.
 //!
 //! Every failure takes a token from its address's bucket, and a wrong password also from the bucket
-//! of the client that it names. An empty bucket stops only the addresses that have recently failed
-//! to log in as the client in question. An attacker therefore cannot lock a client out from another
-//! address, and one misconfigured client does not affect the others at its address.
+//! of the client that it names. An empty bucket stops only the addresses that have repeatedly
+//! failed to log in as the client in question. An attacker therefore cannot lock a client out from
+//! another address, and one misconfigured client does not affect the others at its address.
 //!
-//! That leaves one guess for each pair of address and client. A third bucket limits how many
-//! clients an address may try. The guesses of many addresses at one client are limited by the cost
-//! of hashing: see [`FailureLimiter::is_under_attack`].
+//! That leaves a few guesses for each pair of address and client. A third bucket limits those for
+//! each address. The guesses of many addresses at one client are limited by the cost of hashing:
+//! see [`FailureLimiter::is_under_attack`].
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
@@ -21,17 +21,19 @@ use super::authenticator::AuthError;
 
 const PER_ADDRESS: Rate = Rate::new(20, Duration::from_secs(1));
 const PER_CLIENT: Rate = Rate::new(100, Duration::from_secs(1));
-/// How long a failure counts as recent for its pair of address and client.
-const PER_PAIR: Rate = Rate::new(1, Duration::from_secs(5 * 60));
+/// The failures after which the other two limits apply to a pair of address and client. More than
+/// one, so that a typo does not expose a user to the failures of other clients at the address.
+const PER_PAIR: Rate = Rate::new(3, Duration::from_secs(5 * 60));
 
 #[derive(Default)]
 pub struct FailureLimiter {
     /// Client names are stored as hashes, so that an entry's size does not depend on the caller.
     hasher: RandomState,
-    addresses: KeyedLimiter<IpAddr>,
+    /// The flag is set for passwords, so that a stale one does not block other ways to log in.
+    addresses: KeyedLimiter<(IpAddr, bool)>,
     clients: KeyedLimiter<u64>,
     pairs: KeyedLimiter<u64>,
-    /// Counts only the first failure of each pair.
+    /// Counts only the failures that [`PER_PAIR`] allows.
     clients_per_address: KeyedLimiter<IpAddr>,
 }
 
@@ -44,10 +46,10 @@ impl FailureLimiter {
         now_ms: InstantMs,
     ) -> Result<(), AuthError> {
         let network = source_network(from);
-        let address_wait = self.addresses.wait(&network, PER_ADDRESS, now_ms);
+        let address_wait = self.addresses.wait(&(network, client.is_some()), PER_ADDRESS, now_ms);
         let wait = match client {
             None => address_wait,
-            Some(client) if self.has_failed(from, client, now_ms) => {
+            Some(client) if self.keeps_failing(from, client, now_ms) => {
                 address_wait.max(self.client_wait(client, now_ms))
             }
             Some(_) => self.clients_per_address.wait(&network, PER_ADDRESS, now_ms),
@@ -57,23 +59,31 @@ impl FailureLimiter {
 
     pub fn record(&mut self, from: IpAddr, client: Option<&ClientId>, now_ms: InstantMs) {
         let network = source_network(from);
-        self.addresses.take(&network, PER_ADDRESS, now_ms);
+        self.addresses.take(&(network, client.is_some()), PER_ADDRESS, now_ms);
         let Some(client) = client else { return };
-        if !self.has_failed(from, client, now_ms) {
+        if !self.keeps_failing(from, client, now_ms) {
             self.clients_per_address.take(&network, PER_ADDRESS, now_ms);
         }
-        self.pairs.take(&self.hasher.hash_one((network, client)), PER_PAIR, now_ms);
+        self.pairs.take(&self.pair(from, client), PER_PAIR, now_ms);
         self.clients.take(&self.hasher.hash_one(client), PER_CLIENT, now_ms);
     }
 
     /// Undoes [`Self::record`] for an attempt that named no client.
     pub fn refund(&mut self, from: IpAddr) {
-        self.addresses.refund(&source_network(from), PER_ADDRESS);
+        self.addresses.refund(&(source_network(from), false), PER_ADDRESS);
     }
 
     /// Whether the address has recently sent a wrong password for the client.
     pub fn has_failed(&self, from: IpAddr, client: &ClientId, now_ms: InstantMs) -> bool {
-        !self.pairs.is_full(&self.hasher.hash_one((source_network(from), client)), now_ms)
+        !self.pairs.is_full(&self.pair(from, client), now_ms)
+    }
+
+    fn keeps_failing(&self, from: IpAddr, client: &ClientId, now_ms: InstantMs) -> bool {
+        self.pairs.wait(&self.pair(from, client), PER_PAIR, now_ms).is_some()
+    }
+
+    fn pair(&self, from: IpAddr, client: &ClientId) -> u64 {
+        self.hasher.hash_one((source_network(from), client))
     }
 
     /// Whether any address has sent a wrong password for the client in the last seconds.
@@ -142,7 +152,9 @@ mod tests {
         let admin = client("admin");
         (0..1_000).for_each(|_| failures.record(address(1), Some(&orders), NOW));
         assert!(failures.check(address(1), Some(&orders), NOW).is_err());
-        assert!(failures.check(address(1), Some(&admin), NOW).is_ok());
+        assert!(failures.check(address(1), None, NOW).is_ok());
+        failures.record(address(1), Some(&admin), NOW);
+        assert!(failures.check(address(1), Some(&admin), NOW).is_ok(), "after one typo");
         for number in 1..20 {
             failures.record(address(1), Some(&client(&format!("c{number}"))), NOW);
         }
@@ -153,11 +165,11 @@ mod tests {
     fn attacker_cannot_lock_out_client() {
         let mut failures = FailureLimiter::default();
         let orders = client("orders");
-        (0..100).for_each(|last| failures.record(address(last), Some(&orders), NOW));
+        (0..120).for_each(|guess| failures.record(address(guess % 40), Some(&orders), NOW));
         assert!(failures.is_under_attack(&orders, NOW));
         assert!(
             failures.check(address(1), Some(&orders), NOW).is_err(),
-            "an address that has failed should be throttled"
+            "an address that keeps failing should be throttled"
         );
         assert!(failures.check(address(1), Some(&client("others")), NOW).is_ok());
         assert!(

@@ -10,9 +10,9 @@
 //! missing or a claim has the wrong type. The header's algorithm and key ID only select among the
 //! known keys (see [`super::key_set`]). Keys and URLs embedded in a token are never used.
 //!
-//! Invalid tokens are cheap to reject: a token is at most 8 KiB, and verifying a signature takes 30
-//! to 110 µs of CPU time (400 µs with an 8192-bit RSA key). Verification therefore runs inline,
-//! without a queue. See [`super::key_source`] for the cost of unknown key IDs.
+//! A token is at most 8 KiB, and verifying a signature takes 30 to 110 µs of CPU time (400 µs with
+//! an 8192-bit RSA key). Verification therefore runs inline, and the handshake limits the rate of
+//! invalid tokens. See [`super::key_source`] for the cost of unknown key IDs.
 
 use std::collections::BTreeMap;
 

@@ -12,7 +12,7 @@ pub(crate) mod fingerprint;
 pub mod flags;
 pub mod jwt;
 #[cfg(test)]
-mod jwt_fuzz;
+pub(crate) mod jwt_fuzz;
 mod jwt_verify;
 mod key_set;
 pub mod key_source;

@@ -286,8 +286,8 @@ mod tests {
         let fixture = Fixture::new();
         assert_eq!(fixture.check("orders", "right", 1).await, Some(true));
         assert_eq!(fixture.check_without_hash("right", 3), Some(Some(true)));
-        for host in 100..200 {
-            assert_eq!(fixture.check_without_hash("wrong", host), None);
+        for guess in 0..100 {
+            assert_eq!(fixture.check_without_hash("wrong", 100 + guess % 25), None);
         }
         assert_eq!(fixture.check_without_hash("right", 100), Some(None));
         for known_host in [1, 3] {

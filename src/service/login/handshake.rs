@@ -1,6 +1,9 @@
 //! The protocol handshake: exchanges a password, API key, JWT or certificate for a session.
 //! Apart from cookie logins, this is the only place that creates a [`Caller`] from credentials.
 
+use std::time::Duration;
+
+use boomerang_base::budget::Holder;
 use boomerang_base::certs::contents::CertIdentity;
 use boomerang_core::{
     ClientLimits, ClientNumber, Grants, GroupId, InstantMs, NamespaceId, NamespaceName, Owner,
@@ -11,10 +14,14 @@ use boomerang_schema::keys::Key;
 use boomerang_shard::api_key_expiry;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
+use futures::FutureExt;
 use futures::future::BoxFuture;
+use tokio::time::sleep;
 
 use crate::auth::Origin;
-use crate::auth::authenticator::{AuthError, ClaimedIdentity, Identity, LeaderLookupResult};
+use crate::auth::authenticator::{
+    AuthError, ClaimedIdentity, Identity, LOOKUP_WAIT, LeaderLookupResult,
+};
 use crate::auth::caller::Caller;
 use crate::auth::fingerprint::Fingerprint;
 use crate::auth::jwt::TokenIdentity;
@@ -28,6 +35,9 @@ use crate::routing::forward;
 /// Maximum session lifetime on a new or drained node. Such a node has no system shard replica and
 /// does not see revocations, so clients must authenticate again after this time.
 const NO_REPLICA_SESSION_MS: u64 = 1_000;
+/// How long an invalid JWT keeps its permit. This limits a flood of them to about 700 per second,
+/// but unlike a limit on failures, does not reject the valid tokens from the same address.
+const INVALID_TOKEN_DELAY: Duration = Duration::from_millis(20);
 
 /// Settings of a session that its transport chooses.
 #[derive(Default)]
@@ -77,10 +87,17 @@ pub(super) fn identify<'a>(
         let address = from.address.ip();
         Ok(match &service.tokens {
             // Distinguishes JWTs from API keys, which contain no dot.
-            Some(tokens) if request.token.contains('.') => (
-                identity_from_token(&service.node, tokens.identify(&request.token, now_ms).await?)?,
-                0,
-            ),
+            Some(tokens) if request.token.contains('.') => {
+                let budget = &service.node.budgets.credential_lookups;
+                let permit =
+                    budget.acquire_within(Holder::anonymous(address), 1, LOOKUP_WAIT).await?;
+                let token = tokens.identify(&request.token, now_ms).await;
+                if token.is_err() {
+                    // Spawned, because the caller could cancel this future by disconnecting.
+                    tokio::spawn(sleep(INVALID_TOKEN_DELAY).map(move |()| drop(permit)));
+                }
+                (identity_from_token(&service.node, token?)?, 0)
+            }
             _ => {
                 // A follower may not have applied a new client yet, so it queries the leader before
                 // rejecting a login.
@@ -276,7 +293,30 @@ mod tests {
     use boomerang_wire::proto::{AuthHandshake, ClientRegistrationRequest, CreateApiKeyRequest};
 
     use super::*;
+    use crate::auth::jwt::{JwtVerifier, TokenSettings};
+    use crate::auth::jwt_fuzz::rules;
+    use crate::auth::key_source::KeySource;
+    use crate::auth::test_issuer::{Signer, key_set};
     use crate::test_util::TestNode;
+
+    #[tokio::test(start_paused = true)]
+    async fn flood_of_forged_tokens_delays_only_its_own_address() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), key_set(&[&Signer::new("ES256", "a")])).unwrap();
+        let settings = TokenSettings { keys: KeySource::File(file.path().into()), claims: rules() };
+        let fixture = TestNode::start_with_tokens(JwtVerifier::new(settings).unwrap()).await;
+        let token = Signer::new("ES256", "a").token(&serde_json::json!({}));
+        let request = AuthHandshake { token, ..Default::default() };
+        let is_checked_at_once = |host: u8| {
+            let origin = Origin { address: ([10, 0, 0, host], 1).into(), cert_identity: None };
+            identify(&fixture.service.login, &request, &origin, 0).now_or_never().is_some()
+        };
+        let checked = (0..100).filter(|_| is_checked_at_once(1)).count();
+        assert!((1..16).contains(&checked), "{checked} tokens were checked");
+        assert!(is_checked_at_once(2));
+        sleep(2 * INVALID_TOKEN_DELAY).await;
+        assert!(is_checked_at_once(1));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn key_rotation_during_handshake_limits_session() {
