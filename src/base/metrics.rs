@@ -232,7 +232,7 @@ metrics! {
     pub budget_waits: Family<Labels, Counter>,
     /// Requests for a part of a budget that were rejected or timed out
     pub budget_rejections: Family<Labels, Counter>,
-    /// Namespaces whose work a budget has rejected, or delayed for 5 s, in the last 30 s
+    /// Namespaces that have the `budget_exhausted` alarm for a resource
     pub budget_exhausted: LabeledGauge,
     /// The value of --backup-interval, or 0 if scheduled backups are off
     pub backup_interval_seconds: Gauge,

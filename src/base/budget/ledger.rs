@@ -40,6 +40,8 @@ pub struct TenantUsage {
     pub waiting: usize,
     /// How many acquisitions have had to wait since the node started.
     pub waits: u64,
+    /// The part of `waits` that was in a caller's own queue, and so never counted as `waiting`.
+    pub reported_waits: u64,
     /// How many acquisitions have failed since the node started.
     pub rejections: u64,
     /// The latest wait or rejection was due to what other tenants held, not to the tenant's use.
@@ -158,7 +160,9 @@ impl<W> Ledger<W> {
     }
 
     pub fn count_wait(&mut self, tenant: Tenant) {
-        self.account(tenant).usage.waits += 1;
+        let usage = &mut self.account(tenant).usage;
+        usage.waits += 1;
+        usage.reported_waits += 1;
         self.record_cause(tenant);
     }
 

@@ -211,7 +211,8 @@ impl Budget {
         self.permit(holder, amount)
     }
 
-    /// Counts a wait in the caller's own queue, because too little is [`Self::available`].
+    /// Counts a wait in the caller's own queue, because too little is [`Self::available`]. Repeat
+    /// it every second while the wait lasts, so that a long one raises the alarm.
     pub fn count_wait(&self, tenant: Tenant) {
         self.0.state.lock().ledger.count_wait(tenant);
     }

@@ -27,18 +27,20 @@ pub struct Size {
     /// The units that are kept for a tenant that holds none. Only for a capacity so small that all
     /// of it would otherwise be lent.
     pub spare: usize,
+    /// A tenant reaches its share in normal operation, so those rejections raise no alarm.
+    pub is_backpressure: bool,
 }
 
 const fn bytes(percent: usize, max: usize) -> Size {
-    Size { percent, unit_bytes: 1, max, spare: 0 }
+    items(percent, 1, max)
 }
 
 const fn items(percent: usize, unit_bytes: usize, max: usize) -> Size {
-    Size { percent, unit_bytes, max, spare: 0 }
+    Size { percent, unit_bytes, max, spare: 0, is_backpressure: false }
 }
 
 const fn fixed(count: usize) -> Size {
-    Size { percent: 0, unit_bytes: 0, max: count, spare: 0 }
+    items(0, 0, count)
 }
 
 impl Resource {
@@ -122,10 +124,11 @@ resources! {
         /// Sessions, at 1 KiB each plus their default policy. A login always gets a session. If it
         /// is over the caller's share, it counts as a rejection, and ends the least recently used
         /// session of the largest client in the largest namespace. That client logs in again.
-        sessions: bytes(2, 128 * MIB),
+        sessions: Size { is_backpressure: true, ..bytes(2, 128 * MIB) },
 
-        /// Logins that ask the system shard's leader for a client or API key that this node does
-        /// not have. Source addresses take turns. After 3 seconds, a login fails with `overloaded`.
+        /// Logins that verify a JWT, or ask the system shard's leader for a client or API key that
+        /// this node does not have. An invalid JWT counts for 20 ms. Source addresses take turns.
+        /// After 3 seconds, a login fails with `overloaded`.
         credential_lookups: fixed(16),
 
         /// Logins that wait for a response from the OpenID Connect provider. Source addresses take
@@ -199,7 +202,7 @@ resources! {
         /// Writes that wait to be replicated. Each counts as 1 KiB plus its payload. New work fails
         /// with `overloaded`, while cancellations, heartbeats and outcomes wait. The rejections
         /// include those of an overloaded node.
-        proposals: bytes(2, 128 * MIB),
+        proposals: Size { is_backpressure: true, ..bytes(2, 128 * MIB) },
     }
     caches {
         /// Blocks that the store has read from disk (`--cache-max`). The largest size holds the

@@ -15,9 +15,12 @@ use tokio::time::{Instant, sleep};
 use super::label;
 use crate::node::Node;
 
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-/// Waiting raises the alarm once a tenant has had waiters in this many consecutive samples.
-const WAITING_SAMPLES_MIN: u64 = 10;
+/// Longer than the interval at which a caller reports a wait in its own queue.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(2_500);
+/// Waiting for what others hold raises the alarm after this many consecutive samples, or 5 s.
+const CROWDED_OUT_SAMPLES_MIN: u64 = 3;
+/// Waiting for a tenant's own share is normal during a burst, so it must last 30 s.
+const OWN_SHARE_SAMPLES_MIN: u64 = 13;
 /// How long the alarm outlasts its cause, so that a recurring shortage is one alarm.
 const ALARM_DURATION: Duration = Duration::from_secs(30);
 /// The labels of the tenants that are not namespaces. They are not valid names.
@@ -96,11 +99,17 @@ impl Monitor {
                     }
                     count(account.has_named_counters.then_some(tenant), waits, rejections);
                 }
+                let is_waiting =
+                    usage.waiting > 0 || usage.reported_waits > account.usage.reported_waits;
                 account.usage = usage;
                 account.percent_held = usage.held * 100 / capacity;
-                account.waiting_samples =
-                    if usage.waiting > 0 { account.waiting_samples + 1 } else { 0 };
-                let is_short = rejections > 0 || account.waiting_samples >= WAITING_SAMPLES_MIN;
+                account.waiting_samples = if is_waiting { account.waiting_samples + 1 } else { 0 };
+                let is_short = if usage.is_crowded_out {
+                    rejections > 0 || account.waiting_samples >= CROWDED_OUT_SAMPLES_MIN
+                } else {
+                    (rejections > 0 && !budget.resource().size.is_backpressure)
+                        || account.waiting_samples >= OWN_SHARE_SAMPLES_MIN
+                };
                 account.update_alarm(is_short.then(|| BudgetShortage {
                     resource: resource.to_owned(),
                     namespace: tenant_label(node, tenant),

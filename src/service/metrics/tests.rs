@@ -216,13 +216,35 @@ async fn long_wait_is_an_alarm_that_shows_a_tenant_only_its_own_name() {
     page.assert(r#"budget_held{resource="responses",namespace="noisy"}"#, capacity);
 
     budget.try_acquire(noisy.caller.holder(), 1).unwrap_err();
-    sleep(SECOND).await;
+    sleep(3 * SECOND).await;
     let text = "The 'responses' budget of node N has rejected work of namespace 'noisy'. Its own \
                 share is used up.";
     assert_eq!(budget_alarms(&fixture, &noisy).await, [text]);
     drop(held);
-    sleep(31 * SECOND).await;
+    sleep(33 * SECOND).await;
     assert!(budget_alarms(&fixture, &fixture.admin()).await.is_empty(), "the alarms should end");
+}
+
+#[tokio::test(start_paused = true)]
+async fn lone_namespace_gets_an_alarm_for_a_stall_but_not_for_backpressure() {
+    let fixture = TestNode::start().await.with_all_shards().await;
+    let busy = tenant(&fixture, "busy").await;
+    tokio::spawn(fixture.service.monitor_budgets(100));
+    let holder = busy.caller.holder();
+    let budgets = &fixture.node.budgets;
+    let overload = async |seconds: u32| {
+        for _ in 0..seconds {
+            let _ = budgets.proposals.reject(holder);
+            budgets.attempts.count_wait(holder.tenant);
+            sleep(SECOND).await;
+        }
+    };
+    overload(20).await;
+    assert!(budget_alarms(&fixture, &busy).await.is_empty());
+    overload(20).await;
+    let text = "The 'attempts' budget of node N has delayed work of namespace 'busy'. Its own \
+                share is used up.";
+    assert_eq!(budget_alarms(&fixture, &busy).await, [text]);
 }
 
 #[tokio::test(start_paused = true)]
