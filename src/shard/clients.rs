@@ -19,8 +19,6 @@ const PRUNE_BATCH_MAX: u64 = 10_000;
 const SKIPPED_NUMBERS: u32 = 1_000_000;
 /// Maximum number of clients per namespace, unless its quota has another.
 const CLIENTS_DEFAULT: u64 = 1_000;
-/// A namespace may have this many API keys for each client that it may have.
-const API_KEYS_PER_CLIENT: u64 = 10;
 
 impl Shard<'_, '_> {
     pub(crate) fn administer(&mut self, administer: Administer) -> Result<Reply, StoreError> {
@@ -110,30 +108,12 @@ impl Shard<'_, '_> {
         Ok(self.rows.get(&Key::quota(owner))?.map(|QuotaRow(quota)| quota).unwrap_or_default())
     }
 
-    fn clients_max(&self, namespace: NamespaceId) -> Result<u64, StoreError> {
-        Ok(self.quota(Owner::whole_namespace(namespace))?.clients.unwrap_or(CLIENTS_DEFAULT))
-    }
-
-    /// Writes or deletes a client's row, and updates the counters of its namespace.
-    fn store_client(
-        &mut self,
-        client: &ClientId,
-        new: Option<&ClientRow>,
-    ) -> Result<(), StoreError> {
-        let old = self.client(client)?;
-        for (row, change) in [(old.as_ref(), -1), (new, 1)] {
-            let Some(row) = row else { continue };
-            let Some(namespace) = row.grants.sole_namespace() else { continue };
-            let mut counters = self.namespace_counters(namespace)?;
-            let keys = change * row.api_keys.len() as i64;
-            counters.clients = counters.clients.saturating_add_signed(change);
-            counters.api_keys = counters.api_keys.saturating_add_signed(keys);
-            self.rows.put(Key::namespace_counters(namespace), &counters);
-        }
-        match new {
-            Some(row) => self.rows.put(Key::client(client.as_str()), row),
-            None => self.rows.delete(Key::client(client.as_str())),
-        }
+    /// Adds a client to the count of its only namespace (`change` is 1) or subtracts it (-1).
+    fn count_client(&mut self, grants: &Grants, change: i64) -> Result<(), StoreError> {
+        let Some(namespace) = grants.sole_namespace() else { return Ok(()) };
+        let mut counters = self.namespace_counters(namespace)?;
+        counters.clients = counters.clients.saturating_add_signed(change);
+        self.rows.put(Key::namespace_counters(namespace), &counters);
         Ok(())
     }
 
@@ -156,15 +136,16 @@ impl Shard<'_, '_> {
         if existing.as_ref().is_some_and(|row| is_out_of_scope(row, admin_namespace)) {
             return Ok(Reply::OutOfScope);
         }
-        if let Some(namespace) = admin_namespace.filter(|_| existing.is_none()) {
-            let limit = self.clients_max(namespace)?;
+        if let Some(row) = &existing {
+            self.count_client(&row.grants, -1)?;
+        } else if let Some(namespace) = admin_namespace {
+            let quota = self.quota(Owner::whole_namespace(namespace))?;
+            let limit = quota.clients.unwrap_or(CLIENTS_DEFAULT);
             if self.namespace_counters(namespace)?.clients >= limit {
-                return Ok(Reply::NamespaceLimit {
-                    limit,
-                    description: "clients; remove one first",
-                });
+                return Ok(Reply::TooManyClients { limit });
             }
         }
+        self.count_client(&grants, 1)?;
         if let Some(secret) = bootstrap_secret {
             meta.secret = Redacted(secret);
         }
@@ -186,7 +167,7 @@ impl Shard<'_, '_> {
         };
         let password_hash = Redacted(password_hash);
         let row = ClientRow { number, password_hash, grants, policy, limits, since_ms, api_keys };
-        self.store_client(&client, Some(&row))?;
+        self.rows.put(Key::client(client.as_str()), &row);
         self.effects.push(Effect::ClientChanged { client });
         Ok(Reply::Done)
     }
@@ -208,7 +189,8 @@ impl Shard<'_, '_> {
         for key_id in &row.api_keys {
             self.rows.delete(Key::api_key(key_id));
         }
-        self.store_client(client, None)?;
+        self.count_client(&row.grants, -1)?;
+        self.rows.delete(Key::client(client.as_str()));
         self.rows.delete(Key::logouts(number));
         self.rows.delete_range(table::Quota::range().with::<ClientNumber>(number));
         self.effects.push(Effect::QuotasChanged);
@@ -224,15 +206,6 @@ impl Shard<'_, '_> {
         let Some(mut row) = self.client(&put.client)? else { return Ok(Reply::NotFound) };
         if is_out_of_scope(&row, admin_namespace) {
             return Ok(Reply::OutOfScope);
-        }
-        if let Some(namespace) = admin_namespace {
-            let limit = self.clients_max(namespace)?.saturating_mul(API_KEYS_PER_CLIENT);
-            if self.namespace_counters(namespace)?.api_keys >= limit {
-                return Ok(Reply::NamespaceLimit {
-                    limit,
-                    description: "API keys; revoke one first",
-                });
-            }
         }
         if let Some((old_key_id, until_ms)) = &put.replaces {
             let existing = self.api_key(old_key_id)?.filter(|key| key.client == put.client);
@@ -254,7 +227,7 @@ impl Shard<'_, '_> {
         }
         remaining.push(put.key_id.clone());
         row.api_keys = remaining;
-        self.store_client(&put.client, Some(&row))?;
+        self.rows.put(Key::client(put.client.as_str()), &row);
         self.rows.put(Key::api_key(&put.key_id.clone()), &put.into_row(self.meta.now_ms));
         Ok(Reply::Done)
     }
@@ -274,7 +247,7 @@ impl Shard<'_, '_> {
                 return Ok(Reply::OutOfScope);
             }
             row.api_keys.retain(|id| id != key_id);
-            self.store_client(&key_row.client, Some(&row))?;
+            self.rows.put(Key::client(key_row.client.as_str()), &row);
         }
         self.rows.delete(Key::api_key(key_id));
         self.effects.push(Effect::KeyChanged { key_id: key_id.to_owned() });

@@ -611,11 +611,9 @@ pub enum Reply {
     StaleSequence,
     /// The client has reached its quota or its limit of bulk changes. Nothing was stored.
     OverQuota,
-    /// The namespace has `limit` clients or API keys. Nothing was stored.
-    NamespaceLimit {
+    /// The namespace has `limit` clients. Nothing was stored.
+    TooManyClients {
         limit: u64,
-        /// What the limit counts, and how to get below it.
-        description: &'static str,
     },
     /// A different request already used the idempotency key, and created the task `id`. Nothing
     /// was stored.

@@ -329,8 +329,6 @@ pub struct NamespaceCountersRow {
     pub workers: u32,
     /// The clients that have roles only in this namespace.
     pub clients: u64,
-    /// The API keys of those clients.
-    pub api_keys: u64,
     pub bulk_changes: u64,
     /// Incremented whenever the settings of a queue in the namespace change.
     pub version: u64,

@@ -15,8 +15,9 @@
 //! | Tasks, jobs, runs, dead letters, history and idempotency keys | The byte quota |
 //! | Their indexes, cursors, policies, payloads and counters | The rows that they belong to |
 //! | Senders, which expire after ten minutes | The rate quota |
-//! | Clients, API keys, queues, workers and bulk changes | [`NamespaceCountersRow`] |
-//! | Logouts and client quotas | They are deleted with their client |
+//! | Clients, queues, workers and bulk changes | [`NamespaceCountersRow`] |
+//! | API keys, logouts and quotas of a client | A limit per client, and they are deleted with it |
+//! | Logouts of JWT subjects | One row per subject that the issuer has vouched for |
 //! | Workflows, date lists, destinations and the feed | Their own limits per namespace |
 //! | Audit entries | A rate limit per namespace, and the retention period |
 

@@ -86,6 +86,13 @@ pub(crate) async fn register(
         references::check_references(&service.node, &user, policy)?;
     }
     let limits = request.limits.unwrap_or_default();
+    let node_min_ms = service.node.config.limits.interval_min_ms;
+    if admin_namespace.is_some() && (1..node_min_ms).contains(&limits.interval_min_ms) {
+        return Err(Problem::unauthorized(format!(
+            "interval_min: only an administrator of all namespaces can set less than \
+             {node_min_ms} ms"
+        )));
+    }
     let limits = ClientLimits {
         delay_max_ms: (limits.delay_max_ms > 0).then_some(limits.delay_max_ms),
         payload_bytes_max: (limits.payload_bytes_max > 0).then_some(limits.payload_bytes_max),
@@ -385,7 +392,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn namespace_admin_cannot_exceed_the_limits_on_clients_and_keys() {
+    async fn namespace_admin_cannot_exceed_the_limits_on_clients_and_intervals() {
         let fixture = TestNode::start().await;
         let quota = Some(proto::Quota { clients: 1, ..Default::default() });
         let put = proto::PutQuotaRequest { quota, ..Default::default() };
@@ -396,13 +403,10 @@ mod tests {
         let second = ClientRegistrationRequest { client_id: "second".into(), ..orders() };
         let rejection = fixture.expect_rejection(&tenant, second).await;
         assert_problem("second client", &rejection, Code::LimitReached, "1 clients");
-        let key =
-            || proto::CreateApiKeyRequest { client_id: "orders".into(), ..Default::default() };
-        for _ in 0..10 {
-            fixture.call(&tenant, key()).await.unwrap();
-        }
-        let rejection = fixture.expect_rejection(&tenant, key()).await;
-        assert_problem("eleventh key", &rejection, Code::LimitReached, "10 API keys");
+        let limits = Some(proto::ClientLimits { interval_min_ms: 1, ..Default::default() });
+        let frequent = ClientRegistrationRequest { limits, ..orders() };
+        let rejection = fixture.expect_rejection(&tenant, frequent).await;
+        assert_problem("short interval", &rejection, Code::Unauthorized, "interval_min");
     }
 
     #[tokio::test(start_paused = true)]

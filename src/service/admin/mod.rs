@@ -91,9 +91,9 @@ pub(crate) async fn administer(
     {
         Reply::NotFound => Err(not_found),
         Reply::OutOfScope => Err(out_of_scope()),
-        Reply::NamespaceLimit { limit, description } => Err(Problem::new(
+        Reply::TooManyClients { limit } => Err(Problem::new(
             Code::LimitReached,
-            format!("quota: this namespace may have {limit} {description}"),
+            format!("quota: this namespace may have {limit} clients; remove one first"),
         )),
         _ => Ok(()),
     }
