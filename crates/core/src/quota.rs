@@ -30,6 +30,11 @@ impl Quota {
         *self == Self::default()
     }
 
+    /// Whether the stored tasks, bytes or dead letters are limited.
+    pub fn limits_usage(&self) -> bool {
+        self.tasks.or(self.payload_bytes).or(self.dead_letters).is_some()
+    }
+
     /// The part of [`Self::payload_bytes`] that history may use. History cannot be deleted, so it
     /// must leave most of the quota to other data.
     pub fn history_bytes_max(&self) -> u64 {

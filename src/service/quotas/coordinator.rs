@@ -79,9 +79,8 @@ impl Account {
     /// Whether the account is up to date and has capacity for `requested`, so that no poll is
     /// needed.
     fn covers(&self, quota: Quota, version: u64, requested: Amount, now: Instant) -> bool {
-        let is_rate_only = Quota { registrations_per_second: None, ..quota }.is_none();
         let is_fresh =
-            is_rate_only || (self.version == version && now < self.polled_at + USAGE_TTL);
+            !quota.limits_usage() || (self.version == version && now < self.polled_at + USAGE_TTL);
         let dead_letters_fit = self.reached_dead_letter_limit(requested).is_none();
         let fits = requested.tasks <= self.remaining.tasks
             && requested.bytes <= self.remaining.bytes
@@ -139,6 +138,17 @@ impl Account {
     }
 }
 
+/// Sums the amounts of each client and of each namespace.
+fn totals(amounts: impl Iterator<Item = (Owner, Amount)>) -> BTreeMap<Owner, Amount> {
+    let mut totals = BTreeMap::<Owner, Amount>::new();
+    for (client, amount) in amounts {
+        for owner in client.usage_owners() {
+            totals.entry(owner).or_default().add(amount);
+        }
+    }
+    totals
+}
+
 impl Coordinator {
     /// Returns one grant per demand, or `None` if this node does not lead the system shard.
     pub async fn grant(
@@ -162,14 +172,8 @@ impl Coordinator {
         let now = Instant::now();
         let grants: Vec<QuotaGrant> =
             demands.iter().map(|demand| accounts.grant(quotas, *demand, now)).collect();
-        let mut amounts = BTreeMap::<Owner, Amount>::new();
-        for (demand, grant) in demands.iter().zip(&grants) {
-            demand
-                .owner
-                .usage_owners()
-                .into_iter()
-                .for_each(|owner| amounts.entry(owner).or_default().add(grant.amount));
-        }
+        let amounts =
+            totals(demands.iter().zip(&grants).map(|(demand, grant)| (demand.owner, grant.amount)));
         accounts.last_grants.insert(node_id, LastGrant { sequence, at: now, amounts });
         Some(grants)
     }
@@ -178,14 +182,7 @@ impl Coordinator {
 impl Accounts {
     /// Polls the usage of owners whose account is missing, stale or too low for the demands.
     async fn refresh_accounts(&mut self, node: &Node, quotas: &Quotas, demands: &[QuotaDemand]) {
-        let mut requested = BTreeMap::<Owner, Amount>::new();
-        for demand in demands {
-            demand
-                .owner
-                .usage_owners()
-                .into_iter()
-                .for_each(|owner| requested.entry(owner).or_default().add(demand.needed()));
-        }
+        let requested = totals(demands.iter().map(|demand| (demand.owner, demand.needed())));
         let now = Instant::now();
         let version = quotas.version.load(Ordering::Acquire);
         let to_poll: BTreeSet<Owner> = requested
@@ -248,21 +245,13 @@ impl Accounts {
             };
             let mut remaining = limit;
             remaining.subtract(Amount { bytes: used.total_bytes(), ..used.amount });
-            let account = self.by_owner.entry(owner).or_insert_with(|| Account {
-                quota,
-                version,
-                remaining,
-                used,
-                polled_at: now,
-                retry_after,
-                creations: SlidingWindow::starting_at(now),
-            });
-            account.quota = quota;
-            account.version = version;
-            account.remaining = remaining;
-            account.polled_at = now;
-            account.used = used;
-            account.retry_after = retry_after;
+            let creations = match self.by_owner.remove(&owner) {
+                Some(previous) => previous.creations,
+                None => SlidingWindow::starting_at(now),
+            };
+            let account =
+                Account { quota, version, remaining, used, polled_at: now, retry_after, creations };
+            self.by_owner.insert(owner, account);
         }
     }
 

@@ -24,13 +24,13 @@ mod tests;
 pub mod usage;
 mod window;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use boomerang_core::locks::{Mutex, RwLock};
-use boomerang_core::{GroupId, Owner, Quota, QuotaResource};
+use boomerang_core::{GroupId, NamespaceId, Owner, Quota, QuotaResource};
 use boomerang_raft::Observer;
 use boomerang_schema::StoreError;
 use boomerang_schema::rows::{COUNTED_ROW_BYTES, QuotaRow, ShardMetaRow};
@@ -62,6 +62,10 @@ const RESERVE_TIMEOUT: Duration = Duration::from_secs(1);
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(1);
 const COORDINATOR_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The most clients of one namespace in one request to the coordinator. It may have to poll the
+/// usage of each, and all other namespaces wait meanwhile.
+const CLIENTS_PER_REQUEST_MAX: usize = 32;
+
 impl From<QuotaShortfall> for Problem {
     fn from(shortfall: QuotaShortfall) -> Self {
         let QuotaShortfall { resource, limit, of_namespace, retry_after, usage } = shortfall;
@@ -76,8 +80,8 @@ impl From<QuotaShortfall> for Problem {
                 format!(
                     "{subject} may store {limit} bytes, and has {work} in tasks, jobs and workflow \
                      runs, {dead_letter_bytes} in dead letters, {idempotency_key_bytes} in \
-                     idempotency keys and {history_bytes} in history; cancel tasks, or purge dead \
-                     letters or finished jobs"
+                     idempotency keys and {history_bytes} in history; cancel tasks, purge dead \
+                     letters or finished jobs, or wait for runs, keys and history to expire"
                 )
             }
             QuotaResource::DeadLetters => {
@@ -112,7 +116,7 @@ impl From<QuotaShortfall> for Problem {
 pub struct Quotas {
     store: Store,
     /// Copy of the quotas in the system shard.
-    by_owner: RwLock<HashMap<Owner, Quota>>,
+    by_owner: RwLock<BTreeMap<Owner, Quota>>,
     /// Whether `by_owner` is empty. Lets create requests skip its lock when no quota is set.
     is_empty: AtomicBool,
     /// Incremented whenever `by_owner` is replaced.
@@ -193,9 +197,7 @@ impl QuotaReservation {
             shortfall: None,
         })))
     }
-}
 
-impl QuotaReservation {
     /// Fails unless the full requested amount was granted.
     pub fn require_full(mut self) -> Result<Self, QuotaShortfall> {
         match self.shortfall.take() {
@@ -234,7 +236,7 @@ impl Quotas {
 
     fn reload(&self) -> Result<(), StoreError> {
         let rows = table::Quota::range().all_rows(&self.store)?;
-        let loaded: HashMap<_, _> =
+        let loaded: BTreeMap<_, _> =
             rows.into_iter().map(|(key, QuotaRow(quota))| (key.owner, quota)).collect();
         let mut by_owner = self.by_owner.write();
         self.is_empty.store(loaded.is_empty(), Ordering::Release);
@@ -250,15 +252,11 @@ impl Quotas {
 
     /// The owners in this namespace that have a quota, sorted. The namespace itself is included if
     /// it has a quota.
-    pub(crate) fn owners_in(&self, namespace: boomerang_core::NamespaceId) -> Vec<Owner> {
-        let by_owner = self.by_owner.read();
-        let mut owners: Vec<Owner> =
-            by_owner.keys().filter(|owner| owner.namespace == namespace).copied().collect();
-        owners.sort();
-        owners
+    pub(crate) fn owners_in(&self, namespace: NamespaceId) -> Vec<Owner> {
+        self.by_owner.read().keys().filter(|owner| owner.namespace == namespace).copied().collect()
     }
 
-    /// All owners that have a quota, in no particular order.
+    /// All owners that have a quota, sorted.
     pub(crate) fn owners(&self) -> Vec<Owner> {
         self.by_owner.read().keys().copied().collect()
     }
@@ -279,7 +277,9 @@ impl Quotas {
             return false;
         }
         let by_owner = self.by_owner.read();
-        owner.usage_owners().iter().any(|owner| by_owner.contains_key(owner))
+        let applies =
+            |quota: &Quota| quota.limits_usage() || quota.registrations_per_second.is_some();
+        owner.usage_owners().iter().any(|owner| by_owner.get(owner).is_some_and(applies))
     }
 
     /// Reserves capacity for `tasks` tasks of `bytes` in total. May grant only a part.
@@ -329,25 +329,29 @@ impl Quotas {
         node: &Node,
         demand: QuotaDemand,
     ) -> QuotaReservation {
-        loop {
-            let (sender, mut receiver) = oneshot::channel();
+        let enqueue = || {
+            let (sender, receiver) = oneshot::channel();
             self.pending.lock().push((demand, sender));
-            // The caller that gets the lock sends one request for all pending demands. The other
-            // callers stop waiting for the lock as soon as that request serves them. The request is
-            // sent outside the `select!` race so that it is not interrupted, because the other
-            // callers depend on it.
+            receiver
+        };
+        let mut receiver = enqueue();
+        loop {
+            // The caller that gets the lock sends one request for the pending demands that fit,
+            // which may exclude its own. The other callers stop waiting for the lock as soon as
+            // that request serves them. The request is sent outside the `select!` race so that it
+            // is not interrupted, because the other callers depend on it.
             let response = tokio::select! {
                 biased;
                 response = &mut receiver => response,
                 sequence = self.request_lock.lock() => {
                     self.send_pending(node, sequence).await;
-                    receiver.await
+                    continue;
                 }
             };
-            // If the caller that sent the request was cancelled, no response arrives, so queue the
-            // demand again.
-            if let Ok(reservation) = response {
-                return reservation;
+            match response {
+                Ok(reservation) => return reservation,
+                // The caller that sent the request was cancelled.
+                Err(_) => receiver = enqueue(),
             }
         }
     }
@@ -357,7 +361,14 @@ impl Quotas {
         node: &Node,
         mut sequence: tokio::sync::MutexGuard<'_, u64>,
     ) {
-        let pending = std::mem::take(&mut *self.pending.lock());
+        let mut included = BTreeMap::<NamespaceId, BTreeSet<Owner>>::new();
+        let mut fits = |owner: Owner| {
+            let clients = included.entry(owner.namespace).or_default();
+            clients.contains(&owner)
+                || (clients.len() < CLIENTS_PER_REQUEST_MAX && clients.insert(owner))
+        };
+        let pending: Vec<_> =
+            self.pending.lock().extract_if(.., |(demand, _)| fits(demand.owner)).collect();
         if pending.is_empty() {
             return;
         }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use boomerang_core::{GroupId, SlotMove};
+use boomerang_core::{ClientNumber, GroupId, NamespaceId, Owner, SlotMove};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_shard::{MapStep, Request, SlotMapUpdate};
 use boomerang_wire::problems::Code;
@@ -11,11 +11,12 @@ use boomerang_wire::proto::{
     CancellationRequest, CreateTasksRequest, GetStatsRequest, PurgeDeadLettersRequest,
     PutQuotaRequest, Quota, Task, Usage,
 };
+use futures::future::join_all;
 use futures::poll;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::messages::Amount;
-use super::monitor;
+use super::messages::{Amount, QuotaDemand};
+use super::{CLIENTS_PER_REQUEST_MAX, monitor};
 use crate::test_util::{
     LOCAL_SHARD, REMOTE_SHARD, ReceiverBehavior, TestNode, assert_problem, local_task,
     unrouted_task,
@@ -80,6 +81,34 @@ async fn served_caller_does_not_wait_for_next_request() {
         .expect("the first caller should have reserved for both")
         .require_full()
         .unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn namespace_with_many_clients_cannot_fill_a_request() {
+    let node = TestNode::start().await;
+    let quotas = &node.service.quotas;
+    let reserve = |namespace, client| {
+        let owner = Owner { client: ClientNumber(client), namespace: NamespaceId(namespace) };
+        let demand = QuotaDemand { owner, amount: Amount { tasks: 1, bytes: 0 } };
+        Box::pin(quotas.reserve_batched(&node.node, demand))
+    };
+    let earlier_request = quotas.request_lock.lock().await;
+    let mut callers: Vec<_> = (1..=100).map(|client| reserve(1, client)).collect();
+    callers.push(reserve(2, 101));
+    for caller in &mut callers {
+        assert!(poll!(caller).is_pending());
+    }
+    quotas.send_pending(&node.node, earlier_request).await;
+    assert!(poll!(callers.pop().unwrap()).is_ready(), "the other namespace should be served");
+    assert_eq!(quotas.pending.lock().len(), 100 - CLIENTS_PER_REQUEST_MAX);
+    timeout(TIMEOUT, join_all(callers)).await.expect("later requests should serve the rest");
+}
+
+#[tokio::test(start_paused = true)]
+async fn limits_on_clients_and_queues_need_no_reservation() {
+    let node = TestNode::start().await;
+    set_quota(&node, Quota { clients: 5_000, queues: 5_000, ..Default::default() }).await;
+    assert!(!node.service.quotas.applies_to(node.client().caller.owner));
 }
 
 #[tokio::test(start_paused = true)]

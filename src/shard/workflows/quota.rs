@@ -35,7 +35,8 @@ impl Driver<'_, '_, '_> {
         {
             if !quota.is_none() {
                 let usage = self.shard.usage(usage_owner)?;
-                if is_exceeded(quota, usage.tasks, usage.task_bytes + uncounted_bytes) {
+                let bytes = usage.bytes_without_history() + uncounted_bytes;
+                if is_exceeded(quota, usage.tasks, bytes) {
                     return Ok(true);
                 }
             }
