@@ -291,17 +291,12 @@ pub(crate) enum Transition {
     /// Fires an internal workflow task, which continues a run or ends a sleep or timeout.
     Wake(TaskId, NamespaceId, WorkKind),
     /// Moves a recurring task past its missed occurrences, or plans its next one.
-    CatchUp {
-        id: TaskId,
-        occurrence: u64,
-    },
+    CatchUp { id: TaskId, occurrence: u64 },
     /// Turns the occurrence into a child task, so that the next occurrence does not wait for it.
-    Detach {
-        id: TaskId,
-        occurrence: u64,
-    },
+    Detach { id: TaskId, occurrence: u64 },
     /// Skips or dead-letters a task that was overdue when delivery resumed after a restore.
     Overdue(TaskId),
+    /// Moves an occurrence that a quota does not allow to a later time.
     Postpone(Postpone),
 }
 

@@ -276,6 +276,7 @@ impl Proposal {
             Proposal::Cancel { .. } | Proposal::Pause { .. } => is_full,
             Proposal::Plain(request) => match request {
                 Request::CatchUp(_)
+                | Request::Postpone(_)
                 | Request::Review(_)
                 | Request::Wake(_)
                 | Request::Parking(_)
@@ -286,6 +287,7 @@ impl Proposal {
                 }
                 Request::LogOut(..)
                 | Request::Feed(_)
+                | Request::HistoryFull(_)
                 | Request::RaiseFence(_)
                 | Request::PauseDelivery
                 | Request::ResumeDelivery(_) => is_full,
