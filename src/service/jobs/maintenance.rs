@@ -33,6 +33,10 @@ const LOOK_AHEAD_MS: u64 = 2_000;
 const WORKER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const TRIM_INTERVAL: Duration = Duration::from_secs(5);
 const SCAN_BATCH_ROWS: usize = 512;
+/// Tenants choose the number and size of workers' rows. They are therefore read in small batches,
+/// and the pause after a batch is this many times its duration.
+const WORKER_PAUSE_FACTOR: u32 = 10;
+const WORKER_BATCH_ROWS: usize = 64;
 /// A worker is declared dead after missing this many heartbeats in a row.
 const MISSED_HEARTBEATS_MAX: u64 = 3;
 /// How long a dead worker stays listed after its last heartbeat.
@@ -243,7 +247,10 @@ async fn expire_workers(node: &Node, leader_since_ms: InstantMs) -> Result<(), P
     let now_ms = node.clock.now_ms();
     while !range.is_empty() {
         let mut expirations = Vec::new();
-        for (table::Worker { namespace, id }, worker) in range.scan(&node.store, SCAN_BATCH_ROWS)? {
+        let started = Instant::now();
+        let rows = range.scan(&node.store, WORKER_BATCH_ROWS)?;
+        let resume_at = started + started.elapsed() * WORKER_PAUSE_FACTOR;
+        for (table::Worker { namespace, id }, worker) in rows {
             let (action, at_ms) = match worker.is_dead {
                 true => (WorkerAction::Prune, worker.heartbeat_ms + DEAD_WORKER_RETENTION_MS),
                 false => (
@@ -270,7 +277,7 @@ async fn expire_workers(node: &Node, leader_since_ms: InstantMs) -> Result<(), P
             }
         }
         join_all(expirations).await.into_iter().collect::<Result<(), _>>()?;
-        tokio::task::yield_now().await;
+        tokio::time::sleep_until(resume_at).await;
     }
     Ok(())
 }

@@ -51,6 +51,8 @@ use serde::{Deserialize, Serialize};
 /// Each job that a request references counts as this many bytes toward a log entry's size
 /// limit. As a result, one entry changes at most about 1,000 jobs.
 const JOB_REFERENCE_BYTES: usize = 1024;
+/// About the largest size of a worker's row, which each request for that worker rewrites.
+const WORKER_ROW_BYTES: usize = 12 * 1024;
 
 /// A request that changes queues, jobs or workers. This enum and all enums nested in it are stored
 /// in the Raft log by position: add variants only at the end.
@@ -235,6 +237,7 @@ impl JobRequest {
             Self::Submit(submit) => submit.jobs.iter().map(NewJob::bytes).sum(),
             Self::Heartbeat(_, progress) => progress.as_ref().map_or(0, Bytes::len),
             Self::Finish(_, finish) => finish.output.bytes() + finish.error.len(),
+            Self::Worker(..) => WORKER_ROW_BYTES,
             _ => self.jobs().len().max(1) * JOB_REFERENCE_BYTES,
         }
     }
