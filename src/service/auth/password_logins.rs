@@ -32,6 +32,7 @@ const WAIT: Duration = Duration::from_secs(30);
 const SUSPECT_WAIT: Duration = Duration::from_secs(3);
 
 type Digest = [u8; 32];
+type CheckLock = Arc<AsyncMutex<()>>;
 
 pub(super) struct PasswordLogin<'a> {
     pub client: &'a ClientId,
@@ -55,7 +56,7 @@ pub(super) struct PasswordLogins {
     mac: Hmac<Sha256>,
     /// Maps a stored hash to the password that matches it. See [`Cached::keys`].
     cache: Arc<Mutex<HashMap<Digest, Digest>>>,
-    check_locks: Mutex<CheckLocks>,
+    check_locks: Mutex<HashMap<(IpAddr, Digest), CheckLock>>,
 }
 
 /// The result of looking up a login in the cache.
@@ -83,10 +84,7 @@ impl PasswordLogins {
         let now_ms = move || start_ms + started.elapsed().as_millis() as u64;
         let &PasswordLogin { client, password, from, .. } = login;
         let digest = self.digest(&[client.as_str(), password]);
-        // One lock per address. Otherwise a guess from anywhere could wait for the real client's
-        // hash, and be confirmed by it before the wrong guesses in the queue are counted.
-        let handle = CheckLockHandle::new(&self.check_locks, (source_network(from), digest));
-        let _guard = handle.lock.lock().await;
+        let _guard = self.check_lock(from, digest).lock_owned().await;
         let mut cached = self.look_up(login, &digest, now_ms())?;
         if cached.is_valid == Some(true) {
             return Ok(true);
@@ -117,6 +115,20 @@ impl PasswordLogins {
         };
         let hash = login.stored_hash().map(str::to_owned);
         Ok(self.pool.verify(permit, password.to_owned(), hash, record).await?)
+    }
+
+    /// Serializes the checks of one password from one address. With one lock for all addresses, a
+    /// guess from anywhere could wait for the real client's hash, and be confirmed by it before the
+    /// wrong guesses in the queue are counted.
+    fn check_lock(&self, from: IpAddr, digest: Digest) -> CheckLock {
+        let mut locks = self.check_locks.lock();
+        if locks.len() == locks.capacity() {
+            locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+            // The spare capacity keeps these scans rare.
+            let in_use = locks.len();
+            locks.reserve(in_use);
+        }
+        locks.entry((source_network(from), digest)).or_default().clone()
     }
 
     /// Fails if a limit forbids checking the password. Counts a password that the cache shows to be
@@ -175,36 +187,6 @@ impl PasswordLogins {
             mac.update(part.as_bytes());
         }
         mac.finalize().into_bytes().into()
-    }
-}
-
-/// One lock for each password that is being checked, and each address that has sent it.
-type CheckLocks = HashMap<(IpAddr, Digest), Arc<AsyncMutex<()>>>;
-
-/// A handle to the lock that serializes checks of one password. Dropping the last handle removes
-/// the lock from the map.
-struct CheckLockHandle<'a> {
-    check_locks: &'a Mutex<CheckLocks>,
-    key: (IpAddr, Digest),
-    lock: Arc<AsyncMutex<()>>,
-}
-
-impl<'a> CheckLockHandle<'a> {
-    fn new(check_locks: &'a Mutex<CheckLocks>, key: (IpAddr, Digest)) -> Self {
-        let lock = check_locks.lock().entry(key).or_default().clone();
-        Self { check_locks, key, lock }
-    }
-}
-
-impl Drop for CheckLockHandle<'_> {
-    fn drop(&mut self) {
-        let mut check_locks = self.check_locks.lock();
-        // Drop our reference while the map is locked, so that if two handles are dropped
-        // concurrently, the second sees that it is the last.
-        self.lock = Arc::default();
-        if check_locks.get(&self.key).is_some_and(|lock| Arc::strong_count(lock) == 1) {
-            check_locks.remove(&self.key);
-        }
     }
 }
 
@@ -267,7 +249,6 @@ mod tests {
         assert!(results.iter().all(|result| *result == Some(true)), "{results:?}");
         let waits: u64 = fixture.budget.usage().iter().map(|(_, usage)| usage.waits).sum();
         assert!(waits < 40, "each client should need one hash, but {waits} waited");
-        assert!(fixture.logins.check_locks.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
@@ -289,6 +270,7 @@ mod tests {
         for guess in 0..100 {
             assert_eq!(fixture.check_without_hash("wrong", 100 + guess % 25), None);
         }
+        assert!(fixture.logins.check_locks.lock().len() < 10, "unused locks should be removed");
         assert_eq!(fixture.check_without_hash("right", 100), Some(None));
         for known_host in [1, 3] {
             assert_eq!(fixture.check_without_hash("right", known_host), Some(Some(true)));
