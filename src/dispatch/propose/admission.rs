@@ -27,7 +27,7 @@ use futures::FutureExt;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendError;
 
-use super::backpressure::{OverloadReason, QueueLoad, holds_little};
+use super::backpressure::{Exemption, OverloadReason, QueueLoad};
 use super::batch_builder::Submission;
 use super::message::Message;
 use super::{
@@ -99,23 +99,14 @@ impl<'a> Admission<'a> {
     /// Whether an overloaded node rejects this message, which depends on its tenant's part in the
     /// load.
     fn is_shed(&mut self, reason: OverloadReason) -> bool {
+        let Some(holder) = self.holder else { return true };
         let inner = &self.proposer.inner;
-        let holder = match (self.holder, reason) {
-            (None, _) | (_, OverloadReason::StaleLease(_)) => return true,
-            (Some(holder), _) => holder,
-        };
-        // Compaction falls behind because of earlier writes, not the queued ones.
-        if reason != OverloadReason::CompactionBehind
-            && holds_little(&inner.deps.budget, holder.tenant)
-        {
-            return false;
+        let exemption = inner.exemptions.find(&inner.deps.budget, holder.tenant, reason);
+        self.uses_allowance |= exemption == Some(Exemption::Allowance);
+        if exemption.is_none() {
+            inner.deps.budget.reject(holder);
         }
-        if inner.allowance.is_left(holder.tenant) {
-            self.uses_allowance = true;
-            return false;
-        }
-        inner.deps.budget.reject(holder);
-        true
+        exemption.is_none()
     }
 
     /// Admits or rejects `proposal`. If the holder's share of the budget is in use, new work is
@@ -210,14 +201,17 @@ impl<'a> Admission<'a> {
     /// Ensures that the group's message can take a proposal with `payload_bytes` and still fit into
     /// an entry. Returns what to acquire first, unless the message's permit covers the proposal.
     fn prepare_message(&mut self, group: GroupId, payload_bytes: usize) -> Option<(Holder, usize)> {
-        if self.admitted.get(&group).is_some_and(|message| !message.fits_with(1, payload_bytes)) {
-            self.flush();
-        }
+        let (used, acquired) = match self.admitted.get(&group) {
+            Some(message) if message.fits_with(1, payload_bytes) => {
+                (message.cost(), message.permit.as_ref().map_or(0, Permit::amount))
+            }
+            Some(_) => {
+                self.flush();
+                (0, 0)
+            }
+            None => (0, 0),
+        };
         let holder = self.holder?;
-        let message = self.admitted.get(&group);
-        let used = message.map_or(0, Message::cost);
-        let acquired =
-            message.and_then(|message| message.permit.as_ref()).map_or(0, Permit::amount);
         let cost = payload_bytes + PROPOSAL_BYTES;
         (used + cost > acquired).then(|| (holder, cost.max(acquired.min(PERMIT_STEP_MAX))))
     }
@@ -260,7 +254,7 @@ impl<'a> Admission<'a> {
         let inner = &self.proposer.inner;
         for (group, message) in std::mem::take(&mut self.admitted) {
             if let Some(tenant) = message.tenant.filter(|_| self.uses_allowance) {
-                inner.allowance.spend(tenant, message.cost());
+                inner.exemptions.spend_allowance(tenant, message.cost());
             }
             inner.queue(group).send(message);
         }

@@ -6,10 +6,7 @@
 //! the age of the leader leases, and whether compaction is behind. Existing work continues: due
 //! tasks are dispatched and settled, and cancellations are accepted.
 //!
-//! The rejections go to the tenants that cause the load. A tenant is exempt while it has far less
-//! queued than the others ([`holds_little`]). The load may also have another source than queued
-//! writes, so every tenant can write a little in any case ([`Allowance`]).
-//! No tenant is exempt while a lease is stale.
+//! The rejections go to the tenants that cause the load: see [`Exemptions`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,40 +50,55 @@ const RETRY_ADVICE: &str = "nothing was stored, retry later";
 const ALLOWANCE_BYTES_PER_SECOND: f64 = 2.0 * 1024.0 * 1024.0;
 /// How far a tenant may run ahead of its part of that rate.
 const ALLOWANCE_BURST: Duration = Duration::from_millis(250);
+/// A tenant that holds this much of the `proposals` budget is a cause of the load, so it gets no
+/// allowance. Otherwise its queue would keep growing on a node that commits very slowly.
+const ALLOWANCE_HELD_MAX: usize = 256 * PROPOSAL_BYTES;
 
-/// Whether `tenant` holds less than a quarter of the average of the other tenants in `budget`, even
-/// after adding a short queue.
-pub(super) fn holds_little(budget: &Budget, tenant: Tenant) -> bool {
-    let mut own = SHORT_QUEUE_LEN * PROPOSAL_BYTES;
-    let mut others_total = 0;
-    let mut others = 0;
-    for (holder, usage) in budget.usage() {
-        if holder == tenant {
-            own += usage.held;
-        } else if usage.held > 0 {
-            others_total += usage.held;
-            others += 1;
-        }
-    }
-    4 * own * others < others_total
+/// Why an overloaded node accepts a tenant's new work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Exemption {
+    /// Another tenant has more than four times as much queued.
+    SmallShare,
+    /// The tenant has little queued, and the load may have another source than writes. The work
+    /// must be passed to [`Exemptions::spend_allowance`].
+    Allowance,
 }
 
-/// Divides [`ALLOWANCE_BYTES_PER_SECOND`] equally among the tenants that use it. Holds the time at
-/// which each of them will have its full allowance again.
+/// Decides whose new work an overloaded node accepts.
 #[derive(Default)]
-pub(super) struct Allowance(Mutex<BTreeMap<Tenant, Instant>>);
+pub(super) struct Exemptions {
+    /// When each tenant will have its full allowance again. The tenants in this map get equal parts
+    /// of [`ALLOWANCE_BYTES_PER_SECOND`].
+    full_at: Mutex<BTreeMap<Tenant, Instant>>,
+}
 
-impl Allowance {
-    pub fn is_left(&self, tenant: Tenant) -> bool {
-        self.0
-            .lock()
-            .get(&tenant)
-            .is_none_or(|full_at| *full_at <= Instant::now() + ALLOWANCE_BURST)
+impl Exemptions {
+    pub fn find(
+        &self,
+        proposals: &Budget,
+        tenant: Tenant,
+        reason: OverloadReason,
+    ) -> Option<Exemption> {
+        if matches!(reason, OverloadReason::StaleLease(_)) {
+            return None;
+        }
+        let usages = proposals.usage();
+        let held = usages.iter().find(|(it, _)| *it == tenant).map_or(0, |(_, usage)| usage.held);
+        let large_share = 4 * (held + SHORT_QUEUE_LEN * PROPOSAL_BYTES);
+        // Compaction falls behind because of earlier writes, not the queued ones.
+        if reason != OverloadReason::CompactionBehind
+            && usages.iter().any(|(_, usage)| usage.held > large_share)
+        {
+            return Some(Exemption::SmallShare);
+        }
+        let full_at = self.full_at.lock().get(&tenant).copied();
+        let is_left = full_at.is_none_or(|full_at| full_at <= Instant::now() + ALLOWANCE_BURST);
+        (is_left && held < ALLOWANCE_HELD_MAX).then_some(Exemption::Allowance)
     }
 
-    pub fn spend(&self, tenant: Tenant, bytes: usize) {
+    pub fn spend_allowance(&self, tenant: Tenant, bytes: usize) {
         let now = Instant::now();
-        let mut tenants = self.0.lock();
+        let mut tenants = self.full_at.lock();
         tenants.retain(|_, full_at| *full_at > now);
         let count = tenants.len() + usize::from(!tenants.contains_key(&tenant));
         let seconds = (bytes * count) as f64 / ALLOWANCE_BYTES_PER_SECOND;
@@ -354,30 +366,48 @@ mod tests {
 
     use super::*;
 
+    const DELAY: OverloadReason = OverloadReason::QueueDelay(Duration::from_secs(1));
+
     #[test]
-    fn only_a_tenant_far_below_the_others_holds_little() {
+    fn lone_tenant_with_a_long_queue_is_not_exempt() {
+        for tenant in [Tenant::Namespace(NamespaceId(1)), Tenant::Administrators] {
+            let budget = Budgets::default().proposals;
+            let _queued = budget.charge(Holder { tenant, client: 1 }, ALLOWANCE_HELD_MAX);
+            assert_eq!(Exemptions::default().find(&budget, tenant, DELAY), None);
+        }
+    }
+
+    #[test]
+    fn tenant_far_below_the_largest_is_exempt() {
         let budget = Budgets::default().proposals;
-        let [flooding, quiet] = [1, 2].map(|namespace| Holder::from(NamespaceId(namespace)));
-        assert!(!holds_little(&budget, flooding.tenant), "a lone tenant should not be exempt");
+        let find = |holder: Holder, why| Exemptions::default().find(&budget, holder.tenant, why);
+        let [flooding, busy, quiet] = [1, 2, 3].map(|number| Holder::from(NamespaceId(number)));
         let _flood = budget.charge(flooding, 2_000 * PROPOSAL_BYTES);
-        let mut queued = budget.charge(quiet, 100 * PROPOSAL_BYTES);
-        assert!(holds_little(&budget, quiet.tenant) && !holds_little(&budget, flooding.tenant));
+        let _little = budget.charge(quiet, PROPOSAL_BYTES);
+        let mut queued = budget.charge(busy, 300 * PROPOSAL_BYTES);
+        assert_eq!(find(flooding, DELAY), None);
+        assert_eq!(find(busy, DELAY), Some(Exemption::SmallShare));
+        assert_eq!(find(busy, OverloadReason::CompactionBehind), None);
+        assert_eq!(find(quiet, OverloadReason::StaleLease(Duration::from_secs(1))), None);
         queued.resize(1_000 * PROPOSAL_BYTES);
-        assert!(!holds_little(&budget, quiet.tenant));
+        assert_eq!(find(busy, DELAY), None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn flood_uses_up_only_its_own_allowance() {
-        let allowance = Allowance::default();
+        let budget = Budgets::default().proposals;
+        let exemptions = Exemptions::default();
+        let has_allowance =
+            |tenant| exemptions.find(&budget, tenant, DELAY) == Some(Exemption::Allowance);
         let [flooding, quiet] = [1, 2].map(|namespace| Tenant::Namespace(NamespaceId(namespace)));
         let mut flood_admitted = 0;
         for _ in 0..1_000 {
-            while allowance.is_left(flooding) {
-                allowance.spend(flooding, PROPOSAL_BYTES);
+            while has_allowance(flooding) {
+                exemptions.spend_allowance(flooding, PROPOSAL_BYTES);
                 flood_admitted += 1;
             }
-            assert!(allowance.is_left(quiet));
-            allowance.spend(quiet, PROPOSAL_BYTES);
+            assert!(has_allowance(quiet));
+            exemptions.spend_allowance(quiet, PROPOSAL_BYTES);
             tokio::time::advance(Duration::from_millis(10)).await;
         }
         assert!((10_000..22_000).contains(&flood_admitted), "{flood_admitted} in ten seconds");

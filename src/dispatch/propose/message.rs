@@ -3,6 +3,9 @@
 //! The order is that of self-clocked fair queueing: tenants get equal parts of the log, and each
 //! tenant's messages stay in order. A small message thus goes into the next entry, however many
 //! messages another tenant has queued.
+//!
+//! Nothing may rely on the order between tenants, or between a tenant and the node's own proposals.
+//! Timestamps, watermarks and dispatch statuses are set only when an entry is built.
 
 use std::collections::{BTreeMap, VecDeque};
 

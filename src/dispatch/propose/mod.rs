@@ -34,7 +34,7 @@ use std::time::Duration;
 
 pub use admission::Admission;
 use admission::Queue;
-use backpressure::{Allowance, Backpressure, OverloadReason, QueueLoad};
+use backpressure::{Backpressure, Exemptions, OverloadReason, QueueLoad};
 pub use batch_builder::shard_share;
 use batch_builder::{BatchBuilder, Entry};
 use boomerang_base::budget::{Budget, Holder};
@@ -349,7 +349,7 @@ struct ProposerInner {
     shutdown: CancellationToken,
     deps: Arc<ProposerDeps>,
     backpressure: Backpressure,
-    allowance: Allowance,
+    exemptions: Exemptions,
     disk: watch::Receiver<DiskState>,
     rotation: ShardRotation,
     calendar: Calendar,
@@ -439,7 +439,7 @@ impl Proposer {
             runtime: Handle::current(),
             tasks: TaskTracker::new(),
             shutdown: CancellationToken::new(),
-            allowance: Allowance::default(),
+            exemptions: Exemptions::default(),
             disk: deps.disk.clone(),
             rotation: ShardRotation::starting_at(0),
             calendar: Calendar::new(deps.store.clone()),

@@ -11,7 +11,8 @@ use crate::common::eventually;
 use crate::common::log::{assert_fields, parse};
 
 /// A machine that is too busy to renew leader leases causes these, and they are true.
-const OVERLOAD_WARNINGS: [&str; 4] = [
+const OVERLOAD_WARNINGS: [&str; 5] = [
+    "budget exhausted",
     "leader lease invalid, dispatch suspended",
     "leadership lost",
     "leader transfer failed",
