@@ -12,7 +12,7 @@ use crate::graph::{
     COMPENSATION_SUFFIX, Compensates, Concurrency, Edges, FanOutSpec, Graph, Head, StarterAction,
     Step,
 };
-use crate::json::{Json, check_size};
+use crate::json::{Json, Node, check_size};
 use crate::order;
 use crate::reader::{DURATION_MS_MAX, Fields, Reader, excerpt};
 use crate::resolver::{Resolver, StepDeclaration};
@@ -26,6 +26,8 @@ use crate::{
 const EDGES_MAX: usize = 100_000;
 const EVENTS_MAX: usize = 16;
 const TEMPLATES_MAX: usize = 32;
+/// Maximum text of all steps' schemas. A compiled schema can take 45 times as much memory.
+const SCHEMA_BYTES_MAX: usize = 256 * 1024;
 const ID_BYTES_MAX: usize = 64;
 const LIMIT_MAX: u32 = CHILDREN_MAX as u32;
 /// Maximum number of steps listed in a cycle error.
@@ -86,6 +88,8 @@ impl Document {
         }
         let input = top.or_default("input", Schema::read)?;
         let Outline { step_fields, after } = Outline::read(&top.require("steps")?)?;
+        let schemas = step_fields.iter().map(|(_, step)| schema_bytes(step.object.node));
+        check_size("steps: all 'output' schemas together", schemas.sum(), SCHEMA_BYTES_MAX)?;
         let declarations = step_fields
             .iter()
             .zip(0..)
@@ -247,6 +251,17 @@ fn read_id(reader: &Reader<'_>) -> Result<String, Invalid> {
     Err(reader.invalid(format!(
         "must be 1 to {ID_BYTES_MAX} letters, digits, '_' and '-', and not '{FINALLY}'"
     )))
+}
+
+/// The size of the `output` schemas of a step, its compensation and its templates.
+fn schema_bytes(step: Node<'_>) -> usize {
+    let sizes = step.fields().map(|(key, value)| match &*key {
+        "output" => value.text().len(),
+        "compensate" => schema_bytes(value),
+        "templates" => value.fields().map(|(_, template)| schema_bytes(template)).sum(),
+        _ => 0,
+    });
+    sizes.sum()
 }
 
 fn declare(step: &Fields<'_>, number: StepNumber) -> Result<StepDeclaration, Invalid> {

@@ -292,6 +292,14 @@ fn sizes_and_depths_are_bounded() {
 }
 
 #[test]
+fn schemas_are_bounded_in_total() {
+    let work = json!({"queue": "q", "output": {"description": "x".repeat(60_000)}});
+    let step = |n: u32| json!({"id": format!("s{n}"), "queue": "q", "compensate": work});
+    let steps: Vec<Value> = (0..5).map(step).collect();
+    assert_rejected(compile(&json!({"steps": steps})), "schemas together: more than");
+}
+
+#[test]
 fn long_chain_compiles_on_a_small_stack() {
     let chain = |first_after: &str| {
         let step = |n| {
