@@ -19,7 +19,6 @@ use boomerang_wire::routing::{Access, RoutingContext, Target};
 use boomerang_wire::{decode_envelope, encode_envelope, peer};
 use bytes::Bytes;
 use futures::{FutureExt, TryFutureExt};
-use prost::Message;
 use tonic::Status;
 
 use crate::auth::authenticator::ClaimedIdentity;
@@ -101,24 +100,22 @@ impl PeerHandler {
         None
     }
 
-    /// Executes a forwarded request, and charges its caller for the request and the response. The
-    /// permit of a large response is in its extensions, for the peer listener to hold.
+    /// Executes a forwarded request, and charges its caller for a large response. The permit is in
+    /// the response's extensions, for the peer listener to hold.
     ///
-    /// Neither waits for its budget. Both are already in memory, and the sending node limits the
-    /// caller's requests in flight.
+    /// The sending node has charged the request. Charging it here too could exceed the caller's
+    /// share, and so take the capacity that other tenants rely on.
     pub async fn forward(
         &self,
         request: peer::ForwardRequest,
     ) -> Result<tonic::Response<peer::ForwardResponse>, Status> {
         let session = decode_session(&request.caller)?;
-        let holder = session.caller.holder();
-        let budgets = &self.service.node.budgets;
-        let _permit = budgets.requests.charge(holder, CALL_BYTES + request.encoded_len());
         let result = self.execute(&session, request).await?;
         let bytes = result.encoded_len();
         let mut response = tonic::Response::new(peer::ForwardResponse { result: Some(result) });
         if bytes > CALL_BYTES {
-            response.extensions_mut().insert(Arc::new(budgets.responses.charge(holder, bytes)));
+            let permit = self.service.node.budgets.responses.charge(session.caller.holder(), bytes);
+            response.extensions_mut().insert(Arc::new(permit));
         }
         Ok(response)
     }

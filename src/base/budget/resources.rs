@@ -158,22 +158,18 @@ resources! {
         /// 10 seconds, and the request then fails with `overloaded`.
         background_requests: bytes(1, 20 * MIB),
 
-        /// Calls to other nodes for queues and workflow runs (4 KiB each), and lists that are being
-        /// collected from all nodes (up to 1 MiB each). A request waits for up to 5 seconds, and
-        /// then fails with `overloaded`.
+        /// Calls to other nodes for queues and workflow runs (4 KiB each), create requests that are
+        /// subject to a quota (4 KiB plus their size), and reads from all nodes (up to 1 MiB each).
+        /// A request waits for 5 to 10 seconds, and then fails with `overloaded`.
         peer_calls: bytes(1, 20 * MIB),
 
         /// Polls that wait on several partitions (2 KiB per partition), and requests that wait on
-        /// another node (at most 6,144). Further polls check for jobs every 100 ms instead of
-        /// waiting. Other requests fail with `overloaded` after 5 seconds.
+        /// another node (at most 6,144). Further polls and readers of job logs check at short
+        /// intervals instead of waiting. Other requests fail with `overloaded` after 5 seconds.
         long_polls: bytes(1, 256 * MIB),
 
         /// Job log text that is being written. Further appends fail with `overloaded`.
         job_log_appends: bytes(1, 64 * MIB),
-
-        /// Readers of job logs that wait on another node for new text. Further readers poll twice a
-        /// second instead.
-        job_log_waits: fixed(2_048),
 
         /// The first waiting jobs of the queue partitions that workers poll. A partition whose
         /// concurrency keys do not all fit serves them in turns. If a partition does not fit at

@@ -19,7 +19,7 @@ use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::quotas::usage;
-use crate::routing::forward::CALL_WAIT_MAX;
+use crate::routing::pages::gather_permit;
 
 const CLIENTS_MAX: usize = 1_000;
 /// Number of owners (clients or namespaces) whose usage is counted in one cluster-wide request.
@@ -141,8 +141,8 @@ pub(crate) async fn usage(
     if let Some(namespace) = visible_namespace {
         subjects.push((String::new(), Owner::whole_namespace(namespace)));
         if request.each {
-            // This scan costs as much as a page of a list request, so it also runs on the read
-            // pool.
+            // This scan costs as much as a page of a list request, so it also runs on a reader
+            // thread.
             let admin = service.clone();
             let read = move |_: &Node, _: &Session| clients_in(&admin, namespace);
             subjects.extend(service.node.read_page(session.clone(), read).await?);
@@ -151,9 +151,7 @@ pub(crate) async fn usage(
     let owners: Vec<Owner> = subjects.iter().map(|(_, target)| *target).collect();
     let mut loads = Vec::with_capacity(owners.len());
     for batch in owners.chunks(OWNERS_PER_BATCH) {
-        // The permit also covers the threads that read on the other nodes.
-        let readers = &service.node.budgets.record_readers;
-        let _permit = readers.acquire_within(session.caller.holder(), 1, CALL_WAIT_MAX).await?;
+        let _permit = gather_permit(&service.node, session).await?;
         loads.extend(usage::cluster_usage(&service.node, &service.quotas, batch).await.stored);
     }
     let mut usages = subjects.into_iter().zip(loads).map(|((client_id, target), load)| Usage {
@@ -516,7 +514,7 @@ mod tests {
         );
         let each = GetStatsRequest { each: true, ..GetStatsRequest::default() };
         assert_problem(
-            "read pool full",
+            "busy readers",
             &fixture.expect_rejection(&fixture.admin(), each.clone()).await,
             Code::Overloaded,
             "readers",
@@ -525,6 +523,6 @@ mod tests {
         fixture
             .call(&fixture.admin(), each)
             .await
-            .expect("the request should succeed once the read pool has capacity");
+            .expect("the request should succeed once a reader is free");
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_base::budget::{Budgets, Holder};
+use boomerang_base::budget::{Budget, Budgets, Holder};
 use boomerang_core::{GroupId, JobState};
 use boomerang_dispatch::propose::{Proposal, ProposeError};
 use boomerang_schema::StoreError;
@@ -40,6 +40,11 @@ pub(crate) enum CallKind {
     Wait,
     /// Waits for a job in a partition. Fails at once without a permit: the caller can poll.
     Peek,
+}
+
+/// What a call that waits on another node costs in the `long_polls` budget.
+pub(crate) fn waiting_call_bytes(long_polls: &Budget) -> usize {
+    CALL_BYTES.max(long_polls.capacity() / WAITING_CALLS_MAX)
 }
 
 /// Whether the shard's delivery is paused.
@@ -211,13 +216,16 @@ pub(crate) fn call_leader_with<'a, R: Forwardable>(
         }
         let holder = session.caller.holder();
         let Budgets { peer_calls, long_polls, .. } = &*node.budgets;
-        let wait_bytes = || CALL_BYTES.max(long_polls.capacity() / WAITING_CALLS_MAX);
         let permit = match kind {
             CallKind::Immediate => {
                 peer_calls.acquire_within(holder, CALL_BYTES, CALL_WAIT_MAX).await
             }
-            CallKind::Wait => long_polls.acquire_within(holder, wait_bytes(), CALL_WAIT_MAX).await,
-            CallKind::Peek => long_polls.try_acquire(holder, wait_bytes()),
+            CallKind::Wait => {
+                long_polls
+                    .acquire_within(holder, waiting_call_bytes(long_polls), CALL_WAIT_MAX)
+                    .await
+            }
+            CallKind::Peek => long_polls.try_acquire(holder, waiting_call_bytes(long_polls)),
         }?;
         let node = node.clone();
         let session = session.clone();

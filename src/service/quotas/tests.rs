@@ -42,6 +42,17 @@ fn batch(tasks: usize) -> CreateTasksRequest {
 }
 
 #[tokio::test(start_paused = true)]
+async fn burst_of_creations_under_quota_waits_instead_of_failing() {
+    let node = TestNode::start().await.with_all_shards().await;
+    set_quota(&node, tasks(1_000)).await;
+    node.node.budgets.peer_calls.set_capacity(32 * 1024);
+    node.node.budgets.proposals.set_capacity(32 * 1024);
+    let client = node.client();
+    let creations = (0..100).map(|_| node.call(&client, unrouted_task()));
+    futures::future::try_join_all(creations).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn creation_under_quota_needs_no_forwarding_permit() {
     let node = TestNode::start().await;
     set_quota(&node, tasks(9)).await;

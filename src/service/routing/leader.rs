@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_base::budget::{Holder, Permit};
+use boomerang_base::budget::{Budget, Holder, Permit};
 use boomerang_core::GroupId;
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto::boomerang_envelope::Payload;
@@ -23,7 +23,7 @@ use crate::problem::Problem;
 
 /// Estimated memory of a request's Tokio task and of its call to another node, without its message.
 pub(crate) const CALL_BYTES: usize = 4 * 1024;
-/// How long a connection waits for the `background_requests` budget.
+/// How long a connection waits for a budget before it spawns a request.
 const BACKGROUND_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Whether to redirect the client to the leader. Requests for the system shard are rare
@@ -32,9 +32,7 @@ fn is_redirected(session: &Session, group: GroupId) -> bool {
     session.redirects && group != GroupId::SYSTEM
 }
 
-/// Waits for the `background_requests` budget, then runs `work` in a new Tokio task and responds
-/// with its result. The request's size is charged, because `work` copies the request to forward it,
-/// and keeps it even if the client disconnects.
+/// Calls [`respond_within_budget`] with the `background_requests` budget.
 ///
 /// Do not call this for a request that has been routed, because it may already hold a permit. If
 /// every permit is held by a request that waits for a second one, they all time out.
@@ -45,11 +43,28 @@ pub(crate) fn respond_in_background<A: 'static>(
     respond: Respond<A>,
     work: impl Future<Output = Result<A, Problem>> + Send + 'static,
 ) -> BoxFuture<'_, ()> {
-    let budget = &node.budgets.background_requests;
+    respond_within_budget(&node.budgets.background_requests, holder, request_bytes, respond, work)
+}
+
+/// Waits for `budget`, then runs `work` in a new Tokio task and responds with its result. The
+/// request's size is charged, because `work` may copy the request.
+pub(crate) fn respond_within_budget<A: 'static>(
+    budget: &Budget,
+    holder: Holder,
+    request_bytes: usize,
+    respond: Respond<A>,
+    work: impl Future<Output = Result<A, Problem>> + Send + 'static,
+) -> BoxFuture<'_, ()> {
     Box::pin(async move {
         let amount = budget.at_most_unlent(CALL_BYTES + request_bytes);
         match budget.acquire_within(holder, amount, BACKGROUND_WAIT_MAX).await {
-            Ok(permit) => spawn_holding(permit, respond, work),
+            Ok(permit) => {
+                let responded = async move {
+                    respond(work.await);
+                    drop(permit);
+                };
+                tokio::spawn(responded.boxed());
+            }
             Err(exhausted) => respond(Err(exhausted.into())),
         }
     })
@@ -58,32 +73,6 @@ pub(crate) fn respond_in_background<A: 'static>(
 /// Waits until a request that was admitted for a local shard may be forwarded instead.
 pub(crate) async fn reroute_permit(node: &Node, session: &Session) -> Permit {
     node.budgets.background_requests.acquire(session.caller.holder(), CALL_BYTES).await
-}
-
-/// Runs `work` in a new Tokio task, which holds `permit` until it has responded.
-pub(crate) fn spawn_holding<A: 'static>(
-    permit: impl Send + 'static,
-    respond: Box<dyn FnOnce(A) + Send>,
-    work: impl Future<Output = A> + Send + 'static,
-) {
-    spawn(permit, run_and_respond(respond, work));
-}
-
-// Not inlined, because the code of `work` would then be compiled again for each copy of the caller.
-#[inline(never)]
-fn run_and_respond<A: 'static>(
-    respond: Box<dyn FnOnce(A) + Send>,
-    work: impl Future<Output = A> + Send + 'static,
-) -> BoxFuture<'static, ()> {
-    let work: BoxFuture<'static, A> = Box::pin(work);
-    Box::pin(async move { respond(work.await) })
-}
-
-fn spawn(permit: impl Send + 'static, work: BoxFuture<'static, ()>) {
-    tokio::spawn(async move {
-        work.await;
-        drop(permit);
-    });
 }
 
 /// Handles a request for a shard that this node cannot serve now. If this returns a future, the

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::budget::Permit;
 use boomerang_core::GroupId;
 use boomerang_wire::FRAME_BYTES_MAX;
 use boomerang_wire::operations::Request;
@@ -158,17 +159,21 @@ pub(crate) async fn read_local_part(
     node.read_page(session, read).await
 }
 
+/// Waits until a request may read from all nodes. The parts that have arrived stay in memory until
+/// the slowest node has responded. This also limits the reads that the other nodes do at once.
+pub(crate) async fn gather_permit(node: &Node, session: &Session) -> Result<Permit, Problem> {
+    let calls = &node.budgets.peer_calls;
+    let amount = calls.at_most_unlent(page_bytes(node));
+    Ok(calls.acquire_within(session.caller.holder(), amount, CALL_WAIT_MAX).await?)
+}
+
 async fn gather(
     node: &Arc<Node>,
     session: &Arc<Session>,
     request: Box<Payload>,
     budget: PageBudget,
 ) -> Result<Part<Bytes>, Problem> {
-    // The parts that have arrived stay in memory until the slowest node has responded. This also
-    // limits the parts that the other nodes read and send at once.
-    let calls = &node.budgets.peer_calls;
-    let amount = calls.at_most_unlent(page_bytes(node));
-    let _permit = calls.acquire_within(session.caller.holder(), amount, CALL_WAIT_MAX).await?;
+    let _permit = gather_permit(node, session).await?;
     let (mut parts, responded) = parts_from_leaders(node, session, &request).await?;
     // Events are stored per node, so nodes that lead no shard are queried too, with no groups.
     if matches!(*request, Payload::ListEventsRequest(_)) {

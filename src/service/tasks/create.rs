@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use boomerang_base::budget::Permit;
 use boomerang_base::events::{Details, EventType, Events, Subject};
 use boomerang_core::{
     AccessScope, Due, GroupId, IdempotencyHash, InstantMs, Invalid, Owner, Policy, PolicyId,
@@ -27,10 +26,12 @@ use super::{current_state, due_or_zero, keys};
 use crate::auth::authenticator::random_hex;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::Respond;
+use crate::operation::{Respond, response_channel};
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
-use crate::routing::leader::{reroute_permit, respond_in_background, send_to_leader};
+use crate::routing::leader::{
+    reroute_permit, respond_in_background, respond_within_budget, send_to_leader,
+};
 use crate::tasks::planning::{first_plan, stored_schedule};
 use crate::{Service, references, targets};
 
@@ -56,33 +57,19 @@ pub(crate) async fn create(
             .await;
     }
     let bytes = quota_bytes(&session, &mut task);
-    let permit = match quota_wait_permit(&service.node, &session, 1, bytes) {
-        Ok(permit) => permit,
-        Err(problem) => return respond(Err(problem)),
-    };
-    // Reserving quota may need a call to another node, so spawn the work to avoid blocking the
-    // connection's next request.
-    let service = service.clone();
+    let holder = session.caller.holder();
+    let service_clone = service.clone();
     let work = async move {
+        let service = &service_clone;
         let reservation =
             service.quotas.reserve_capacity(&service.node, session.caller.owner, 1, bytes).await;
-        drop(permit);
-        create_one(&service, &session, &mut task, reservation, respond).await;
+        let (respond, response) = response_channel();
+        create_one(service, &session, &mut task, reservation, respond).await;
+        response.await
     };
-    tokio::spawn(work.boxed());
-}
-
-/// Counts tasks as queued writes while they wait for quota. This must not wait for the
-/// `background_requests` budget, of which the request may already hold a permit.
-pub(super) fn quota_wait_permit(
-    node: &Node,
-    session: &Session,
-    tasks: usize,
-    payload_bytes: usize,
-) -> Result<Permit, Problem> {
-    let budget = &node.budgets.proposals;
-    let amount = budget.at_most_unlent(tasks * PROPOSAL_BYTES + payload_bytes);
-    Ok(budget.try_acquire(session.caller.holder(), amount)?)
+    // Reserving quota may need a call to another node, so spawn the work to avoid blocking the
+    // connection's next request. The request may already hold a permit of `background_requests`.
+    respond_within_budget(&service.node.budgets.peer_calls, holder, bytes, respond, work).await;
 }
 
 /// Handles a task that may go to any shard, preferring a shard that this node leads.

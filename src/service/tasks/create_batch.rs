@@ -13,21 +13,18 @@ use boomerang_wire::responses::ResponseMessage;
 use boomerang_wire::routing::{
     BATCH_TASKS_MAX, Effect, Unroutable, group_of_task, is_deduplicated,
 };
-use futures::FutureExt;
 use prost::Message;
 
 use super::batch_results::BatchResults;
-use super::create::{
-    TaskRoute, generate_idempotency_key, propose_task, quota_bytes, quota_wait_permit,
-};
+use super::create::{TaskRoute, generate_idempotency_key, propose_task, quota_bytes};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::Respond;
+use crate::operation::{Respond, response_channel};
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
 use crate::routing::batches::{Batch, add_leader_hints, is_not_leader, send_items};
-use crate::routing::leader::{reroute_permit, respond_in_background};
+use crate::routing::leader::{reroute_permit, respond_in_background, respond_within_budget};
 
 /// Estimated response size per task, including an error text.
 const ITEM_RESPONSE_BYTES: usize = 160;
@@ -50,23 +47,21 @@ pub(crate) async fn create(
         return create_all(service, &session, batch, first, QuotaReservation::unlimited(), respond)
             .await;
     }
-    let bytes = batch.tasks.iter_mut().map(|task| quota_bytes(&session, task)).sum();
-    let permit = match quota_wait_permit(&service.node, &session, count, bytes) {
-        Ok(permit) => permit,
-        Err(problem) => return respond(Err(problem)),
-    };
-    // Reserving quota may need a call to another node, so spawn the work to avoid blocking the
-    // connection's next request.
-    let service = service.clone();
+    let bytes: usize = batch.tasks.iter_mut().map(|task| quota_bytes(&session, task)).sum();
+    let holder = session.caller.holder();
+    let service_clone = service.clone();
     let work = async move {
+        let service = &service_clone;
         let reservation = service
             .quotas
             .reserve_capacity(&service.node, session.caller.owner, count, bytes)
             .await;
-        drop(permit);
-        create_all(&service, &session, batch, first, reservation, respond).await;
+        let (respond, response) = response_channel();
+        create_all(service, &session, batch, first, reservation, respond).await;
+        response.await
     };
-    tokio::spawn(work.boxed());
+    // Spawned for the same reason as a single task.
+    respond_within_budget(&service.node.budgets.peer_calls, holder, bytes, respond, work).await;
 }
 
 pub(crate) async fn create_in_cluster(

@@ -882,10 +882,7 @@ mod tests {
             "readers",
         );
         drop(busy_readers);
-        fixture
-            .call(&fixture.client(), all.clone())
-            .await
-            .expect("the read pool should have capacity again");
+        fixture.call(&fixture.client(), all.clone()).await.expect("a reader should be free again");
         // The list would be incomplete without shard 1.
         let fixture = fixture.with_another_node();
         assert_problem(

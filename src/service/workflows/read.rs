@@ -189,7 +189,9 @@ pub(crate) async fn get_local(
         run.wait_until(&service.tracker, slice, |run| Ok(run.row.progress.phase == Phase::Ended))
             .await?;
     }
-    Ok(GetRunResponse { run: Some(run_details(&run, &session.caller)?), ..Default::default() })
+    let read = || run_details(&run, &session.caller);
+    let details = service.node.read_record(session.caller.holder(), read).await?;
+    Ok(GetRunResponse { run: Some(details), ..Default::default() })
 }
 
 /// Reads a run from any node. Polls the shard's leader until the run ends or `wait_ms` elapses.

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::local::RETRY_AFTER;
 use super::{LogId, local};
 use crate::Service;
+use crate::jobs::state::waiting_call_bytes;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::forward;
@@ -184,7 +185,8 @@ pub(crate) async fn wait(
     // node, which forwarded requests need too.
     let acquire = |node| {
         let is_remote = node != service.node.cluster.node_id();
-        service.node.budgets.job_log_waits.try_acquire(holder, is_remote.into())
+        let long_polls = &service.node.budgets.long_polls;
+        long_polls.try_acquire(holder, if is_remote { waiting_call_bytes(long_polls) } else { 0 })
     };
     if let Some(node) = first_node
         && let Ok(_permit) = acquire(node)
