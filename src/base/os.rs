@@ -24,9 +24,15 @@ mod linux {
         Ok(rustix::thread::set_current_timer_slack(Some(NonZeroU64::MIN))?)
     }
 
-    /// Closes the connection if sent data stays unacknowledged for this long.
-    pub(crate) fn set_tcp_user_timeout(socket: impl AsFd, timeout_ms: u32) -> io::Result<()> {
+    /// Closes the connection if sent data stays unacknowledged for this long, or if the peer's
+    /// receive window stays closed.
+    pub fn set_tcp_user_timeout(socket: impl AsFd, timeout_ms: u32) -> io::Result<()> {
         Ok(sockopt::set_tcp_user_timeout(socket, timeout_ms)?)
+    }
+
+    /// Makes writes wait while the kernel holds this much data that it has not sent yet.
+    pub fn set_tcp_notsent_lowat(socket: impl AsFd, bytes: u32) -> io::Result<()> {
+        socket2::SockRef::from(&socket).set_tcp_notsent_lowat(bytes)
     }
 
     /// Acknowledges the received data without the usual delay.
@@ -35,7 +41,7 @@ mod linux {
     }
 }
 
-/// The functions are optimizations that have no safe equivalent on macOS, and do nothing.
+/// The functions have no safe equivalent on macOS, and do nothing.
 #[cfg(target_os = "macos")]
 mod macos {
     use std::io;
@@ -51,7 +57,11 @@ mod macos {
         Ok(())
     }
 
-    pub(crate) fn set_tcp_user_timeout(_socket: impl AsFd, _timeout_ms: u32) -> io::Result<()> {
+    pub fn set_tcp_user_timeout(_socket: impl AsFd, _timeout_ms: u32) -> io::Result<()> {
+        Ok(())
+    }
+
+    pub fn set_tcp_notsent_lowat(_socket: impl AsFd, _bytes: u32) -> io::Result<()> {
         Ok(())
     }
 

@@ -4,13 +4,15 @@
 //! A connection's memory includes whatever it holds outside the `requests` and `responses` budgets
 //! (see [`crate::memory`]). An authenticated connection is *protected* while that memory fits into
 //! its tenant's share of the `connections` budget. All other connections use what remains, and are
-//! evicted, oldest first, when a limit is exceeded. No tenant's share is the whole budget, so an
-//! attacker cannot lock callers out by holding connections open, with or without credentials.
+//! evicted when a limit is exceeded: the address that has the most loses its oldest. No tenant's
+//! share is the whole budget, so an attacker cannot lock callers out by holding connections open,
+//! with or without credentials.
 //!
 //! An evicted connection keeps its socket until its Tokio task runs and closes the socket. The
 //! listener stops accepting while too many evicted connections are still open, because a connection
 //! flood would otherwise exhaust the process's file descriptors.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -18,7 +20,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use boomerang_base::budget::{Budgets, Holder, Permit, Tenant, source_network};
+use boomerang_base::os;
 use boomerang_core::locks::Mutex;
+use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -32,11 +36,18 @@ pub(crate) const STEP_BYTES: usize = 16 * 1024;
 /// The per-address limit divided by this number is never protected, so that other tenants and
 /// administrators can still connect from an address that one tenant has filled.
 const ADDRESS_RESERVE_DIVISOR: usize = 16;
+/// Addresses are compared by their evictable memory in whole multiples of this. One connection that
+/// is logging in takes less, so it does not rank before older ones.
+const EVICTION_STEP_BYTES: usize = 128 * 1024;
 /// Maximum evicted connections that have not closed yet. They use spare file
 /// descriptors; `node::file_limits` reserves at least 32 of those.
 const CLOSING_MAX: usize = 8;
 /// Delay after `accept` fails, most likely because the process is out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Idle time after which the OS starts sending TCP keepalive probes.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(5 * 60);
+/// Limits the unsent data in a socket. The kernel would accept megabytes, which no budget counts.
+const UNSENT_BYTES_MAX: u32 = 32 * 1024;
 
 /// Maximum numbers of concurrent connections.
 #[derive(Debug, Clone, Copy)]
@@ -60,16 +71,18 @@ struct LimiterState {
     next_id: u64,
     /// Has no evicted connections.
     connections: HashMap<u64, OpenConnection>,
-    all: Usage,
-    by_address: HashMap<IpAddr, Usage>,
+    /// The memory of `connections`.
+    bytes: usize,
+    by_address: HashMap<IpAddr, AddressUsage>,
+    /// Has the [`AddressUsage::candidate`] of each address.
+    eviction_order: BTreeSet<(Reverse<usize>, u64)>,
     /// Number of evicted connections that have not closed yet.
     closing: watch::Sender<usize>,
 }
 
 #[derive(Default)]
-struct Usage {
+struct AddressUsage {
     count: usize,
-    bytes: usize,
     /// Connection IDs, and therefore oldest first.
     evictable: BTreeSet<u64>,
     evictable_bytes: usize,
@@ -126,6 +139,7 @@ impl ConnectionLimiter {
             match listener.accept().await {
                 Ok((stream, peer)) => {
                     if let Some(permit) = self.admit(peer.ip()) {
+                        configure_socket(&stream);
                         return (stream, peer, permit);
                     }
                     tracing::warn!(listener = local_addr(), %peer, "connection rejected: limit reached and no connection can be evicted");
@@ -203,9 +217,7 @@ impl ConnectionLimiter {
     /// one. An evicted connection stops counting immediately.
     fn insert(&self, state: &mut LimiterState, id: u64, connection: OpenConnection) {
         let ip = connection.ip;
-        state.all.add(id, &connection);
-        state.by_address.entry(source_network(ip)).or_default().add(id, &connection);
-        state.connections.insert(id, connection);
+        state.insert(id, connection);
         while let Some(evicted) = self.next_to_evict(state, ip).and_then(|id| state.remove(id)) {
             evicted.eviction.cancel();
             state.closing.send_modify(|closing| *closing += 1);
@@ -214,50 +226,67 @@ impl ConnectionLimiter {
 
     /// `ip` is the address whose usage has just grown.
     fn next_to_evict(&self, state: &LimiterState, ip: IpAddr) -> Option<u64> {
-        let all = &state.all;
-        let is_full =
-            all.count > self.limits.total || all.bytes > self.budgets.connections.capacity();
-        let usage = match state.by_address.get(&source_network(ip)) {
-            Some(own) if own.count > self.address_limit(ip) => own,
-            _ if !is_full => return None,
-            // A flood from one address evicts only its own connections.
-            Some(own) if own.evictable_bytes > all.evictable_bytes / 2 => own,
-            _ => all,
-        };
-        usage.evictable.first().copied()
+        let is_full = state.connections.len() > self.limits.total
+            || state.bytes > self.budgets.connections.capacity();
+        match state.by_address.get(&source_network(ip)) {
+            Some(own) if own.count > self.address_limit(ip) => own.evictable.first().copied(),
+            _ => state.eviction_order.first().filter(|_| is_full).map(|(_, id)| *id),
+        }
     }
+}
+
+fn configure_socket(stream: &TcpStream) {
+    // Disable Nagle's algorithm, so that responses are sent immediately.
+    let _ = stream.set_nodelay(true);
+    // Detect dead peers even when there is nothing to send.
+    let _ = sockopt::set_socket_keepalive(stream, true);
+    let _ = sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE);
+    let _ = os::set_tcp_notsent_lowat(stream, UNSENT_BYTES_MAX);
 }
 
 impl LimiterState {
+    fn insert(&mut self, id: u64, connection: OpenConnection) {
+        self.bytes += connection.bytes;
+        self.change_usage(connection.ip, |usage| {
+            usage.count += 1;
+            if connection.protection.is_none() {
+                usage.evictable.insert(id);
+                usage.evictable_bytes += connection.bytes;
+            }
+        });
+        self.connections.insert(id, connection);
+    }
+
     fn remove(&mut self, id: u64) -> Option<OpenConnection> {
         let connection = self.connections.remove(&id)?;
-        self.all.subtract(id, &connection);
-        let address = source_network(connection.ip);
-        let usage = self.by_address.get_mut(&address).expect("the connection was counted");
-        usage.subtract(id, &connection);
+        self.bytes -= connection.bytes;
+        self.change_usage(connection.ip, |usage| {
+            usage.count -= 1;
+            if usage.evictable.remove(&id) {
+                usage.evictable_bytes -= connection.bytes;
+            }
+        });
+        Some(connection)
+    }
+
+    fn change_usage(&mut self, ip: IpAddr, change: impl FnOnce(&mut AddressUsage)) {
+        let address = source_network(ip);
+        let usage = self.by_address.entry(address).or_default();
+        if let Some(candidate) = usage.candidate() {
+            self.eviction_order.remove(&candidate);
+        }
+        change(usage);
+        self.eviction_order.extend(usage.candidate());
         if usage.count == 0 {
             self.by_address.remove(&address);
         }
-        Some(connection)
     }
 }
 
-impl Usage {
-    fn add(&mut self, id: u64, connection: &OpenConnection) {
-        self.count += 1;
-        self.bytes += connection.bytes;
-        if connection.protection.is_none() {
-            self.evictable.insert(id);
-            self.evictable_bytes += connection.bytes;
-        }
-    }
-
-    fn subtract(&mut self, id: u64, connection: &OpenConnection) {
-        self.count -= 1;
-        self.bytes -= connection.bytes;
-        if self.evictable.remove(&id) {
-            self.evictable_bytes -= connection.bytes;
-        }
+impl AddressUsage {
+    /// The address's rank, and its oldest evictable connection.
+    fn candidate(&self) -> Option<(Reverse<usize>, u64)> {
+        Some((Reverse(self.evictable_bytes / EVICTION_STEP_BYTES), *self.evictable.first()?))
     }
 }
 
@@ -276,19 +305,23 @@ impl ConnectionAccount {
         *self.holder.lock()
     }
 
-    /// Charges the connection to `holder`, unless it is authenticated already.
-    pub fn mark_authenticated(&self, holder: Holder) {
-        let mut current = self.holder.lock();
-        if current.is_none() {
-            *current = Some(holder);
-            self.limiter.update(self.id, |connection| connection.holder = Some(holder));
-        }
+    /// For log lines.
+    pub fn namespace_number(&self) -> Option<u32> {
+        let Tenant::Namespace(namespace) = self.holder()?.tenant else { return None };
+        Some(namespace.0)
     }
 
-    /// Makes the connection evictable again, for example after its session ends.
-    pub fn mark_unauthenticated(&self) {
-        *self.holder.lock() = None;
-        self.limiter.update(self.id, |connection| connection.holder = None);
+    /// Charges the connection to its latest caller, because a proxy reuses it for many. `None`
+    /// makes the connection evictable again, for example after its session ends.
+    pub fn set_holder(&self, holder: Option<Holder>) {
+        let mut current = self.holder.lock();
+        if *current != holder {
+            *current = holder;
+            self.limiter.update(self.id, |connection| {
+                connection.holder = holder;
+                connection.protection = None;
+            });
+        }
     }
 
     /// Never fails, but may evict connections, including this one.
@@ -379,7 +412,7 @@ mod tests {
     /// Each name is the only client of its own namespace.
     fn authenticate(permit: &ConnectionPermit, name: &str) {
         let tenant = Tenant::Namespace(NamespaceId(name.as_bytes()[0].into()));
-        permit.account().mark_authenticated(Holder { tenant, client: 1 });
+        permit.account().set_holder(Some(Holder { tenant, client: 1 }));
     }
 
     fn is_evicted(permit: &ConnectionPermit) -> bool {
@@ -398,7 +431,7 @@ mod tests {
         // Dropping an evicted permit must not decrement the counts again.
         drop(first);
         // Simulate the end of client a's session.
-        authenticated.account().mark_unauthenticated();
+        authenticated.account().set_holder(None);
         assert!(admit(&limiter, "10.0.0.5").is_some());
         assert!(is_evicted(&authenticated) && !is_evicted(&second) && !is_evicted(&third));
     }
@@ -416,6 +449,27 @@ mod tests {
         assert!(!is_evicted(&attacker), "idle memory should be lent");
         let _beyond_capacity = attacker.account().charge(capacity / 5);
         assert!(is_evicted(&attacker) && !is_evicted(&probe));
+    }
+
+    #[test]
+    fn flood_from_several_addresses_does_not_evict_a_login() {
+        let limiter = new_limiter(100, 100);
+        let login = admit(&limiter, "10.0.1.1").unwrap();
+        let _tls_handshake = login.account().charge(64 * 1024);
+        let connect = |number: u32| admit(&limiter, &format!("10.0.0.{}", number % 10)).unwrap();
+        let flood: Vec<ConnectionPermit> = (0..1_000).map(connect).collect();
+        assert!(is_evicted(&flood[0]) && !is_evicted(&login));
+    }
+
+    #[test]
+    fn connection_is_charged_to_its_latest_caller() {
+        let limiter = new_limiter(100, 100);
+        let proxy = admit(&limiter, "10.0.0.1").unwrap();
+        authenticate(&proxy, "a");
+        authenticate(&proxy, "b");
+        let usage = limiter.budgets.connections.usage();
+        let is_charged: Vec<bool> = usage.iter().map(|(_, usage)| usage.held > 0).collect();
+        assert_eq!(is_charged, [false, true]);
     }
 
     #[tokio::test]
@@ -481,7 +535,7 @@ mod tests {
             let connect = |client: u64| {
                 let permit = admit(&limiter, &format!("10.0.0.{}", client % addresses)).unwrap();
                 let tenant = Tenant::Namespace(NamespaceId(1));
-                permit.account().mark_authenticated(Holder { tenant, client });
+                permit.account().set_holder(Some(Holder { tenant, client }));
                 permit
             };
             let flood: Vec<ConnectionPermit> = (0..100).map(connect).collect();
@@ -489,7 +543,7 @@ mod tests {
             assert_eq!(open, per_address, "idle capacity should be lent");
             let admin = admit(&limiter, "10.0.0.0").unwrap();
             let holder = Holder { tenant: Tenant::Administrators, client: 1 };
-            admin.account().mark_authenticated(holder);
+            admin.account().set_holder(Some(holder));
             let _second_flood: Vec<ConnectionPermit> = (0..100).map(connect).collect();
             assert!(!is_evicted(&admin) && !is_evicted(&flood[0]), "{addresses} addresses");
         }
@@ -505,12 +559,12 @@ mod tests {
                 authenticate(&one, "a");
             }
             if round % 6 == 0 {
-                one.account().mark_unauthenticated();
+                one.account().set_holder(None);
             }
             drop((one, two));
         }
         let state = limiter.state.lock();
         assert!(state.connections.is_empty() && state.by_address.is_empty());
-        assert!(state.all.bytes == 0 && state.all.evictable.is_empty());
+        assert!(state.bytes == 0 && state.eviction_order.is_empty());
     }
 }

@@ -12,8 +12,8 @@
 //! requests from web pages on other hosts. Otherwise a web page in a developer's browser could
 //! control the node through CSRF or DNS rebinding.
 
+mod backlog;
 mod response;
-mod socket;
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -27,6 +27,7 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use boomerang_base::budget::Holder;
 use boomerang_base::metrics::without_names;
+use boomerang_base::os;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, ShardId};
 use boomerang_service::Service;
@@ -44,12 +45,13 @@ use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, SetOnce};
 use tokio::time::Instant;
+use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::backlog::{Backlog, WINDOW_BYTES};
 pub(crate) use self::response::StaticBody;
 use self::response::StreamExecutor;
-use self::socket::{Backlog, Socket, WINDOW_BYTES};
 use crate::connection_limiter::{ConnectionLimiter, ConnectionPermit};
 use crate::grpc::health;
 use crate::memory::RequestMemory;
@@ -214,7 +216,8 @@ async fn serve_connection(
     write_timeout: Duration,
     stop: CancellationToken,
 ) {
-    let _ = stream.set_nodelay(true);
+    // hyper has no write timeout, so let the kernel disconnect a client that does not read.
+    let _ = os::set_tcp_user_timeout(&stream, write_timeout.as_millis() as u32);
     let accepted = tokio::select! {
         accepted = tokio::time::timeout(HEADER_TIMEOUT, proxy::accept(stream, peer, &permit, &tls, AlpnProtocol::Http)) => accepted,
         () = permit.evicted() => return,
@@ -227,7 +230,9 @@ async fn serve_connection(
         }
         Err(_) => return,
     };
-    let mut builder = auto::Builder::new(StreamExecutor { write_timeout });
+    let account = permit.account().clone();
+    let mut builder =
+        auto::Builder::new(StreamExecutor { write_timeout, account: account.clone() });
     builder
         .http1()
         .timer(TokioTimer::new())
@@ -252,9 +257,10 @@ async fn serve_connection(
     let long_polls = Arc::new(Semaphore::new(LONG_POLLS_PER_CONNECTION_MAX));
     let password_session = Arc::new(Mutex::new(None));
     let proxies = permit.proxies().clone();
-    let account = permit.account().clone();
     let backlog = Arc::new(Mutex::new(Backlog::new(account.charge(0))));
-    let socket = Socket::new(stream, backlog.clone(), write_timeout);
+    let socket_backlog = backlog.clone();
+    let socket =
+        InspectReader::new(stream, move |input: &[u8]| socket_backlog.lock().receive(input));
     let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
         first_request_signal.cancel();
         let (mut request, stream) = Backlog::track(&backlog, request);

@@ -5,7 +5,7 @@
 //!
 //! - Requests without credentials. Rejecting them would let a flood block probes and logins.
 //! - Long polls, which would take the share that their tenant's short requests need.
-//! - Requests that finish or remove work.
+//! - Requests that finish or remove work, and the responses to polls if their budget is used up.
 //! - Small responses, and the part of a request or response that exceeds its estimate.
 //!
 //! [`crate::connection_limiter`] bounds that memory by evicting connections.
@@ -37,15 +37,17 @@ pub(crate) const MESSAGE_BYTES: usize = 2 * 1024;
 const LONG_POLL_BYTES: usize = 16 * 1024;
 /// A request is in memory as it was received, and again once it is decoded.
 const REQUEST_COPIES: usize = 2;
-/// Until a body is decoded, its list and map elements are assumed to need this multiple of its
-/// size, up to [`ELEMENTS_ESTIMATE_MAX`].
-const ELEMENTS_FACTOR: usize = 16;
-const ELEMENTS_ESTIMATE_MAX: usize = 1024 * 1024;
-/// Once a connection holds this much, its requests that finish work need the budgets too. The long
-/// polls of an HTTP/2 connection take up to half of it.
-const FINISHING_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Once a connection holds this much, large responses without credentials need the budget too.
-const ANONYMOUS_BYTES_MAX: usize = 256 * 1024;
+/// Until a body is decoded, its request is assumed to need this multiple of its size, because of
+/// list and map elements.
+const ESTIMATE_FACTOR: usize = 16;
+/// Elements do not raise the estimate above this, so that the largest default request fits into the
+/// part of the smallest budget that is never lent.
+const ESTIMATE_BYTES_MAX: usize = REQUEST_COPIES * FRAME_BYTES_MAX;
+/// A body up to this size may be a job's outcome, which has up to 78 KiB before base64.
+const OUTCOME_BYTES_MAX: usize = 128 * 1024;
+/// Once a connection holds this much, requests that finish work and large responses need the
+/// budgets too. The long polls of an HTTP/2 connection take up to half of it.
+const CONNECTION_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Memory that is charged to a budget as far as it was reserved, and otherwise to a connection.
 pub(crate) struct Charge {
@@ -93,22 +95,37 @@ impl RequestMemory {
 
     pub fn mark_authenticated(&self, holder: Holder) {
         self.state.lock().holder = holder;
-        self.connection.mark_authenticated(holder);
+        self.connection.set_holder(Some(holder));
     }
 
     fn holder(&self) -> Holder {
         self.state.lock().holder
     }
 
+    /// Whether the connection can hold this much more without the risk of eviction.
+    fn fits_connection(&self, bytes: usize) -> bool {
+        self.connection.bytes() + bytes <= CONNECTION_BYTES_MAX
+            && bytes <= self.connection.budgets().connections.available(self.holder())
+    }
+
     /// Call this before buffering a body of `length` bytes. The caller must limit the length of a
     /// body without credentials, and the time in which any body arrives.
     pub async fn reserve_body(&self, length: usize, wait: Duration) -> Result<(), Exhausted> {
         if length <= SMALL_BYTES || self.holder().tenant == Tenant::Anonymous {
-            self.state.lock().request.resize(self.fixed_bytes + length);
+            self.set_decoded(length, 0);
             return Ok(());
         }
-        let elements = (ELEMENTS_FACTOR * length).min(ELEMENTS_ESTIMATE_MAX);
-        self.reserve_request(self.fixed_bytes + REQUEST_COPIES * length + elements, wait).await
+        let estimate = (ESTIMATE_FACTOR * length).min(ESTIMATE_BYTES_MAX);
+        let bytes = self.fixed_bytes + estimate.max(REQUEST_COPIES * length);
+        if length <= OUTCOME_BYTES_MAX
+            && self.connection.budgets().requests.available(self.holder()) < bytes
+            && self.fits_connection(bytes)
+        {
+            // If it is not an outcome, `admit` waits for the budget.
+            self.state.lock().request.resize(bytes);
+            return Ok(());
+        }
+        self.reserve_request(bytes, wait).await
     }
 
     /// Replaces the estimate for a body. `elements` is the memory of its list and map elements.
@@ -139,7 +156,7 @@ impl RequestMemory {
             if had_effect
                 || is_poll(request)
                 || state.holder.tenant == Tenant::Anonymous
-                || finishes_work(request) && self.connection.bytes() < FINISHING_BYTES_MAX
+                || finishes_work(request) && self.connection.bytes() < CONNECTION_BYTES_MAX
             {
                 return Ok(());
             }
@@ -180,14 +197,15 @@ impl RequestMemory {
     }
 
     /// Polls are too many to each reserve a response in advance, so the response must fit when it
-    /// is ready. If it does not, it must be discarded, and its jobs return to their queues.
+    /// is ready. If it does not, it must be discarded, and its jobs return to their queues
+    /// without using an attempt.
     pub fn reserve_poll_response(
         &self,
         service: &Arc<Service>,
         session: &Arc<Session>,
         response: &Payload,
     ) -> Result<(), Exhausted> {
-        let reserved = self.reserve_response(response.encoded_len());
+        let reserved = self.reserve_ready_response(response.encoded_len());
         if let (Err(_), Payload::PollQueuesResponse(claimed)) = (reserved, response) {
             for lease in &claimed.leases {
                 let release = FinishJobRequest {
@@ -207,9 +225,15 @@ impl RequestMemory {
 
     /// Fails if a response to a caller without credentials must be discarded.
     pub fn reserve_anonymous_response(&self, bytes: usize) -> Result<(), Exhausted> {
-        let is_limited = self.holder().tenant == Tenant::Anonymous
-            && self.connection.bytes() >= ANONYMOUS_BYTES_MAX;
-        if is_limited { self.reserve_response(bytes) } else { Ok(()) }
+        let is_anonymous = self.holder().tenant == Tenant::Anonymous;
+        if is_anonymous { self.reserve_ready_response(bytes) } else { Ok(()) }
+    }
+
+    /// Such a response cannot wait, so it gets nothing of the budget while the same client's reads
+    /// are waiting for that. It uses the connection instead, if possible.
+    fn reserve_ready_response(&self, bytes: usize) -> Result<(), Exhausted> {
+        let fits = bytes <= SMALL_BYTES || self.fits_connection(bytes);
+        if fits { Ok(()) } else { self.reserve_response(bytes) }
     }
 
     fn reserve_response(&self, bytes: usize) -> Result<(), Exhausted> {
@@ -256,4 +280,38 @@ fn finishes_work(request: &Payload) -> bool {
             | Payload::CancelRunRequest(_)
             | Payload::SessionRefresh(_)
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use boomerang_base::budget::Budgets;
+    use boomerang_core::NamespaceId;
+    use boomerang_wire::proto::Task;
+
+    use super::*;
+    use crate::connection_limiter::{ConnectionLimiter, ConnectionLimits};
+    use crate::proxy::TrustedProxies;
+
+    #[tokio::test(start_paused = true)]
+    async fn workers_continue_while_their_budgets_are_used_up() {
+        let budgets = Arc::new(Budgets::default());
+        let limits = ConnectionLimits { total: 100, per_address: 100 };
+        let limiter = ConnectionLimiter::new(limits, budgets.clone(), TrustedProxies::default());
+        let connection = limiter.admit([10, 0, 0, 1].into()).unwrap();
+        let holder = Holder::from(NamespaceId(1));
+        let _used_up = [&budgets.requests, &budgets.responses]
+            .map(|budget| budget.charge(holder, budget.capacity()));
+        let new_request = || RequestMemory::new(connection.account(), holder, MESSAGE_BYTES);
+        let outcome: Payload = FinishJobRequest::default().into();
+        let task: Payload = Task::default().into();
+        for (request, is_admitted) in [(outcome, true), (task, false)] {
+            let memory = new_request();
+            memory.reserve_body(100_000, BUDGET_WAIT).await.unwrap();
+            assert_eq!(memory.admit(&request, BUDGET_WAIT).await.is_ok(), is_admitted);
+        }
+        assert!(new_request().reserve_body(FRAME_BYTES_MAX, BUDGET_WAIT).await.is_err());
+        assert!(new_request().reserve_ready_response(FRAME_BYTES_MAX).is_ok());
+        let _unread = connection.account().charge(CONNECTION_BYTES_MAX);
+        assert!(new_request().reserve_ready_response(FRAME_BYTES_MAX).is_err());
+    }
 }

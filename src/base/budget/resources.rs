@@ -105,12 +105,12 @@ macro_rules! resources {
 resources! {
     budgets {
         /// Client connections, with their buffers, request headers, long polls and small responses.
-        /// When it is full, the node closes the oldest connections that are unauthenticated or
-        /// beyond their namespace's share.
+        /// When it is full, the node closes connections that are unauthenticated or beyond their
+        /// namespace's share, starting with the IP address that has the most of them.
         connections: bytes(10, 32 * GIB),
 
         /// Requests that are being received, decoded or handled. A request waits up to a second,
-        /// and then fails with `overloaded`. On TCP, a frame above 16 KiB waits without a limit.
+        /// and then fails with `overloaded`. On TCP, a large frame waits without a limit.
         requests: bytes(8, GIB),
 
         /// Responses above 16 KiB that are being built, or that the caller has not read yet. A

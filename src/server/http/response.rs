@@ -14,6 +14,7 @@ use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tokio::time::{Instant, sleep};
 
+use crate::connection_limiter::ConnectionAccount;
 use crate::memory::{Charge, RequestMemory};
 use crate::rest::error::Failure;
 
@@ -29,7 +30,7 @@ tokio::task_local! {
 #[derive(Clone, Copy)]
 pub(crate) struct StaticBody;
 
-/// `stream` is from [`super::socket::Backlog::track`].
+/// `stream` is from [`super::backlog::Backlog::track`].
 pub(super) fn charge(response: Response, memory: Arc<RequestMemory>, stream: Arc<()>) -> Response {
     let length = match response.extensions().get::<StaticBody>() {
         Some(_) => Some(0),
@@ -111,11 +112,12 @@ impl HttpBody for ChargedBody {
 #[derive(Clone)]
 pub(super) struct StreamExecutor {
     pub write_timeout: Duration,
+    pub account: Arc<ConnectionAccount>,
 }
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamExecutor {
     fn execute(&self, stream: F) {
-        let write_timeout = self.write_timeout;
+        let Self { write_timeout, account } = self.clone();
         tokio::spawn(SENDING_SINCE.scope(Cell::new(None), async move {
             let mut timeout = pin!(sleep(write_timeout));
             // Only the stream changes the time, and this is polled after it, so no wakeup is lost.
@@ -127,7 +129,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamE
             tokio::select! {
                 biased;
                 () = stream => {}
-                () = stalled => tracing::warn!("stream reset: the client did not read its response within --write-timeout"),
+                () = stalled => tracing::warn!(namespace_number = account.namespace_number(), "stream reset: the client did not read its response within --write-timeout"),
             }
         }));
     }

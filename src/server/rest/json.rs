@@ -38,7 +38,7 @@ impl<T: DeserializeOwned> FromRequest<Rest> for Json<T> {
     async fn from_request(request: Request<Body>, rest: &Rest) -> Result<Self, Failure> {
         check_content_type(request.headers())?;
         let memory = request_memory(request.extensions());
-        let RawBody(body) = RawBody::from_request(request, rest).await?;
+        let body = read_body(request.into_body(), rest.service.frame_bytes_max(), &memory).await?;
         parse_json(&body, &memory).map(Self)
     }
 }
@@ -52,7 +52,7 @@ impl<T: DeserializeOwned + Default> FromRequest<Rest> for OptionalJson<T> {
     async fn from_request(request: Request<Body>, rest: &Rest) -> Result<Self, Failure> {
         let content_type = check_content_type(request.headers());
         let memory = request_memory(request.extensions());
-        let RawBody(body) = RawBody::from_request(request, rest).await?;
+        let body = read_body(request.into_body(), rest.service.frame_bytes_max(), &memory).await?;
         if body.is_empty() {
             return Ok(Self(T::default()));
         }
@@ -96,7 +96,9 @@ impl FromRequest<Rest> for RawBody {
 
     async fn from_request(request: Request<Body>, rest: &Rest) -> Result<Self, Failure> {
         let memory = request_memory(request.extensions());
-        read_body(request.into_body(), rest.service.frame_bytes_max(), &memory).await.map(Self)
+        let body = read_body(request.into_body(), rest.service.frame_bytes_max(), &memory).await?;
+        memory.set_decoded(body.len(), 0);
+        Ok(Self(body))
     }
 }
 
@@ -140,8 +142,7 @@ pub(crate) async fn read_untimed(
         }
         bytes.extend_from_slice(&chunk);
     }
-    memory.set_decoded(bytes.len(), 0);
-    // Free the unused capacity, which is no longer charged.
+    // Free the unused capacity, which is not charged once the body is decoded.
     Ok(bytes.into_boxed_slice().into())
 }
 

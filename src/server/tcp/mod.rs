@@ -45,7 +45,6 @@ use frame_reader::FrameReader;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use quick_ack::QuickAckReader;
-use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -53,7 +52,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::connection_limiter::{ConnectionLimiter, ConnectionPermit};
+use crate::connection_limiter::{ConnectionAccount, ConnectionLimiter, ConnectionPermit};
 use crate::memory::{BUDGET_WAIT, Charge, RequestMemory, is_poll};
 use crate::proxy;
 use crate::tls::{AlpnProtocol, Stream, Tls};
@@ -68,8 +67,6 @@ const WRITE_BYTES: usize = 64 * 1024;
 
 /// How often to check that the session that authenticated a connection still exists.
 const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Idle time after which the OS starts sending TCP keepalive probes.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(5 * 60);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum in-flight requests per connection.
 const REQUESTS_MAX: usize = 4_096;
@@ -150,15 +147,6 @@ impl PendingResponse {
     }
 }
 
-/// Sets the socket options for a client connection.
-pub(crate) fn configure_socket(stream: &TcpStream) {
-    // Disable Nagle's algorithm, so that responses are sent immediately.
-    let _ = stream.set_nodelay(true);
-    // Detect dead peers even when there is nothing to send.
-    let _ = sockopt::set_socket_keepalive(stream, true);
-    let _ = sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE);
-}
-
 async fn serve_connection(
     stream: TcpStream,
     peer: SocketAddr,
@@ -168,7 +156,6 @@ async fn serve_connection(
     tls: Tls,
     stop: CancellationToken,
 ) {
-    configure_socket(&stream);
     let handshake_deadline = Instant::now() + HANDSHAKE_TIMEOUT;
     let accepted = tokio::select! {
         accepted = tokio::time::timeout_at(handshake_deadline, proxy::accept(stream, peer, &permit, &tls, AlpnProtocol::Frames)) => accepted,
@@ -222,6 +209,7 @@ async fn serve_frames(
         queue,
         connection.settings.write_timeout,
         peer,
+        connection.permit.account().clone(),
         writer_stopped.clone(),
     ));
     // `FuturesUnordered` polls these signals only when they are woken, rather than on every
@@ -239,7 +227,7 @@ async fn serve_frames(
     tokio::select! {
         biased;
         () = connection.permit.evicted() => {
-            tracing::debug!(%peer, "unauthenticated connection evicted: connection limit reached");
+            tracing::debug!(%peer, "connection evicted: connection limit reached");
             // Abort the writer, because responses that the client does not read would keep the
             // socket open.
             write_task.abort();
@@ -264,7 +252,7 @@ async fn read_loop(
     let is_session = |id: &str| session(id).is_some();
     // A large first frame is charged to the session that it starts with.
     let authenticate = |id: &str| {
-        session(id).map(|session| account.mark_authenticated(session.caller.holder())).is_some()
+        session(id).map(|session| account.set_holder(Some(session.caller.holder()))).is_some()
     };
     let decoder = FrameDecoder::new(settings.frame_bytes_max, authenticate);
     let mut frames = FrameReader::new(reader, decoder, account.clone(), peer.ip());
@@ -298,7 +286,7 @@ async fn read_loop(
                 // for longer than their session lasts and never reconnect. The connection is
                 // evictable until the client authenticates again.
                 auth_session = None;
-                account.mark_unauthenticated();
+                account.set_holder(None);
                 frames.decoder.set_authenticated(false);
                 continue;
             };
@@ -425,7 +413,7 @@ async fn read_loop(
                         if let Some(session) = auth_session.as_ref().and_then(|id| session(id)) {
                             frames.decoder.set_authenticated(true);
                             ever_authenticated = true;
-                            account.mark_authenticated(session.caller.holder());
+                            account.set_holder(Some(session.caller.holder()));
                         }
                     }
                 }
@@ -448,6 +436,7 @@ async fn write_loop(
     mut queue: mpsc::UnboundedReceiver<PendingResponse>,
     write_timeout: Duration,
     peer: SocketAddr,
+    account: Arc<ConnectionAccount>,
     writer_stopped: CancellationToken,
 ) {
     let mut next_position = 0;
@@ -483,7 +472,8 @@ async fn write_loop(
                 break;
             }
             Err(_) => {
-                tracing::warn!(%peer, "client disconnected: it did not read its responses within --write-timeout");
+                let namespace_number = account.namespace_number();
+                tracing::warn!(%peer, namespace_number, "client disconnected: it did not read its responses within --write-timeout");
                 break;
             }
         }

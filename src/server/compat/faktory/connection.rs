@@ -63,7 +63,7 @@ async fn run_connection(
         return Ok(());
     };
     let (mut lines, mut client) = handshake_result??;
-    permit.account().mark_authenticated(client.holder());
+    permit.account().set_holder(Some(client.holder()));
     lines.write(Reply::Ok).await?;
     loop {
         let memory = RequestMemory::new(permit.account(), client.holder(), MESSAGE_BYTES);

@@ -32,7 +32,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::connection_limiter::ConnectionLimiter;
-use crate::tcp;
 use crate::tcp::TcpSettings;
 use crate::tls::Tls;
 
@@ -82,7 +81,6 @@ pub async fn serve(
     while let Some((stream, peer, permit)) =
         shared.stop.run_until_cancelled(limiter.accept(&listener)).await
     {
-        tcp::configure_socket(&stream);
         connections.spawn(connection::serve(shared.clone(), stream, peer, permit));
     }
     connections.close();

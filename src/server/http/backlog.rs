@@ -1,25 +1,19 @@
-//! Adds what hyper lacks to a connection: a write timeout, and a measure of the input that its
-//! HTTP/2 layer buffers.
+//! Measures the input that hyper buffers for an HTTP/2 connection.
 //!
 //! A peer may send a whole flow-control window before any handler reads it. Reserving that much for
 //! every connection would leave room for few, so [`Backlog`] charges what has actually arrived.
 
-use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{Request, Version};
 use boomerang_core::locks::Mutex;
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Sleep, sleep};
 
 use crate::connection_limiter::ConnectionCharge;
-use crate::tls::Stream;
 
 /// The flow-control window of a connection. It must not be small, because h2 derives from it how
 /// many small frames may be unread, and closes the connection beyond that.
@@ -34,80 +28,6 @@ const PREFACE_BYTES: usize = 24;
 /// The part of a frame header after its length and type.
 const HEADER_REST_BYTES: usize = 5;
 const DATA_FRAME: u8 = 0;
-
-pub(super) struct Socket {
-    stream: Stream,
-    backlog: Arc<Mutex<Backlog>>,
-    write_timeout: Duration,
-    /// Set while writing makes no progress.
-    stalled: Option<Pin<Box<Sleep>>>,
-}
-
-impl Socket {
-    pub fn new(stream: Stream, backlog: Arc<Mutex<Backlog>>, write_timeout: Duration) -> Self {
-        Self { stream, backlog, write_timeout, stalled: None }
-    }
-
-    fn poll_with_timeout<T>(
-        &mut self,
-        context: &mut Context<'_>,
-        write: impl FnOnce(Pin<&mut Stream>, &mut Context<'_>) -> Poll<io::Result<T>>,
-    ) -> Poll<io::Result<T>> {
-        if let Poll::Ready(result) = write(Pin::new(&mut self.stream), context) {
-            self.stalled = None;
-            return Poll::Ready(result);
-        }
-        let timeout = self.stalled.get_or_insert_with(|| Box::pin(sleep(self.write_timeout)));
-        ready!(timeout.as_mut().poll(context));
-        tracing::warn!("client disconnected: it did not read its responses within --write-timeout");
-        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
-    }
-}
-
-impl AsyncRead for Socket {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let start = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        self.backlog.lock().receive(&buffer.filled()[start..]);
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for Socket {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        parts: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        self.poll_with_timeout(context, |stream, context| {
-            stream.poll_write_vectored(context, parts)
-        })
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll_with_timeout(context, Stream::poll_flush)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll_with_timeout(context, Stream::poll_shutdown)
-    }
-}
 
 /// Finds the DATA frames in the input of an HTTP/2 connection.
 struct FrameCounter {
@@ -142,12 +62,11 @@ pub(super) struct Backlog {
     charge: ConnectionCharge,
     /// `None` once the connection is known to use HTTP/1.1, whose buffer has a small limit.
     counter: Option<FrameCounter>,
-    /// Upper bounds, because they include frames that h2 has consumed. They return to zero whenever
-    /// `unread_bodies` does.
-    bytes: usize,
+    /// The unread DATA frames. Those of a dropped body count until no body is open.
     frames: usize,
-    /// The request bodies that may have buffered data.
-    unread_bodies: usize,
+    /// All unconsumed input since `frames` was zero, because a frame keeps its read buffer.
+    bytes: usize,
+    open_bodies: usize,
     /// Has a reference for each open stream.
     streams: Arc<()>,
     frames_peak: usize,
@@ -159,9 +78,9 @@ impl Backlog {
         Self {
             charge,
             counter: Some(FrameCounter { skip: PREFACE_BYTES, header: Vec::new() }),
-            bytes: 0,
             frames: 0,
-            unread_bodies: 0,
+            bytes: 0,
+            open_bodies: 0,
             streams: Arc::default(),
             frames_peak: 0,
             streams_peak: 0,
@@ -180,15 +99,18 @@ impl Backlog {
             backlog.charge.resize(0);
             return (request.map(Body::new), stream);
         }
-        let is_unread = !request.body().is_end_stream();
-        backlog.unread_bodies += usize::from(is_unread);
         backlog.streams_peak = backlog.streams_peak.max(Arc::strong_count(&stream));
         backlog.update_charge();
-        let track = |body| Body::new(TrackedBody { body, backlog: shared.clone(), is_unread });
+        if request.body().is_end_stream() {
+            return (request.map(Body::new), stream);
+        }
+        backlog.open_bodies += 1;
+        let track = |body| Body::new(TrackedBody { body, backlog: shared.clone() });
         (request.map(track), stream)
     }
 
-    fn receive(&mut self, input: &[u8]) {
+    /// Call this with everything that is read from the socket.
+    pub fn receive(&mut self, input: &[u8]) {
         let Some(counter) = &mut self.counter else { return };
         self.frames += counter.count(input);
         self.frames_peak = self.frames_peak.max(self.frames);
@@ -197,6 +119,9 @@ impl Backlog {
     }
 
     fn update_charge(&mut self) {
+        if self.frames == 0 {
+            self.bytes = 0;
+        }
         let window = WINDOW_BYTES as usize;
         let tables = (self.frames_peak * FRAME_ENTRY_BYTES).min(2 * window)
             + self.streams_peak * STREAM_ENTRY_BYTES;
@@ -208,30 +133,16 @@ impl Backlog {
 struct TrackedBody {
     body: Incoming,
     backlog: Arc<Mutex<Backlog>>,
-    is_unread: bool,
-}
-
-impl TrackedBody {
-    /// `read` is the length of the next chunk, or `None` if the body has no buffered data.
-    fn record(&mut self, read: Option<usize>) {
-        let mut backlog = self.backlog.lock();
-        backlog.unread_bodies -= usize::from(self.is_unread);
-        self.is_unread = read.is_some();
-        if let Some(length) = read {
-            backlog.unread_bodies += 1;
-            backlog.bytes = backlog.bytes.saturating_sub(length);
-            backlog.frames = backlog.frames.saturating_sub(1);
-        } else if backlog.unread_bodies == 0 {
-            backlog.bytes = 0;
-            backlog.frames = 0;
-        }
-        backlog.update_charge();
-    }
 }
 
 impl Drop for TrackedBody {
     fn drop(&mut self) {
-        self.record(None);
+        let mut backlog = self.backlog.lock();
+        backlog.open_bodies -= 1;
+        if backlog.open_bodies == 0 {
+            backlog.frames = 0;
+            backlog.update_charge();
+        }
     }
 }
 
@@ -243,12 +154,15 @@ impl HttpBody for TrackedBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
-        let poll = Pin::new(&mut self.body).poll_frame(context);
-        self.record(match &poll {
-            Poll::Ready(Some(Ok(frame))) => frame.data_ref().map(Bytes::len),
-            _ => None,
-        });
-        poll
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context)?);
+        let length = frame.as_ref().and_then(Frame::data_ref).map_or(0, Bytes::len);
+        if length > 0 {
+            let mut backlog = self.backlog.lock();
+            backlog.frames = backlog.frames.saturating_sub(1);
+            backlog.bytes = backlog.bytes.saturating_sub(length);
+            backlog.update_charge();
+        }
+        Poll::Ready(frame.map(Ok))
     }
 
     fn size_hint(&self) -> SizeHint {
