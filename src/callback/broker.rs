@@ -101,6 +101,7 @@ impl boomerang_broker::Connector for PublisherConnector {
 /// Everything that a publisher's connections depend on. Secrets are as stored.
 #[derive(PartialEq, Eq, Hash)]
 struct PublisherKey {
+    namespace: NamespaceId,
     protocol: Protocol,
     uses_tls: bool,
     servers: Vec<(String, u16)>,
@@ -109,23 +110,20 @@ struct PublisherKey {
     tls: BrokerTls,
 }
 
-#[derive(Default)]
-struct NamespacePublishers {
-    /// Each publisher with the time of its last use.
-    cached: HashMap<PublisherKey, (Arc<dyn Publisher>, Instant)>,
-    quota: Arc<Quota>,
-}
+/// Each publisher with the time of its last use.
+type Publishers = HashMap<PublisherKey, (Arc<dyn Publisher>, Instant)>;
 
 pub(crate) struct BrokerTransport {
     connector: Connector,
     keyring: Arc<Keyring>,
     trust: TrustStore,
-    publishers: Mutex<BTreeMap<NamespaceId, NamespacePublishers>>,
+    publishers: Mutex<Publishers>,
+    quotas: Mutex<BTreeMap<NamespaceId, Arc<Quota>>>,
 }
 
 impl BrokerTransport {
     pub fn new(connector: Connector, keyring: Arc<Keyring>, trust: TrustStore) -> Self {
-        Self { connector, keyring, trust, publishers: Mutex::default() }
+        Self { connector, keyring, trust, publishers: Mutex::default(), quotas: Mutex::default() }
     }
 
     /// The attempt's time limit includes connecting.
@@ -177,17 +175,13 @@ impl BrokerTransport {
         let BrokerUrl { protocol, uses_tls, servers, virtual_host, .. } = url;
         let credentials = options.credentials.clone();
         let tls = options.tls.clone();
-        let key = PublisherKey { protocol, uses_tls, servers, virtual_host, credentials, tls };
+        let key =
+            PublisherKey { namespace, protocol, uses_tls, servers, virtual_host, credentials, tls };
         let now = Instant::now();
-        let quota = {
-            let mut namespaces = self.publishers.lock();
-            let publishers = namespaces.entry(namespace).or_default();
-            if let Some((publisher, used_at)) = publishers.cached.get_mut(&key) {
-                *used_at = now;
-                return Ok(publisher.clone());
-            }
-            publishers.quota.clone()
-        };
+        if let Some((publisher, used_at)) = self.publishers.lock().get_mut(&key) {
+            *used_at = now;
+            return Ok(publisher.clone());
+        }
         let bytes =
             if protocol == Protocol::Kafka { KAFKA_PUBLISHER_BYTES } else { PUBLISHER_BYTES };
         let memory = self.connector.acquire_memory(namespace, bytes).await;
@@ -197,10 +191,8 @@ impl BrokerTransport {
         let connector = PublisherConnector { connector, _memory: memory };
         // Without the lock, because this may read the system's root certificates from disk.
         let created: Arc<dyn Publisher> =
-            self.new_publisher(connector, &key, options.clone(), quota)?.into();
-        let mut namespaces = self.publishers.lock();
-        let publishers = namespaces.get_mut(&namespace).expect("kept while its quota is in use");
-        Ok(publishers.cached.entry(key).or_insert((created, now)).0.clone())
+            self.new_publisher(connector, &key, options.clone())?.into();
+        Ok(self.publishers.lock().entry(key).or_insert((created, now)).0.clone())
     }
 
     fn new_publisher(
@@ -208,7 +200,6 @@ impl BrokerTransport {
         connector: PublisherConnector,
         key: &PublisherKey,
         mut options: BrokerOptions,
-        quota: Arc<Quota>,
     ) -> Result<Box<dyn Publisher>, Failure> {
         for secret in options.secrets_mut() {
             *secret = open_secret(&self.keyring, secret)?;
@@ -219,6 +210,7 @@ impl BrokerTransport {
             // Connections are long-lived, and a broker could fill the cache with large sessions.
             config.resumption = Resumption::disabled();
         }
+        let quota = self.quotas.lock().entry(key.namespace).or_default().clone();
         let settings = Settings {
             servers: addresses(&key.servers),
             tls: tls.map(Arc::new),
@@ -235,12 +227,8 @@ impl BrokerTransport {
 
     /// Drops the publishers that have been unused for `idle_for`, which closes their connections.
     pub fn close_idle(&self, idle_for: impl Fn(NamespaceId) -> Duration) {
-        self.publishers.lock().retain(|namespace, publishers| {
-            publishers.cached.retain(|_, (publisher, used_at)| {
-                Arc::strong_count(publisher) > 1 || used_at.elapsed() < idle_for(*namespace)
-            });
-            // Every publisher holds the quota, even one that is still being created.
-            Arc::strong_count(&publishers.quota) > 1
+        self.publishers.lock().retain(|key, (publisher, used_at)| {
+            Arc::strong_count(publisher) > 1 || used_at.elapsed() < idle_for(key.namespace)
         });
     }
 }
@@ -412,7 +400,7 @@ mod tests {
         }
         assert!(publisher(&transport, 1, "kafka://h/a", "k").await.is_ok());
         transport.close_idle(|_| Duration::ZERO);
-        assert_eq!(transport.publishers.lock().len(), 1, "the first publisher needs its quota");
+        assert_eq!(transport.publishers.lock().len(), 1, "the first publisher is in use");
         drop(first);
         transport.close_idle(|_| Duration::ZERO);
         assert!(transport.publishers.lock().is_empty());

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use boomerang_base::budget::Tenant;
+use boomerang_base::budget::{Exhausted, Tenant};
 use boomerang_base::dial::{connect_any_with, split_host_port};
 use boomerang_core::NamespaceId;
 use boomerang_core::locks::Mutex;
@@ -27,15 +27,13 @@ use tonic::codegen::http::Uri;
 use crate::dns::Resolver;
 use crate::guard::{AddressGuard, ProtectedAddress, ResolvedProtectedAddress};
 use crate::pool::IdleConnections;
-use crate::socket::{
-    SOCKET_BYTES, Socket, SocketLimiter, SocketPermit, SocketsExhausted, TLS_SOCKET_BYTES,
-};
+use crate::socket::{SOCKET_BYTES, Socket, SocketLimiter, SocketPermit, TLS_SOCKET_BYTES};
 
 /// Timeout for resolving the host name of a cluster node or etcd, which callbacks must never reach.
 /// If the lookup times out, the name's last known addresses are used.
 const PROTECTED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// One of `ResolveError`, `BlockedAddress`, `SocketsExhausted`, `ConnectTimeout` or an I/O error.
+/// One of `ResolveError`, `BlockedAddress`, `Exhausted`, `ConnectTimeout` or an I/O error.
 pub type ConnectorError = Box<dyn Error + Send + Sync>;
 
 #[derive(Debug, Clone, Copy, thiserror::Error)]
@@ -89,7 +87,7 @@ impl Connector {
         &self,
         namespace: NamespaceId,
         bytes: usize,
-    ) -> Result<SocketPermit, SocketsExhausted> {
+    ) -> Result<SocketPermit, Exhausted> {
         self.acquire_memory(namespace, bytes.max(self.socket_limiter.socket_bytes_min)).await
     }
 
@@ -98,7 +96,7 @@ impl Connector {
         &self,
         namespace: NamespaceId,
         bytes: usize,
-    ) -> Result<SocketPermit, SocketsExhausted> {
+    ) -> Result<SocketPermit, Exhausted> {
         // Leave the other half of the timeout for connecting.
         self.socket_limiter.acquire(namespace, bytes, self.time_limit / 2).await
     }

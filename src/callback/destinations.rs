@@ -16,8 +16,8 @@
 //! one connection). An HTTP destination's limit also [ramps up](crate::ramp).
 //!
 //! An attempt that its destination admits then acquires its memory from a [`Budget`]. If the
-//! client's share is in use, a destination admits only one attempt, which waits in the budget's
-//! queue. A client's destinations therefore take turns, and each keeps its attempts in order.
+//! client's share is in use, a destination admits only one of its attempts, which waits in the
+//! budget's queue. A client's destinations therefore take turns, and each keeps its order.
 //!
 //! A wait queue cannot stall: it advances whenever a permit is dropped, and a timer advances it
 //! when an open circuit breaker's cool-down ends, the ramp limit is due to rise, or other
@@ -31,16 +31,20 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use boomerang_base::budget::{self, Budget, Tenant};
 use boomerang_core::locks::Mutex;
-use boomerang_core::{Callback, Endpoint, Failure, FailureClass, GroupId, NamespaceId, Protocol};
+use boomerang_core::{
+    Callback, Endpoint, Failure, FailureClass, GroupId, NamespaceId, Protocol, UrlParts,
+};
 use boomerang_workflow::VALUE_BYTES_MAX;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
+use crate::grpc::TLS_CHANNEL_BYTES;
 use crate::limiter::{Admission, CoolDowns, DestinationLimiter, HealthSignal};
 use crate::ramp::{Ramp, RampTokens};
 use crate::relay::router::Route;
@@ -52,9 +56,9 @@ const MEMORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A namespace may have one destination for this many bytes of the budget's capacity.
 const CAPACITY_PER_DESTINATION: usize = 32 * 1024;
 const DESTINATIONS_MIN: usize = 1_024;
-/// The destination that a namespace's further receivers share. No callback matches it, so it has
-/// no circuit breaker and is never relayed.
-const OVERFLOW_NAME: &str = "/";
+/// A namespace's further receivers are hashed to this many destinations, whose names start with
+/// `/`. No callback matches them, so they have no circuit breaker and are never relayed.
+const OVERFLOW_COUNT: u64 = 64;
 /// The number of obsolete entries in the wait queues that is never worth a search.
 const OBSOLETE_TOLERATED: usize = 10_000;
 
@@ -64,6 +68,7 @@ const OBSOLETE_TOLERATED: usize = 10_000;
 enum TransportKind {
     Tcp,
     Grpc,
+    GrpcTls,
     Http,
     Https,
     /// Cleartext HTTP/2 with prior knowledge.
@@ -75,15 +80,15 @@ enum TransportKind {
 }
 
 impl TransportKind {
-    const COUNT: usize = 9;
+    const COUNT: usize = 10;
 
     fn from_callback(callback: &Callback) -> Self {
+        let is_tls = callback.endpoint.as_str().starts_with("https:");
         match callback.protocol {
             Protocol::Tcp => TransportKind::Tcp,
+            Protocol::Grpc if is_tls => TransportKind::GrpcTls,
             Protocol::Grpc => TransportKind::Grpc,
-            Protocol::Http if callback.endpoint.as_str().starts_with("https:") => {
-                TransportKind::Https
-            }
+            Protocol::Http if is_tls => TransportKind::Https,
             Protocol::Http if callback.options.http2 => TransportKind::Http2,
             Protocol::Http => TransportKind::Http,
             Protocol::Udp if callback.options.acknowledge => TransportKind::UdpAcknowledged,
@@ -97,7 +102,7 @@ impl TransportKind {
     fn url_prefix(self) -> &'static str {
         match self {
             TransportKind::Tcp => "tcp://",
-            TransportKind::Grpc => "grpc://",
+            TransportKind::Grpc | TransportKind::GrpcTls => "grpc://",
             TransportKind::Http | TransportKind::Http2 => "http://",
             TransportKind::Https => "https://",
             TransportKind::Udp | TransportKind::UdpAcknowledged => "udp://",
@@ -110,6 +115,7 @@ impl TransportKind {
     fn socket_bytes(self, pipelined: bool, is_first: bool) -> usize {
         match self {
             TransportKind::Https => TLS_SOCKET_BYTES,
+            TransportKind::GrpcTls if is_first => TLS_SOCKET_BYTES + TLS_CHANNEL_BYTES,
             TransportKind::Grpc | TransportKind::Broker if is_first => TLS_SOCKET_BYTES,
             TransportKind::Http | TransportKind::UdpAcknowledged => SOCKET_BYTES,
             TransportKind::Tcp if is_first || !pipelined => SOCKET_BYTES,
@@ -127,6 +133,7 @@ impl TransportKind {
             }
             TransportKind::Tcp
             | TransportKind::Grpc
+            | TransportKind::GrpcTls
             | TransportKind::Http2
             | TransportKind::Udp
             | TransportKind::Queue
@@ -144,9 +151,7 @@ fn host_and_port(callback: &Callback) -> Cow<'_, str> {
     if callback.protocol.is_broker() {
         return endpoint.into();
     }
-    let rest = endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest);
-    let authority = rest.find(['/', '\\', '?', '#']).map_or(rest, |end| &rest[..end]);
-    let name = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
+    let name = UrlParts::new(endpoint).host;
     match name.bytes().any(|byte| byte.is_ascii_uppercase()) {
         true => name.to_ascii_lowercase().into(),
         false => name.into(),
@@ -250,17 +255,17 @@ impl Destinations {
         let now = Instant::now();
         let mut state = destination.state.lock();
         state.last_used = now;
-        let has_ramped_up = destination.set_limit(&mut state, Some(&attempt), now);
-        let Some(admission) = state.limiter.admit(attempt, now) else {
-            destination.set_timer(&mut state, now);
-            drop(state);
-            if has_ramped_up {
-                destination.drain_queue();
-            }
-            return None;
-        };
+        let has_ramped_up = destination.set_limit(&mut state, 1, now);
+        let cost = destination.cost(&state);
+        let admission = state.limiter.admit_or_queue(attempt, now, cost);
+        let permit = admission.and_then(|admission| destination.issue_permit(attempt, admission));
+        destination.set_timer(&mut state, now);
+        let can_advance = has_ramped_up && state.limiter.waiting() > 0;
         drop(state);
-        destination.issue_permit(attempt, admission)
+        if can_advance {
+            destination.drain_queue();
+        }
+        permit
     }
 
     fn destination(
@@ -274,9 +279,16 @@ impl Destinations {
         if let Some(destination) = by_kind[kind as usize].get(name) {
             return destination.clone();
         }
-        let name = if count(by_kind) < self.per_namespace_max { name } else { OVERFLOW_NAME };
-        let create = || Arc::new(Destination::new(namespace, kind, name, self.shared.clone()));
-        by_kind[kind as usize].entry(name.into()).or_insert_with(create).clone()
+        let name: Box<str> = if count(by_kind) < self.per_namespace_max {
+            name.into()
+        } else {
+            let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(name);
+            format!("/{}", hash % OVERFLOW_COUNT).into()
+        };
+        let entry = by_kind[kind as usize].entry(name).or_insert_with_key(|name| {
+            Arc::new(Destination::new(namespace, kind, name, self.shared.clone()))
+        });
+        entry.clone()
     }
 
     fn all(&self) -> Vec<Arc<Destination>> {
@@ -328,14 +340,6 @@ impl Destinations {
 }
 
 impl SharedState {
-    /// The least that an attempt costs. It takes one slot of `total_in_flight_max`, and as large a
-    /// part of this budget as its connection takes of the sockets. A shortage of sockets therefore
-    /// makes attempts wait here, where they cannot fail.
-    fn attempt_bytes_min(&self, socket_bytes: usize) -> usize {
-        let for_slot = self.capacity.div_ceil(self.settings.total_in_flight_max);
-        for_slot.max(self.capacity * socket_bytes / self.socket_capacity)
-    }
-
     fn listener(&self) -> &dyn AdmissionListener {
         &**self
             .listener
@@ -367,27 +371,41 @@ impl Destination {
         Self { namespace, name: Name { kind, name: name.into() }, state, route, shared }
     }
 
-    /// `arriving` is about to be admitted or queued. Returns whether the ramp limit has risen.
-    fn set_limit(
-        &self,
-        state: &mut State,
-        arriving: Option<&WaitingAttempt>,
-        now: Instant,
-    ) -> bool {
+    /// Prices the next attempt for [`DestinationLimiter::admit_or_queue`].
+    ///
+    /// An attempt takes at least one slot of `total_in_flight_max`, and as large a part of the
+    /// budget as its connection takes of the sockets. A shortage of sockets therefore makes
+    /// attempts wait here, where they cannot fail.
+    ///
+    /// A client may hold only as much here as it could still acquire, so a receiver that hangs
+    /// leaves at least half for the others. One attempt is always allowed.
+    fn cost<'a>(
+        &'a self,
+        state: &State,
+    ) -> impl Fn(&WaitingAttempt, usize) -> Option<usize> + use<'a> {
+        let shared = &*self.shared;
+        let is_first = state.limiter.in_flight() == 0 || self.name.name.starts_with('/');
+        let socket_bytes = self.name.kind.socket_bytes(state.pipelined, is_first);
+        let for_socket = shared.capacity * socket_bytes / shared.socket_capacity;
+        let for_slot = shared.capacity.div_ceil(shared.settings.total_in_flight_max);
+        move |attempt: &WaitingAttempt, held: usize| {
+            let bytes = for_slot.max(for_socket).max(attempt.bytes as usize);
+            let fits = held == 0 || held + bytes <= shared.budget.available(attempt.holder());
+            fits.then_some(bytes)
+        }
+    }
+
+    /// `arriving` counts attempts that are about to be admitted or queued. Returns whether the ramp
+    /// limit has risen.
+    fn set_limit(&self, state: &mut State, arriving: usize, now: Instant) -> bool {
         let State { limiter, ramp, pipelined, .. } = state;
-        let is_first = limiter.in_flight() == 0;
-        // The first attempt is admitted alone, because it costs more than the others.
-        let next = limiter.next_waiting().or(arriving).filter(|_| !is_first);
-        let available = next.map_or(0, |next| self.shared.budget.available(next.holder()));
-        let socket_bytes = self.name.kind.socket_bytes(*pipelined, is_first);
-        limiter.set_memory(available, self.shared.attempt_bytes_min(socket_bytes));
         let mut limit = self.name.kind.limit(&self.shared.settings, *pipelined);
         let mut has_ramped_up = false;
         if let Some(ramp) = ramp {
             // Attempts that wait for an open circuit breaker need no connections.
             let demand = match limiter.is_open() {
                 true => 0,
-                false => limiter.in_flight() + limiter.waiting() + usize::from(arriving.is_some()),
+                false => limiter.in_flight() + limiter.waiting() + arriving,
             };
             let take_token = || self.shared.ramp_tokens.take(self.namespace, now);
             has_ramped_up = ramp.update(demand, limit, now, take_token);
@@ -454,9 +472,14 @@ impl Destination {
         loop {
             let now = Instant::now();
             let failed_batches = state.limiter.take_failed();
-            self.set_limit(&mut state, None, now);
-            let dequeued = state.limiter.admit_waiting(now);
-            state.draining = !failed_batches.is_empty() || !dequeued.is_empty();
+            self.set_limit(&mut state, 0, now);
+            let mut admitted = Vec::new();
+            loop {
+                let cost = self.cost(&state);
+                let Some((attempt, admission)) = state.limiter.admit_next(now, cost) else { break };
+                admitted.extend(self.issue_permit(attempt, admission).map(|it| (attempt, it)));
+            }
+            state.draining = !failed_batches.is_empty() || !admitted.is_empty();
             if !state.draining {
                 self.set_timer(&mut state, now);
                 return;
@@ -470,10 +493,6 @@ impl Destination {
                     &self.name,
                 );
             }
-            let admitted = dequeued.into_iter().filter_map(|(attempt, admission)| {
-                Some((attempt, self.issue_permit(attempt, admission)?))
-            });
-            let admitted: Vec<_> = admitted.collect();
             if !admitted.is_empty() {
                 listener.on_admitted(admitted);
             }
@@ -482,7 +501,7 @@ impl Destination {
     }
 
     /// Acquires the memory for an attempt that the destination has admitted. Returns `None` if the
-    /// attempt must wait for it. The listener then gets the permit.
+    /// attempt must wait for it. The listener then gets the permit, from another call stack.
     fn issue_permit(
         self: &Arc<Self>,
         attempt: WaitingAttempt,
@@ -521,7 +540,7 @@ impl Destination {
     /// If attempts are waiting for a cool-down to end, for the ramp limit to rise or for memory,
     /// makes sure that a timer drains the queue.
     fn set_timer(self: &Arc<Self>, state: &mut State, now: Instant) {
-        let poll_at = state.limiter.waits_for_memory().then(|| now + MEMORY_POLL_INTERVAL);
+        let poll_at = state.limiter.lacks_memory.then(|| now + MEMORY_POLL_INTERVAL);
         let at = state.limiter.wakes_at(now).or_else(|| state.ramp.as_ref()?.wakes_at());
         let Some(at) = at.or(poll_at).filter(|at| state.timer.is_none_or(|timer| *at < timer))
         else {
@@ -584,11 +603,16 @@ impl Permit {
 
     /// Takes the memory for a workflow step's output, which outlives the attempt.
     pub fn take_output_memory(&mut self) -> budget::Permit {
-        self.memory.as_mut().expect("the attempt has not been sent").split(VALUE_BYTES_MAX)
+        // Other protocols have no output, and their requests need all of the memory.
+        let kind = self.destination.name.kind;
+        let has_output =
+            matches!(kind, TransportKind::Http | TransportKind::Https | TransportKind::Http2);
+        let memory = self.memory.as_mut().expect("the attempt has not been sent");
+        memory.split(if has_output { VALUE_BYTES_MAX } else { 0 })
     }
 
     /// Marks the attempt as started. If the attempt came from the wait queue, new attempts of its
-    /// shard have to queue until this method is called, so that they cannot overtake it.
+    /// client and shard have to queue until then, so that they cannot overtake it.
     pub fn start(&mut self) {
         if self.admission.is_unstarted() {
             self.destination.start(&mut self.admission);

@@ -7,13 +7,13 @@ use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
+use boomerang_base::budget::Exhausted;
 use boomerang_core::causes::{causes, find_cause, root_cause};
 use boomerang_core::{Failure, FailureClass};
 
 use crate::connect::ConnectTimeout;
 use crate::dns::ResolveError;
 use crate::guard::BlockedAddress;
-use crate::socket::SocketsExhausted;
 
 /// A failed attempt, and whether another node may send it instead.
 #[derive(Debug)]
@@ -111,7 +111,7 @@ fn classify(error: &(dyn Error + 'static)) -> Option<(FailureClass, String)> {
         if let Some(error) = error.downcast_ref::<BlockedAddress>() {
             return Some((FailureClass::Forbidden, error.to_string()));
         }
-        if let Some(error) = error.downcast_ref::<SocketsExhausted>() {
+        if let Some(error) = error.downcast_ref::<Exhausted>() {
             // This node ran out of sockets. Use `CircuitOpen`, because that class does not count
             // against the receiver's circuit breaker.
             return Some((FailureClass::CircuitOpen, error.to_string()));

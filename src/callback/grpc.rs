@@ -26,6 +26,7 @@ use futures::FutureExt;
 use http_body_util::BodyExt;
 use hyper::body::Frame;
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::transport::{Channel, ClientTlsConfig};
@@ -33,7 +34,7 @@ use tonic::{Code, ConnectError, Request, Status, TimeoutExpired};
 
 use crate::connect::{Connector, ConnectorError};
 use crate::failures::SendError;
-use crate::pool::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
+use crate::pool::{CONNECTION_WINDOW_BYTES, Http2Executor, STREAM_WINDOW_BYTES};
 use crate::socket::SocketPermit;
 use crate::trust::TrustStore;
 use crate::{CallbackSettings, KEEP_ALIVE, USER_AGENT_TEXT, check_response, failures, with_owner};
@@ -45,7 +46,7 @@ const HEADERS_BYTES_MAX: u32 = 16 * 1024;
 /// The memory of a channel without its connection.
 const CHANNEL_BYTES: usize = 16 * 1024;
 /// A TLS channel also keeps eight session tickets, whose size the receiver chooses.
-const TLS_CHANNEL_BYTES: usize = 640 * 1024;
+pub const TLS_CHANNEL_BYTES: usize = 640 * 1024;
 
 /// The gRPC transport, with one channel per namespace and receiver.
 pub struct GrpcTransport {
@@ -61,6 +62,7 @@ struct CachedChannel {
     /// Cloned by each in-flight request, so the reference count shows whether the channel is in
     /// use.
     memory: SocketPermit,
+    _tasks: DropGuard,
 }
 
 /// Records the attempt's lateness when the request is written to a connection.
@@ -145,8 +147,10 @@ impl GrpcTransport {
         let is_tls = endpoint.as_str().starts_with("https://");
         let bytes = if is_tls { TLS_CHANNEL_BYTES } else { CHANNEL_BYTES };
         let memory = self.connector.acquire_memory(namespace, bytes).await?;
-        let channel = self.connect_lazy(namespace, endpoint)?;
-        let created = CachedChannel { channel, last_used: Instant::now(), memory };
+        let tasks = CancellationToken::new();
+        let channel = self.connect_lazy(namespace, endpoint, Http2Executor(tasks.clone()))?;
+        let last_used = Instant::now();
+        let created = CachedChannel { channel, last_used, memory, _tasks: tasks.drop_guard() };
         let mut channels = self.channels.lock();
         let cached = channels.entry(key).or_insert(created);
         Ok((cached.channel.clone(), cached.memory.clone()))
@@ -156,6 +160,7 @@ impl GrpcTransport {
         &self,
         namespace: NamespaceId,
         endpoint: &Endpoint,
+        executor: Http2Executor,
     ) -> Result<Channel, ConnectorError> {
         let text = endpoint.as_str();
         let url = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
@@ -164,6 +169,7 @@ impl GrpcTransport {
         // `ConnectError`, and so would look like a lost connection.
         let mut connection = Channel::from_shared(url)?
             .user_agent(USER_AGENT_TEXT)?
+            .executor(executor)
             .http2_max_header_list_size(HEADERS_BYTES_MAX)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

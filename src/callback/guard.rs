@@ -22,7 +22,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use boomerang_core::locks::Mutex;
-use boomerang_core::{BrokerUrl, Callback, NamespaceId, Protocol};
+use boomerang_core::{BrokerUrl, Callback, NamespaceId, Protocol, UrlParts};
 use boomerang_faults::Fault;
 use ipnet::IpNet;
 
@@ -299,12 +299,10 @@ fn literal_address(callback: &Callback) -> Option<SocketAddr> {
     if callback.is_long_running() || callback.protocol == Protocol::Destination {
         return None;
     }
-    let endpoint = callback.endpoint.address();
-    let (scheme, rest) = endpoint.split_once("://").unwrap_or(("", endpoint));
-    let host = rest.split(['/', '\\', '?', '#']).next()?.rsplit('@').next()?;
+    let UrlParts { scheme, host, .. } = UrlParts::new(callback.endpoint.address());
     host.parse::<SocketAddr>().ok().or_else(|| {
         let ip: IpAddr = host.trim_matches(['[', ']']).parse().ok()?;
-        Some(SocketAddr::new(ip, if scheme == "https" { 443 } else { 80 }))
+        Some(SocketAddr::new(ip, if scheme == "https://" { 443 } else { 80 }))
     })
 }
 

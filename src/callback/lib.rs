@@ -100,6 +100,9 @@ const RUNS_MAX: usize = 16_384;
 /// One permit pool each for jobs, cancellations and top-level workflow runs, plus one per depth of
 /// child run.
 const POOL_COUNT: usize = 3 + NESTING_MAX as usize;
+/// The pools get `job_waits` once for each this many bytes of it, up to ten times. A large node can
+/// afford that, because many other resources reach their largest size.
+const JOB_WAITS_STEP: usize = 8 << 20;
 
 /// Identifies an attempt in a wait queue. It is returned to the dispatcher when the wait ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -139,7 +142,7 @@ pub fn attempt_bytes(policy: &Policy, task_bytes: usize, wants_output: bool) -> 
 /// block.
 pub trait AdmissionListener: Send + Sync + 'static {
     /// The attempts were admitted. Until each of these permits is started ([`Permit::start`]) or
-    /// dropped, new attempts of the same shard to the same destination have to queue.
+    /// dropped, new attempts of the same client and shard to the same destination have to queue.
     fn on_admitted(&self, admitted: Vec<(WaitingAttempt, Permit)>);
     /// The circuit breaker's probe found the destination still down. Each attempt fails with
     /// `failure` without being sent, unless its task was edited to target another destination while
@@ -375,6 +378,7 @@ impl Callbacks {
     ) -> Self {
         let socket_capacity = budgets.callback_connections.capacity();
         let destinations = Destinations::new(settings, budgets.attempts.clone(), socket_capacity);
+        let pools_bytes = budgets.job_waits * (budgets.job_waits / JOB_WAITS_STEP).clamp(1, 10);
         let job_pools = std::array::from_fn(|pool| {
             let total_in_flight_max = if pool == 0 { JOBS_MAX } else { RUNS_MAX };
             let limits = CallbackSettings {
@@ -382,7 +386,9 @@ impl Callbacks {
                 total_in_flight_max,
                 ..settings
             };
-            let capacity = budgets.attempts.capacity() / 2 * total_in_flight_max / JOBS_MAX;
+            // The jobs get a third, and the other pools divide the rest.
+            let third = pools_bytes / 3;
+            let capacity = if pool == 0 { third } else { 2 * third / (POOL_COUNT - 1) };
             Destinations::new(limits, budgets.attempts.with_capacity(capacity), socket_capacity)
         });
         let inner = Arc::new(Opaque::new(CallbacksInner {

@@ -9,13 +9,11 @@
 //!      +------ any response from the receiver -----+--------------------------------------+
 //! ```
 //!
-//! - At most `limit` attempts are admitted at a time, including the probe. The rest wait in FIFO
-//!   order.
-//! - A destination may hold only as much memory as its client could still acquire, so a receiver
-//!   that hangs leaves at least half for the others. One attempt is always allowed.
-//! - While an attempt has left the queue but has not started yet, new attempts of the same shard
-//!   must wait, even if there is capacity. This keeps each shard's attempts in order without making
-//!   shards wait for each other.
+//! - At most `limit` attempts are admitted at a time, including the probe. The rest wait in one
+//!   FIFO queue per client. The clients take turns, and one that lacks memory is skipped.
+//! - While an attempt has left the queue but has not started yet, new attempts of the same client
+//!   and shard must wait, even if there is capacity. This keeps them in order without making shards
+//!   wait for each other.
 //! - The breaker counts failures to reach the receiver, not error responses. While it is open,
 //!   nothing is sent. After a cool-down period, one attempt is sent as a probe. If the probe fails,
 //!   all queued attempts fail with the probe's error and the cool-down doubles. An unreachable
@@ -27,10 +25,12 @@
 //!   because it proves that the receiver is up.
 
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::hash::Hash;
+use std::ops::Bound;
 use std::time::Duration;
 
-use boomerang_core::{Failure, GroupId};
+use boomerang_core::{ClientNumber, Failure, GroupId};
 use tokio::time::Instant;
 
 use crate::WaitingAttempt;
@@ -45,13 +45,16 @@ pub struct DestinationLimiter {
     /// Admitted attempts that have not finished.
     in_flight: usize,
     /// The memory of those attempts.
-    held_bytes: usize,
-    /// See [`Self::set_memory`].
-    available_bytes: usize,
-    attempt_bytes_min: usize,
-    wait_queue: VecDeque<WaitingAttempt>,
-    /// Per shard, attempts that were admitted from the queue but have not started.
-    unstarted: HashMap<GroupId, usize>,
+    held_bytes: HashMap<ClientNumber, usize>,
+    /// Has no empty queues.
+    queues: BTreeMap<ClientNumber, VecDeque<WaitingAttempt>>,
+    /// The total length of `queues`.
+    waiting: usize,
+    last_turn: ClientNumber,
+    /// An attempt that the limit and the breaker would admit is waiting for memory.
+    pub lacks_memory: bool,
+    /// Attempts that were admitted from a queue but have not started.
+    unstarted: HashMap<(ClientNumber, GroupId), usize>,
     /// Batches of attempts that failed without being sent, each with the error of the probe that
     /// failed them. Drained by [`DestinationLimiter::take_failed`].
     failed_batches: Vec<(Vec<WaitingAttempt>, Failure)>,
@@ -83,6 +86,7 @@ enum Breaker {
 pub struct Admission {
     /// The memory to charge for the attempt.
     pub bytes: usize,
+    client: ClientNumber,
     epoch: u64,
     probe: bool,
     /// The attempt's shard, if it was admitted from the queue and has not started.
@@ -115,10 +119,11 @@ impl DestinationLimiter {
             limit,
             cool_downs,
             in_flight: 0,
-            held_bytes: 0,
-            available_bytes: usize::MAX,
-            attempt_bytes_min: 0,
-            wait_queue: VecDeque::new(),
+            held_bytes: HashMap::new(),
+            queues: BTreeMap::new(),
+            waiting: 0,
+            last_turn: ClientNumber::default(),
+            lacks_memory: false,
             unstarted: HashMap::new(),
             failed_batches: Vec::new(),
             breaker: Breaker::Closed { failures: 0 },
@@ -133,82 +138,94 @@ impl DestinationLimiter {
         self.limit = limit.max(1);
     }
 
-    /// Sets how much memory the next attempt's client could acquire, and the least that an attempt
-    /// costs.
-    pub fn set_memory(&mut self, available_bytes: usize, attempt_bytes_min: usize) {
-        self.available_bytes = available_bytes;
-        self.attempt_bytes_min = attempt_bytes_min;
-    }
-
-    /// Admits the attempt, or appends it to the wait queue and returns `None`.
-    pub fn admit(&mut self, attempt: WaitingAttempt, now: Instant) -> Option<Admission> {
-        if self.wait_queue.is_empty()
-            && !self.unstarted.contains_key(&attempt.group)
-            && let Some(admission) = self.try_admit(&attempt, now)
+    /// Admits the attempt, or appends it to its client's queue and returns `None`.
+    ///
+    /// `cost` gets an attempt and the memory that its client holds here. It returns the memory to
+    /// charge, or `None` if the attempt must wait.
+    pub fn admit_or_queue(
+        &mut self,
+        attempt: WaitingAttempt,
+        now: Instant,
+        cost: impl Fn(&WaitingAttempt, usize) -> Option<usize>,
+    ) -> Option<Admission> {
+        let client = attempt.client;
+        if !self.queues.contains_key(&client)
+            && !self.unstarted.contains_key(&(client, attempt.group))
+            && self.has_capacity(now)
         {
-            return Some(admission);
+            match cost(&attempt, self.held_by(client)) {
+                Some(bytes) => return Some(self.new_admission(client, bytes)),
+                None => self.lacks_memory = true,
+            }
         }
-        self.wait_queue.push_back(attempt);
+        self.queues.entry(client).or_default().push_back(attempt);
+        self.waiting += 1;
         None
     }
 
-    /// Admits as many attempts from the head of the queue as possible. The caller must pass each to
-    /// [`DestinationLimiter::start`] or [`DestinationLimiter::finish`].
-    pub fn admit_waiting(&mut self, now: Instant) -> Vec<(WaitingAttempt, Admission)> {
-        let mut admitted = Vec::new();
-        while let Some(attempt) = self.wait_queue.front().copied() {
-            let Some(admission) = self.try_admit(&attempt, now) else { break };
-            self.wait_queue.pop_front();
-            *self.unstarted.entry(attempt.group).or_default() += 1;
-            admitted
-                .push((attempt, Admission { unstarted_shard: Some(attempt.group), ..admission }));
-        }
-        admitted
-    }
-
-    /// Marks the attempt as started, so it no longer blocks new attempts of its shard.
-    pub fn start(&mut self, admission: &mut Admission) {
-        let Some(group) = admission.unstarted_shard.take() else { return };
-        let Entry::Occupied(mut count) = self.unstarted.entry(group) else {
-            unreachable!("every unstarted attempt is counted");
-        };
-        *count.get_mut() -= 1;
-        if *count.get() == 0 {
-            count.remove();
-        }
-    }
-
-    /// The attempt's cost, or `None` if the destination holds too much memory to admit it.
-    fn affordable_bytes(&self, attempt: &WaitingAttempt) -> Option<usize> {
-        let bytes = self.attempt_bytes_min.max(attempt.bytes as usize);
-        (self.in_flight == 0 || self.held_bytes + bytes <= self.available_bytes).then_some(bytes)
-    }
-
-    fn try_admit(&mut self, attempt: &WaitingAttempt, now: Instant) -> Option<Admission> {
-        if self.in_flight >= self.limit {
+    /// Admits a queued attempt. The caller must pass it to [`Self::start`] or [`Self::finish`].
+    pub fn admit_next(
+        &mut self,
+        now: Instant,
+        cost: impl Fn(&WaitingAttempt, usize) -> Option<usize>,
+    ) -> Option<(WaitingAttempt, Admission)> {
+        self.lacks_memory = false;
+        if self.waiting == 0 || !self.has_capacity(now) {
             return None;
         }
-        let bytes = self.affordable_bytes(attempt)?;
-        let probe = match self.breaker {
-            Breaker::Closed { .. } => false,
-            Breaker::Open { until, cool_down } if now >= until => {
-                self.breaker = Breaker::Probing { cool_down };
-                true
-            }
-            Breaker::Open { .. } | Breaker::Probing { .. } => return None,
-        };
+        let later = self.queues.range((Bound::Excluded(self.last_turn), Bound::Unbounded));
+        let next =
+            later.chain(self.queues.range(..=self.last_turn)).find_map(|(&client, queue)| {
+                Some((client, cost(queue.front()?, self.held_by(client))?))
+            });
+        self.lacks_memory = next.is_none();
+        let (client, bytes) = next?;
+        let queue = self.queues.get_mut(&client)?;
+        let attempt = queue.pop_front()?;
+        if queue.is_empty() {
+            self.queues.remove(&client);
+        }
+        self.waiting -= 1;
+        self.last_turn = client;
+        *self.unstarted.entry((client, attempt.group)).or_default() += 1;
+        let admission = self.new_admission(client, bytes);
+        Some((attempt, Admission { unstarted_shard: Some(attempt.group), ..admission }))
+    }
+
+    /// Marks the attempt as started, so it no longer blocks new attempts of its client and shard.
+    pub fn start(&mut self, admission: &mut Admission) {
+        if let Some(group) = admission.unstarted_shard.take() {
+            subtract(&mut self.unstarted, (admission.client, group), 1);
+        }
+    }
+
+    fn held_by(&self, client: ClientNumber) -> usize {
+        self.held_bytes.get(&client).copied().unwrap_or(0)
+    }
+
+    fn has_capacity(&self, now: Instant) -> bool {
+        match self.breaker {
+            Breaker::Open { until, .. } if now < until => false,
+            Breaker::Probing { .. } => false,
+            Breaker::Closed { .. } | Breaker::Open { .. } => self.in_flight < self.limit,
+        }
+    }
+
+    fn new_admission(&mut self, client: ClientNumber, bytes: usize) -> Admission {
+        if let Breaker::Open { cool_down, .. } = self.breaker {
+            self.breaker = Breaker::Probing { cool_down };
+        }
         self.in_flight += 1;
-        self.held_bytes += bytes;
-        self.available_bytes = self.available_bytes.saturating_sub(bytes);
-        Some(Admission { bytes, epoch: self.epoch, probe, unstarted_shard: None })
+        *self.held_bytes.entry(client).or_default() += bytes;
+        Admission { bytes, client, epoch: self.epoch, probe: self.is_open(), unstarted_shard: None }
     }
 
     /// Records a finished attempt. This may unblock queued attempts or fail them, so call
-    /// [`DestinationLimiter::take_failed`] and [`DestinationLimiter::admit_waiting`] next.
+    /// [`DestinationLimiter::take_failed`] and [`DestinationLimiter::admit_next`] next.
     pub fn finish(&mut self, mut admission: Admission, signal: HealthSignal, now: Instant) {
         assert!(self.in_flight > 0, "an admission must be finished only once");
         self.in_flight -= 1;
-        self.held_bytes -= admission.bytes;
+        subtract(&mut self.held_bytes, admission.client, admission.bytes);
         self.start(&mut admission);
         let is_current_epoch = admission.epoch == self.epoch;
         match (signal, self.breaker) {
@@ -229,9 +246,9 @@ impl DestinationLimiter {
                 if is_current_epoch && admission.probe =>
             {
                 self.breaker = self.open_state(now, (cool_down * 2).min(self.cool_downs.max));
-                if !self.wait_queue.is_empty() {
-                    self.failed_batches
-                        .push((std::mem::take(&mut self.wait_queue).into(), failure));
+                if std::mem::take(&mut self.waiting) > 0 {
+                    let attempts = std::mem::take(&mut self.queues).into_values().flatten();
+                    self.failed_batches.push((attempts.collect(), failure));
                 }
             }
             // The probe was never sent. The cool-down has elapsed, so the next attempt probes.
@@ -257,34 +274,24 @@ impl DestinationLimiter {
     /// a timer for that time.
     pub fn wakes_at(&self, now: Instant) -> Option<Instant> {
         match self.breaker {
-            Breaker::Open { until, .. } if until > now && !self.wait_queue.is_empty() => {
-                Some(until)
-            }
+            Breaker::Open { until, .. } if until > now && self.waiting > 0 => Some(until),
             _ => None,
         }
     }
 
     pub fn waiting(&self) -> usize {
-        self.wait_queue.len()
-    }
-
-    pub fn next_waiting(&self) -> Option<&WaitingAttempt> {
-        self.wait_queue.front()
-    }
-
-    /// Whether only a lack of memory keeps the queue from advancing.
-    pub fn waits_for_memory(&self) -> bool {
-        self.in_flight < self.limit
-            && !self.is_open()
-            && self.next_waiting().is_some_and(|next| self.affordable_bytes(next).is_none())
+        self.waiting
     }
 
     /// Keeps one entry for each queued attempt that `is_waiting`.
     pub fn remove_obsolete(&mut self, is_waiting: impl Fn(&WaitingAttempt) -> bool) {
         let mut seen = HashSet::new();
-        self.wait_queue
-            .retain(|attempt| is_waiting(attempt) && seen.insert((attempt.group, attempt.task)));
-        self.wait_queue.shrink_to_fit();
+        self.queues.retain(|_, queue| {
+            queue.retain(|it| is_waiting(it) && seen.insert((it.group, it.task)));
+            queue.shrink_to_fit();
+            !queue.is_empty()
+        });
+        self.waiting = seen.len();
     }
 
     pub fn is_open(&self) -> bool {
@@ -292,11 +299,21 @@ impl DestinationLimiter {
     }
 
     pub fn is_idle(&self) -> bool {
-        self.in_flight == 0 && self.wait_queue.is_empty() && self.failed_batches.is_empty()
+        self.in_flight == 0 && self.waiting == 0 && self.failed_batches.is_empty()
     }
 
     pub fn in_flight(&self) -> usize {
         self.in_flight
+    }
+}
+
+/// Removes a count that reaches zero.
+fn subtract<K: Eq + Hash>(counts: &mut HashMap<K, usize>, key: K, amount: usize) {
+    if let Entry::Occupied(mut count) = counts.entry(key) {
+        *count.get_mut() -= amount;
+        if *count.get() == 0 {
+            count.remove();
+        }
     }
 }
 
@@ -309,6 +326,17 @@ mod tests {
 
     const COOL_DOWN_MIN: Duration = Duration::from_secs(1);
     const COOL_DOWN_MAX: Duration = Duration::from_secs(30);
+
+    /// Admission with unlimited memory.
+    impl DestinationLimiter {
+        pub fn admit(&mut self, attempt: WaitingAttempt, now: Instant) -> Option<Admission> {
+            self.admit_or_queue(attempt, now, |_, _| Some(0))
+        }
+
+        pub fn admit_waiting(&mut self, now: Instant) -> Vec<(WaitingAttempt, Admission)> {
+            std::iter::from_fn(|| self.admit_next(now, |_, _| Some(0))).collect()
+        }
+    }
 
     fn closed_limiter(limit: usize) -> DestinationLimiter {
         DestinationLimiter::new(limit, CoolDowns { min: COOL_DOWN_MIN, max: COOL_DOWN_MAX })
@@ -476,7 +504,8 @@ mod tests {
             None,
             "no timer should be set, because a finishing attempt advances the queue"
         );
-        let hanging = Admission { bytes: 0, epoch: 0, probe: false, unstarted_shard: None };
+        let client = waiting_attempt(0).client;
+        let hanging = Admission { bytes: 0, client, epoch: 0, probe: false, unstarted_shard: None };
         limiter.finish(hanging, failed(), now);
         assert_eq!(attempts_in(&limiter.admit_waiting(now)), [waiting_attempt(9)]);
     }

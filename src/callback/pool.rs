@@ -20,14 +20,17 @@ use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
 use hyper::header::{HOST, HeaderValue};
 use hyper::http::uri::{Authority, Scheme};
+use hyper::rt::Executor;
 use hyper::{Request, Response, Uri};
 use hyper_rustls::{HttpsConnectorBuilder, MaybeHttpsStream};
 use hyper_util::client::legacy::connect::Connection as _;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::ClientConfig;
 use tokio::runtime::Handle;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, timeout};
+use tokio_util::future::FutureExt as _;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::codegen::Service;
 
 use crate::connect::{ConnectTimeout, Connector, ConnectorError};
@@ -70,18 +73,38 @@ struct Key {
     authority: Authority,
 }
 
+/// Runs the tasks of an HTTP/2 connection until the token is cancelled. Otherwise a receiver that
+/// allows no streams could keep the connection and its abandoned requests forever.
+#[derive(Clone)]
+pub struct Http2Executor(pub CancellationToken);
+
+impl<F> Executor<F> for Http2Executor
+where
+    F: Future + Send + 'static,
+    F::Output: Send + 'static,
+{
+    fn execute(&self, future: F) {
+        tokio::spawn(future.with_cancellation_token_owned(self.0.clone()));
+    }
+}
+
+struct Http2Sender {
+    requests: http2::SendRequest<TimedBody>,
+    _tasks: DropGuard,
+}
+
 /// A connection closes when its last sender is dropped and its requests have finished.
 enum Sender {
     Http1(http1::SendRequest<TimedBody>),
     /// Each request in flight holds a reference.
-    Http2(Arc<http2::SendRequest<TimedBody>>),
+    Http2(Arc<Http2Sender>),
 }
 
 impl Sender {
     fn is_closed(&self) -> bool {
         match self {
             Sender::Http1(sender) => sender.is_closed(),
-            Sender::Http2(sender) => sender.is_closed(),
+            Sender::Http2(sender) => sender.requests.is_closed(),
         }
     }
 
@@ -150,7 +173,7 @@ impl Pool {
                 }
                 Sender::Http2(sender) => {
                     *request.uri_mut() = uri.clone();
-                    (**sender).clone().try_send_request(request).await
+                    sender.requests.clone().try_send_request(request).await
                 }
             };
             let mut error = match result {
@@ -222,7 +245,9 @@ async fn start_http(stream: Box<Stream>, is_http2: bool) -> Result<Sender, hyper
         tokio::spawn(connection);
         return Ok(Sender::Http1(sender));
     }
-    let mut builder = http2::Builder::new(TokioExecutor::new());
+    let executor = Http2Executor(CancellationToken::new());
+    let tasks = executor.0.clone().drop_guard();
+    let mut builder = http2::Builder::new(executor.clone());
     builder
         .timer(TokioTimer::new())
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -230,9 +255,9 @@ async fn start_http(stream: Box<Stream>, is_http2: bool) -> Result<Sender, hyper
         // All requests share one HTTP/2 connection, so a dead one must be detected quickly.
         .keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE);
-    let (sender, connection) = builder.handshake::<_, TimedBody>(stream).await?;
-    tokio::spawn(connection);
-    Ok(Sender::Http2(Arc::new(sender)))
+    let (requests, connection) = builder.handshake::<_, TimedBody>(stream).await?;
+    executor.execute(connection);
+    Ok(Sender::Http2(Arc::new(Http2Sender { requests, _tasks: tasks })))
 }
 
 /// Returns an HTTP/1.1 connection to the pool when dropped, if the connection can be reused.

@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use boomerang_base::budget::{Budget, Holder, Permit, Tenant};
+use boomerang_base::budget::{Budget, Exhausted, Holder, Permit, Tenant};
+use boomerang_core::NamespaceId;
 use boomerang_core::locks::Mutex;
-use boomerang_core::{NamespaceId, Owner};
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -57,11 +57,6 @@ pub struct SocketLimiter {
 /// Held until the socket is closed.
 pub type SocketPermit = Arc<Permit>;
 
-/// No permit became available in time, so nothing was sent.
-#[derive(Debug, Clone, Copy, thiserror::Error)]
-#[error("the namespace's share of this node's 'callback_connections' budget is in use")]
-pub struct SocketsExhausted;
-
 impl SocketLimiter {
     pub fn new(budget: Budget, sockets_max: usize) -> Self {
         let capacity = budget.capacity();
@@ -80,16 +75,16 @@ impl SocketLimiter {
         namespace: NamespaceId,
         bytes: usize,
         time_limit: Duration,
-    ) -> Result<SocketPermit, SocketsExhausted> {
+    ) -> Result<SocketPermit, Exhausted> {
         // A namespace's clients share its connections.
-        let holder = Holder::from(Owner::whole_namespace(namespace));
+        let holder = Holder::from(namespace);
         if self.budget.available(holder) < bytes + self.headroom {
             self.reclaim(namespace, bytes);
         }
         let mut acquire = pin!(self.budget.acquire_within(holder, bytes, time_limit));
         loop {
             match timeout(RECLAIM_INTERVAL, acquire.as_mut()).await {
-                Ok(result) => return result.map(Arc::new).map_err(|_| SocketsExhausted),
+                Ok(result) => return result.map(Arc::new),
                 // No connection was idle yet, or an earlier caller got the permit.
                 Err(_) => self.reclaim(namespace, bytes),
             }

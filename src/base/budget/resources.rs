@@ -178,7 +178,7 @@ resources! {
 
         /// Callback attempts in flight, with their payloads and responses. Further attempts wait,
         /// so their tasks are delivered late.
-        attempts: bytes(7, 4 * GIB),
+        attempts: bytes(5, 4 * GIB),
 
         /// Connections to receivers and brokers, with their buffers. An attempt that needs another
         /// one waits while idle connections are closed. If none is idle, it fails as `CIRCUIT_OPEN`
@@ -190,10 +190,10 @@ resources! {
         relayed_attempts: bytes(1, 128 * MIB),
 
         /// DNS lookups of receivers' host names, counted once for each name server that is asked.
-        /// The limit is lower if `ulimit -n` is below 4,096. A namespace's share is divided by
+        /// The limit is lower if `ulimit -n` is below 22,528. A namespace's share is divided by
         /// domain instead of by client. A lookup waits up to two seconds, and then its attempt
         /// fails as `UNREACHABLE`.
-        name_lookups: fixed(64),
+        name_lookups: fixed(256),
 
         /// Writes that wait to be replicated. Each counts as 1 KiB plus its payload. New work fails
         /// with `overloaded`, while cancellations, heartbeats and outcomes wait. The rejections
@@ -229,6 +229,10 @@ resources! {
 
         /// TLS sessions that webhooks can resume, one per namespace and host.
         tls_sessions: items(1, 16 * KIB, 4_096),
+
+        /// Tasks and steps that wait for their job or workflow run. Further ones stay on disk. With
+        /// 800 MiB or more, they also use memory that other resources cannot, up to ten times this.
+        job_waits: bytes(2, 128 * MIB),
 
         /// Rows of due tasks that wait for their destination. Rows that do not fit are read again.
         task_rows: bytes(1, 16 * MIB),

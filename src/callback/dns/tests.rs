@@ -163,6 +163,7 @@ async fn local_names_and_addresses_need_no_name_server_or_budget() {
 async fn hanging_lookups_delay_no_other_tenant_or_domain() {
     let server = name_server(|name, _| (!name.contains("slow")).then(|| vec![IP.into()])).await;
     let resolver = Arc::new(Resolver::with_servers(vec![server]));
+    resolver.budget.set_capacity(64);
     let count = 4 * resolver.budget.capacity();
     let mut hanging = tokio::task::JoinSet::new();
     for n in 0..count {

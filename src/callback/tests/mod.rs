@@ -68,7 +68,7 @@ fn callbacks_with_trust(settings: CallbackSettings, trust: TrustStore) -> Callba
         AddressGuard::new(AllowedNetwork::loopback().into(), Arc::new(())),
         Arc::default(),
         // With this much memory, only the settings limit the number of attempts and sockets.
-        &Budgets::new(64 << 30),
+        &Budgets::new(128 << 30),
         trust,
     )
 }

@@ -143,6 +143,40 @@ async fn first_burst_over_https_needs_one_http2_connection() {
     }
 }
 
+#[tokio::test]
+async fn receiver_that_allows_no_streams_does_not_keep_memory() {
+    /// A `SETTINGS` frame that sets `MAX_CONCURRENT_STREAMS` to 0.
+    const NO_STREAMS: [u8; 15] = [0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0];
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        let mut connections = Vec::new();
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let _ = stream.write_all(&NO_STREAMS).await;
+            connections.push(stream);
+        }
+    });
+    let budgets = Budgets::default();
+    let guard = AddressGuard::new(AllowedNetwork::loopback().into(), Arc::new(()));
+    let limits = CallbackSettings { idle_timeout: 4 * SHORT_TIMEOUT, ..short_timeout_settings() };
+    let callbacks = Callbacks::new(limits, guard, Arc::default(), &budgets);
+    let options = CallbackOptions { http2: true, ..CallbackOptions::default() };
+    let http = callback_with(&format!("http://{address}/"), options);
+    let grpc = callback(&format!("grpc://{address}"));
+    for _ in 0..4 {
+        let results =
+            tokio::join!(deliver_once(&callbacks, &http), deliver_once(&callbacks, &grpc));
+        assert!(results.0.is_err() && results.1.is_err());
+    }
+    let released = async {
+        while budgets.all().iter().any(|budget| budget.usage().iter().any(|(_, it)| it.held > 0)) {
+            tokio::time::sleep(SHORT_TIMEOUT).await;
+        }
+    };
+    // After this time, an unanswered ping could close the connections.
+    tokio::time::timeout(KEEP_ALIVE, released).await.expect("the memory should be released");
+}
+
 /// Makes one handshake for each host and namespace, and returns how many were resumed.
 async fn resumed_handshakes(extra_names: usize, visits: &[(usize, u32)]) -> usize {
     let padding = (0..extra_names).map(|number| format!("padding{number}.hooks.test"));

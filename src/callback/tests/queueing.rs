@@ -417,9 +417,11 @@ async fn down_destination_is_probed_once_per_cool_down_and_recovers() {
     let (_, mut permit) = expect_one_admitted(&mut notifications).await;
     permit.record_result(&target, &failed(FailureClass::BadStatus), false);
     drop(permit);
-    let first = expect_one_admitted(&mut notifications).await;
-    let second = expect_one_admitted(&mut notifications).await;
-    assert_eq!([first.0, second.0], [waiting_attempt(8), waiting_attempt(9)]);
+    let Notification::Admitted(admitted) = notifications.recv().await.unwrap() else {
+        panic!("expected an admission")
+    };
+    let attempts: Vec<WaitingAttempt> = admitted.iter().map(|(attempt, _)| *attempt).collect();
+    assert_eq!(attempts, [waiting_attempt(8), waiting_attempt(9)]);
     assert_eq!(callbacks.counts().breakers_open, 0);
 }
 
@@ -529,6 +531,33 @@ async fn one_client_cannot_use_all_node_capacity() {
 }
 
 #[tokio::test]
+async fn exhausted_client_does_not_block_another_at_the_same_receiver() {
+    let callbacks = loopback_callbacks(CallbackSettings { total_in_flight_max: 64, ..settings() });
+    let _notifications = listen(&callbacks);
+    let _hanging = admit_to_hosts(&callbacks, 45, waiting_attempt);
+    let shared = callback("udp://shared:1");
+    assert!((45..50).all(|number| callbacks.admit(&shared, waiting_attempt(number)).is_none()));
+    let other_client = WaitingAttempt { client: ClientNumber(2), ..waiting_attempt(50) };
+    assert!(callbacks.admit(&shared, other_client).is_some());
+}
+
+#[tokio::test]
+async fn clients_take_turns_at_a_receiver() {
+    let callbacks = loopback_callbacks(CallbackSettings { in_flight_max: 1, ..settings() });
+    let mut notifications = listen(&callbacks);
+    let target = callback("udp://h:1");
+    let first = callbacks.admit(&target, waiting_attempt(0)).unwrap();
+    for client in [1, 1, 1, 2, 2] {
+        let attempt = WaitingAttempt { client: ClientNumber(client), ..waiting_attempt(1) };
+        assert!(callbacks.admit(&target, attempt).is_none());
+    }
+    drop(first);
+    for client in [1, 2, 1, 2, 1] {
+        assert_eq!(expect_one_admitted(&mut notifications).await.0.client, ClientNumber(client));
+    }
+}
+
+#[tokio::test]
 async fn many_clients_leave_capacity_for_other_namespaces() {
     let callbacks = loopback_callbacks(CallbackSettings { total_in_flight_max: 64, ..settings() });
     let _notifications = listen(&callbacks);
@@ -578,7 +607,7 @@ async fn destinations_of_a_namespace_are_bounded() {
         let target = callback(&format!("udp://h{number}:1"));
         assert!(destinations.admit(&target, waiting_attempt(number)).is_some());
     }
-    assert_eq!(destinations.counts().destinations, 1_025, "further hosts should share one");
+    assert_eq!(destinations.counts().destinations, 1_024 + 64, "further hosts should share 64");
     destinations.evict_idle(TIMEOUT);
     assert_eq!(destinations.counts().destinations, 0);
 }
@@ -683,6 +712,19 @@ async fn hanging_receiver_does_not_delay_other_destinations() {
     assert_eq!(callbacks.counts().waiting, 3 * limit as usize);
     assert!(!hanging_deliveries.is_finished() && notifications.try_recv().is_err());
     hanging_deliveries.abort();
+}
+
+#[tokio::test]
+async fn one_client_can_wait_for_many_jobs_and_runs_with_4_gib() {
+    let guard = AddressGuard::new(Vec::new(), Arc::new(()));
+    let callbacks = Callbacks::new(settings(), guard, Arc::default(), &Budgets::new(4 << 30));
+    let attempt = WaitingAttempt { bytes: 4_800, ..waiting_attempt(0) };
+    for (scheme, count) in [("queue", JOBS_MAX / 2), ("workflow", RUNS_MAX / 2)] {
+        let targets: Vec<_> = (0..64).map(|n| callback(&format!("{scheme}://n{n}"))).collect();
+        let admit = |target| callbacks.admit_to_queue(target, None, false, attempt);
+        let permits: Vec<Permit> = targets.iter().cycle().take(count).map_while(admit).collect();
+        assert_eq!(permits.len(), count, "{scheme}");
+    }
 }
 
 /// Attempts that run as a job or a workflow run take their permits from several pools. Filling one

@@ -147,7 +147,7 @@ async fn hanging_name_server_does_not_stop_another_namespace() {
     let node = NodeProcess::start_with_resolv_conf(resolv_conf.path(), &ALLOW_LOOPBACK);
     let mut receiver = Receiver::start().await;
     send(&node, Method::PUT, "/v1/namespaces/other", json!({})).await;
-    let tasks: Vec<Value> = (0..200).map(|n| task(&format!("http://a.slow{n}.test/"))).collect();
+    let tasks: Vec<Value> = (0..400).map(|n| task(&format!("http://a.slow{n}.test/"))).collect();
     send(&node, Method::POST, "/v1/tasks/batch?namespace=other", json!({"tasks": tasks})).await;
     until("lookups hang", || async { (unanswered.lock().len() >= 16).then_some(()) }).await;
 
