@@ -207,6 +207,7 @@ impl NodeCore {
             proposer: proposer.clone(),
             callbacks,
             metrics,
+            timers: budgets.timers.clone(),
             dispatch_runtime,
             work_runtime: Handle::current(),
             deliveries: TaskTracker::new(),

@@ -43,6 +43,13 @@ const FREQUENT_ALLOWANCE_MS_MAX: u32 = 1_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct NamespaceKey(u32);
 
+impl NamespaceKey {
+    /// The namespace that has this key. Keys repeat only after 4,095 namespaces.
+    pub fn first_id(self) -> NamespaceId {
+        NamespaceId(self.0)
+    }
+}
+
 impl From<NamespaceId> for NamespaceKey {
     fn from(namespace: NamespaceId) -> Self {
         // The highest number is reserved for `REQUEUED`.

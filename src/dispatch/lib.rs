@@ -60,6 +60,7 @@ pub mod workflows;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::budget::Budget;
 use boomerang_base::clock::Clock;
 use boomerang_base::metrics::Metrics;
 use boomerang_callback::Callbacks;
@@ -100,6 +101,8 @@ pub struct DispatchDeps {
     pub proposer: Proposer,
     pub callbacks: Callbacks,
     pub metrics: Arc<Metrics>,
+    /// The `timers` budget. It only counts waits, because each shard divides its timers itself.
+    pub timers: Budget,
     /// Runtime that sends attempts and awaits their responses. It is separate from `work_runtime`,
     /// so that processing one client's outcomes cannot delay another client's attempts.
     pub dispatch_runtime: Handle,
@@ -123,6 +126,7 @@ pub struct Dispatch {
 impl Dispatch {
     pub fn start(deps: DispatchDeps) -> Self {
         deps.callbacks.set_listener(deps.leader_state.clone());
+        deps.timers.set_capacity(deps.leader_state.settings().timers_max);
         let deps = Arc::new(deps);
         let mut shard_watchers = tokio::task::JoinSet::new();
         shard_watchers.spawn(window::watch_shards(deps.clone()));

@@ -33,7 +33,7 @@ use boomerang_callback::{
 use boomerang_core::timetable::BACKFILL_BASE;
 use boomerang_core::{
     DeadLetterNotice, Delivery, DeliveryId, Failure, FailureClass, Fence, GroupId, InstantMs,
-    NamespaceId, Outcome, Owner, Policy, PolicyId, Tags, TaskId,
+    NamespaceId, Outcome, Owner, Policy, PolicyId, Protocol, Tags, TaskId,
 };
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
@@ -107,7 +107,7 @@ pub(crate) enum DispatchStep {
     /// Fails the attempt without sending it.
     FailUnsent(Box<ReadyTask>, Arc<DownDestination>),
     /// Marks the task as waiting, because its destination has no capacity.
-    Wait(TaskId, NamespaceId),
+    Wait(TaskId, Option<NamespaceId>),
     Requeue(TaskId),
     /// Handles attempts that left their destination's wait queue because the destination is down.
     /// Normally the second field is `Some`, and the attempts fail without being sent. It is `None`
@@ -583,10 +583,13 @@ impl Dispatcher {
         if let Some(permit) = permit {
             return DispatchStep::Start(ready, permit);
         }
+        // A task that waits for workflow runs to end must not make its namespace overflow, because
+        // those runs need timers in order to end.
+        let counted_for = (policy.callback.protocol != Protocol::Workflow).then_some(namespace);
         if let Some(row) = ready.row {
             self.in_term(|led| led.cache_row(id, row));
         }
-        DispatchStep::Wait(id, namespace)
+        DispatchStep::Wait(id, counted_for)
     }
 
     /// See [`DispatchStep::Start`].

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_base::budget::Tenant;
 use boomerang_base::events::{EventTarget, EventType};
 use boomerang_core::{GroupId, InstantMs, Owner};
 use boomerang_faults::Fault;
@@ -210,11 +211,14 @@ async fn refill(
 ) -> Result<(), StoreError> {
     let leader_state = &deps.leader_state;
     loop {
-        while !leader_state.in_term(group, term, |led| led.has_overflow()) {
+        while !leader_state.in_term(group, term, |led| !led.overflow.is_empty()) {
             signals.overflowed.notified().await;
         }
         let now_ms = deps.clock.now_ms();
         let Some(refill) = leader_state.in_term(group, term, |led| led.start_refill(now_ms)) else {
+            for namespace in leader_state.in_term(group, term, |led| led.overflow.delayed(now_ms)) {
+                deps.timers.count_wait(Tenant::Namespace(namespace));
+            }
             // Each check visits all timers. With a higher limit, they also last longer.
             let limit = leader_state.in_term(group, term, |led| led.timer_limit());
             let interval = Duration::from_micros(limit as u64);
@@ -238,7 +242,7 @@ async fn load(
         let next = loader.clone();
         let rows =
             blocking::spawn(move || next.read(&store)).await.expect("window scan panicked")?;
-        match loader.load(&deps.leader_state, &rows) {
+        match loader.load(&deps.leader_state, &rows, deps.clock.now_ms()) {
             LoadStatus::More => {}
             status => return Ok(status),
         }
@@ -322,11 +326,19 @@ impl WindowLoader {
         Ok(timers)
     }
 
-    pub fn load(&mut self, leader_state: &LeaderState, rows: &[(InstantMs, Timer)]) -> LoadStatus {
+    pub fn load(
+        &mut self,
+        leader_state: &LeaderState,
+        rows: &[(InstantMs, Timer)],
+        now_ms: InstantMs,
+    ) -> LoadStatus {
         let resume_row = rows.last().filter(|_| rows.len() == self.rows_max);
         let upto = resume_row.map_or(self.until, |(due_ms, timer)| (*due_ms, Some(timer.id)));
-        let has_capacity =
-            leader_state.in_term(self.group, self.term, |led| Some(led.load(rows, upto)));
+        let has_capacity = leader_state.in_term(self.group, self.term, |led| {
+            let has_capacity = led.load(rows, upto);
+            led.check_overflow(now_ms);
+            Some(has_capacity)
+        });
         match (has_capacity, resume_row) {
             (Some(true), Some((due_ms, timer))) => {
                 // The next chunk starts at this chunk's last row. If that row's timer has fired in

@@ -108,7 +108,7 @@ impl MemoryFlags {
         store.cache_bytes_max = self.cache_max.unwrap_or(defaults.block_cache);
         store.write_buffers_bytes_max =
             self.write_buffers_max.unwrap_or(defaults.write_buffers / WRITE_BUFFERS_FACTOR);
-        settings.dispatch.timers_max = self.timers_max.unwrap_or(defaults.timers);
+        settings.dispatch.timers_max = self.timers_max.unwrap_or(defaults.timers.capacity());
         settings.dispatch.row_cache_bytes = defaults.task_rows;
 
         let check = |flag: &str, value: usize, allowed: usize, unit: usize| {
@@ -120,8 +120,8 @@ impl MemoryFlags {
             if value > allowed { Err(invalid_flag(flag, reason)) } else { Ok(()) }
         };
         let part = |name: &str| {
-            let row = Budgets::CACHES.iter().find(|row| row.name == name);
-            row.expect("the cache is in the table").part_of(memory.bytes)
+            let row = Budgets::BUDGETS.iter().chain(Budgets::CACHES).find(|row| row.name == name);
+            row.expect("the resource is in the table").part_of(memory.bytes)
         };
         let write_buffers = part("write_buffers") / WRITE_BUFFERS_FACTOR;
         let server = &settings.server;

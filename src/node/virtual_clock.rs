@@ -21,6 +21,8 @@ const CLOCK_FILE: &str = "virtual-clock";
 const START_MS_MIN: InstantMs = 946_684_800_000;
 /// The highest `--burst-rate`, which disables the throttle in practice.
 const BURST_RATE: u64 = 1_000_000_000;
+/// The highest `--timers-max`.
+const TIMERS_MAX: usize = 1 << 31;
 const COOL_DOWN: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Clone, Copy)]
@@ -47,10 +49,11 @@ pub(crate) fn enable(
         return Err(invalid_flag("--backup-to", reason));
     }
     settings.virtual_clock = Some(VirtualClockSettings { start_ms });
-    // An advance stops the clock at a due time. A later tick or a throttled burst would then wait
-    // forever.
+    // An advance stops the clock at a due time. A later tick, a throttled burst or a task that
+    // needs the memory of later timers would then wait forever.
     settings.dispatch.tick_ms = 1;
     settings.dispatch.burst_rate = BURST_RATE;
+    settings.dispatch.timers_max = TIMERS_MAX;
     // Circuit breakers cool down in real time, which would delay every retry to a receiver that is
     // down.
     settings.callback.cool_down_min = COOL_DOWN;

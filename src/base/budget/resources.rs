@@ -176,6 +176,11 @@ resources! {
         /// all, polls of it fail with `overloaded`.
         ready_jobs: bytes(2, 512 * MIB),
 
+        /// Timers, and due tasks that wait for a receiver (`--timers-max`). If too many are due
+        /// within 10 seconds, the namespaces that have the most get their further tasks from disk
+        /// as the earlier ones finish. Its metrics show only those waits, not what is held.
+        timers: items(6, 64, 4_000_000),
+
         /// Callback attempts in flight, with their payloads and responses. Further attempts wait,
         /// so their tasks are delivered late.
         attempts: bytes(5, 4 * GIB),
@@ -215,9 +220,6 @@ resources! {
 
         /// Recent events. The namespace that has the most loses its oldest.
         events: bytes(1, 4 * MIB),
-
-        /// Timers of the tasks that are due soon.
-        timers: items(6, 64, 4_000_000),
 
         /// Entries in the index of job log files: one per file, and eight per queue. Beyond them,
         /// the namespace that has the most loses its oldest files.

@@ -72,9 +72,11 @@ pub(crate) struct Attempts {
     /// In-flight attempts sent by a previous leader.
     inherited: AwaitedAttempts,
     /// Tasks that wait for capacity at their destination. They are neither in the wheel nor in
-    /// flight. A task that finishes while waiting leaves this set, but not the destination's wait
-    /// queue. A task that was put on hold and released can be in the wait queue more than once.
-    pub(super) waiting: IdMap<NamespaceId>,
+    /// flight. A task that finishes or is rescheduled leaves this set, but not the destination's
+    /// wait queue, where it can therefore be more than once.
+    ///
+    /// Each has the namespace whose [overflow](super::overflow) it counts toward, if any.
+    pub(super) waiting: IdMap<Option<NamespaceId>>,
     /// Due tasks that wait for the previous holder of their key. They are neither in the wheel nor
     /// in flight.
     pub(super) blocked: IdSet,
@@ -227,7 +229,7 @@ impl Attempts {
 
     /// Marks a queued task as waiting for its destination, unless the destination has already
     /// admitted it.
-    pub fn mark_waiting(&mut self, id: TaskId, namespace: NamespaceId) {
+    pub fn mark_waiting(&mut self, id: TaskId, namespace: Option<NamespaceId>) {
         if self.remove_if(id, |stage| stage == Stage::Queued { read_started: true }) {
             self.waiting.insert(id, namespace);
         }
@@ -264,12 +266,14 @@ impl Attempts {
     pub fn settle(&mut self, id: TaskId) {
         self.in_flight.remove(&id);
         self.long_running.remove(&id);
+        self.waiting.remove(&id);
     }
 
     /// Like [`Self::settle`], for all tasks outside of `slots`.
     pub fn retain_slots(&mut self, slots: &SlotSet) {
         self.in_flight.retain(|id, _| slots.contains(id.slot()));
         self.long_running.retain(|id, _| slots.contains(id.slot()));
+        self.waiting.retain(|id, _| slots.contains(id.slot()));
         self.blocked.retain(|id| slots.contains(id.slot()));
     }
 

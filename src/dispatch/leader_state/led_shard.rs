@@ -74,7 +74,7 @@ pub(crate) struct LedShard {
     pub(super) term: u64,
     totals: Arc<NodeTotals>,
     pub timers: Timers,
-    overflow: Overflow,
+    pub overflow: Overflow,
     pub attempts: Attempts,
     pub(super) watermark: Watermark,
     /// Borrowed from the [`Shard`](super::shard::Shard) for this term.
@@ -168,7 +168,7 @@ impl LedShard {
         now_ms + DUE_SOON_MS_MAX.min(self.totals.settings.window_ms / 4)
     }
 
-    /// See [`Timers::load`].
+    /// See [`Timers::load`]. Call [`Self::check_overflow`] afterward.
     pub fn load(&mut self, rows: &[(InstantMs, Timer)], upto: WindowBound) -> bool {
         let limit = self.timer_limit();
         let rows = rows.iter().filter(|(due_ms, timer)| {
@@ -179,15 +179,15 @@ impl LedShard {
         });
         let has_capacity = self.timers.load(rows, upto, self.attempts.waiting.len(), limit);
         self.wake_for(self.timers.wheel.next_wake_ms().unwrap_or(InstantMs::MAX));
-        self.check_overflow(upto.0);
         has_capacity
     }
 
-    /// Counts the timers that are due by `until_ms`, and the tasks that are due and wait.
-    fn timer_usage(&self, until_ms: InstantMs) -> Usage {
-        let timers = self.timers.wheel.timers().filter(|(due_ms, _)| *due_ms <= until_ms);
+    /// Counts the timers that are due soon, and the tasks that are due and wait.
+    fn timer_usage(&self, now_ms: InstantMs) -> Usage {
+        let soon_ms = self.soon_ms(now_ms);
+        let timers = self.timers.wheel.timers().filter(|(due_ms, _)| *due_ms <= soon_ms);
         let timers = timers.map(|(_, timer)| (timer.namespace(), 1));
-        let waiting = self.attempts.waiting.values();
+        let waiting = self.attempts.waiting.values().flatten();
         let waiting = waiting.map(|namespace| ((*namespace).into(), TIMERS_PER_WAITING_TASK));
         let mut usage = Usage::new();
         for (namespace, count) in timers.chain(waiting).chain(self.timers.fair_queue.lengths()) {
@@ -196,26 +196,21 @@ impl LedShard {
         usage
     }
 
-    /// Call after adding timers that are due by `until_ms`.
-    fn check_overflow(&mut self, until_ms: InstantMs) {
+    /// Call after adding timers.
+    pub fn check_overflow(&mut self, now_ms: InstantMs) {
         let limit = self.timer_limit();
         let total = self.timers.count() + TIMERS_PER_WAITING_TASK * self.attempts.waiting.len();
         if self.overflow.needs_check(total, limit) {
-            let usage = self.timer_usage(until_ms);
+            let usage = self.timer_usage(now_ms);
             self.overflow.check(&usage, limit);
             self.timers.signals.overflowed.notify_one();
         }
     }
 
-    pub fn has_overflow(&self) -> bool {
-        !self.overflow.is_empty()
-    }
-
     /// See [`Overflow::start_refill`]. Pass the rows to [`Self::finish_refill`].
     pub fn start_refill(&mut self, now_ms: InstantMs) -> Option<Refill> {
-        let soon_ms = self.soon_ms(now_ms);
-        let usage = self.timer_usage(soon_ms);
-        self.overflow.start_refill(&usage, self.timer_limit(), (soon_ms, None))
+        let usage = self.timer_usage(now_ms);
+        self.overflow.start_refill(&usage, self.timer_limit(), (self.soon_ms(now_ms), None))
     }
 
     pub fn finish_refill(&mut self, refill: &Refill, rows: &[(InstantMs, Timer)]) {
@@ -497,7 +492,6 @@ impl LedShard {
                 Effect::Ended { id } => {
                     self.forget_attempt(id);
                     self.timers.wheel.cancel(&id.into());
-                    self.attempts.waiting.remove(&id);
                 }
                 _ => {}
             }
@@ -513,7 +507,7 @@ impl LedShard {
         }
         let waiting = self.attempts.waiting.len();
         self.timers.shrink_window(waiting, self.timer_limit(), self.soon_ms(meta.now_ms));
-        self.check_overflow(self.soon_ms(meta.now_ms));
+        self.check_overflow(meta.now_ms);
         self.attempts.notify_removed();
         self.totals.wakeup.wake_at(wake_ms);
     }

@@ -7,13 +7,11 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_core::InstantMs;
+use boomerang_core::{InstantMs, NamespaceId};
 
 use super::timers::WindowBound;
 use crate::fair_queue::{NamespaceKey, Timer};
 
-/// A lower timer limit counts as this one, so that each refill is worth its scan.
-const LIMIT_MIN: usize = 1_024;
 /// Maximum number of timers per refill, which holds the shard lock while it inserts them.
 const REFILL_ROWS_MAX: usize = 32_768;
 /// Follows every position in the due-time index.
@@ -32,21 +30,29 @@ pub(crate) struct Refill {
 }
 
 #[derive(Default)]
-pub(super) struct Overflow {
+pub(crate) struct Overflow {
     /// The namespaces that get no new timers, each with the position of its first skipped task.
     skipped: BTreeMap<NamespaceKey, WindowBound>,
     /// The shard's lowest total usage since the last check.
     lowest_total: usize,
 }
 
-/// The usage that each namespace may have while the shard is over `limit`.
-fn share(usage: &Usage, limit: usize) -> usize {
-    limit.max(LIMIT_MIN) / 2 / usage.len().max(1)
-}
-
 impl Overflow {
     pub fn is_empty(&self) -> bool {
         self.skipped.is_empty()
+    }
+
+    /// The namespaces that have skipped a task that is due by now.
+    pub fn delayed(&self, now_ms: InstantMs) -> Vec<NamespaceId> {
+        let delayed = self.skipped.iter().filter(|(_, (due_ms, _))| *due_ms <= now_ms);
+        delayed.map(|(namespace, _)| namespace.first_id()).collect()
+    }
+
+    /// The usage that a namespace may have while the shard is over `limit`. The large namespaces
+    /// divide half of the limit. The others fit in the other half.
+    fn share(&self, usage: &Usage, limit: usize) -> usize {
+        let large = usage.values().filter(|used| **used > limit / 2 / usage.len()).count();
+        limit / 2 / large.max(self.skipped.len()).max(1)
     }
 
     /// Whether the task may get its timer now. If not, a refill loads it.
@@ -65,7 +71,6 @@ impl Overflow {
     /// Whether the shard's `total` usage has grown by a quarter of `limit`, beyond both the limit
     /// and the last check. Checks are rare, because measuring the [`Usage`] visits every timer.
     pub fn needs_check(&mut self, total: usize, limit: usize) -> bool {
-        let limit = limit.max(LIMIT_MIN);
         let has_grown = total > self.lowest_total.max(limit) + limit / 4;
         if has_grown || total < self.lowest_total {
             self.lowest_total = total;
@@ -75,7 +80,7 @@ impl Overflow {
 
     /// Stops admitting the tasks of the namespaces that exceed their share.
     pub fn check(&mut self, usage: &Usage, limit: usize) {
-        let share = share(usage, limit);
+        let share = self.share(usage, limit);
         for (namespace, _) in usage.iter().filter(|(_, used)| **used > share) {
             self.skip(*namespace, NOTHING_SKIPPED);
         }
@@ -89,7 +94,7 @@ impl Overflow {
         limit: usize,
         until: WindowBound,
     ) -> Option<Refill> {
-        let share = share(usage, limit);
+        let share = self.share(usage, limit);
         let with_usage = |key: &NamespaceKey| (usage.get(key).copied().unwrap_or(0), *key);
         let (used, namespace) = self.skipped.keys().map(with_usage).min()?;
         if used > share / 2 {

@@ -520,7 +520,33 @@ fn namespace_with_too_many_due_tasks_is_refilled_and_delays_no_other() {
         }
     }
     assert!(dispatched.into_iter().eq(0..=TASKS), "every task should be dispatched");
-    assert!(!fixture.leader_state.in_term(GROUP, TERM, |led| led.has_overflow()));
+    assert!(fixture.leader_state.in_term(GROUP, TERM, |led| led.overflow.is_empty()));
+}
+
+#[test]
+fn only_counted_tasks_that_still_wait_delay_a_refill() {
+    let counted = Some(NamespaceId::DEFAULT);
+    for (namespace, is_rescheduled, is_refilled) in
+        [(counted, false, false), (counted, true, true), (None, false, true)]
+    {
+        let mut fixture =
+            Fixture::new(DispatchSettings { timers_max: 8, ..DispatchSettings::default() }, 0);
+        fixture.raise_watermark(10_000);
+        (0..12).for_each(|n| fixture.schedule(n, 1_100));
+        assert_eq!(fixture.advance_to(1_100).len(), 11, "the last task should stay on disk");
+        let state = &fixture.leader_state;
+        for n in 0..11 {
+            state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(1_100, id(n))]));
+            state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(n), namespace));
+            if is_rescheduled {
+                fixture.schedule(n, 1_200);
+            }
+        }
+        let delayed = state.in_term(GROUP, TERM, |led| led.overflow.delayed(1_100));
+        assert_eq!(delayed, [NamespaceId::DEFAULT]);
+        let refill = state.in_term(GROUP, TERM, |led| led.start_refill(1_100));
+        assert_eq!(refill.is_some(), is_refilled, "{namespace:?}, rescheduled: {is_rescheduled}");
+    }
 }
 
 /// Extends the window to the last of `rows` and loads them, as a scan of the due-time index would.
@@ -990,9 +1016,7 @@ fn task_queued_twice_for_destination_is_counted_once() {
     };
     assert_eq!(fixture.advance_to(1_100), [1]);
     fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(0, id(1))]));
-    fixture
-        .leader_state
-        .in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(1), NamespaceId::DEFAULT));
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(1), None));
     fixture.leader_state.hold(GROUP, TERM, id(1));
     fixture.leader_state.release(GROUP, TERM, id(1));
     assert_eq!(fixture.advance_to(1_100), [1]);
@@ -1021,7 +1045,7 @@ fn ended_task_is_no_longer_waiting() {
     let state = &fixture.leader_state;
     assert!(state.is_waiting(&waiter), "a task is queued before it is marked as waiting");
     state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(1_100, id(1))]));
-    state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(1), NamespaceId::DEFAULT));
+    state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(1), None));
     assert_eq!((state.is_waiting(&waiter), state.waiting()), (true, 1));
     assert!(!state.is_waiting(&WaitingAttempt { term: TERM - 1, ..waiter }));
     fixture.applied(&[Effect::Ended { id: id(1) }]);
@@ -1316,9 +1340,7 @@ fn destination_waiters_return_to_wheel_while_suspended() {
     assert_eq!(fixture.advance_to(1_100), [1, 2, 3, 4, 5, 6]);
     for n in 1..=4 {
         fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(1_100, id(n))]));
-        fixture
-            .leader_state
-            .in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(n), NamespaceId::DEFAULT));
+        fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(n), None));
     }
     // Task 5 is admitted before it is marked as waiting, and task 6 just before the leader lease
     // expires.
@@ -1332,9 +1354,7 @@ fn destination_waiters_return_to_wheel_while_suspended() {
         (waiter(2), dummy_permit()),
         (waiter(5), dummy_permit()),
     ]);
-    fixture
-        .leader_state
-        .in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(5), NamespaceId::DEFAULT));
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(5), None));
     let failure = Failure::new(FailureClass::CircuitOpen, "down");
     fixture.leader_state.on_destination_down(vec![waiter(3)], &failure, &dummy_destination());
     let mut admitted = Vec::new();

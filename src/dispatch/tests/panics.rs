@@ -125,6 +125,7 @@ impl TestNode {
                 &Budgets::default(),
             ),
             metrics: Arc::new(Metrics::new()),
+            timers: Budgets::default().timers,
             dispatch_runtime: tokio::runtime::Handle::current(),
             work_runtime: tokio::runtime::Handle::current(),
             deliveries: TaskTracker::new(),

@@ -67,7 +67,7 @@ use tokio::sync::mpsc;
 
 use crate::dispatcher::{MESSAGE_BATCH_MAX, attempt};
 use crate::fair_queue::Timer;
-use crate::leader_state::{DispatchMessage, DriverAction, LeaderState};
+use crate::leader_state::{DispatchMessage, DriverAction, LeaderState, Refill};
 use crate::propose::batch_builder::{BatchBuilder, Submission};
 use crate::propose::slots::SlotOwners;
 use crate::propose::{self, DispatchTracker, ProposeError};
@@ -237,6 +237,8 @@ coverage! {
     failed,
     /// The window ended early because the wheel was full.
     wheel_full,
+    /// Tasks that were loaded after their namespace had too many timers.
+    refilled,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -292,6 +294,8 @@ struct Simulation<'r> {
     failure_dispatchers: Vec<Dispatcher>,
     /// The due-time index scan in progress, and the rows that it has read but not yet loaded.
     scan: Option<(WindowLoader, Option<Rows>)>,
+    /// Like `scan`, for a refill.
+    refill: Option<(Refill, Option<Rows>)>,
     wheel_full: bool,
     in_flight: Vec<InFlight>,
     tasks: BTreeMap<TaskId, TaskModel>,
@@ -353,6 +357,7 @@ impl<'r> Simulation<'r> {
             stale_transitions: Vec::new(),
             failure_dispatchers: Vec::new(),
             scan: None,
+            refill: None,
             wheel_full: false,
             in_flight: Vec::new(),
             tasks: BTreeMap::new(),
@@ -1216,22 +1221,49 @@ impl<'r> Simulation<'r> {
         }
     }
 
-    /// Models the scan in `window`.
+    /// Models one step of `window::refill`.
+    fn step_refill(&mut self) {
+        let Self { group, term, .. } = *self;
+        let now_ms = self.now_ms();
+        self.refill = match self.refill.take() {
+            None => {
+                let started =
+                    self.leader_state.in_term(group, term, |led| led.start_refill(now_ms));
+                started.map(|refill| (refill, None))
+            }
+            Some((refill, None)) => {
+                let rows =
+                    WindowLoader::for_refill(group, term, &refill).read(&self.store).unwrap();
+                Some((refill, Some(rows)))
+            }
+            Some((refill, Some(rows))) => {
+                self.coverage.refilled += rows.len() as u64;
+                self.leader_state.in_term(group, term, |led| led.finish_refill(&refill, &rows));
+                None
+            }
+        };
+    }
+
+    /// Models the scans in `window`.
     fn load_window(&mut self) {
+        let now_ms = self.now_ms();
         for _ in 0..self.rng.random_range(1..4) {
+            self.step_refill();
             self.scan = match self.scan.take() {
                 Some((scan, None)) => {
                     let rows = scan.read(&self.store).unwrap();
                     Some((scan, Some(rows)))
                 }
-                Some((mut scan, Some(rows))) => match scan.load(&self.leader_state, &rows) {
-                    LoadStatus::More => Some((scan, None)),
-                    loaded => {
-                        self.wheel_full = loaded == LoadStatus::Full;
-                        self.coverage.wheel_full += u64::from(self.wheel_full);
-                        None
+                Some((mut scan, Some(rows))) => {
+                    match scan.load(&self.leader_state, &rows, now_ms) {
+                        LoadStatus::More => Some((scan, None)),
+                        loaded => {
+                            self.wheel_full = loaded == LoadStatus::Full;
+                            self.coverage.wheel_full += u64::from(self.wheel_full);
+                            None
+                        }
                     }
-                },
+                }
                 None if self.leadership.is_none()
                     || self.wheel_full
                         && !self.leader_state.has_capacity(self.group, self.term) =>
@@ -1239,7 +1271,7 @@ impl<'r> Simulation<'r> {
                     None
                 }
                 None => {
-                    let until = (self.now_ms() + WINDOW_MS, None);
+                    let until = (now_ms + WINDOW_MS, None);
                     let started_scan = WindowLoader::start(
                         &self.leader_state,
                         self.group,
@@ -1298,6 +1330,7 @@ impl<'r> Simulation<'r> {
         drop(leadership);
         self.lease = Lease::Valid;
         self.scan = None;
+        self.refill = None;
         self.wheel_full = false;
         self.leader_state.step_down(self.group, self.term);
         // The lease may be regained before the next proposal.
@@ -1377,6 +1410,7 @@ impl<'r> Simulation<'r> {
         self.stale_transitions.clear();
         self.failure_dispatchers.clear();
         self.scan = None;
+        self.refill = None;
         self.wheel_full = false;
         self.in_flight.clear();
         self.leader_state =
