@@ -389,7 +389,9 @@ async fn deliver(
 ) {
     let _panic_guard = deps.groups.panic_guard("delivery");
     let in_flight = FuturesUnordered::new();
+    let now_ms = deps.clock.now_ms();
     for mut outgoing in batch {
+        deps.leader_state.record_delay(outgoing.attempt.dispatched_ms, now_ms);
         let plan_input = outgoing.plan_input.take();
         in_flight.push(
             attempt(outgoing, &deps.callbacks, &deps.metrics, &*deps.clock)

@@ -6,8 +6,9 @@
 //! Round-robin alone is not enough. Many tasks that are due at once form a burst. Dispatched at
 //! full speed, a burst saturates the CPUs and fills every downstream queue, and other tasks would
 //! wait in those queues instead. [`BurstThrottle`] therefore slows a client's burst while other
-//! clients have tasks due, and a namespace's burst while other namespaces have. In the second case
-//! it also slows the namespace's [frequent](DueQueue::is_frequent) tasks.
+//! clients have tasks due, and a namespace's burst while other namespaces have. Retries and
+//! recurring tasks can saturate the CPUs without forming a burst. While the node is behind, the
+//! throttle therefore limits all tasks of a namespace that competes with another.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{Hash, Hasher};
@@ -20,10 +21,9 @@ use boomerang_shard::DueQueue;
 
 /// Queue ID for requeued tasks of any client. This queue is served before all others.
 const REQUEUED: u32 = u32::MAX;
-/// A queue ID has 12 bits for the namespace, then this bit, then a hash of the client and subqueue.
-const FREQUENT_BIT: u32 = 1 << 19;
-const CLIENT_MASK: u32 = FREQUENT_BIT - 1;
+/// A queue ID has 12 bits for the namespace, followed by a hash of the client and subqueue.
 const NAMESPACE_SHIFT: u32 = 20;
+const CLIENT_MASK: u32 = (1 << NAMESPACE_SHIFT) - 1;
 /// Spreads a client's subqueues over the queue IDs, away from the small numbers of other clients.
 const SUBQUEUE_FACTOR: u64 = 0x9e37_79b1;
 /// The length at which a queue becomes a burst. It then remains a burst until it is empty.
@@ -36,11 +36,9 @@ const THROTTLE_FOR_MS: u64 = 10_000;
 /// How much unused rate the throttle saves up, in milliseconds' worth of tasks. The savings make up
 /// for a timer driver that wakes late.
 const ALLOWANCE_MS_MAX: u32 = 4;
-/// The same for a namespace's frequent tasks, which may all be due at the start of a second.
-const FREQUENT_ALLOWANCE_MS_MAX: u32 = 1_000;
 
 /// The part of a queue ID that identifies the namespace.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct NamespaceKey(u32);
 
 impl NamespaceKey {
@@ -68,10 +66,9 @@ pub(crate) struct Timer {
 impl Timer {
     pub fn new(id: TaskId, queue: DueQueue) -> Self {
         let NamespaceKey(namespace) = queue.owner.namespace.into();
-        let frequent = if queue.is_frequent { FREQUENT_BIT } else { 0 };
         let client = queue.owner.client.0 ^ (u64::from(queue.subqueue) * SUBQUEUE_FACTOR);
-        let client = u32::try_from(client & u64::from(CLIENT_MASK)).expect("the mask has 19 bits");
-        Self { id, queue_id: (namespace << NAMESPACE_SHIFT) | frequent | client }
+        let client = u32::try_from(client & u64::from(CLIENT_MASK)).expect("the mask has 20 bits");
+        Self { id, queue_id: (namespace << NAMESPACE_SHIFT) | client }
     }
 
     pub fn namespace(self) -> NamespaceKey {
@@ -128,13 +125,13 @@ impl SteadyLoad {
 }
 
 /// Limits the combined dispatch rate of bursts across all shards of a node, and the rate of each
-/// namespace's frequent tasks.
+/// namespace while the node is behind.
 pub(crate) struct BurstThrottle {
     rate: Rate,
     bucket: TokenBucket,
-    frequent_rate: Rate,
-    /// By namespace.
-    frequent_buckets: BTreeMap<u32, TokenBucket>,
+    /// See [`LeaderState::record_delay`](crate::LeaderState::record_delay).
+    pub is_behind: bool,
+    namespace_buckets: BTreeMap<u32, TokenBucket>,
     now_ms: InstantMs,
     steady_clients: SteadyLoad,
     steady_namespaces: SteadyLoad,
@@ -144,12 +141,11 @@ impl BurstThrottle {
     pub fn new(tasks_per_second: u64) -> Self {
         let tasks_per_ms = u32::try_from(tasks_per_second.div_ceil(1_000)).unwrap_or(u32::MAX);
         let interval = Duration::from_millis(1) / tasks_per_ms;
-        let rate = |allowance_ms| Rate::new(tasks_per_ms.saturating_mul(allowance_ms), interval);
         Self {
-            rate: rate(ALLOWANCE_MS_MAX),
+            rate: Rate::new(tasks_per_ms.saturating_mul(ALLOWANCE_MS_MAX), interval),
             bucket: TokenBucket::default(),
-            frequent_rate: rate(FREQUENT_ALLOWANCE_MS_MAX),
-            frequent_buckets: BTreeMap::new(),
+            is_behind: false,
+            namespace_buckets: BTreeMap::new(),
             now_ms: 0,
             steady_clients: SteadyLoad::default(),
             steady_namespaces: SteadyLoad::default(),
@@ -164,7 +160,7 @@ impl BurstThrottle {
         if queue_id == REQUEUED {
             return;
         }
-        self.steady_clients.record(queue_id & !FREQUENT_BIT, self.now_ms);
+        self.steady_clients.record(queue_id, self.now_ms);
         if is_namespace_steady {
             self.steady_namespaces.record(queue_id >> NAMESPACE_SHIFT, self.now_ms);
         }
@@ -172,15 +168,16 @@ impl BurstThrottle {
 
     /// Whether a burst in this queue must be throttled in favor of another client.
     fn throttles_client(&self, queue_id: u32) -> bool {
-        self.steady_clients.has_other_than(queue_id & !FREQUENT_BIT, self.now_ms)
+        self.steady_clients.has_other_than(queue_id, self.now_ms)
     }
 
     fn throttles_namespace(&self, queue_id: u32) -> bool {
         self.steady_namespaces.has_other_than(queue_id >> NAMESPACE_SHIFT, self.now_ms)
     }
 
-    fn throttles_as_frequent(&self, queue_id: u32) -> bool {
-        queue_id & FREQUENT_BIT != 0 && queue_id != REQUEUED && self.throttles_namespace(queue_id)
+    /// Whether the queue's namespace is limited even outside a burst.
+    fn limits_namespace(&self, queue_id: u32) -> bool {
+        self.is_behind && self.throttles_namespace(queue_id)
     }
 }
 
@@ -225,7 +222,7 @@ struct ClientQueue {
     backlog: Backlog,
 }
 
-/// The client queues of one namespace, either for its frequent tasks or for its other tasks.
+/// The client queues of one namespace.
 #[derive(Default)]
 struct NamespaceQueue {
     queues: HashMap<u32, ClientQueue>,
@@ -261,12 +258,12 @@ impl NamespaceQueue {
         };
         let position = self.rotation.iter().position(|id| has_token || !is_client_throttled(id))?;
         let needs_token = is_throttled || is_client_throttled(&self.rotation[position]);
-        if throttle.throttles_as_frequent(first_id) {
-            let bucket = throttle.frequent_buckets.entry(first_id >> NAMESPACE_SHIFT).or_default();
-            if bucket.wait(throttle.frequent_rate, now).is_some() {
+        if throttle.limits_namespace(first_id) {
+            let bucket = throttle.namespace_buckets.entry(first_id >> NAMESPACE_SHIFT).or_default();
+            if bucket.wait(throttle.rate, now).is_some() {
                 return None;
             }
-            bucket.take(throttle.frequent_rate, now);
+            bucket.take(throttle.rate, now);
         }
         if needs_token {
             throttle.bucket.take(throttle.rate, now);
@@ -300,10 +297,10 @@ impl NamespaceQueue {
 #[derive(Default)]
 pub(crate) struct FairQueue {
     requeued: VecDeque<(InstantMs, TaskId)>,
-    /// By queue ID without the client. Has no empty queues.
-    namespaces: BTreeMap<u32, NamespaceQueue>,
+    /// Has no empty queues.
+    namespaces: BTreeMap<NamespaceKey, NamespaceQueue>,
     /// The key in `namespaces` at which the round-robin continues.
-    next_key: u32,
+    next_key: NamespaceKey,
     len: usize,
 }
 
@@ -316,10 +313,9 @@ impl FairQueue {
         self.len == 0
     }
 
-    /// The number of queued tasks by namespace. A namespace may appear twice.
+    /// The number of queued tasks by namespace.
     pub fn lengths(&self) -> impl Iterator<Item = (NamespaceKey, usize)> {
-        let queues = self.namespaces.iter();
-        queues.map(|(key, queue)| (NamespaceKey(key >> NAMESPACE_SHIFT), queue.backlog.len))
+        self.namespaces.iter().map(|(key, queue)| (*key, queue.backlog.len))
     }
 
     /// Whether there is exactly one client queue, and that queue is an unthrottled burst.
@@ -342,7 +338,7 @@ impl FairQueue {
     ) -> Vec<(InstantMs, TaskId)> {
         if self.is_empty()
             && due.len() <= capacity
-            && !due.iter().any(|(_, timer)| throttle.throttles_as_frequent(timer.queue_id))
+            && !due.iter().any(|(_, timer)| throttle.limits_namespace(timer.queue_id))
         {
             due.iter().for_each(|(_, timer)| throttle.record_steady(timer.queue_id, true));
             return due.into_iter().map(|(due_ms, timer)| (due_ms, timer.id)).collect();
@@ -351,16 +347,14 @@ impl FairQueue {
         std::iter::from_fn(|| self.pop(throttle)).take(capacity).collect()
     }
 
-    /// Exempts the current burst of this timer's client from throttling. The rate of frequent tasks
-    /// stays limited.
+    /// Exempts the current burst of this timer's client from throttling. Its namespace's limit
+    /// still applies while the node is behind.
     pub fn unthrottle(&mut self, timer: Timer) {
-        for queue_id in [timer.queue_id & !FREQUENT_BIT, timer.queue_id | FREQUENT_BIT] {
-            if let Some(namespace) = self.namespaces.get_mut(&(queue_id & !CLIENT_MASK))
-                && let Some(queue) = namespace.queues.get_mut(&queue_id)
-            {
-                queue.backlog.unthrottled = usize::MAX;
-                namespace.backlog.unthrottled = usize::MAX;
-            }
+        if let Some(namespace) = self.namespaces.get_mut(&timer.namespace())
+            && let Some(queue) = namespace.queues.get_mut(&timer.queue_id)
+        {
+            queue.backlog.unthrottled = usize::MAX;
+            namespace.backlog.unthrottled = usize::MAX;
         }
     }
 
@@ -370,7 +364,7 @@ impl FairQueue {
         if timer.queue_id == REQUEUED {
             return self.requeued.push_back((due_ms, timer.id));
         }
-        self.namespaces.entry(timer.queue_id & !CLIENT_MASK).or_default().push(due_ms, timer);
+        self.namespaces.entry(timer.namespace()).or_default().push(due_ms, timer);
     }
 
     /// Removes the next task that the throttle allows, in round-robin order.
@@ -379,7 +373,7 @@ impl FairQueue {
             self.len -= 1;
             return Some(next);
         }
-        let mut pop = |(key, namespace): (&u32, &mut NamespaceQueue)| {
+        let mut pop = |(key, namespace): (&NamespaceKey, &mut NamespaceQueue)| {
             namespace.pop(throttle).map(|next| (next, *key, namespace.rotation.is_empty()))
         };
         let (next, key, is_empty) = (self.namespaces.range_mut(self.next_key..).find_map(&mut pop))
@@ -387,7 +381,7 @@ impl FairQueue {
         if is_empty {
             self.namespaces.remove(&key);
         }
-        self.next_key = key + 1;
+        self.next_key = NamespaceKey(key.0 + 1);
         self.len -= 1;
         Some(next)
     }
@@ -421,21 +415,24 @@ mod tests {
     }
 
     #[test]
-    fn frequent_tasks_are_limited_while_another_namespace_has_tasks() {
-        for (other_namespace, expected) in [(1, 1_500), (2, 1_000)] {
+    fn steady_load_is_limited_only_beside_another_namespace_while_behind() {
+        for (other_namespace, is_behind, expected) in
+            [(1, true, 100), (2, false, 100), (2, true, 4)]
+        {
             let mut fair_queue = FairQueue::default();
             let mut throttle = BurstThrottle::new(1_000);
             throttle.advance(5);
+            throttle.is_behind = is_behind;
             let other = (5, Timer::new(id(0), queue(other_namespace, 0)));
             fair_queue.next_batch(vec![other], 1, &mut throttle);
             let mut dispatched = 0;
             // Each task is dispatched on its own, so no burst forms.
-            for n in 1..=1_500 {
-                let timer = Timer::new(id(n), DueQueue { is_frequent: true, ..queue(1, n) });
+            for n in 1..=100 {
+                let timer = Timer::new(id(n), queue(1, n));
                 dispatched += fair_queue.next_batch(vec![(5, timer)], 500, &mut throttle).len();
                 fair_queue.unthrottle(timer);
             }
-            assert_eq!(dispatched, expected, "beside namespace {other_namespace}");
+            assert_eq!(dispatched, expected, "namespace {other_namespace}, behind: {is_behind}");
         }
     }
 

@@ -282,7 +282,7 @@ pub(crate) struct Attempt {
     pub id: TaskId,
     pub occurrence: u64,
     pub attempt: u32,
-    dispatched_ms: InstantMs,
+    pub dispatched_ms: InstantMs,
 }
 
 /// A state machine change that is proposed instead of delivering a task.
@@ -456,7 +456,11 @@ impl Dispatcher {
                 self.in_term(|led| led.requeue_unstarted(&due));
                 drop(permits);
             }
-            DispatchStep::Processed(count) => self.in_term(|led| led.mark_processed(count)),
+            DispatchStep::Processed(count) => {
+                if let Some(since_ms) = self.in_term(|led| led.mark_processed(count)) {
+                    leader_state.record_delay(since_ms, self.context.clock.now_ms());
+                }
+            }
         }
         Ok(Some(StepOutput::Nothing))
     }

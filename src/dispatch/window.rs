@@ -318,7 +318,7 @@ impl WindowLoader {
         range.visit(store, |key, row| {
             if !row.is_parked && self.namespace.is_none_or(|key| key == row.namespace.into()) {
                 let owner = Owner { client: row.client, namespace: row.namespace };
-                let queue = DueQueue { owner, subqueue: row.subqueue, is_frequent: false };
+                let queue = DueQueue { owner, subqueue: row.subqueue };
                 timers.push((key.due_ms, Timer::new(key.id, queue)));
             }
             timers.len() < self.rows_max

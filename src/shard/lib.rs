@@ -125,23 +125,17 @@ const ROWS_PER_REQUEST: usize = 3;
 /// The number of requests whose rows are prefetched together.
 const PREFETCH_BATCH_SIZE: usize = 128;
 
-/// A recurring task is frequent if its next occurrence is due sooner than this.
-const FREQUENT_MS: u64 = 10_000;
-
 /// Selects the queue in which a due task waits for the dispatcher.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DueQueue {
     pub owner: Owner,
     /// See [`PolicyId::subqueue`].
     pub subqueue: u16,
-    /// The task recurs at short intervals, so it is lasting load that no request has paid for.
-    pub is_frequent: bool,
 }
 
 impl DueQueue {
-    /// The task's queue while it is not frequent.
     pub fn of_task(task: &TaskRow) -> Self {
-        Self { owner: task.owner, subqueue: task.policy.subqueue(), is_frequent: false }
+        Self { owner: task.owner, subqueue: task.policy.subqueue() }
     }
 }
 
@@ -627,9 +621,7 @@ impl Shard<'_, '_> {
     }
 
     fn emit_scheduled(&mut self, id: TaskId, task: &TaskRow, due_ms: InstantMs) {
-        let is_frequent = task.is_recurring() && due_ms < self.meta.now_ms + FREQUENT_MS;
-        let queue = DueQueue { is_frequent, ..DueQueue::of_task(task) };
-        self.effects.push(Effect::Scheduled { id, due_ms, queue });
+        self.effects.push(Effect::Scheduled { id, due_ms, queue: DueQueue::of_task(task) });
     }
 
     /// Adds a policy that a request has created or imported, so that tasks can refer to it.

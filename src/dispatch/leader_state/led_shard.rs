@@ -93,6 +93,8 @@ pub(crate) struct LedShard {
     pub(super) to_dispatcher: mpsc::UnboundedSender<DispatchMessage>,
     /// Number of tasks that the dispatcher has been passed but has not processed yet.
     dispatcher_backlog: usize,
+    /// When the dispatcher was first passed tasks since it last reported progress.
+    backlog_since_ms: Option<InstantMs>,
     pub usage: RetentionUsage,
 }
 
@@ -126,6 +128,7 @@ impl LedShard {
             fence_seq: 0,
             to_dispatcher,
             dispatcher_backlog: 0,
+            backlog_since_ms: None,
             usage: RetentionUsage::default(),
         };
         totals.led.fetch_add(1, Ordering::Relaxed);
@@ -262,6 +265,7 @@ impl LedShard {
         });
         self.attempts.recount();
         self.dispatcher_backlog += due.len();
+        self.backlog_since_ms.get_or_insert(now_ms);
         self.totals.activity.backlog.fetch_add(due.len(), Ordering::Relaxed);
         let _ = self.to_dispatcher.send(DispatchMessage::Due(due));
         self.timers.signals.capacity_freed.notify_one();
@@ -306,13 +310,15 @@ impl LedShard {
         self.totals.wakeup.wake_at(0);
     }
 
-    /// Records that the dispatcher has processed `count` due tasks.
-    pub fn mark_processed(&mut self, count: usize) {
+    /// Records that the dispatcher has processed `count` due tasks. Returns since when it has had
+    /// them, if that is known.
+    pub fn mark_processed(&mut self, count: usize) -> Option<InstantMs> {
         self.dispatcher_backlog -= count;
         self.totals.activity.backlog.fetch_sub(count, Ordering::Relaxed);
         if count > 0 && !self.timers.fair_queue.is_empty() && !self.timers.is_throttled {
             self.totals.wakeup.wake_at(0);
         }
+        self.backlog_since_ms.take()
     }
 
     /// Removes and returns the cached rows of these tasks, with `None` for each task that must be

@@ -72,6 +72,11 @@ use crate::occurrences::OccurrenceLimiter;
 
 /// How early tasks fire when [`Fault::FireEarly`] is injected.
 const EARLY_MS: u64 = 250;
+/// The node is behind if a due task waits longer than this for a dispatch thread.
+const DELAY_MS_MAX: u64 = 20;
+/// How long the node then counts as behind. Short, so that a busy namespace loses little throughput
+/// to a single delay.
+const BEHIND_FOR_MS: u64 = 250;
 
 /// What the driver does next.
 pub(crate) enum DriverAction {
@@ -339,6 +344,7 @@ impl LeaderState {
         let mut rotated = false;
         let mut throttle = self.throttle.lock();
         throttle.advance(now_ms);
+        throttle.is_behind = now_ms < self.totals.behind_until_ms.load(Ordering::Relaxed);
         for offset in 0..group_count {
             let index = (first_group + offset) % group_count;
             let group = GroupId(u16::try_from(index).expect("group IDs fit in a u16"));
@@ -360,6 +366,14 @@ impl LeaderState {
         }
         wakeup.end_scan(sleep_until_ms.saturating_sub(early_ms));
         if sleep_until_ms <= now_ms { DriverAction::Again } else { DriverAction::Sleep }
+    }
+
+    /// Reports how long due tasks waited for a dispatch thread. A long wait means that the node
+    /// is *behind*, and makes [`BurstThrottle`] limit each namespace that competes with another.
+    pub(crate) fn record_delay(&self, since_ms: InstantMs, now_ms: InstantMs) {
+        if now_ms > since_ms + DELAY_MS_MAX {
+            self.totals.behind_until_ms.store(now_ms + BEHIND_FOR_MS, Ordering::Relaxed);
+        }
     }
 
     /// Blocks the driver thread until the next iteration is due.

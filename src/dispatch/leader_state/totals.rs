@@ -1,7 +1,7 @@
 //! The state that the shards of a node share. It is atomic, so a shard can change it while it holds
 //! its own lock.
 
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use super::wakeup::DriverWakeup;
 use crate::DispatchSettings;
@@ -17,6 +17,8 @@ pub(super) struct NodeTotals {
     pub paused: AtomicU32,
     /// Number of attempts that count against the in-flight limit.
     pub in_flight: AtomicUsize,
+    /// See [`LeaderState::record_delay`](super::LeaderState::record_delay).
+    pub behind_until_ms: AtomicU64,
     pub activity: DispatchActivity,
     pub wakeup: DriverWakeup,
 }
