@@ -540,7 +540,7 @@ mod tests {
                 dispatch.timers_max,
             )
         };
-        assert_eq!(sizes("--memory-max 256"), (17, 7, 251_658));
+        assert_eq!(sizes("--memory-max 256"), (14, 6, 196_608));
         assert_eq!(sizes("--memory-max 4096"), (256, 32, 4_000_000));
         assert_eq!(sizes("--memory-max 65536"), (256, 32, 4_000_000));
         let explicit =
@@ -636,7 +636,7 @@ mod tests {
             ("--backup-to b --backup-keep 0", "--backup-keep"),
             ("--cache-max 0", "--cache-max"),
             ("--memory-max 255", "--memory-max <MIB>': must be from 256"),
-            ("--memory-max 256 --cache-max 64", "--cache-max: must be at most 17 with a memory"),
+            ("--memory-max 256 --cache-max 64", "--cache-max: must be at most 14 with a memory"),
             ("--memory-max 256 --write-buffers-max 32", "--write-buffers-max: must be at most"),
             ("--memory-max 256 --timers-max 4000000", "lower it or raise --memory-max"),
             ("--memory-max 256 --frame-max 4194304", "--frame-max: must be at most 2097152"),

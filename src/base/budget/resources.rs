@@ -5,6 +5,9 @@ use super::Budget;
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 const GIB: usize = 1 << 30;
+/// What the program, its threads and the allocator need on even the smallest node. The table
+/// assigns about four fifths of the memory, which on such a node would leave less than this.
+const BASE_BYTES: usize = 96 * MIB;
 
 /// A row of the table.
 #[derive(Debug)]
@@ -55,9 +58,10 @@ impl Resource {
     /// How many units fit in the resource's part of the memory.
     pub fn part_of(&self, memory_bytes: usize) -> usize {
         let Size { percent, unit_bytes, max, .. } = self.size;
+        let divided_bytes = memory_bytes.min(memory_bytes.saturating_sub(BASE_BYTES) / 4 * 5);
         match percent {
             0 => max,
-            _ => memory_bytes / 100 * percent / unit_bytes,
+            _ => divided_bytes / 100 * percent / unit_bytes,
         }
     }
 }
