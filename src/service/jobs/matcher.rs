@@ -303,10 +303,11 @@ async fn serve(
         inbox.shrink_to(INBOX_CAPACITY);
         let available_bytes = matcher.charge_memory();
         if matcher.polls.by_key.is_empty() {
-            // Exit early if the namespace's other partitions could not start a matcher.
+            // Exit early if the namespace's other partitions could not start a matcher. A new
+            // matcher has not received its first poll yet.
             let is_rate_limited =
                 node.rate_limit_time(Instant::now()) < matcher.rate_limiter.full_at;
-            if available_bytes < MATCHER_BYTES && !is_rate_limited {
+            if available_bytes < MATCHER_BYTES && !is_rate_limited && messages.is_empty() {
                 break;
             }
         } else if !changes.has_changed().unwrap_or(false) {

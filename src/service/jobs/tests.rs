@@ -266,8 +266,6 @@ async fn orders_by_priority_then_round_robins_clients_and_keys() {
     assert_eq!(names(&fixture.poll(poll_request(10, 0)).await), "top a1 s1 b1 s2 a2 a3");
 }
 
-/// Compares against a sorted list as the reference model. Jobs arrive in random order, and there
-/// are more than a lane keeps in memory.
 #[tokio::test(start_paused = true)]
 async fn keys_beyond_the_memory_budget_are_served_in_turns() {
     const KEYS: usize = 300;
@@ -290,6 +288,8 @@ async fn keys_beyond_the_memory_budget_are_served_in_turns() {
     }
 }
 
+/// Compares against a sorted list as the reference model. Jobs arrive in random order, and there
+/// are more than a lane keeps in memory.
 #[tokio::test(start_paused = true)]
 async fn worker_gets_oldest_jobs_that_fit() {
     for seed in rounds(2) {
