@@ -20,8 +20,8 @@ use boomerang_schema::rows::schedules::{AnchoredTimetable, CalendarRow, StoredTi
 use boomerang_store::Store;
 
 /// Maximum number of entries in the time zone cache, and also in the date list cache. A date list
-/// takes up to 16 kB.
-const CACHE_ENTRIES_MAX: usize = 256;
+/// takes up to 16 kB, and a namespace can have 256.
+const CACHE_ENTRIES_MAX: usize = 1_024;
 /// Once a namespace has this many costly evaluations waiting, its further costly plans are
 /// deferred. The limit is needed because a task that waits for its plan counts towards the node's
 /// limit on attempts in flight.
