@@ -54,6 +54,10 @@ use crate::routing::pages::page_bytes;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Approximate memory of a matcher without lanes: its task, channel and state.
 const MATCHER_BYTES: usize = 6 * 1024;
+/// Size of the jobs that a round may claim even if its namespace's `responses` budget is used up.
+const ROUND_BYTES_MIN: usize = 16 * 1024;
+/// A round may claim jobs for this fraction of what is available in the `responses` budget.
+const ROUND_BYTES_DIVISOR: usize = 4;
 /// Capacity that the buffer for messages retains after a burst.
 const INBOX_CAPACITY: usize = 16;
 /// Number of lanes that are loaded before their memory is charged.
@@ -172,6 +176,8 @@ struct Matcher {
     /// The lane at which the next load starts, and the earliest time for that load.
     next_turn: (Hash, Instant),
     polls: WaitingPolls,
+    /// Size of the jobs that the current round may still claim. The other jobs wait for a later one.
+    round_bytes_left: u64,
     /// When to examine all polls again, because workers disconnect and reservations start and end
     /// without a message.
     next_full_round: Instant,
@@ -267,6 +273,7 @@ async fn serve(
         // Random, so that matchers that each serve only one turn still reach all lanes.
         next_turn: (rand::random(), started),
         polls: WaitingPolls::default(),
+        round_bytes_left: 0,
         next_full_round: started,
         rate_limiter,
         next_peeks: (1, started),
@@ -433,6 +440,10 @@ impl Matcher {
             self.polls.first_unchecked = 0;
         }
         self.ready.begin_round(now_ms, self.context.queue.settings.concurrency_per_key);
+        let responses = self.context.node.budgets.responses.clone();
+        let holder = memory_holder(self.context.partition);
+        let round_bytes = ROUND_BYTES_MIN.max(responses.available(holder) / ROUND_BYTES_DIVISOR);
+        self.round_bytes_left = round_bytes as u64;
         let assignments = if self.ready.lane_count() > BLOCKING_LANES_THRESHOLD {
             blocking::in_place(|| self.choose())?
         } else {
@@ -441,6 +452,7 @@ impl Matcher {
         if assignments.is_empty() {
             return Ok(());
         }
+        let _inputs = responses.charge(holder, round_bytes - self.round_bytes_left as usize);
         // A job's input (its handler and payload) can be read before the job is claimed, because
         // the claim fails if the job has been replaced since it was chosen.
         let ids = assignments.iter().flat_map(|(_, jobs)| jobs).map(|position| position.id);
@@ -551,6 +563,8 @@ impl Matcher {
             else {
                 break;
             };
+            let Some(round_bytes_left) = self.round_bytes_left.checked_sub(bytes) else { break };
+            self.round_bytes_left = round_bytes_left;
             self.ready.take(head, offer, &self.context)?;
             self.rate_limiter.take(self.rate(), self.context.node.rate_limit_time(now));
             bytes_left = bytes_left.saturating_sub(bytes);

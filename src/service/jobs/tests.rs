@@ -288,6 +288,17 @@ async fn keys_beyond_the_memory_budget_are_served_in_turns() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn round_claims_only_the_jobs_that_fit_the_response_budget() {
+    let fixture = Fixture::start(QueueSettings { partitions: Some(1), ..Default::default() }).await;
+    let input = JobInput { payload: vec![0; 100_000].into(), ..Default::default() };
+    fixture.submit(vec![NewJob { input: Some(input), ..named("large") }; 4]).await;
+    fixture.test_node.node.budgets.responses.set_capacity(1_000_000);
+    for _ in 0..2 {
+        assert_eq!(fixture.poll(poll_request(4, 0)).await.len(), 2);
+    }
+}
+
 /// Compares against a sorted list as the reference model. Jobs arrive in random order, and there
 /// are more than a lane keeps in memory.
 #[tokio::test(start_paused = true)]

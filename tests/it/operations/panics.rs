@@ -18,7 +18,7 @@ use crate::common::node::{
 use crate::common::{TIMEOUT, eventually};
 
 /// Components that run on every node.
-const ALWAYS: [&str; 25] = [
+const ALWAYS: [&str; 27] = [
     "last run recorder",
     "dispatcher",
     "shard leadership watcher",
@@ -43,6 +43,8 @@ const ALWAYS: [&str; 25] = [
     "bulk runner",
     "node liveness",
     "disk monitor",
+    "budget monitor",
+    "quota monitor",
     "scrub",
 ];
 /// Components that run only in a cluster.
