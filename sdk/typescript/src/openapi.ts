@@ -559,7 +559,7 @@ export interface paths {
          *     now, or after `Last-Event-ID`. The stream ends after one minute, and standard clients reconnect
          *     automatically. If the stream cannot continue, a `problem` event gives the reason.
          *
-         *     Each node retains only its last 10,000 events. For the authoritative outcome of a task, read its
+         *     Each node retains only its most recent events. For the authoritative outcome of a task, read its
          *     history.
          */
         get: operations["list_events"];
@@ -2605,9 +2605,11 @@ export interface components {
          *     - `backup_failing`: The scheduled backup has failed or is an hour overdue.
          *     - `quota`: At least 90% of a quota is in use.
          *     - `incomplete`: Some shards did not respond, so other alarms may be missing from the list.
+         *     - `budget_exhausted`: A node's budget for a shared resource has rejected a namespace's work, or
+         *       has kept it waiting.
          * @enum {string}
          */
-        AlarmKind: "no_leader" | "paused" | "quorum_lost" | "node_down" | "node_stalled" | "store_corrupt" | "disk_low" | "compaction_behind" | "clock_skew" | "relaying" | "under_replicated" | "too_few_nodes" | "replicas_diverged" | "no_controller" | "overdue" | "dead_letters" | "backup_failing" | "quota" | "incomplete";
+        AlarmKind: "no_leader" | "paused" | "quorum_lost" | "node_down" | "node_stalled" | "store_corrupt" | "disk_low" | "compaction_behind" | "clock_skew" | "relaying" | "under_replicated" | "too_few_nodes" | "replicas_diverged" | "no_controller" | "overdue" | "dead_letters" | "backup_failing" | "quota" | "incomplete" | "budget_exhausted";
         /**
          * @description The urgency of an alarm. The most urgent value is the lowest.
          * @enum {string}
@@ -4004,6 +4006,12 @@ export interface components {
             roles: string[];
             retry: components["schemas"]["RetryDefaults"];
             history_feed?: components["schemas"]["FeedSettings"] | null;
+            /**
+             * @description The non-public networks that the namespace's callbacks may reach, in addition to those in
+             *     the server's `--callback-allow`. Empty unless the caller is an administrator of the
+             *     namespace.
+             */
+            callback_allow?: string[];
         };
         /** @description A list of namespaces. */
         Namespaces: {
@@ -4210,6 +4218,12 @@ export interface components {
             note?: string;
             retry?: components["schemas"]["RetryDefaults"] | null;
             history_feed?: components["schemas"]["FeedSettings"] | null;
+            /**
+             * @description Replaces the non-public networks that the namespace's callbacks may reach, in addition to
+             *     those in the server's `--callback-allow`. Each has an optional port, as in
+             *     `10.1.2.0/24:8080`. At most 16, with 400 bytes in total. If absent, they are left unchanged.
+             */
+            callback_allow?: string[] | null;
         };
         /**
          * @description A run to create.
@@ -4914,7 +4928,8 @@ export interface components {
             tasks?: number | null;
             /**
              * Format: int64
-             * @description Maximum total payload size of pending tasks, in bytes.
+             * @description Maximum total size of the retained tasks, jobs, workflow runs, dead letters, idempotency
+             *     keys and history, in bytes.
              */
             payload_bytes?: number | null;
             /**
@@ -4924,9 +4939,22 @@ export interface components {
             dead_letters?: number | null;
             /**
              * Format: int64
-             * @description Maximum number of new tasks in any one-second window.
+             * @description Maximum number of new tasks in any one-second window. Each node also starts at most this
+             *     many occurrences of recurring tasks per second.
              */
             registrations_per_second?: number | null;
+            /**
+             * Format: int64
+             * @description For a namespace only: the number of clients up to which its administrators may register
+             *     more. The default is 1,000.
+             */
+            clients?: number | null;
+            /**
+             * Format: int64
+             * @description Maximum number of queues in a namespace, by default 1,000. For a client, the number of
+             *     queues that its jobs may create.
+             */
+            queues?: number | null;
         };
         /** @description The status of the Raft group that replicates one shard. */
         RaftGroup: {
@@ -5940,14 +5968,36 @@ export interface components {
             client?: string | null;
             /** Format: int64 */
             tasks: number;
-            /** Format: int64 */
+            /**
+             * Format: int64
+             * @description The size of everything that counts toward the quota of this name.
+             */
             payload_bytes: number;
             /** Format: int64 */
             dead_letters: number;
-            /** Format: int64 */
+            /**
+             * Format: int64
+             * @description The part of `payload_bytes` that dead letters use.
+             */
             dead_letter_bytes: number;
             /** @description The limits that apply. */
             quota: components["schemas"]["Quota"];
+            /**
+             * Format: int64
+             * @description The part of `payload_bytes` that idempotency keys use.
+             */
+            idempotency_key_bytes: number;
+            /**
+             * Format: int64
+             * @description The part of `payload_bytes` that history uses. It counts up to a quarter of the quota, and
+             *     is not recorded beyond that.
+             */
+            history_bytes: number;
+            /**
+             * @description A quota is postponing occurrences of recurring tasks, or has done so in the last ten
+             *     seconds.
+             */
+            postponed: boolean;
         };
         /** @description Usage and quotas. */
         UsageReport: {
