@@ -110,6 +110,8 @@ pub(crate) struct ConnectionAccount {
     id: u64,
     /// Memory beyond [`CONNECTION_BYTES`].
     bytes: AtomicUsize,
+    /// How many steps of `bytes` the limiter counts. Changed only under the limiter's lock.
+    counted_steps: AtomicUsize,
     holder: Mutex<Option<Holder>>,
 }
 
@@ -172,6 +174,7 @@ impl ConnectionLimiter {
             limiter: self.clone(),
             id,
             bytes: AtomicUsize::new(0),
+            counted_steps: AtomicUsize::new(0),
             holder: Mutex::default(),
         };
         let permit = ConnectionPermit { account: Arc::new(account), eviction };
@@ -334,9 +337,13 @@ impl ConnectionAccount {
     /// Replaces `old` bytes of the connection's memory with `new` bytes.
     pub fn replace(&self, old: usize, new: usize) {
         let before = self.bytes.fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
-        if before / STEP_BYTES != (before + new - old) / STEP_BYTES {
+        let steps = (before + new - old) / STEP_BYTES;
+        // One step too many stays counted. Otherwise each poll of a worker would add and remove one.
+        if !(steps..=steps + 1).contains(&self.counted_steps.load(Ordering::Relaxed)) {
             self.limiter.update(self.id, |connection| {
-                connection.bytes = CONNECTION_BYTES + self.bytes() / STEP_BYTES * STEP_BYTES;
+                let steps = self.bytes() / STEP_BYTES;
+                self.counted_steps.store(steps, Ordering::Relaxed);
+                connection.bytes = CONNECTION_BYTES + steps * STEP_BYTES;
             });
         }
     }

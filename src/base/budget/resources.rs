@@ -120,7 +120,7 @@ resources! {
         /// Responses above 16 KiB that are being built, or that the caller has not read yet. A
         /// request that could have such a response waits up to a second, and then fails with
         /// `overloaded`. Jobs with large payloads stay in their queues meanwhile.
-        responses: bytes(6, GIB),
+        responses: bytes(6, 256 * MIB),
 
         /// Open event and log streams. Further streams fail with `limit_reached`.
         streams: items(1, 32 * KIB, 1_024),

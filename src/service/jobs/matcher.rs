@@ -56,7 +56,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const MATCHER_BYTES: usize = 6 * 1024;
 /// Size of the jobs that a round may claim even if its namespace's `responses` budget is used up.
 const ROUND_BYTES_MIN: usize = 16 * 1024;
-/// A round may claim jobs for this fraction of what is available in the `responses` budget.
+/// A round may claim jobs for this fraction of what is available in the `responses` budget, or for
+/// more if one job needs it.
 const ROUND_BYTES_DIVISOR: usize = 4;
 /// Capacity that the buffer for messages retains after a burst.
 const INBOX_CAPACITY: usize = 16;
@@ -442,7 +443,9 @@ impl Matcher {
         self.ready.begin_round(now_ms, self.context.queue.settings.concurrency_per_key);
         let responses = self.context.node.budgets.responses.clone();
         let holder = memory_holder(self.context.partition);
-        let round_bytes = ROUND_BYTES_MIN.max(responses.available(holder) / ROUND_BYTES_DIVISOR);
+        let available = responses.available(holder);
+        let largest_job = available.min(self.context.node.config.frame_bytes_max);
+        let round_bytes = (available / ROUND_BYTES_DIVISOR).max(largest_job).max(ROUND_BYTES_MIN);
         self.round_bytes_left = round_bytes as u64;
         let assignments = if self.ready.lane_count() > BLOCKING_LANES_THRESHOLD {
             blocking::in_place(|| self.choose())?

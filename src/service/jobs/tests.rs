@@ -293,7 +293,7 @@ async fn round_claims_only_the_jobs_that_fit_the_response_budget() {
     let fixture = Fixture::start(QueueSettings { partitions: Some(1), ..Default::default() }).await;
     let input = JobInput { payload: vec![0; 100_000].into(), ..Default::default() };
     fixture.submit(vec![NewJob { input: Some(input), ..named("large") }; 4]).await;
-    fixture.test_node.node.budgets.responses.set_capacity(1_000_000);
+    fixture.test_node.node.budgets.responses.set_capacity(250_000);
     for _ in 0..2 {
         assert_eq!(fixture.poll(poll_request(4, 0)).await.len(), 2);
     }
