@@ -54,14 +54,21 @@ fn decode_group(group: u32) -> Result<GroupId, Status> {
 /// The slot that a request between nodes acts on, if it has one.
 fn slot_of(request: &forward_request::Request, namespace: NamespaceId) -> Option<Slot> {
     use forward_request::Request;
-    use partition_request::Action::{LookUp, Put, Renew};
+    use partition_request::Action;
     match request {
-        Request::Partition(request)
-            if !matches!(request.action, Some(Put(_) | LookUp(_) | Renew(_))) =>
-        {
-            let queue: QueueName = request.queue.parse().ok()?;
-            Some(Partition::new(namespace, &queue, u8::try_from(request.partition).ok()?).slot)
-        }
+        Request::Partition(request) => match request.action.as_ref()? {
+            // These go to the system shard.
+            Action::Put(_) | Action::Create(_) | Action::LookUp(_) | Action::Renew(_) => None,
+            Action::Submit(_)
+            | Action::Claim(_)
+            | Action::Count(_)
+            | Action::FindKey(_)
+            | Action::Purge(_)
+            | Action::Close(_) => {
+                let queue: QueueName = request.queue.parse().ok()?;
+                Some(Partition::new(namespace, &queue, u8::try_from(request.partition).ok()?).slot)
+            }
+        },
         Request::PlaceRun(request) if request.action() != place_run_request::Action::Catalog => {
             u16::try_from(request.slot).ok().filter(|slot| *slot < SLOTS).map(Slot)
         }
