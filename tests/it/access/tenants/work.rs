@@ -51,12 +51,7 @@ impl Tenants {
 
     /// Keeps `in_flight` copies of `flood` in flight on each flooding connection. Meanwhile, the
     /// quiet namespace sends `request` 20 times, and each must succeed.
-    async fn assert_isolated(
-        &self,
-        flood: impl Request + Clone,
-        in_flight: usize,
-        request: impl Request + Clone,
-    ) {
+    async fn assert_isolated(&self, flood: impl Request, in_flight: usize, request: impl Request) {
         let senders = self.flooding.iter().flat_map(|client| vec![client; in_flight]);
         let flooding = senders.map(async |client| {
             loop {
