@@ -137,7 +137,7 @@ pub async fn serve(
         .with_state(node.clone())
         .merge(health::routes(node));
     let routers = Arc::new(Routers {
-        starting: with_middleware(probes.clone().merge(scrape.clone()), open),
+        starting: with_host_check(probes.clone().merge(scrape.clone()), open),
         started: SetOnce::new(),
     });
     let add_api = async {
@@ -149,7 +149,7 @@ pub async fn serve(
             .merge(probes)
             .merge(rest::routes(service, rest, scrape))
             .fallback(rest::not_found);
-        assert!(routers.started.set(with_middleware(router, open)).is_ok(), "only set here");
+        assert!(routers.started.set(with_host_check(router, open)).is_ok(), "only set here");
     };
     let connections = TaskTracker::new();
     let accept = async {
@@ -172,8 +172,7 @@ pub async fn serve(
     let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, connections.wait()).await;
 }
 
-fn with_middleware(router: axum::Router, open: bool) -> axum::Router {
-    let router = rest::middleware::with_request_ids(router);
+fn with_host_check(router: axum::Router, open: bool) -> axum::Router {
     if open { router.layer(middleware::from_fn(require_loopback)) } else { router }
 }
 
@@ -190,8 +189,11 @@ fn is_probe(path: &str) -> bool {
 async fn route(routers: Arc<Routers>, request: Request) -> Result<Response, Infallible> {
     let is_early_probe = !routers.started.initialized() && is_probe(request.uri().path());
     let router = if is_early_probe { &routers.starting } else { routers.started.wait().await };
-    let response = TowerToHyperService::new(router.clone()).call(request);
-    response.await
+    let respond = |request| {
+        let response = TowerToHyperService::new(router.clone()).call(request);
+        response.unwrap_or_else(|never| match never {})
+    };
+    Ok(rest::middleware::with_request_id(request, respond).await)
 }
 
 /// The request's URL scheme: `http` or `https`.

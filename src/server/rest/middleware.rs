@@ -1,4 +1,7 @@
 //! HTTP middleware: request IDs, security headers, compression and CORS.
+//!
+//! axum clones and boxes the inner layers once for each layer and request, which costs a few
+//! percent of a small request's CPU time. Add to an existing layer instead of adding another.
 
 use std::sync::Arc;
 
@@ -30,7 +33,10 @@ const COMPRESSION_MIN_BYTES: u16 = 4 * 1024;
 
 /// Adds the client's request ID, or a generated one, to the response and to the request's tracing
 /// span.
-async fn add_request_id(request: Request, next: Next) -> Response {
+pub(crate) async fn with_request_id<F: Future<Output = Response>>(
+    request: Request,
+    respond: impl FnOnce(Request) -> F,
+) -> Response {
     let supplied_id = request
         .headers()
         .get(&REQUEST_ID)
@@ -40,7 +46,7 @@ async fn add_request_id(request: Request, next: Next) -> Response {
     };
     let id = supplied_id.cloned().unwrap_or_else(generate);
     let span = tracing::info_span!("request", request_id = id.to_str().unwrap_or_default());
-    let mut response = next.run(request).instrument(span.clone()).await;
+    let mut response = respond(request).instrument(span.clone()).await;
     // Do not log the path: it may contain a token or a receiver's credentials.
     tracing::debug!(parent: &span, status = response.status().as_u16(), "request completed");
     response.headers_mut().insert(REQUEST_ID, id);
@@ -66,12 +72,6 @@ async fn add_security_headers(request: Request, next: Next) -> Response {
     response
 }
 
-pub(super) fn with_security_headers<S: Clone + Send + Sync + 'static>(
-    routes: Router<S>,
-) -> Router<S> {
-    routes.layer(middleware::from_fn(add_security_headers))
-}
-
 /// Compresses the whole body at once. An encoder takes about 300 KiB, and would otherwise stay in
 /// memory until the client has read the response.
 async fn finish_compression(response: Response) -> Result<Response, StatusCode> {
@@ -85,18 +85,17 @@ async fn finish_compression(response: Response) -> Result<Response, StatusCode> 
 
 /// Errors are not compressed, because callers without credentials can cause them. Neither are event
 /// streams.
-pub(super) fn with_compression<S: Clone + Send + Sync + 'static>(routes: Router<S>) -> Router<S> {
+pub(super) fn with_security_headers_and_compression<S: Clone + Send + Sync + 'static>(
+    routes: Router<S>,
+) -> Router<S> {
     let is_success =
         |status: StatusCode, _: Version, _: &HeaderMap, _: &Extensions| status.is_success();
     let predicate =
         DefaultPredicate::new().and(SizeAbove::new(COMPRESSION_MIN_BYTES)).and(is_success);
-    routes
-        .layer(CompressionLayer::new().compress_when(predicate))
-        .layer(middleware::map_response(finish_compression))
-}
-
-pub(crate) fn with_request_ids(routes: Router) -> Router {
-    routes.layer(middleware::from_fn(add_request_id))
+    let finish = |request: Request, next: Next| async {
+        finish_compression(add_security_headers(request, next).await).await
+    };
+    routes.layer((middleware::from_fn(finish), CompressionLayer::new().compress_when(predicate)))
 }
 
 /// Allows cross-origin requests from `origins`, such as `https://panel.example`.

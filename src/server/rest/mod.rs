@@ -172,7 +172,7 @@ pub(crate) fn routes(service: Arc<Service>, settings: RestSettings, metrics: Rou
     let serve_openapi = || async {
         (Extension(StaticBody), [(header::CONTENT_TYPE, "application/json")], OPENAPI_JSON)
     };
-    let routes = middleware::with_compression(middleware::with_security_headers(routes));
+    let routes = middleware::with_security_headers_and_compression(routes);
     // Added after the compression layer, so that these pages are not compressed: they need no
     // credentials, so anyone could use them to waste CPU time.
     let routes = routes

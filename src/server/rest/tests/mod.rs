@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::auth::caller::ConnectionInfo;
 use super::error::page;
-use super::middleware::with_request_ids;
+use super::middleware::with_request_id;
 use super::openapi::generate_openapi;
 use super::panel::flags::PanelSettings;
 use super::{RestSettings, routes};
@@ -96,7 +96,7 @@ impl TestServer {
             ..RestSettings::default()
         };
         let routes = routes(node.service.clone(), settings, axum::Router::new());
-        let routes = TowerToHyperService::new(with_request_ids(routes));
+        let routes = TowerToHyperService::new(routes);
         let limits = ConnectionLimits { total: 100, per_address: 100 };
         let limiter =
             ConnectionLimiter::new(limits, node.service.budgets().clone(), Default::default());
@@ -117,7 +117,7 @@ impl TestServer {
             long_polls: tokio::sync::Semaphore::new(1).into(),
             password_session: Default::default(),
         });
-        self.routes.call(request).await.unwrap()
+        with_request_id(request, async |request| self.routes.call(request).await.unwrap()).await
     }
 
     async fn send(&self, request: Request<Body>) -> TestResponse {
