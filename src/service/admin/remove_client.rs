@@ -113,7 +113,7 @@ pub(crate) async fn remove(
                 .iter()
                 .map(|(position, ())| decode_position(position))
                 .collect::<Result<_, _>>()?;
-            cancel(node, &client, number, found).await?;
+            cancel(node, session, &client, number, found).await?;
             format!("{count} tasks cancelled")
         }
     };
@@ -160,6 +160,7 @@ async fn revoke_roles(
 /// Cancels the tasks on behalf of the client.
 async fn cancel(
     node: &Arc<Node>,
+    administrator: &Session,
     client: &ClientId,
     number: ClientNumber,
     tasks: Vec<(NamespaceId, TaskId)>,
@@ -170,8 +171,10 @@ async fn cancel(
     }
     for (namespace, task_ids) in by_namespace {
         let owner = Owner { client: number, namespace };
-        let session =
+        let mut session =
             Session::on_behalf_of(client.clone(), owner, Roles::ALL, ClientLimits::default());
+        // Use the administrators' reserve: the namespace may be using up its share of the budgets.
+        session.caller.global_roles = administrator.caller.global_roles;
         for response in
             call(node, Arc::new(session), CancelTasksRequest { task_ids }).await?.responses
         {
@@ -313,6 +316,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn removal_does_not_need_the_share_of_the_clients_namespace() {
+        let fixture = TestNode::start().await;
+        fixture.call(&fixture.admin(), orders()).await.unwrap();
+        let client = fixture.session_of("orders");
+        fixture.call(&client, local_task()).await.unwrap();
+        let budget = &fixture.node.budgets.proposals;
+        let _held = budget.charge(client.caller.holder(), budget.capacity() / 8 * 7);
+        let admin = fixture.admin();
+        let removal = fixture.call(&admin, remove("orders", Tasks::Cancel));
+        let removed = tokio::time::timeout(std::time::Duration::from_secs(60), removal).await;
+        assert_eq!(removed.expect("the removal should not wait").unwrap().tasks, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn namespace_admin_cancels_no_tasks_in_other_namespaces() {
         let fixture = TestNode::start().await;
         fixture
@@ -404,14 +421,18 @@ mod tests {
         let id = fixture.call(&fixture.session_of("orders"), local_task()).await.unwrap().task_id;
         let number = fixture.session_of("orders").caller.owner.client;
         let mut tasks = vec![(NamespaceId::DEFAULT, id.parse().unwrap())];
-        cancel(&fixture.node, &"orders".parse().unwrap(), number, tasks.clone()).await.unwrap();
-        cancel(&fixture.node, &"orders".parse().unwrap(), number, tasks.clone())
+        cancel(&fixture.node, &fixture.admin(), &"orders".parse().unwrap(), number, tasks.clone())
+            .await
+            .unwrap();
+        cancel(&fixture.node, &fixture.admin(), &"orders".parse().unwrap(), number, tasks.clone())
             .await
             .expect("already cancelled tasks should be ignored");
         let fixture = fixture.with_another_node();
         tasks.push((NamespaceId::DEFAULT, unknown_id(REMOTE_SHARD).parse().unwrap()));
         let problem =
-            cancel(&fixture.node, &"orders".parse().unwrap(), number, tasks).await.unwrap_err();
+            cancel(&fixture.node, &fixture.admin(), &"orders".parse().unwrap(), number, tasks)
+                .await
+                .unwrap_err();
         assert_problem("shard without a leader", &problem, Code::NotLeader, "was not removed");
     }
 
