@@ -86,13 +86,13 @@ struct Queue<W> {
 
 /// What a tenant may take, whichever of its clients asks.
 #[derive(Clone, Copy)]
-struct TenantRoom {
+struct TenantLimits {
     held: usize,
     share: usize,
     free: usize,
 }
 
-impl TenantRoom {
+impl TenantLimits {
     /// The largest amount that a client that has `client_held` may take.
     fn for_client(self, client_held: usize) -> usize {
         match (self.held, client_held) {
@@ -118,11 +118,11 @@ impl<W> Account<W> {
     }
 
     /// The client to serve next, among those whose first waiter fits.
-    fn next_client(&self, room: TenantRoom) -> Option<u64> {
+    fn next_client(&self, limits: TenantLimits) -> Option<u64> {
         let fitting = self.queues.iter().filter_map(|(&client, queue)| {
             let held = self.held_by(client);
             let &(_, amount, _) = queue.waiters.front()?;
-            (amount <= room.for_client(held)).then_some((held, queue.turn, client))
+            (amount <= limits.for_client(held)).then_some((held, queue.turn, client))
         });
         fitting.min().map(|(_, _, client)| client)
     }
@@ -194,7 +194,7 @@ impl<W> Ledger<W> {
         }
     }
 
-    fn room(&self, tenant: Tenant) -> TenantRoom {
+    fn limits(&self, tenant: Tenant) -> TenantLimits {
         let held = self.held_by(tenant);
         let mut free = self.capacity.saturating_sub(self.used);
         if tenant != Tenant::Administrators {
@@ -205,7 +205,7 @@ impl<W> Ledger<W> {
         let unused = self.capacity_for(tenant).saturating_sub(held);
         let share =
             share(self.capacity, free, held).min(free.saturating_sub(self.spare)).min(unused);
-        TenantRoom { held, share, free: free.min(unused) }
+        TenantLimits { held, share, free: free.min(unused) }
     }
 
     /// An amount that could never be granted counts as the most that is lent to the tenant.
@@ -221,7 +221,7 @@ impl<W> Ledger<W> {
             Some(account) => account.held_by(holder.client),
             None => 0,
         };
-        self.room(holder.tenant).for_client(client_held)
+        self.limits(holder.tenant).for_client(client_held)
     }
 
     /// Returns the amount that was charged.
@@ -283,7 +283,7 @@ impl<W> Ledger<W> {
     pub fn grant_next(&mut self) -> Option<Grant<W>> {
         let fitting = self.waiting.iter().filter_map(|&tenant| {
             let account = &self.accounts[&tenant];
-            let client = account.next_client(self.room(tenant))?;
+            let client = account.next_client(self.limits(tenant))?;
             let order = (tenant != Tenant::Administrators, account.usage.held, account.turn);
             Some((order, Holder { tenant, client }))
         });
