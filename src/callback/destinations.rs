@@ -682,7 +682,8 @@ fn health_signal(result: &Result<(), Failure>) -> HealthSignal {
         FailureClass::TooLarge
         | FailureClass::CircuitOpen
         | FailureClass::Forbidden
-        | FailureClass::Overdue => HealthSignal::NotSent,
+        | FailureClass::Overdue
+        | FailureClass::Expired => HealthSignal::NotSent,
     }
 }
 

@@ -539,6 +539,7 @@ mod tests {
             counted_bytes: 0,
             headers: None,
             ended_task: None,
+            is_job: false,
         };
         let writes = [
             Key::dead_letter(group, id).put(Format::NEWEST, &row),

@@ -160,7 +160,7 @@ impl ReadyTask {
             let limits = DestinationLimits::of(&destination.row);
             let has_waited = match &self.cursor.parking {
                 Parking::Unparked(name) => *name == destination.name,
-                Parking::None | Parking::Parked(_) => false,
+                _ => false,
             };
             limits.paused || (limits.is_limited() && !has_waited)
         })

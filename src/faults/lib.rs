@@ -124,6 +124,16 @@ faults! {
     DropExpired = "drop-expired",
     /// Job results are not stored.
     DropResults = "drop-results",
+    /// A job that fails for good gets no dead letter.
+    DropJobDeadLetter = "drop-job-dead-letter",
+    /// A job in an ordered queue loses its place when it is requeued.
+    ForgetOrder = "forget-order",
+    /// The claims of a concurrency key are not counted against its rate limit.
+    ForgetKeyRate = "forget-key-rate",
+    /// A worker is promised the job's full lease, although its lease ends when it counts as dead.
+    HideShortLease = "hide-short-lease",
+    /// Jobs do not expire.
+    IgnoreExpiry = "ignore-expiry",
     /// A backup snapshots the shards one after another, 100 ms apart and without the write barrier
     /// (`src/service`).
     SkipBackupBarrier = "skip-backup-barrier",

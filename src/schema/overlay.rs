@@ -180,6 +180,18 @@ impl<'a> Overlay<'a> {
         self.delete_encoded(key.0, K::FLAGS);
     }
 
+    /// Replaces the index entry `from`, if any, with `to`, if any. Writes nothing if they are equal.
+    pub fn move_entry<K: StateRow<Value = ()>>(
+        &mut self,
+        from: Option<RowKey<K>>,
+        to: Option<RowKey<K>>,
+    ) {
+        if from.as_deref() != to.as_deref() {
+            from.into_iter().for_each(|key| self.delete(key));
+            to.into_iter().for_each(|key| self.put(key, &()));
+        }
+    }
+
     pub fn delete_encoded(&mut self, key: Key, flags: Flags) {
         if !flags.is_written_once() {
             self.writes.insert(key, Write::Delete);

@@ -20,6 +20,7 @@ use boomerang_core::{
 };
 use boomerang_dispatch::limits::{DestinationLimits, read_destination};
 use boomerang_schema::keys::Key;
+use boomerang_schema::keys::jobs::DeadlineKind;
 use boomerang_schema::keys::parking::DestinationId;
 use boomerang_schema::rows::jobs::JobRow;
 use boomerang_schema::rows::{BulkRow, Parking};
@@ -31,7 +32,10 @@ use tokio::time::{Instant, sleep};
 use crate::Service;
 use crate::bulk::{self, runner};
 use crate::grants::GrantService;
-use crate::jobs::{millis, millis_rounded_up, queues, workers};
+use crate::jobs::queues::Queue;
+use crate::jobs::ready::Handlers;
+use crate::jobs::waiting::{LaneHead, held_back, visit_lane_heads};
+use crate::jobs::{millis, millis_rounded_up, workers};
 use crate::node::Node;
 use crate::node::virtual_time::VirtualTime;
 use crate::problem::Problem;
@@ -305,11 +309,15 @@ impl Survey<'_> {
     }
 
     fn check_jobs(&mut self, group: GroupId) -> Result<(), Problem> {
+        let expiries = table::JobDeadline::range(group).kind(DeadlineKind::Expiry);
+        if let Some((key, ())) = expiries.first(&self.node.store)? {
+            self.add_due(key.at_ms, || format!("job {} to expire", key.id));
+        }
         let partitions = table::QueuePartition::range(group).all_rows(&self.node.store)?;
         for (table::QueuePartition { partition }, row) in partitions {
             if row.counts[JobState::Running as usize] > 0 {
                 self.check_running_jobs(group, partition, &row.queue)?;
-            } else if row.lanes > 0 {
+            } else if row.counts[JobState::Waiting as usize] > 0 {
                 self.check_waiting_jobs(group, partition, &row.queue)?;
             }
         }
@@ -345,48 +353,61 @@ impl Survey<'_> {
         queue: &QueueName,
     ) -> Result<(), Problem> {
         let node = self.node;
-        let settings = queues::settings(node, partition.namespace, queue)?;
-        if settings.is_none_or(|settings| settings.paused) {
+        let Some(queue) = Queue::find(node, partition.namespace, queue)? else { return Ok(()) };
+        let offers = self.worker_offers(partition.namespace, &queue.name)?;
+        if queue.settings.paused || offers.is_empty() {
             return Ok(());
         }
-        let offers = self.worker_offers(partition.namespace, queue)?;
-        let not_before_ms = self.virtual_time.rate_limited_until(partition);
-        for (key, lane) in table::Lane::range(group).partition(partition).all_rows(&node.store)? {
-            if !offers.iter().any(|offer| lane.resources.fit_into(offer)) {
-                continue;
-            }
-            let waiting = table::WaitingJob::range(group).partition(partition).lane(key.lane);
-            if let Some((table::WaitingJob { position: first, .. }, _)) =
-                waiting.first(&node.store)?
-            {
-                self.add_due(first.due_ms.max(not_before_ms), || {
-                    format!("a worker of queue '{queue}' to claim job {}", first.id)
-                });
-            }
-        }
+        visit_lane_heads(
+            node,
+            group,
+            partition,
+            usize::MAX,
+            |LaneHead { spec, position, job }| {
+                let suits = |(resources, handlers): &(Resources, Handlers)| {
+                    spec.resources.fit_into(resources) && handlers.accepts(job.handler)
+                };
+                if offers.iter().any(suits) {
+                    let cause = held_back(node, group, partition, &queue, spec.flow)?;
+                    // Without a time, the job waits for a client or for another job.
+                    if cause.as_ref().is_none_or(|cause| cause.until_ms > 0) {
+                        let at_ms = position.due_ms.max(cause.map_or(0, |cause| cause.until_ms));
+                        self.add_due(at_ms, || {
+                            format!(
+                                "a worker of queue '{}' to claim job {}",
+                                queue.name, position.id
+                            )
+                        });
+                    }
+                }
+                Ok(if self.waiting_for.is_some() { 0 } else { self.next_ms })
+            },
+        )?;
         Ok(())
     }
 
-    /// The resources of each active worker that has registered for the queue or polls it.
+    /// The resources and handlers of each active worker that has registered for the queue or polls
+    /// it.
     fn worker_offers(
         &self,
         namespace: NamespaceId,
         queue: &QueueName,
-    ) -> Result<Vec<Resources>, Problem> {
+    ) -> Result<Vec<(Resources, Handlers)>, Problem> {
         let store = &self.node.store;
         let mut offers = Vec::new();
         for (id, free) in self.virtual_time.pollers(namespace, queue) {
             let worker = workers::read_worker(store, namespace, &id)?;
             if workers::state(worker.as_ref()) == WorkerState::Active {
-                offers.push(free);
-                offers.extend(worker.map(|worker| worker.profile.capacity));
+                let profile = worker.map(|worker| worker.profile).unwrap_or_default();
+                let handlers = Handlers::new(&profile.handlers);
+                offers.extend([(free, handlers.clone()), (profile.capacity, handlers)]);
             }
         }
         for (_, worker) in table::Worker::range().namespace(namespace).all_rows(store)? {
             if workers::state(Some(&worker)) == WorkerState::Active
                 && worker.profile.queues.contains(queue)
             {
-                offers.push(worker.profile.capacity);
+                offers.push((worker.profile.capacity, Handlers::new(&worker.profile.handlers)));
             }
         }
         Ok(offers)

@@ -240,6 +240,8 @@ handlers! {
     PutQueueRequest: spawned(jobs::queue_admin::put);
     PauseQueueRequest: spawned(jobs::queue_admin::pause);
     ListQueuesRequest: spawned(jobs::queue_admin::list), response: large;
+    PutQueueKeyRequest: spawned(jobs::concurrency_keys::put);
+    ListQueueKeysRequest: spawned(jobs::concurrency_keys::list), response: large;
     PurgeQueueRequest: spawned(jobs::queue_admin::purge);
     DeleteQueueRequest: in_order(jobs::queue_admin::delete);
     HeartbeatWorkerRequest: pipelined(jobs::workers::heartbeat);

@@ -63,6 +63,8 @@ fn slot_of(request: &forward_request::Request, namespace: NamespaceId) -> Option
             | Action::Claim(_)
             | Action::Count(_)
             | Action::FindKey(_)
+            | Action::PutKey(_)
+            | Action::ListKeys(_)
             | Action::Purge(_)
             | Action::Close(_) => {
                 let queue: QueueName = request.queue.parse().ok()?;

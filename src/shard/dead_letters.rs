@@ -1,18 +1,184 @@
-//! Replays, purges and expires dead letters.
+//! Adds, replays, purges and expires the dead letters of tasks and jobs.
 //!
-//! Rows changed: dead letter, task, due-time index, policy, task key, history.
+//! If the dead-letter destination is a URL, a task delivers a copy there. It is retried until it is
+//! acknowledged or fails finally. It counts as a task in quotas, so the copy of a one-time task or
+//! job takes its place. A recurring task can produce any number of copies, and is limited by
+//! [`PENDING_COPIES_MAX`].
+//!
+//! Rows changed: dead letter, task, due-time index, policy, task key, history, job.
 
-use boomerang_core::{DeadLetterId, Tags};
+use boomerang_core::{
+    Callback, DeadLetterId, Failure, FailureClass, Owner, Policy, Protocol, Tags, TaskId,
+};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{HistoryId, Key};
-use boomerang_schema::rows::{CopyState, DeadLetterRow, EndedTask, TaskKind, TaskRow};
+use boomerang_schema::rows::jobs::{JobInputRow, JobRow};
+use boomerang_schema::rows::{
+    CopyOf, CopyState, CursorRow, DeadLetterRow, EndedTask, Payload, TaskKind, TaskRow,
+};
+use boomerang_wire::convert::job_input_payload;
+use bytes::Bytes;
 
-use crate::{Purge, Replay, Reply, Shard};
+use crate::jobs::{JobRejection, JobReply};
+use crate::settle::deterministic_random;
+use crate::{DeadLetterInfo, Purge, Replay, Reply, Shard, delivered_as, delivered_due};
+
+/// While a namespace has this many undelivered copies in a shard, the new dead letters of its
+/// recurring tasks get no copy.
+pub(crate) const PENDING_COPIES_MAX: u64 = 100_000;
 
 impl Shard<'_, '_> {
+    pub(crate) fn add_dead_letter(
+        &mut self,
+        id: TaskId,
+        task: &TaskRow,
+        cursor: &CursorRow,
+        failure: Failure,
+    ) -> Result<(), StoreError> {
+        let policy = self.policy(task.policy)?;
+        let (delivered_id, occurrence) = delivered_as(id, task, cursor.occurrence);
+        let dead_letter_id = self.free_dead_letter_id(delivered_id)?;
+        let due_ms = delivered_due(task, cursor);
+        let ends_task = delivered_id == id && !task.is_recurring();
+        // A retry finds the task's last history row by the dead letter's time.
+        let ended_task = (ends_task && dead_letter_id.died_ms == self.meta.now_ms)
+            .then_some(EndedTask { version: task.version, cursor_occurrence: cursor.occurrence });
+        let namespace = Owner::whole_namespace(task.owner.namespace);
+        let copy = if policy.for_dead_letter_copy().is_none() {
+            CopyState::None
+        } else if ends_task || self.usage(namespace)?.pending_copies < PENDING_COPIES_MAX {
+            CopyState::InProgress(self.copy_id(id, cursor.occurrence, dead_letter_id))
+        } else {
+            let text = format!("not sent: {PENDING_COPIES_MAX} earlier copies are undelivered");
+            CopyState::Failed(Failure::new(FailureClass::CircuitOpen, text))
+        };
+        let row = DeadLetterRow {
+            owner: task.owner,
+            client: task.client.clone(),
+            payload: task.payload.clone(),
+            tags: task.tags.clone(),
+            headers: task.headers.clone(),
+            occurrence,
+            due_ms,
+            attempts: cursor.attempt,
+            copy,
+            policy,
+            counted_bytes: (task.counted_bytes() + failure.bytes()) as u64,
+            failure,
+            ended_task,
+            is_job: false,
+        };
+        self.put_dead_letter(dead_letter_id, &row, task.payload.clone())?;
+        self.feed_dead_letter(id, task, cursor, &row.failure, dead_letter_id.died_ms);
+        let DeadLetterRow { attempts, failure, headers, .. } = row;
+        let dead_letter = DeadLetterInfo { attempts, failure, headers };
+        self.emit_incident(delivered_id, task, occurrence, due_ms, Some(dead_letter));
+        Ok(())
+    }
+
+    /// Adds the dead letter of a job that has just failed.
+    pub(crate) fn add_job_dead_letter(
+        &mut self,
+        id: TaskId,
+        job: &JobRow,
+    ) -> Result<DeadLetterId, StoreError> {
+        let dead_letter_id = self.free_dead_letter_id(id)?;
+        let queue = &self.partition_mut(job.partition)?.queue;
+        let callback =
+            Callback::new(Protocol::Queue, queue.as_str()).expect("a queue's name is an endpoint");
+        let policy =
+            Policy { callback, retry: job.spec.retry, dead_letter: job.spec.dead_letter.clone() };
+        let mut copy = CopyState::None;
+        let mut copy_payload = Payload::Inline(Bytes::new());
+        if policy.for_dead_letter_copy().is_some() {
+            // A job can fail again within the same millisecond, but not with the same number.
+            let copy_id = self.copy_id(id, job.number, dead_letter_id);
+            let JobInputRow(input) = self.rows.require(&Key::job_input(self.group, id))?;
+            copy = CopyState::InProgress(copy_id);
+            copy_payload = self.add_payload(copy_id, 1, job_input_payload(input));
+        }
+        let failure = job.failure().expect("the job has failed");
+        let row = DeadLetterRow {
+            owner: job.owner,
+            client: job.client.clone(),
+            payload: Payload::Inline(Bytes::new()),
+            tags: Some(job.spec.tags.clone()),
+            headers: job.spec.headers.clone(),
+            occurrence: 0,
+            due_ms: job.due_ms,
+            attempts: job.last_attempt.as_ref().map_or(0, |attempt| attempt.attempt),
+            copy,
+            policy,
+            counted_bytes: job.counted_bytes() + failure.bytes() as u64,
+            failure,
+            ended_task: None,
+            is_job: true,
+        };
+        self.put_dead_letter(dead_letter_id, &row, copy_payload).map(|()| dead_letter_id)
+    }
+
+    /// The ID consists of the time and the task ID, so it collides if several occurrences of a task
+    /// are dead-lettered in the same millisecond. The time is then increased until the ID is free.
+    fn free_dead_letter_id(&self, task: TaskId) -> Result<DeadLetterId, StoreError> {
+        let mut id = DeadLetterId { died_ms: self.meta.now_ms, task };
+        // The increment doubles to keep the search short, because thousands of replayed dead
+        // letters of one task can fail together.
+        let mut step = 1;
+        while self.rows.contains(&Key::dead_letter(self.group, id))? {
+            id.died_ms += step;
+            step *= 2;
+        }
+        Ok(id)
+    }
+
+    /// The request carries no ID for the task that delivers the copy. This one is derived from
+    /// replicated state, so that every replica chooses the same.
+    fn copy_id(&self, id: TaskId, occurrence: u64, dead_letter_id: DeadLetterId) -> TaskId {
+        let random = deterministic_random(id, occurrence, dead_letter_id.died_ms);
+        TaskId::new(self.meta.now_ms, id.slot(), random)
+    }
+
+    /// Stores a dead letter, and the task that delivers its copy if it has a pending one.
+    fn put_dead_letter(
+        &mut self,
+        dead_letter_id: DeadLetterId,
+        row: &DeadLetterRow,
+        copy_payload: Payload,
+    ) -> Result<(), StoreError> {
+        self.use_payload(&row.payload, 1);
+        self.count_dead_letter(row, 1)?;
+        self.rows.put(Key::dead_letter(self.group, dead_letter_id), row);
+        self.rows.put(Key::client_dead_letter(self.group, row.owner, dead_letter_id), &());
+        let (&CopyState::InProgress(copy_id), Some(policy)) =
+            (&row.copy, row.policy.for_dead_letter_copy())
+        else {
+            return Ok(());
+        };
+        let DeadLetterRow { occurrence, due_ms, attempts, .. } = *row;
+        let failure = row.failure.clone();
+        let copy_of = CopyOf { dead_letter_id, occurrence, due_ms, attempts, failure };
+        let task = TaskRow {
+            owner: row.owner,
+            client: row.client.clone(),
+            policy_bytes: policy.bytes(),
+            policy: self.add_policy(policy),
+            first_due_ms: self.meta.now_ms,
+            first_occurrence: 0,
+            recurrence: None,
+            version: 1,
+            tags: row.tags.clone().and_then(Tags::without_key),
+            kind: TaskKind::Copy(copy_of.into()),
+            payload: copy_payload,
+            headers: row.headers.clone(),
+            schedule: None,
+        };
+        self.add(copy_id, &task)
+    }
+
     /// Replaces a dead letter with a task that is due immediately, has a full set of attempts, and
     /// is delivered under the original task's ID. If possible, it is also stored under that ID.
+    /// A job is retried instead.
     pub(crate) fn replay(&mut self, replay: Replay) -> Result<Reply, StoreError> {
         let Replay { dead_letter_id, access_scope, child_task, payload: new_payload, is_retry } =
             replay;
@@ -21,6 +187,13 @@ impl Shard<'_, '_> {
         let Some(row) = row.filter(|row| access_scope.contains(row.owner)) else {
             return Ok(Reply::NotFound);
         };
+        if row.is_job && !is_retry {
+            let job = self.rows.require(&Key::job(self.group, original_id))?;
+            return Ok(match self.retry_job(original_id, job, new_payload)? {
+                JobReply::Rejected(JobRejection::KeyHeld(id)) => Reply::KeyHeld { id },
+                _ => Reply::Replayed { id: original_id },
+            });
+        }
         let mut ended_task = row.ended_task;
         if ended_task.is_none() && is_retry {
             return Ok(Reply::NotFound);
@@ -73,7 +246,7 @@ impl Shard<'_, '_> {
         let Some(row) = row.filter(|row| access_scope.contains(row.owner)) else {
             return Ok(Reply::NotFound);
         };
-        self.delete_dead_letter(dead_letter_id, &row)?;
+        self.discard_dead_letter(dead_letter_id, &row)?;
         Ok(Reply::Done)
     }
 
@@ -93,15 +266,28 @@ impl Shard<'_, '_> {
             if let Some(row) = row
                 && (!row.has_pending_copy() || Fault::ExpirePendingCopy.is_on())
             {
-                self.delete_dead_letter(dead_letter_id, &row)?;
+                self.discard_dead_letter(dead_letter_id, &row)?;
                 self.meta.expired += 1;
             }
         }
         Ok(Reply::Done)
     }
 
+    /// Deletes a dead letter together with its job, if it has one.
+    fn discard_dead_letter(
+        &mut self,
+        dead_letter_id: DeadLetterId,
+        row: &DeadLetterRow,
+    ) -> Result<(), StoreError> {
+        if !row.is_job {
+            return self.delete_dead_letter(dead_letter_id, row);
+        }
+        let job = self.rows.require(&Key::job(self.group, dead_letter_id.task))?;
+        self.remove_job(dead_letter_id.task, &job)
+    }
+
     /// Also removes the task that delivers its copy, which nothing else could stop.
-    fn delete_dead_letter(
+    pub(crate) fn delete_dead_letter(
         &mut self,
         dead_letter_id: DeadLetterId,
         row: &DeadLetterRow,

@@ -257,6 +257,7 @@ pub fn apply(
         new_key_holders: BTreeSet::new(),
         entry,
         partitions: BTreeMap::new(),
+        concurrency_keys: BTreeMap::new(),
         run_units: 0,
         effects: Vec::new(),
     };
@@ -283,6 +284,7 @@ pub fn apply(
     shard.store_expiries();
     shard.store_senders();
     shard.store_partitions();
+    shard.store_concurrency_keys();
     Ok(Applied { replies, effects: shard.effects })
 }
 
@@ -326,6 +328,7 @@ struct Shard<'a, 'b> {
     entry: rows::Applied,
     /// The queue partitions whose jobs this batch changes.
     partitions: BTreeMap<Partition, PartitionRow>,
+    concurrency_keys: jobs::CachedKeys,
     /// Units of work that this batch has spent advancing workflow runs. The total per log entry is
     /// limited.
     run_units: usize,

@@ -4,28 +4,19 @@
 //! Settling is idempotent per (ID, occurrence, attempt): only the attempt at the task's cursor can
 //! be settled, and settling moves the cursor.
 //!
-//! The copy of a dead letter is retried until it is acknowledged or fails finally. It counts as a
-//! task in quotas, so the copy of a one-time task takes that task's place. A recurring task can
-//! produce any number of copies, and is limited by [`PENDING_COPIES_MAX`].
-//!
 //! Rows changed: task, due-time index, cursor, policy, dead letter, child tasks, history.
 
 use boomerang_core::timetable::split_mix;
-use boomerang_core::{DeadLetterId, Failure, FailureClass, Outcome, Owner, TaskId};
+use boomerang_core::{FailureClass, Outcome, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{
-    CopyOf, CopyState, CursorRow, DeadLetterRow, EndedTask, FailedAttempt, NEVER, OccurrenceEnd,
-    TaskKind, TaskRow,
+    CopyOf, CopyState, CursorRow, DeadLetterRow, FailedAttempt, NEVER, OccurrenceEnd, TaskKind,
+    TaskRow,
 };
 
-use crate::recur::one_shot_copy;
-use crate::{DeadLetterInfo, Effect, InFlightAttempts, Reply, Settle, Shard, delivered_as};
-
-/// While a namespace has this many undelivered copies in a shard, the new dead letters of its
-/// recurring tasks get no copy.
-pub(crate) const PENDING_COPIES_MAX: u64 = 100_000;
+use crate::{Effect, InFlightAttempts, Reply, Settle, Shard};
 
 impl Shard<'_, '_> {
     pub(crate) fn settle(&mut self, settle: Settle) -> Result<Reply, StoreError> {
@@ -116,14 +107,19 @@ impl Shard<'_, '_> {
                         dispatched_ms,
                         Some(failure.clone()),
                     );
-                    // The failed job or workflow run of a schedule is retained and can be retried,
-                    // so it needs a dead letter only to send a copy. Other failure classes mean
-                    // that there is no such job or run, for example because it was rejected.
+                    // A failed job is itself a dead letter. The failed run of a schedule is retained
+                    // and can be retried, so it needs a dead letter only to send a copy. Other
+                    // failure classes mean that there is no job or run, for example because it was
+                    // rejected.
                     let is_retained = policy.callback.is_long_running()
-                        && matches!(failure.class, FailureClass::BadStatus | FailureClass::Timeout);
+                        && matches!(
+                            failure.class,
+                            FailureClass::BadStatus | FailureClass::Timeout | FailureClass::Expired
+                        );
                     let needs_dead_letter = !is_retained
-                        || policy.dead_letter.is_some()
-                        || !self.belongs_to_schedule(&task)?;
+                        || !policy.callback.is_queue()
+                            && (policy.dead_letter.is_some()
+                                || !self.belongs_to_schedule(&task)?);
                     if needs_dead_letter {
                         self.add_dead_letter(id, &task, &reported_cursor, failure)?;
                     }
@@ -157,80 +153,6 @@ impl Shard<'_, '_> {
         self.effects
             .push(Effect::InFlightAttempts(InFlightAttempts { attempts, ..reported }.into()));
         Ok(Reply::Done)
-    }
-
-    /// Stores a dead letter. If the dead-letter destination is a URL, also creates a task that
-    /// delivers a copy there.
-    pub(crate) fn add_dead_letter(
-        &mut self,
-        id: TaskId,
-        task: &TaskRow,
-        cursor: &CursorRow,
-        failure: Failure,
-    ) -> Result<(), StoreError> {
-        let policy = self.policy(task.policy)?;
-        let (delivered_id, occurrence) = delivered_as(id, task, cursor.occurrence);
-        let mut dead_letter_id = DeadLetterId { died_ms: self.meta.now_ms, task: delivered_id };
-        // The ID consists of the time and the task ID, so it collides if several occurrences of a
-        // task are dead-lettered in the same millisecond. Increase the time until the ID is free.
-        // The increment doubles to keep the search short, because thousands of replayed dead
-        // letters of one task can fail together.
-        let mut step = 1;
-        while self.rows.get(&Key::dead_letter(self.group, dead_letter_id))?.is_some() {
-            dead_letter_id.died_ms += step;
-            step *= 2;
-        }
-        let due_ms = crate::delivered_due(task, cursor);
-        let ends_task = delivered_id == id && !task.is_recurring();
-        // A retry finds the task's last history row by the dead letter's time.
-        let ended_task = (ends_task && dead_letter_id.died_ms == self.meta.now_ms)
-            .then_some(EndedTask { version: task.version, cursor_occurrence: cursor.occurrence });
-        // The request carries no ID for the task that delivers the copy. Derive one from replicated
-        // state, so that every replica chooses the same ID.
-        let random = deterministic_random(id, cursor.occurrence, dead_letter_id.died_ms);
-        let copy_id = TaskId::new(self.meta.now_ms, id.slot(), random);
-        let copy = policy.for_dead_letter_copy();
-        let namespace = Owner::whole_namespace(task.owner.namespace);
-        let copy_state = if copy.is_none() {
-            CopyState::None
-        } else if ends_task || self.usage(namespace)?.pending_copies < PENDING_COPIES_MAX {
-            CopyState::InProgress(copy_id)
-        } else {
-            let text = format!("not sent: {PENDING_COPIES_MAX} earlier copies are undelivered");
-            CopyState::Failed(Failure::new(FailureClass::CircuitOpen, text))
-        };
-        let row = DeadLetterRow {
-            owner: task.owner,
-            client: task.client.clone(),
-            payload: task.payload.clone(),
-            tags: task.tags.clone(),
-            headers: task.headers.clone(),
-            occurrence,
-            due_ms,
-            attempts: cursor.attempt,
-            failure: failure.clone(),
-            copy: copy_state,
-            policy,
-            counted_bytes: (task.counted_bytes() + failure.bytes()) as u64,
-            ended_task,
-        };
-        self.use_payload(&row.payload, 1);
-        self.count_dead_letter(&row, 1)?;
-        self.rows.put(Key::dead_letter(self.group, dead_letter_id), &row);
-        self.rows.put(Key::client_dead_letter(self.group, task.owner, dead_letter_id), &());
-        self.feed_dead_letter(id, task, cursor, &failure, dead_letter_id.died_ms);
-        if let Some(policy) = copy.filter(|_| row.has_pending_copy()) {
-            let copy_of =
-                CopyOf { dead_letter_id, occurrence, due_ms, attempts: cursor.attempt, failure };
-            let policy_bytes = policy.bytes();
-            let policy = self.add_policy(policy);
-            let copy = one_shot_copy(task, TaskKind::Copy(copy_of.into()), self.meta.now_ms);
-            self.add(copy_id, &TaskRow { policy, policy_bytes, ..copy })?;
-        }
-        let DeadLetterRow { attempts, failure, headers, .. } = row;
-        let dead_letter = DeadLetterInfo { attempts, failure, headers };
-        self.emit_incident(delivered_id, task, occurrence, due_ms, Some(dead_letter));
-        Ok(())
     }
 
     /// Records on the dead letter whether its copy was delivered.

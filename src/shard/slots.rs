@@ -340,6 +340,9 @@ impl Shard<'_, '_> {
             StateKey::Task(_) => self.count_task(&codec::decode(value)?, change)?,
             StateKey::DeadLetter(_) => self.count_dead_letter(&codec::decode(value)?, change)?,
             StateKey::Job(_) => self.count_job(&codec::decode(value)?, change)?,
+            StateKey::ConcurrencyKey(_) => {
+                self.count_key_overrides(&codec::decode(value)?, change)?
+            }
             StateKey::Idempotency(_) => {
                 let row: IdempotencyRow = codec::decode(value)?;
                 self.count_idempotency_key(row.owner, change)?;

@@ -30,14 +30,14 @@ impl Shard<'_, '_> {
     }
 
     /// Adds a job to the usage (`change` is 1) or subtracts it (-1). A job counts as a task until
-    /// it finishes. Its size counts until it is removed.
+    /// it finishes. Its size counts until it is removed, or counts as that of its dead letter.
     ///
     /// Each subtraction must match the earlier addition. The job's state and size may therefore
     /// change only after it has been subtracted, as by `unindex_job`, and before it is added again.
     pub(crate) fn count_job(&mut self, job: &JobRow, change: i64) -> Result<(), StoreError> {
         let tasks = if job.state.has_ended() { 0 } else { change };
-        let bytes = change * job.counted_bytes().cast_signed();
-        self.add_task_usage(job.owner, tasks, bytes)
+        let bytes = if job.dead_letter_id.is_some() { 0 } else { job.counted_bytes() };
+        self.add_task_usage(job.owner, tasks, change * bytes.cast_signed())
     }
 
     /// Changes the stored size of a workflow run from `before` to `after` bytes.

@@ -125,6 +125,7 @@ impl Worker {
             host: settings::host(),
             queues: settings.queues.iter().map(|queue| queue.name.to_string()).collect(),
             heartbeat_interval_ms: settings.heartbeat_interval.as_millis() as u64,
+            ..Default::default()
         };
         let request = proto::HeartbeatWorkerRequest {
             profile: Some(profile.clone()),

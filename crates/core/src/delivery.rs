@@ -221,6 +221,8 @@ pub enum FailureClass {
     Forbidden,
     /// Not sent: the occurrence was overdue when delivery resumed after a restore.
     Overdue,
+    /// Not started: the time that `expires_after` allows had passed.
+    Expired,
 }
 
 impl fmt::Display for FailureClass {
@@ -236,6 +238,7 @@ impl fmt::Display for FailureClass {
             FailureClass::CircuitOpen => "circuit open",
             FailureClass::Forbidden => "forbidden",
             FailureClass::Overdue => "overdue",
+            FailureClass::Expired => "expired",
         })
     }
 }

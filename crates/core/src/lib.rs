@@ -37,6 +37,7 @@ mod backoff;
 mod broker;
 pub mod causes;
 mod check;
+mod claim_limits;
 mod delivery;
 mod destination;
 mod due;
@@ -65,6 +66,7 @@ pub use broker::{
     BROKER_SERVERS_MAX, BrokerCredentials, BrokerOptions, BrokerTls, BrokerUrl, SaslMechanism,
 };
 pub use check::{check_limit, truncate_utf8, truncated};
+pub use claim_limits::{Block, ClaimLimits, ClaimUsage};
 pub use delivery::{
     DeadLetterNotice, Delivery, DeliveryId, FailedResponse, Failure, FailureClass, Fence, Outcome,
 };

@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 
 use super::check::check_range;
 use super::name::{check_name, name};
-use super::{Invalid, NamespaceId, Retry, SLOTS, Slot};
+use super::{ClaimLimits, Invalid, NamespaceId, Retry, SLOTS, Slot};
 
 const DAY_MS: u64 = 24 * 3_600_000;
 
@@ -125,6 +125,14 @@ pub struct QueueSettings {
     /// Maximum total size of the queue's job logs on one node. Above it, the oldest are deleted
     /// early.
     pub log_bytes: u64,
+    /// Maximum number of running jobs. Requires one partition.
+    pub concurrency: u32,
+    /// Like `rate_limit`, for the jobs with the same concurrency key.
+    pub rate_limit_per_key: u32,
+    /// Whether new jobs with the same client and concurrency key run one at a time, in order.
+    pub ordered: bool,
+    /// Whether a lease may outlast the three heartbeats after which its worker counts as dead.
+    pub waits_for_dead_workers: bool,
 }
 
 impl Default for QueueSettings {
@@ -142,6 +150,10 @@ impl Default for QueueSettings {
             keep_ms: DAY_MS,
             keep_bytes: 256 << 20,
             log_bytes: 1 << 30,
+            concurrency: 0,
+            rate_limit_per_key: 0,
+            ordered: false,
+            waits_for_dead_workers: false,
         }
     }
 }
@@ -157,7 +169,39 @@ impl QueueSettings {
         check_range("rate_period_ms", self.rate_period_ms, 1..=DAY_MS)?;
         check_range("keep_ms", self.keep_ms, Self::KEEP_MS_MIN..=366 * DAY_MS)?;
         Self::check_lease(self.lease_ms)?;
+        if self.concurrency > 0 && self.partitions > 1 {
+            return Err(Invalid::new(format!(
+                "concurrency: requires a queue with one partition, but this one has {}",
+                self.partitions
+            )));
+        }
+        if self.ordered && self.priorities > 1 {
+            return Err(Invalid::new(
+                "priorities: must be 1 in an ordered queue, because a priority would change the \
+                 order",
+            ));
+        }
         self.retry.validate()
+    }
+
+    /// The limits of each partition.
+    pub fn partition_limits(&self) -> ClaimLimits {
+        ClaimLimits {
+            concurrency: self.concurrency,
+            rate_limit: self.rate_limit,
+            rate_period_ms: self.rate_period_ms * u64::from(self.partitions),
+            paused: self.paused,
+        }
+    }
+
+    /// The limits of each concurrency key that has no overrides.
+    pub fn key_limits(&self) -> ClaimLimits {
+        ClaimLimits {
+            concurrency: self.concurrency_per_key,
+            rate_limit: self.rate_limit_per_key,
+            rate_period_ms: self.rate_period_ms,
+            paused: false,
+        }
     }
 
     /// Rejects a lease shorter than 100 ms or longer than a day.

@@ -37,7 +37,7 @@ macro_rules! impl_is_finished {
 
 impl_is_finished!(TaskState, JobState, RunState);
 
-/// A new due time for a job or run that has not started. Set exactly one field
+/// A new due time for a run that has not started. Set exactly one field
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"delay": "10m"}))]
@@ -67,11 +67,6 @@ impl Reschedule {
             return Err(Invalid::new("delay, due: exactly one of them must be given"));
         }
         Ok((self.delay.map(|delay| delay.0), self.due.map(|due| due.0)))
-    }
-
-    pub fn into_job_message(self, job_id: String) -> Result<proto::UpdateJobRequest, Invalid> {
-        let (delay_ms, due_ms) = self.into_fields()?;
-        Ok(proto::UpdateJobRequest { job_id, delay_ms, due_ms })
     }
 
     pub fn into_run_message(self, run_id: String) -> Result<proto::UpdateRunRequest, Invalid> {

@@ -13,7 +13,10 @@ use serde_json::value::{RawValue, to_raw_value};
 use crate::common::{check_delay_or_due, check_key};
 use crate::error::ProblemDetails;
 use crate::payload::decode_payload;
-use crate::{Job, JobAttempt, JobCreated, JobState, JobTemplate, NewJob, Payload, ToSchema};
+use crate::{
+    Job, JobAttempt, JobChange, JobCreated, JobState, JobTemplate, NewJob, Payload, Reschedule,
+    ToSchema,
+};
 
 /// The queue of a job that names none.
 pub const DEFAULT_QUEUE: &str = "default";
@@ -63,6 +66,27 @@ impl NewJob {
             None => drop(input.command.take_if(|options| *options == Default::default())),
         }
         Ok(job)
+    }
+}
+
+impl JobChange {
+    pub fn into_message(mut self, job_id: String) -> Result<proto::UpdateJobRequest, Invalid> {
+        check_delay_or_due(self.delay, self.due)?;
+        let has_payload = self.payload.is_some() || self.payload_base64.is_some();
+        let payload = decode_payload(
+            self.payload.take(),
+            self.payload_base64.take(),
+            &mut self.content_type,
+        )?;
+        let payload = has_payload.then_some(payload);
+        Ok(proto::UpdateJobRequest { job_id, payload, ..self.copy_to_message() })
+    }
+}
+
+impl<T: Into<Reschedule>> From<T> for JobChange {
+    fn from(due: T) -> Self {
+        let Reschedule { delay, due } = due.into();
+        Self { delay, due, ..Self::default() }
     }
 }
 

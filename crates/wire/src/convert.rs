@@ -379,6 +379,17 @@ fn set_job_payload(task: &mut proto::Task, mut job: proto::NewJob) {
     task.payload = encode_job(job);
 }
 
+/// The payload in an encoded [`proto::JobInput`].
+pub fn job_input_payload(input: Bytes) -> Bytes {
+    proto::JobInput::decode(input).unwrap_or_default().payload
+}
+
+/// Replaces the payload in an encoded [`proto::JobInput`].
+pub fn job_input_with_payload(input: Bytes, payload: Bytes) -> Bytes {
+    let input = proto::JobInput::decode(input).unwrap_or_default();
+    proto::JobInput { payload, ..input }.encode_to_vec().into()
+}
+
 /// Whether a task with these headers has an encoded job as its payload.
 pub fn has_job_payload(headers: Option<&Headers>) -> bool {
     headers.and_then(Headers::content_type) == Some(JOB_CONTENT_TYPE)

@@ -369,6 +369,8 @@ operations! {
     PutQueueRequest => PutQueueResponse, Idempotent, Operate, Any;
     PauseQueueRequest => PauseQueueResponse, Idempotent, Operate, Any;
     ListQueuesRequest => ListQueuesResponse, ReadOnly, Read, Any;
+    PutQueueKeyRequest => PutQueueKeyResponse, Idempotent, Operate, Any;
+    ListQueueKeysRequest => ListQueueKeysResponse, ReadOnly, Read, Any;
     PurgeQueueRequest => PurgeQueueResponse, NonIdempotent, Operate, Any;
     DeleteQueueRequest => DeleteQueueResponse, NonIdempotent, Operate, Target::SYSTEM_WRITE;
     HeartbeatWorkerRequest => HeartbeatWorkerResponse, Idempotent, Work, Target::SYSTEM_WRITE;

@@ -6,7 +6,7 @@ use boomerang_core::{
     WorkflowName,
 };
 
-use super::jobs::{LanePosition, inverted};
+use super::jobs::{DeadlineKind, LanePosition, inverted};
 use super::parking::DestinationId;
 use super::workflows::StepRef;
 use super::{HistoryId, HistoryTag, TagKind, history_hour};
@@ -119,6 +119,9 @@ converted! {
     JobState: JobState as [u8; 1],
         |state| [state as u8],
         |[state]| JobState::ALL.get(usize::from(state)).copied();
+    DeadlineKind: DeadlineKind as [u8; 1],
+        |kind| [kind as u8],
+        |[kind]| DeadlineKind::ALL.get(usize::from(kind)).copied();
     TagKind: TagKind as [u8; 1],
         |kind| [kind as u8],
         |[kind]| [TagKind::Name, TagKind::Schedule, TagKind::Key].get(usize::from(kind)).copied();

@@ -2,7 +2,7 @@
 //!
 //! Waiting jobs are grouped in two levels. A *flow* is the jobs of a queue partition that have the
 //! same priority, client and concurrency key. A *lane* is the jobs of a flow that need the same
-//! resources.
+//! handler and resources.
 
 use boomerang_core::{InstantMs, TaskId};
 
@@ -17,6 +17,20 @@ pub struct LanePosition {
     /// Submission sequence number within the partition.
     pub number: u64,
     pub id: TaskId,
+}
+
+/// What happens to a job at a deadline. Each kind has its own range of keys, so that a mass of
+/// expiring jobs does not delay the expiry of leases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum DeadlineKind {
+    /// The lease of a running job expires.
+    Lease,
+    /// A waiting job expires.
+    Expiry,
+}
+
+impl DeadlineKind {
+    pub const ALL: [Self; 2] = [Self::Lease, Self::Expiry];
 }
 
 /// Inverts an ID's bits so that newer IDs sort first. Inverting twice restores the ID.

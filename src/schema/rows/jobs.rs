@@ -1,19 +1,22 @@
 //! The rows of queues, jobs and workers. Enum variants are stored by position, so add new ones only
 //! at the end.
 
+use boomerang_core::time_format::format_duration;
+use boomerang_core::timetable::split_mix;
 use boomerang_core::{
-    ClientId, ClientNumber, Fence, Headers, InstantMs, JobState, Owner, Partition, QueueName,
-    QueueSettings, Resources, Retry, Tags, TaskId, WorkerId,
+    Block, ClaimLimits, ClaimUsage, ClientId, ClientNumber, DeadLetterId, Failure, FailureClass,
+    Fence, Headers, InstantMs, JobState, Owner, Partition, QueueName, QueueSettings, Resources,
+    Retry, Tags, TaskId, WorkerId,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::COUNTED_ROW_BYTES;
-use crate::keys::jobs::Hash;
+use crate::keys::jobs::{DeadlineKind, Hash};
 
-/// A job's settings, fixed once the job has started. `idempotency_key`, `key` and `concurrency_key`
-/// are empty if the job does not use them.
+/// A job's settings. `handler`, `idempotency_key`, `key` and `concurrency_key` are empty if the job
+/// does not use them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobSpec {
     pub tags: Tags,
@@ -34,6 +37,14 @@ pub struct JobSpec {
     pub author: Option<ClientNumber>,
     /// For the job of a workflow step, the workflow run.
     pub run: Option<TaskId>,
+    /// A copy of the handler in the job's input.
+    pub handler: String,
+    /// How long after its first due time the job may still start an attempt; 0 means no limit.
+    pub expires_after_ms: u64,
+    /// Where to send a copy of the job's dead letter.
+    pub dead_letter: Option<String>,
+    /// The due time of the occurrence that the job belongs to; 0 if it belongs to none.
+    pub scheduled_for_ms: InstantMs,
 }
 
 impl JobSpec {
@@ -47,6 +58,13 @@ impl JobSpec {
             + self.headers.as_ref().map_or(0, |headers| headers.bytes())
             + resources
             + keys
+            + self.handler.len()
+            + self.dead_letter.as_ref().map_or(0, String::len)
+    }
+
+    /// The hash of the concurrency key, if the job has one.
+    pub fn concurrency_hash(&self) -> Option<Hash> {
+        KeyKind::Concurrency.hash_key(&self.concurrency_key)
     }
 
     /// The hash of the job's `key`, or else of its `concurrency_key`, or zeros if it has neither. An
@@ -55,7 +73,7 @@ impl JobSpec {
     pub fn idempotency_scope(&self) -> Hash {
         KeyKind::Application
             .hash_key(&self.key)
-            .or_else(|| KeyKind::Concurrency.hash_key(&self.concurrency_key))
+            .or_else(|| self.concurrency_hash())
             .unwrap_or_default()
     }
 }
@@ -114,22 +132,93 @@ pub struct JobRow {
     pub last_attempt: Option<JobAttemptRow>,
     /// Size of the job's [`JobInputRow`].
     pub input_bytes: u64,
-    /// Whether the [`JobInputRow`] was emptied when the job finished. The job then cannot be
-    /// retried.
-    pub is_input_dropped: bool,
     /// Approximate size of the retained attempts, including their errors and output.
     pub attempt_bytes: u64,
+    /// Whether the job was not due when it was last queued. The leader finds such a job by its due
+    /// time rather than by its lane, so that the lane needs no memory until then.
+    pub is_delayed: bool,
+    pub order: Order,
+    /// No attempt starts after this time.
+    pub expires_ms: Option<InstantMs>,
+    /// Whether the job has failed because `expires_ms` passed.
+    pub is_expired: bool,
+    /// Set while the job is a dead letter. It is then retained and counted as one.
+    pub dead_letter_id: Option<DeadLetterId>,
+    pub cancelled_by: Option<ClientId>,
 }
 
 impl JobRow {
     /// Maximum number of attempts retained per job.
     pub const ATTEMPTS_RETAINED: u32 = 100;
 
-    /// The job's contribution to [`UsageRow::task_bytes`](super::UsageRow::task_bytes).
+    /// What the job counts toward the byte quota.
     pub fn counted_bytes(&self) -> u64 {
-        let keys = self.other_idempotency_keys.len() * COUNTED_ROW_BYTES;
-        let row = self.spec.bytes() + self.progress.len() + keys;
+        let indexes = self.other_idempotency_keys.len() + self.spec.tags.labels().len();
+        let row = self.spec.bytes() + self.progress.len() + indexes * COUNTED_ROW_BYTES;
         self.input_bytes + self.attempt_bytes + row as u64
+    }
+
+    pub fn flow(&self) -> Flow {
+        Flow {
+            key: self.spec.concurrency_hash(),
+            priority: self.spec.priority,
+            client: self.owner.client,
+            order: self.order,
+        }
+    }
+
+    /// Call after changing the job's priority or order.
+    pub fn update_lane(&mut self) {
+        self.lane = self.flow().lane(&self.spec.handler, &self.spec.resources);
+    }
+
+    /// Makes the job due for the first time, or for the first time after a retry by a client.
+    pub fn set_first_due(&mut self, due_ms: InstantMs) {
+        let after_ms = self.spec.expires_after_ms;
+        self.due_ms = due_ms;
+        self.expires_ms = (after_ms > 0).then(|| due_ms.saturating_add(after_ms));
+    }
+
+    /// The first time at which the job's state changes without a request.
+    pub fn deadline(&self) -> Option<(DeadlineKind, InstantMs)> {
+        match self.running() {
+            Some(attempt) => Some((DeadlineKind::Lease, attempt.lease_until_ms)),
+            None if self.state.has_ended() => None,
+            None => self.expires_ms.map(|at_ms| (DeadlineKind::Expiry, at_ms.saturating_add(1))),
+        }
+    }
+
+    /// The error of the latest attempt; empty if it has none.
+    pub fn last_error(&self) -> &str {
+        self.last_attempt.as_ref().map_or("", |attempt| &attempt.error)
+    }
+
+    /// Why the job has failed or that it was cancelled. `None` in any other state.
+    pub fn failure(&self) -> Option<Failure> {
+        let attempt = self.last_attempt.as_ref();
+        let expired;
+        let (class, status) = match (self.state, attempt.map(|attempt| attempt.state)) {
+            (JobState::Waiting | JobState::Running | JobState::Succeeded, _) => return None,
+            (JobState::Cancelled, _) => (FailureClass::BadStatus, "was cancelled"),
+            _ if self.is_expired => {
+                let limit = format_duration(self.spec.expires_after_ms);
+                expired = format!("did not succeed within {limit} of its due time");
+                (FailureClass::Expired, expired.as_str())
+            }
+            (_, Some(JobAttemptState::Expired)) => (FailureClass::Timeout, "lost its lease"),
+            (_, Some(JobAttemptState::TimedOut)) => (FailureClass::Timeout, "timed out"),
+            _ => (FailureClass::BadStatus, "failed"),
+        };
+        let code = attempt
+            .and_then(|attempt| attempt.exit_code)
+            .map_or_else(String::new, |code| format!(" with exit code {code}"));
+        let text = match (status, self.last_error()) {
+            (_, "") => format!("the job {status}{code}"),
+            // The handler's error says it all.
+            ("failed", error) => error.to_owned(),
+            (_, error) => format!("the job {status}{code}: {error}"),
+        };
+        Some(Failure { is_final: true, ..Failure::new(class, text) })
     }
 
     /// The client that may read and cancel the job. For a workflow step this is the workflow's
@@ -173,6 +262,9 @@ pub struct JobAttemptRow {
     pub holder: ClientNumber,
     pub token: Fence,
     pub started_ms: InstantMs,
+    /// How long the claim and each heartbeat reserve the job: the job's `lease_ms`, or the time
+    /// after which the worker counts as dead if that is shorter.
+    pub lease_ms: u64,
     /// The lease expires at this time.
     pub lease_until_ms: InstantMs,
     pub ended_ms: InstantMs,
@@ -225,25 +317,84 @@ pub struct PartitionRow {
     pub submitted: u64,
     /// Job counts, indexed by [`JobState`].
     pub counts: [u64; 5],
-    pub lanes: u32,
     /// Sequence numbers of the [`EndedRow`]s. Retried and purged jobs leave gaps.
     pub ended: std::ops::Range<u64>,
     /// Approximate size of the ended jobs.
     pub ended_bytes: u64,
-    /// Size of the large [`JobInputRow`]s that ended jobs of tasks retain so that they can be
-    /// retried.
-    pub retryable_bytes: u64,
+    /// See [`ClaimUsage::last_claim_us`].
+    pub last_claim_us: u64,
+    /// Whether the queue had a `concurrency` at the last claim. The leader must then be told of
+    /// every job that stops running.
+    pub has_concurrency_limit: bool,
+    /// Number of concurrency keys with overrides.
+    pub overridden_keys: u64,
 }
 
-/// A lane: the waiting jobs of a partition that have the same [`Flow`] and need the same resources.
-/// A worker that can run one of these jobs can run all of them, so the matcher has to check only
-/// the first job of each lane.
+impl PartitionRow {
+    pub fn new(queue: QueueName, number: u8) -> Self {
+        Self {
+            queue,
+            number,
+            submitted: 0,
+            counts: [0; 5],
+            ended: 0..0,
+            ended_bytes: 0,
+            last_claim_us: 0,
+            has_concurrency_limit: false,
+            overridden_keys: 0,
+        }
+    }
+
+    pub fn usage(&self) -> ClaimUsage {
+        let running = self.counts[JobState::Running as usize];
+        ClaimUsage { running, last_claim_us: self.last_claim_us }
+    }
+}
+
+/// A lane: the waiting jobs of a partition that have the same [`Flow`] and need the same handler
+/// and resources. A worker that can run one of these jobs can run all of them, so the matcher has
+/// to check only the first job of each lane. An ordered flow has one lane for all handlers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LaneRow {
+pub struct LaneSpec {
     pub flow: Flow,
     pub resources: Resources,
-    /// Number of jobs in the lane; never 0.
+}
+
+/// Stored only for a lane with jobs that are not [delayed](JobRow::is_delayed).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LaneRow {
+    pub spec: LaneSpec,
+    /// Number of those jobs; never 0.
     pub waiting: u64,
+}
+
+/// What the matcher needs to know about a waiting job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WaitingRow {
+    /// An upper bound on the job's size in a poll response.
+    pub bytes: u64,
+    pub handler: HandlerId,
+    /// See [`JobRow::is_delayed`].
+    pub is_delayed: bool,
+}
+
+/// A delayed job and its lane, which may have no [`LaneRow`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DelayedRow {
+    pub lane: Hash,
+    pub spec: LaneSpec,
+    pub job: WaitingRow,
+}
+
+/// A hash of a handler's name. After a collision, a worker gets a job whose handler it lacks, and
+/// releases it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct HandlerId(pub u64);
+
+impl HandlerId {
+    pub fn new(handler: &str) -> Self {
+        Self(handler.bytes().fold(0, |hash, byte| split_mix(hash ^ u64::from(byte), 1)))
+    }
 }
 
 /// A flow: the jobs with the same priority, client and concurrency key. It is the unit of fair
@@ -254,29 +405,103 @@ pub struct Flow {
     pub key: Option<Hash>,
     pub priority: u8,
     pub client: ClientNumber,
+    pub order: Order,
+}
+
+/// A job's place in an ordered queue.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Order {
+    /// The job was not submitted to an ordered queue.
+    #[default]
+    None,
+    /// The job cannot start while another with its client and concurrency key is `Started`.
+    Queued,
+    /// The job has been claimed, and keeps its place until it finishes. Between its attempts, it
+    /// waits in a flow of its own.
+    Started,
 }
 
 impl Flow {
-    pub fn new(client: ClientNumber, spec: &JobSpec) -> Self {
-        Self {
-            key: KeyKind::Concurrency.hash_key(&spec.concurrency_key),
-            priority: spec.priority,
-            client,
-        }
+    /// The same for a `Started` job and the `Queued` jobs behind it.
+    pub fn order_id(&self) -> Hash {
+        Self { order: Order::Queued, ..*self }.lane("", &Resources::default())
     }
 
-    /// Identifies the lane for this flow's jobs that need these resources.
-    pub fn lane(&self, resources: &Resources) -> Hash {
+    /// Identifies the lane for this flow's jobs that need this handler and these resources.
+    pub fn lane(&self, handler: &str, resources: &Resources) -> Hash {
+        let handler = HandlerId::new(if self.order == Order::None { handler } else { "" });
         let mut bytes = Vec::with_capacity(64);
         bytes.extend(self.key.unwrap_or_default());
-        bytes.push(self.priority);
-        for number in [self.client.0, resources.cpu_millis.into(), resources.memory_bytes] {
+        bytes.extend([self.priority, self.order as u8]);
+        for number in
+            [self.client.0, handler.0, resources.cpu_millis.into(), resources.memory_bytes]
+        {
             bytes.extend(number.to_be_bytes());
         }
         for (key, value) in &resources.labels {
             bytes.extend([key.as_bytes(), &[0], value.as_bytes(), &[0]].concat());
         }
         KeyKind::Lane.hash(&bytes)
+    }
+}
+
+/// The state of a concurrency key in its partition.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConcurrencyKeyRow {
+    pub key: String,
+    /// Number of waiting jobs, whether or not they are due.
+    pub waiting: u64,
+    pub usage: ClaimUsage,
+    /// A worker has blocked the key until this time.
+    pub blocked_until_ms: InstantMs,
+    /// The last claim counts against the rate limit until this time.
+    pub counted_until_ms: InstantMs,
+    pub overrides: Option<KeyOverrides>,
+}
+
+/// Settings of one concurrency key that replace those of its queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyOverrides {
+    /// The client whose byte quota the row counts against.
+    pub owner: Owner,
+    pub concurrency: Option<u32>,
+    pub rate_limit: Option<u32>,
+    pub paused: bool,
+}
+
+impl ConcurrencyKeyRow {
+    /// What a key with overrides counts toward the byte quota.
+    pub const COUNTED_BYTES: usize = 512;
+
+    /// The key's limits, given those of the queue's other keys.
+    pub fn limits(&self, defaults: ClaimLimits) -> ClaimLimits {
+        self.overrides.map_or(defaults, |overrides| ClaimLimits {
+            concurrency: overrides.concurrency.unwrap_or(defaults.concurrency),
+            rate_limit: overrides.rate_limit.unwrap_or(defaults.rate_limit),
+            paused: overrides.paused,
+            ..defaults
+        })
+    }
+
+    /// Returns `None` if a job with this key may be claimed now.
+    pub fn block(&self, defaults: ClaimLimits, now_ms: InstantMs) -> Option<Block> {
+        let released =
+            (self.blocked_until_ms > now_ms).then_some(Block::Released(self.blocked_until_ms));
+        // Report the block that lasts longest.
+        let blocks = [released, self.limits(defaults).block(self.usage, now_ms)];
+        blocks.into_iter().flatten().max_by_key(|block| block.until_ms().unwrap_or(InstantMs::MAX))
+    }
+
+    /// The key's position in the index of backlogs, in which longer ones come first. It changes only
+    /// when the backlog doubles or halves. Keys with one job and no overrides are not indexed.
+    pub fn rank(&self) -> Option<u32> {
+        (self.waiting > 1 || self.overrides.is_some()).then(|| self.waiting.leading_zeros())
+    }
+
+    /// When the row may be deleted. `None` while the key has jobs or overrides.
+    pub fn expiry_ms(&self) -> Option<InstantMs> {
+        let is_idle = self.waiting == 0 && self.usage.running == 0 && self.overrides.is_none();
+        is_idle.then(|| self.blocked_until_ms.max(self.counted_until_ms))
     }
 }
 
@@ -288,7 +513,7 @@ pub struct EndedRow {
     pub ended_ms: InstantMs,
 }
 
-/// The job that holds an idempotency key.
+/// The job that holds an idempotency key, or the first place in an ordered flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyHolderRow(pub TaskId);
 
@@ -357,6 +582,17 @@ pub struct WorkerProfile {
     pub host: String,
     pub queues: Vec<QueueName>,
     pub heartbeat_interval_ms: u64,
+    /// The worker gets only jobs with these handlers. Empty if it accepts every job.
+    pub handlers: Vec<String>,
+    /// Whether the worker's leases may outlast [`Self::dead_after_ms`].
+    pub full_leases: bool,
+}
+
+impl WorkerProfile {
+    /// The worker counts as dead after three missed heartbeats.
+    pub fn dead_after_ms(&self) -> u64 {
+        3 * self.heartbeat_interval_ms
+    }
 }
 
 /// The load reported in the worker's last heartbeat.

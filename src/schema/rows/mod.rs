@@ -303,8 +303,8 @@ pub struct CursorRow {
     pub parking: Parking,
 }
 
-/// Whether an attempt waits for a destination that is paused or has limits. Stored by position: add
-/// variants only at the end.
+/// What an attempt waits for, apart from its due time. Stored by position: add variants only at the
+/// end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Parking {
     None,
@@ -313,6 +313,11 @@ pub enum Parking {
     Parked(DestinationName),
     /// The attempt's turn has come. Its due time is the time at which it was unparked.
     Unparked(DestinationName),
+    /// The attempt has started this job or workflow run, whose shard reports the outcome.
+    Awaiting(TaskId),
+    /// It is not known whether the attempt has started its job or workflow run, for this reason.
+    /// The same attempt is repeated at the cursor's due time.
+    Deferred(Box<str>),
 }
 
 /// The number of attempts per occurrence that can be listed.
@@ -393,7 +398,7 @@ pub struct PolicyRow {
     pub tasks: u64,
 }
 
-/// An occurrence that exhausted its attempts.
+/// An occurrence or job that has failed for good.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeadLetterRow {
     pub owner: Owner,
@@ -412,6 +417,9 @@ pub struct DeadLetterRow {
     pub headers: Option<Box<Headers>>,
     /// Set if the failure ended a one-time task, which a replay restores under the same ID.
     pub ended_task: Option<EndedTask>,
+    /// Whether this is a failed job, which has the task ID in the dead letter's ID. The job exists
+    /// for as long as this row, and holds the input, so `payload` is empty.
+    pub is_job: bool,
 }
 
 impl DeadLetterRow {

@@ -14,7 +14,8 @@
 //! | --- | --- |
 //! | Tasks, jobs, runs, dead letters, history and idempotency keys | The byte quota |
 //! | Their indexes, cursors, policies, payloads and counters | The rows that they belong to |
-//! | Senders, which expire after ten minutes | The rate quota |
+//! | Overrides of concurrency keys | The byte quota |
+//! | Senders, which expire after ten minutes, and idle concurrency keys | The rate quota |
 //! | Clients, queues, workers and bulk changes | [`NamespaceCountersRow`] |
 //! | API keys, logouts and quotas of a client | A limit per client, and they are deleted with it |
 //! | Logouts of JWT subjects | One row per subject that the issuer has vouched for |
@@ -38,7 +39,7 @@ use crate::error::StoreError;
 use crate::keys::fields::{
     Arg, Field, Finished, Hour, Inverted, NewestFirst, Terminated, WholeRun,
 };
-use crate::keys::jobs::{Hash, LanePosition};
+use crate::keys::jobs::{DeadlineKind, Hash, LanePosition};
 use crate::keys::parking::DestinationId;
 use crate::keys::workflows::StepRef;
 use crate::keys::{HistoryId, Key, KeyRange, RowKey, TagKind};
@@ -210,11 +211,19 @@ rows! {
     JobOutput [31]: job_output(id: TaskId, claim: u32) -> OutputRow,
         POINT | OPAQUE, slot = id.slot();
     Lane [33]: lane(partition: Partition, lane: Hash) -> LaneRow, POINT, slot = partition.slot;
-    /// A counter, which is deleted when it reaches 0. There are two kinds:
-    ///
-    /// - If the hash identifies a concurrency key, the row counts the running jobs with that key.
-    /// - If the hash identifies a flow, the row counts the flow's lanes that require resources.
-    JobCount [34]: job_count(partition: Partition, hash: Hash) -> u64, POINT, slot = partition.slot;
+    /// The state of a concurrency key that has unfinished jobs, overrides or a recent claim.
+    ConcurrencyKey [34]: concurrency_key(partition: Partition, hash: Hash) -> ConcurrencyKeyRow,
+        POINT, slot = partition.slot;
+    /// Lists concurrency keys by [rank](ConcurrencyKeyRow::rank).
+    KeyBacklog [92]: key_backlog(partition: Partition, rank: u32, hash: Hash) -> (),
+        SCAN | WRITE_ONCE, slot = partition.slot;
+    /// When the row of an idle concurrency key is deleted.
+    KeyExpiry [93]: key_expiry(at_ms: InstantMs, partition: Partition, hash: Hash) -> (),
+        SCAN | WRITE_ONCE, slot = partition.slot;
+    /// The job that has started and that the other jobs of an ordered flow wait for. See
+    /// [`Flow::order_id`].
+    OrderHolder [94]: order_holder(partition: Partition, flow: Hash) -> KeyHolderRow,
+        POINT, slot = partition.slot;
     /// A finished job. The number increases in the order in which the partition's jobs finished.
     EndedJob [35]: ended_job(partition: Partition, number: u64) -> EndedRow,
         POINT | WRITE_ONCE, slot = partition.slot;
@@ -225,17 +234,21 @@ rows! {
     /// The jobs that a client's `key` with this hash refers to.
     JobKey [90]: job_key(partition: Partition, hash: Hash, client: ClientNumber)
         -> ApplicationKeyRow, POINT, slot = partition.slot;
-    /// The value is an upper bound on the job's size in a poll response, in bytes.
-    WaitingJob [40]: waiting_job(partition: Partition, lane: Hash, position: LanePosition) -> u64,
+    WaitingJob [40]: waiting_job(partition: Partition, lane: Hash, position: LanePosition)
+        -> WaitingRow, SCAN | WRITE_ONCE, slot = position.id.slot();
+    /// Lists the [delayed](JobRow::is_delayed) jobs of all lanes by due time.
+    DelayedJob [97]: delayed_job(partition: Partition, position: LanePosition) -> DelayedRow,
         SCAN | WRITE_ONCE, slot = position.id.slot();
     JobByState [41]: job_by_state(partition: Partition, state: JobState, id: Inverted) -> (),
         SCAN | WRITE_ONCE, slot = id.slot();
-    /// Indexes every retained job that has a `key`.
+    /// Indexes every retained job by its `key` and by its concurrency key.
     JobByKey [91]: job_by_key(partition: Partition, hash: Hash, id: Inverted) -> (),
         SCAN | WRITE_ONCE, slot = id.slot();
-    /// For a running job, the time is when its lease expires. For a finished job that was submitted
-    /// by a task, it is when the job will be deleted.
-    JobDeadline [42]: job_deadline(at_ms: InstantMs, id: TaskId) -> (),
+    /// Indexes every retained job by each `label`, which has the form `key=value`.
+    JobByLabel [98]: job_by_label(partition: Partition, label: Terminated, id: Inverted) -> (),
+        SCAN | WRITE_ONCE, slot = id.slot();
+    /// See [`JobRow::deadline`].
+    JobDeadline [42]: job_deadline(kind: DeadlineKind, at_ms: InstantMs, id: TaskId) -> (),
         SCAN | WRITE_ONCE, slot = id.slot();
 
     // Workflows and runs.

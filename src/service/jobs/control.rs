@@ -1,15 +1,18 @@
-//! Cancels, retries or reschedules a job.
+//! Cancels, retries or changes a job.
 
 use std::sync::Arc;
 
-use boomerang_core::{AccessScope, Due, Permission, TaskId};
+use boomerang_core::{AccessScope, Due, Headers, JobState, Permission, TaskId};
 use boomerang_schema::keys::Key;
-use boomerang_shard::jobs::JobRequest;
+use boomerang_schema::rows::jobs::JobRow;
+use boomerang_shard::jobs::{JobChange, JobRequest};
 use boomerang_wire::proto::{
     CancelJobRequest, CancelJobResponse, RetryJobRequest, RetryJobResponse, UpdateJobRequest,
     UpdateJobResponse, job,
 };
 
+use super::convert::priority_from_proto;
+use super::queues;
 use super::read::{change_job, job_id};
 use crate::Service;
 use crate::auth::sessions::Session;
@@ -25,8 +28,9 @@ pub(crate) async fn cancel(
     request: CancelJobRequest,
     respond: Respond<CancelJobResponse>,
 ) {
+    let access_scope = session.caller.access_scope(Permission::Change);
     let request = job_id(&request.job_id)
-        .map(|id| JobRequest::Cancel(id, session.caller.access_scope(Permission::Change)));
+        .map(|id| JobRequest::Cancel(id, access_scope, session.caller.client.clone()));
     change_job(&service.node, request, respond, |_, state, _| CancelJobResponse {
         state: state.into(),
         in_flight: state == job::State::Running,
@@ -35,74 +39,118 @@ pub(crate) async fn cancel(
     .await;
 }
 
-/// Requeues a failed or cancelled job and resets its attempt count.
+/// Requeues a failed or cancelled job, or ends the backoff of a waiting one.
 pub(crate) async fn retry(
     service: &Service,
     session: Arc<Session>,
     request: RetryJobRequest,
     respond: Respond<RetryJobResponse>,
 ) {
-    let access_scope = session.caller.access_scope(Permission::Change);
-    let (id, reservation) =
-        match Box::pin(reserve_quota(service, &request.job_id, access_scope)).await {
-            Ok(found) => found,
-            Err(problem) => return respond(Err(problem)),
-        };
-    let respond: Respond<_> = Box::new(move |response| {
-        drop(reservation);
-        respond(response);
-    });
-    change_job(&service.node, Ok(JobRequest::Retry(id, access_scope)), respond, |job, _, _| {
-        RetryJobResponse {
-            state: job::State::Queued.into(),
-            due_ms: job.due_ms,
-            ..Default::default()
-        }
-    })
-    .await;
-}
-
-/// Reserves quota for the requeued job, which counts as one of its owner's tasks. No bytes are
-/// reserved, because the job's bytes kept counting against the quota after it finished.
-async fn reserve_quota(
-    service: &Service,
-    id: &str,
-    access_scope: AccessScope,
-) -> Result<(TaskId, QuotaReservation), Problem> {
-    let id = job_id(id)?;
-    let job = Key::job(service.node.slots().group_of(id.slot()), id).read(&service.node.store)?;
-    let Some(job) = job.filter(|job| access_scope.contains(job.owner)) else {
-        return Ok((id, QuotaReservation::unlimited()));
-    };
-    Ok((id, service.quotas.reserve_capacity(&service.node, job.owner, 1, 0).await.require_full()?))
-}
-
-/// Reschedules a job that has not started.
-pub(crate) async fn update(
-    service: &Service,
-    session: Arc<Session>,
-    request: UpdateJobRequest,
-    respond: Respond<UpdateJobResponse>,
-) {
-    let request = validate_update(&service.node, &session, &request);
-    change_job(&service.node, request, respond, |job, _, _| UpdateJobResponse {
+    let validated = Box::pin(validate_retry(service, &session, &request)).await;
+    change_with_quota(service, validated, respond, |job, state, _| RetryJobResponse {
+        state: state.into(),
         due_ms: job.due_ms,
         ..Default::default()
     })
     .await;
 }
 
-fn validate_update(
-    node: &Node,
+/// A finished job counts as one of its owner's tasks again. No bytes are reserved, because the
+/// job's bytes kept counting against the quota.
+async fn validate_retry(
+    service: &Service,
     session: &Session,
-    request: &UpdateJobRequest,
-) -> Result<JobRequest, Problem> {
+    request: &RetryJobRequest,
+) -> Result<(JobRequest, QuotaReservation), Problem> {
     let id = job_id(&request.job_id)?;
-    if request.delay_ms.is_some() == request.due_ms.is_some() {
-        return Err(Problem::invalid("due_ms: set either due_ms or delay_ms"));
+    let access_scope = session.caller.access_scope(Permission::Change);
+    let reservation = match find(&service.node, id, access_scope)? {
+        Some(job) if job.state.has_ended() => {
+            service.quotas.reserve_capacity(&service.node, job.owner, 1, 0).await.require_full()?
+        }
+        _ => QuotaReservation::unlimited(),
+    };
+    Ok((JobRequest::Retry(id, access_scope), reservation))
+}
+
+/// Changes the due time, payload or priority of a waiting job.
+pub(crate) async fn update(
+    service: &Service,
+    session: Arc<Session>,
+    request: UpdateJobRequest,
+    respond: Respond<UpdateJobResponse>,
+) {
+    let validated = Box::pin(validate_update(service, &session, request)).await;
+    change_with_quota(service, validated, respond, |job, _, _| UpdateJobResponse {
+        due_ms: job.due_ms,
+        ..Default::default()
+    })
+    .await;
+}
+
+async fn validate_update(
+    service: &Service,
+    session: &Session,
+    request: UpdateJobRequest,
+) -> Result<(JobRequest, QuotaReservation), Problem> {
+    let node = &service.node;
+    let UpdateJobRequest { job_id: id, due_ms, delay_ms, payload, content_type, priority } =
+        request;
+    let id = job_id(&id)?;
+    if delay_ms.is_some() && due_ms.is_some() {
+        return Err(Problem::invalid("due_ms: set either due_ms or delay_ms, not both"));
     }
-    // A due time of 0 is in the past, so it means now.
-    let due =
-        node.due(session, request.delay_ms, request.due_ms.unwrap_or(0))?.unwrap_or(Due::In(0));
-    Ok(JobRequest::Reschedule(id, session.caller.access_scope(Permission::Change), due))
+    if payload.is_none() && !content_type.is_empty() {
+        return Err(Problem::invalid("content_type: is allowed only with a new payload"));
+    }
+    let payload_bytes = payload.as_ref().map_or(0, |payload| payload.len());
+    node.config.limits.for_client(session.limits).check_payload(payload_bytes)?;
+    let mut change = JobChange {
+        // A due time of 0 is in the past, so it means now.
+        due: node.due(session, delay_ms, due_ms.unwrap_or(0))?.or(due_ms.map(|_| Due::In(0))),
+        payload,
+        headers: Headers::new(&content_type, "", "")?,
+        priority: None,
+    };
+    if change == JobChange::default() && priority.is_none() {
+        return Err(Problem::invalid("due_ms, delay_ms, payload, priority: set at least one"));
+    }
+    let access_scope = session.caller.access_scope(Permission::Change);
+    let mut reservation = QuotaReservation::unlimited();
+    if let Some(job) = find(node, id, access_scope)? {
+        if let Some(priority) = priority {
+            let group = node.slots().group_of(id.slot());
+            let queue = queues::of_partition(node, group, job.partition)?;
+            change.priority = Some(priority_from_proto(&queue.settings, priority)?);
+        }
+        let growth = payload_bytes.saturating_sub(job.input_bytes as usize);
+        if growth > 0 && job.state == JobState::Waiting {
+            reservation =
+                service.quotas.reserve_capacity(node, job.owner, 0, growth).await.require_full()?;
+        }
+    }
+    Ok((JobRequest::Update(id, access_scope, change), reservation))
+}
+
+fn find(node: &Node, id: TaskId, access_scope: AccessScope) -> Result<Option<JobRow>, Problem> {
+    let job = Key::job(node.slots().group_of(id.slot()), id).read(&node.store)?;
+    Ok(job.filter(|job| access_scope.contains(job.controller())))
+}
+
+/// Like [`change_job`], and holds the reservation until the change is applied.
+async fn change_with_quota<A: 'static>(
+    service: &Service,
+    validated: Result<(JobRequest, QuotaReservation), Problem>,
+    respond: Respond<A>,
+    to_response: fn(&JobRow, job::State, bool) -> A,
+) {
+    let (request, reservation) = match validated {
+        Ok(validated) => validated,
+        Err(problem) => return respond(Err(problem)),
+    };
+    let respond: Respond<_> = Box::new(move |response| {
+        drop(reservation);
+        respond(response);
+    });
+    change_job(&service.node, Ok(request), respond, to_response).await;
 }

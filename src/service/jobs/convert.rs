@@ -6,7 +6,7 @@ use boomerang_core::{
 };
 use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobRow, JobSpec};
 use boomerang_shard::jobs::NewJob;
-use boomerang_wire::convert::{headers_from, headers_to, retry_from};
+use boomerang_wire::convert::{failure_to, headers_from, headers_to, retry_from};
 use boomerang_wire::proto;
 use boomerang_wire::proto::{job, job_attempt};
 use prost::Message;
@@ -19,6 +19,7 @@ use crate::problem::Problem;
 
 pub(super) const KEY_BYTES_MAX: usize = 256;
 const TIMEOUT_MS_MAX: u64 = 366 * 24 * 3_600_000;
+const HANDLER_BYTES_MAX: usize = 512;
 /// Maximum encoded size of a job's input, excluding the payload.
 const COMMAND_BYTES_MAX: usize = 64 * 1024;
 
@@ -30,7 +31,14 @@ pub(crate) fn job_from_proto(
     job: proto::NewJob,
 ) -> Result<NewJob, Problem> {
     let proto::NewJob {
-        delay_ms, due_ms, timeout_ms, idempotency_key, key, concurrency_key, ..
+        delay_ms,
+        due_ms,
+        timeout_ms,
+        expires_after_ms,
+        idempotency_key,
+        key,
+        concurrency_key,
+        ..
     } = job;
     let input = job.input.unwrap_or_default();
     check_input(&input)?;
@@ -57,25 +65,28 @@ pub(crate) fn job_from_proto(
         return Err(Problem::invalid(text));
     }
     let on_conflict = common::on_conflict(job.on_conflict, &key)?;
-    let priority_error = || {
-        Problem::invalid(format!(
-            "priority: must be from 0 to {} in this queue",
-            queue.priorities - 1
-        ))
-    };
+    let resources = resources_from_proto(job.resources)?;
+    if queue.ordered && resources != Resources::default() {
+        return Err(ordered_conflict("resources"));
+    }
+    if queue.ordered && queue.partitions > 1 && concurrency_key.is_empty() {
+        return Err(Problem::invalid(
+            "concurrency_key: is required in an ordered queue with several partitions, because \
+             only the jobs of one partition have an order",
+        ));
+    }
     let lease_ms = if job.lease_ms == 0 { queue.lease_ms } else { job.lease_ms };
     QueueSettings::check_lease(lease_ms)?;
-    if timeout_ms > TIMEOUT_MS_MAX {
-        return Err(Problem::invalid("timeout_ms: must be at most one year, or 0 for no limit"));
+    for (field, value) in [("timeout_ms", timeout_ms), ("expires_after_ms", expires_after_ms)] {
+        if value > TIMEOUT_MS_MAX {
+            return Err(Problem::invalid(format!("{field}: must be at most one year")));
+        }
     }
     let spec = JobSpec {
         tags: Tags::new(&job.name, job.labels)?,
         headers: headers_from(job.headers.as_ref())?,
-        priority: u8::try_from(job.priority)
-            .ok()
-            .filter(|priority| *priority < queue.priorities)
-            .ok_or_else(priority_error)?,
-        resources: resources_from_proto(job.resources)?,
+        priority: priority_from_proto(queue, job.priority)?,
+        resources,
         retry: job.retry.as_ref().map_or(Ok(queue.retry), retry_from)?,
         lease_ms,
         timeout_ms,
@@ -85,6 +96,10 @@ pub(crate) fn job_from_proto(
         task: None,
         author: None,
         run: None,
+        handler: input.handler.clone(),
+        expires_after_ms,
+        dead_letter: None,
+        scheduled_for_ms: 0,
     };
     Ok(NewJob {
         spec,
@@ -94,11 +109,28 @@ pub(crate) fn job_from_proto(
         over_quota: false,
         is_precancelled: false,
         on_conflict,
+        is_ordered: queue.ordered,
     })
 }
 
+pub(super) fn priority_from_proto(queue: &QueueSettings, priority: u32) -> Result<u8, Problem> {
+    if queue.ordered && priority > 0 {
+        return Err(ordered_conflict("priority"));
+    }
+    u8::try_from(priority).ok().filter(|priority| *priority < queue.priorities).ok_or_else(|| {
+        let highest = queue.priorities - 1;
+        Problem::invalid(format!("priority: must be from 0 to {highest} in this queue"))
+    })
+}
+
+pub(super) fn ordered_conflict(field: &str) -> Problem {
+    Problem::invalid(format!(
+        "{field}: is not allowed in an ordered queue, because it would change the order"
+    ))
+}
+
 /// Converts a job for a response. Includes only the latest attempt, without its result, stack and
-/// log tail. Leaves `input` and `may_control` unset.
+/// log tail. Leaves `input`, `may_control` and `waiting_on` unset.
 pub(crate) fn job_to_proto(
     id: TaskId,
     job: JobRow,
@@ -108,6 +140,8 @@ pub(crate) fn job_to_proto(
 ) -> proto::Job {
     let state = state_to_proto(id, &job, now_ms);
     let correlation_id = correlation_id(id, &job);
+    let failure = job.failure().filter(|_| job.state == JobState::Failed);
+    let lease_ms = job.running().map_or(job.spec.lease_ms, |attempt| attempt.lease_ms);
     let spec = job.spec;
     proto::Job {
         job_id: id.to_string(),
@@ -124,7 +158,7 @@ pub(crate) fn job_to_proto(
         ended_ms: job.ended_ms,
         attempt: job.attempt,
         attempts_max: spec.retry.attempts_max,
-        lease_ms: spec.lease_ms,
+        lease_ms,
         timeout_ms: spec.timeout_ms,
         idempotency_key: spec.idempotency_key,
         key: spec.key,
@@ -140,10 +174,17 @@ pub(crate) fn job_to_proto(
         task_id: spec.task.map(|task| task.to_string()).unwrap_or_default(),
         may_control: false,
         run_id: spec.run.map(|run| run.to_string()).unwrap_or_default(),
+        waiting_on: None,
+        expires_at_ms: job.expires_ms.unwrap_or(0),
+        failure: failure.map(|failure| failure_to(&failure, job.ended_ms)),
+        dead_letter_id: job.dead_letter_id.map(|id| id.to_string()).unwrap_or_default(),
+        cancelled_by: job.cancelled_by.map(|client| client.to_string()).unwrap_or_default(),
+        scheduled_for_ms: spec.scheduled_for_ms,
     }
 }
 
 fn check_input(input: &proto::JobInput) -> Result<(), Invalid> {
+    check_field_size("handler", input.handler.len(), HANDLER_BYTES_MAX)?;
     let command = input.command.as_ref();
     let programs = command.map_or(0, |command| {
         usize::from(!command.argv.is_empty()) + usize::from(!command.shell.is_empty())

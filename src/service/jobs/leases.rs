@@ -5,7 +5,7 @@ use std::sync::Arc;
 use boomerang_core::{JobState, Owner, truncate_utf8};
 use boomerang_schema::rows::jobs::{JobRow, OutputRow, Report};
 use boomerang_shard::jobs::{Finish, JobReply, JobRequest};
-use boomerang_wire::proto::finish_job_request::Outcome;
+use boomerang_wire::proto::finish_job_request::{Outcome, Scope};
 use boomerang_wire::proto::{
     FinishJobRequest, FinishJobResponse, HeartbeatJobRequest, HeartbeatJobResponse, job,
 };
@@ -85,6 +85,10 @@ fn validate_finish(
             return Err(Problem::invalid("outcome: must be COMPLETE, FAIL or RELEASE"));
         }
     };
+    let blocks_key = request.scope() == Scope::Key;
+    if blocks_key && (report != Report::Release || request.delay_ms.is_none()) {
+        return Err(Problem::invalid("scope: 'key' is allowed only for a release with a delay"));
+    }
     let FinishJobRequest {
         job_id, token, result, exit_code, error, log_tail, stack, delay_ms, ..
     } = request;
@@ -104,7 +108,7 @@ fn validate_finish(
     }
     Ok(JobRequest::Finish(
         lease(session, &job_id, &token)?,
-        Finish { report, delay_ms, exit_code, error, output },
+        Finish { report, delay_ms, blocks_key, exit_code, error, output },
     ))
 }
 

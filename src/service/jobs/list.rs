@@ -1,10 +1,12 @@
-//! Lists jobs, newest first. Filtering by queue, state, key or idempotency key uses an index. Other
-//! filters are applied by scanning a bounded number of rows per page.
+//! Lists jobs, newest first. Filtering by queue, state, creation time, label or any key uses an
+//! index. Other filters are applied by scanning a bounded number of rows per page.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use boomerang_core::{GroupId, JobState, NamespaceId, Partition, Permission, QueueName, TaskId};
+use boomerang_core::{
+    GroupId, InstantMs, JobState, NamespaceId, Partition, Permission, QueueName, TaskId,
+};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::inverted;
 use boomerang_schema::rows::jobs::{JobRow, KeyHolderRow, KeyKind, PartitionRow};
@@ -13,6 +15,7 @@ use boomerang_wire::proto::{Job, ListJobsRequest, ListJobsResponse, job};
 
 use super::convert::{correlation_id, job_to_proto, state_to_proto};
 use super::read::{is_visible, may_control, read_inputs};
+use super::waiting::WaitReasons;
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
@@ -25,6 +28,8 @@ use crate::tasks::labels::LabelFilter;
 const INDEX: char = 'j';
 /// Maximum number of jobs that one node examines per page.
 const SCANNED_JOBS_MAX: usize = 5_000;
+/// Maximum number of label filters whose indexes are considered.
+const LABEL_INDEXES_MAX: usize = 4;
 
 type Partitions = BTreeMap<Partition, (GroupId, PartitionRow)>;
 
@@ -59,8 +64,9 @@ pub(crate) fn read_part(
         (!request.task_id.is_empty()).then(|| request.task_id.parse()).transpose()?;
     let partitions = partitions(node, session, &request.queue, groups)?;
     let mut part = Part::default();
+    let mut reasons = WaitReasons::new(node);
     let mut budget = page_budget(node, request.limit);
-    for (scanned_count, candidate) in candidates(node, request, &partitions)?.enumerate() {
+    for (scanned_count, candidate) in candidates(node, request, &labels, &partitions)?.enumerate() {
         if part.items.len() == budget.items || scanned_count == SCANNED_JOBS_MAX {
             return Ok(part);
         }
@@ -83,6 +89,7 @@ pub(crate) fn read_part(
             let job = Job {
                 input,
                 may_control: may_control(session, &job),
+                waiting_on: reasons.of_job(group, id, &job)?,
                 ..job_to_proto(id, job, &partition.queue, partition.number, now_ms)
             };
             if !budget.admit(part.items.len(), &job) {
@@ -126,9 +133,15 @@ type Candidates<'a> = Box<dyn Iterator<Item = Result<(GroupId, TaskId), Problem>
 fn candidates<'a>(
     node: &'a Node,
     request: &ListJobsRequest,
+    labels: &[LabelFilter],
     partitions: &Partitions,
 ) -> Result<Candidates<'a>, Problem> {
-    let from = page_start(INDEX, &request.next_token)?;
+    // A position starts with the inverted creation time.
+    let created_before = |at_ms: InstantMs| (!(at_ms.min(1 << 48) - 1)).to_be_bytes()[2..].to_vec();
+    let mut from = page_start(INDEX, &request.next_token)?;
+    if request.created_before_ms > 0 {
+        from = from.max(created_before(request.created_before_ms));
+    }
     if let Some(key) = KeyKind::Idempotency.hash_key(&request.idempotency_key) {
         let mut found = BTreeMap::new();
         for (partition, (group, _)) in partitions {
@@ -144,28 +157,10 @@ fn candidates<'a>(
         }
         return Ok(Box::new(found.split_off(&from).into_values().map(Ok)));
     }
-    let mut ranges = Vec::new();
-    let key = KeyKind::Application.hash_key(&request.key);
-    for (partition, (group, row)) in partitions {
-        if let Some(key) = key {
-            let by_key = table::JobByKey::range(*group).partition(*partition).hash(key);
-            ranges.push(ShardRange::all(*group, by_key));
-            continue;
-        }
-        // A state that has no jobs is normally skipped. It is scanned anyway if the request lists
-        // all states and the partition has unfinished jobs, because those jobs may enter that state
-        // while the page is being read.
-        let has_unfinished =
-            row.counts[JobState::Waiting as usize] + row.counts[JobState::Running as usize] > 0;
-        for state in JobState::ALL {
-            if matches_state(request, state)
-                && (row.counts[state as usize] > 0
-                    || has_unfinished && request.state() == job::State::Any)
-            {
-                let by_state = table::JobByState::range(*group).partition(*partition).state(state);
-                ranges.push(ShardRange::all(*group, by_state));
-            }
-        }
+    let mut ranges = narrowest_index(node, request, labels, partitions)?;
+    if request.created_after_ms > 0 {
+        let until = created_before(request.created_after_ms);
+        ranges.iter_mut().for_each(|range| range.until = Some(until.clone()));
     }
     let mut scan =
         Scan::new(&node.store, ScanSpec { ranges, from, owners: None, with_values: false })?;
@@ -175,6 +170,107 @@ fn candidates<'a>(
     Ok(Box::new(std::iter::from_fn(move || {
         scan.next().map(|row| row.and_then(job)).map_err(Problem::from).transpose()
     })))
+}
+
+/// Chooses among the indexes that the request's filters can use. An index with few entries wins, so
+/// that a rare label finds its jobs on the first page even next to a common one.
+fn narrowest_index(
+    node: &Node,
+    request: &ListJobsRequest,
+    labels: &[LabelFilter],
+    partitions: &Partitions,
+) -> Result<Vec<ShardRange>, Problem> {
+    let keys = [
+        KeyKind::Application.hash_key(&request.key),
+        KeyKind::Concurrency.hash_key(&request.concurrency_key),
+    ];
+    let mut indexes: Vec<Vec<ShardRange>> = Vec::new();
+    for hash in keys.into_iter().flatten() {
+        let ranges = partitions.iter().map(|(partition, (group, _))| {
+            ShardRange::all(*group, table::JobByKey::range(*group).partition(*partition).hash(hash))
+        });
+        indexes.push(ranges.collect());
+    }
+    for label in labels.iter().take(LABEL_INDEXES_MAX) {
+        indexes.extend(label_ranges(node, label, partitions)?);
+    }
+    let (by_state, mut fewest) = state_ranges(request, partitions);
+    if indexes.len() == 1 && fewest >= SCANNED_JOBS_MAX {
+        return Ok(indexes.remove(0));
+    }
+    let mut narrowest = by_state;
+    for index in indexes {
+        let limit = fewest.min(SCANNED_JOBS_MAX);
+        let entries = count_entries(node, &index, limit)?;
+        if entries < fewest {
+            fewest = entries;
+            narrowest = index;
+        }
+    }
+    Ok(narrowest)
+}
+
+/// Stops counting at `limit`.
+fn count_entries(node: &Node, ranges: &[ShardRange], limit: usize) -> Result<usize, Problem> {
+    let mut count = 0;
+    for range in ranges {
+        let mut rows = node.store.iter_state(&range.prefix, &range.end());
+        while count < limit && rows.next()?.is_some() {
+            count += 1;
+        }
+    }
+    Ok(count)
+}
+
+/// One range per partition and matching label. `None` if a prefix matches too many labels. Such a
+/// filter is common enough for a scan to find its jobs.
+fn label_ranges(
+    node: &Node,
+    filter: &LabelFilter,
+    partitions: &Partitions,
+) -> Result<Option<Vec<ShardRange>>, Problem> {
+    let mut ranges = Vec::new();
+    for (partition, (group, _)) in partitions {
+        let all = table::JobByLabel::range(*group).partition(*partition);
+        if let Some(label) = filter.exact() {
+            ranges.push(ShardRange::all(*group, all.label(label)));
+            continue;
+        }
+        let mut matching = all.clone().with::<String>(&filter.position_prefix());
+        while let Some((key, ())) = matching.clone().first(&node.store)? {
+            if ranges.len() == SCANNED_JOBS_MAX {
+                return Ok(None);
+            }
+            let range = all.clone().label(&key.label);
+            matching = matching.start_at(range.until.clone());
+            ranges.push(ShardRange::all(*group, range));
+        }
+    }
+    Ok(Some(ranges))
+}
+
+/// The ranges of the states that the request selects, and their number of jobs.
+fn state_ranges(request: &ListJobsRequest, partitions: &Partitions) -> (Vec<ShardRange>, usize) {
+    let mut ranges = Vec::new();
+    let mut jobs = 0;
+    for (partition, (group, row)) in partitions {
+        // A state that has no jobs is normally skipped. It is scanned anyway if the request lists
+        // all states and the partition has unfinished jobs, because those jobs may enter that state
+        // while the page is being read.
+        let has_unfinished =
+            row.counts[JobState::Waiting as usize] + row.counts[JobState::Running as usize] > 0;
+        for state in JobState::ALL {
+            let count = row.counts[state as usize];
+            if matches_state(request, state)
+                && (count > 0 || has_unfinished && request.state() == job::State::Any)
+            {
+                let by_state = table::JobByState::range(*group).partition(*partition).state(state);
+                ranges.push(ShardRange::all(*group, by_state));
+                jobs += count as usize;
+            }
+        }
+    }
+    (ranges, jobs)
 }
 
 /// Whether the request may select jobs that are stored in this state.
@@ -202,5 +298,21 @@ fn matches(request: &ListJobsRequest, id: TaskId, job: &JobRow) -> bool {
                 .last_attempt
                 .as_ref()
                 .is_some_and(|attempt| attempt.worker.as_str() == worker_id))
+        && (request.handler.is_empty() || job.spec.handler == request.handler)
+        && (request.concurrency_key.is_empty()
+            || job.spec.concurrency_key == request.concurrency_key)
+        && (request.error.is_empty() || has_error(job, &request.error))
+        && is_within(id.created_at(), request.created_after_ms, request.created_before_ms)
+        && is_within(job.ended_ms, request.ended_after_ms, request.ended_before_ms)
         && (request.correlation_id.is_empty() || correlation_id(id, job) == request.correlation_id)
+}
+
+fn has_error(job: &JobRow, text: &str) -> bool {
+    job.last_error().contains(text)
+        || job.failure().is_some_and(|failure| failure.text.contains(text))
+}
+
+/// A bound of 0 is absent. A time of 0 has not come yet, and is within no bound.
+fn is_within(at_ms: InstantMs, after_ms: InstantMs, before_ms: InstantMs) -> bool {
+    at_ms >= after_ms && (before_ms == 0 || (1..before_ms).contains(&at_ms))
 }

@@ -1,5 +1,5 @@
-//! Background work of shard leaders: expiring job leases, declaring silent workers dead, and
-//! removing finished jobs.
+//! Background work of shard leaders: expiring leases and jobs, declaring silent workers dead, and
+//! removing finished jobs and idle concurrency keys.
 //!
 //! Leaders only propose these changes. The state machine checks the condition again when it applies
 //! them, so a race with a heartbeat is harmless.
@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::events::{EventTarget, EventType};
-use boomerang_core::{GroupId, InstantMs, Owner, Partition, WorkerId};
+use boomerang_core::{GroupId, InstantMs, JobState, Owner, Partition, WorkerId};
 use boomerang_schema::keys::Key;
+use boomerang_schema::keys::jobs::DeadlineKind;
 use boomerang_schema::table;
 use boomerang_shard::jobs::{JobReply, JobRequest, Retention, WorkerAction};
 use futures::StreamExt;
@@ -25,9 +26,9 @@ use crate::Service;
 use crate::node::Node;
 use crate::problem::Problem;
 
-/// How often lease deadlines are checked, which bounds how late a lease expires.
+/// How often deadlines are checked, which bounds how late a lease or job expires.
 const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// How far ahead to scan for lease deadlines. If a shard has none in this period, its next scan
+/// How far ahead to scan for deadlines. If a shard has none in this period, its next scan
 /// happens when the period ends, or sooner if a new deadline falls within the period.
 const LOOK_AHEAD_MS: u64 = 2_000;
 const WORKER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -37,19 +38,20 @@ const SCAN_BATCH_ROWS: usize = 512;
 /// and the pause after a batch is this many times its duration.
 const WORKER_PAUSE_FACTOR: u32 = 10;
 const WORKER_BATCH_ROWS: usize = 64;
-/// A worker is declared dead after missing this many heartbeats in a row.
-const MISSED_HEARTBEATS_MAX: u64 = 3;
 /// How long a dead worker stays listed after its last heartbeat.
 const DEAD_WORKER_RETENTION_MS: u64 = 3_600_000;
 
 /// Runs all maintenance loops until the node stops.
 pub(crate) async fn run(service: Arc<Service>) {
-    let deadlines = for_each_led_shard(&service.node, DEADLINE_CHECK_INTERVAL, |group| {
-        expire_leases(&service, group)
+    let service = &*service;
+    let node = &*service.node;
+    let [leases, expiries] = DeadlineKind::ALL.map(|kind| {
+        let handle = move |group| handle_deadlines(service, group, kind);
+        for_each_led_shard(node, DEADLINE_CHECK_INTERVAL, handle)
     });
-    let trimming =
-        for_each_led_shard(&service.node, TRIM_INTERVAL, |group| trim(&service.node, group));
-    tokio::join!(deadlines, trimming, watch_workers(&service));
+    let trimming = for_each_led_shard(node, TRIM_INTERVAL, |group| trim(node, group));
+    let keys = for_each_led_shard(node, TRIM_INTERVAL, |group| expire_keys(node, group));
+    tokio::join!(leases, expiries, trimming, keys, watch_workers(service));
 }
 
 /// Runs `work` periodically for each shard that this node leads. A stuck shard does not delay the
@@ -83,37 +85,45 @@ async fn for_each_led_shard<F: Future<Output = Result<(), Problem>>>(
     }
 }
 
-async fn expire_leases(service: &Service, group: GroupId) -> Result<(), Problem> {
+async fn handle_deadlines(
+    service: &Service,
+    group: GroupId,
+    kind: DeadlineKind,
+) -> Result<(), Problem> {
     let now_ms = service.node.clock.now_ms();
     let until_ms = now_ms + LOOK_AHEAD_MS;
     // `deadlines` holds a lower bound on the shard's earliest deadline. Raise the bound before the
     // scan rather than after. A lease that is granted during the scan may lower the bound, and
     // raising it afterwards would overwrite that change.
-    let from_ms = match service.tracker.deadlines.lock().entry(group).or_default() {
+    let from_ms = match service.tracker.deadlines.lock().entry((group, kind)).or_default() {
         earliest if *earliest > now_ms => return Ok(()),
         earliest => std::mem::replace(earliest, until_ms),
     };
-    let next = expire_leases_in_range(&service.node, group, from_ms..until_ms, now_ms).await;
-    service.tracker.record_deadline(group, *next.as_ref().unwrap_or(&from_ms));
+    let next =
+        handle_deadlines_in_range(&service.node, group, kind, from_ms..until_ms, now_ms).await;
+    service.tracker.record_deadline(group, kind, *next.as_ref().unwrap_or(&from_ms));
     next.map(drop)
 }
 
-/// Expires the leases in `time_range` that are due. Returns a lower bound on the next deadline.
-async fn expire_leases_in_range(
+/// Handles the deadlines in `time_range` that have passed. Returns a lower bound on the next one.
+async fn handle_deadlines_in_range(
     node: &Node,
     group: GroupId,
+    kind: DeadlineKind,
     time_range: std::ops::Range<InstantMs>,
     now_ms: InstantMs,
 ) -> Result<InstantMs, Problem> {
-    let mut range =
-        table::JobDeadline::range(group).at_least(time_range.start).below(time_range.end);
+    let mut range = table::JobDeadline::range(group)
+        .kind(kind)
+        .at_least(time_range.start)
+        .below(time_range.end);
     let mut next_ms = time_range.end;
     loop {
         let rows = blocking::in_place(|| range.scan(&node.store, SCAN_BATCH_ROWS))?;
         let owned_slots = node.proposer.slots().owned(group)?;
         let mut expirations = Vec::new();
         let mut is_complete = range.is_empty();
-        for (table::JobDeadline { at_ms, id }, ()) in rows {
+        for (table::JobDeadline { at_ms, id, .. }, ()) in rows {
             if at_ms > now_ms {
                 next_ms = next_ms.min(at_ms);
                 is_complete = true;
@@ -128,9 +138,11 @@ async fn expire_leases_in_range(
         for (at_ms, id, reply) in join_all(expirations).await {
             match reply? {
                 JobReply::Job { job, .. } => {
-                    node.metrics.job_leases_expired.inc();
                     read::report_state_change(node, id, &job);
-                    spans::end_attempt(node, id, &job);
+                    if !job.is_expired {
+                        node.metrics.job_leases_expired.inc();
+                        spans::end_attempt(node, id, &job);
+                    }
                 }
                 // The lease did not expire. For example, a lease granted by an earlier leader gets
                 // a grace period for clock skew. Check the lease again on the next tick.
@@ -152,7 +164,9 @@ pub(crate) async fn rewind_jobs(node: &Node, group: GroupId) -> Result<(), Probl
         let now_ms = node.clock.now_ms();
         let mut rewinds = Vec::new();
         for (table::Job { id }, job) in rows {
-            if !job.state.has_ended() && (job.has_started() || id.created_at() > now_ms) {
+            let is_early = job.state == JobState::Waiting && !job.is_delayed && job.due_ms > now_ms;
+            if !job.state.has_ended() && (job.has_started() || id.created_at() > now_ms || is_early)
+            {
                 rewinds.push(propose_and_wait(node, group, JobRequest::RewindClock(id)));
             }
         }
@@ -182,6 +196,22 @@ async fn trim(node: &Node, group: GroupId) -> Result<(), Problem> {
             ) {
                 pending_partitions.insert(partition, retention);
             }
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the rows of idle concurrency keys that can no longer hold back a job.
+async fn expire_keys(node: &Node, group: GroupId) -> Result<(), Problem> {
+    let mut range = table::KeyExpiry::range(group).below(node.clock.now_ms());
+    while !range.is_empty() {
+        let rows = blocking::in_place(|| range.scan(&node.store, SCAN_BATCH_ROWS))?;
+        let owned_slots = node.proposer.slots().owned(group)?;
+        let owned = rows.into_iter().filter(|(key, ())| owned_slots.contains(key.partition.slot));
+        let requests = owned.map(|(key, ())| JobRequest::ExpireKey(key.partition, key.hash));
+        for reply in join_all(requests.map(|request| propose_and_wait(node, group, request))).await
+        {
+            reply?;
         }
     }
     Ok(())
@@ -221,7 +251,7 @@ async fn watch_workers(service: &Service) {
         tokio::time::sleep(WORKER_CHECK_INTERVAL).await;
         service.tracker.pollers.evict_stale();
         if let Some(virtual_time) = &service.node.virtual_time {
-            virtual_time.evict_stale(service.node.clock.now_ms());
+            virtual_time.evict_stale();
         }
         service.tracker.subscriptions.lock().retain(|_, ended| !ended.is_closed());
         service.tracker.matchers.lock().retain(|_, matcher| !matcher.is_closed());
@@ -255,15 +285,13 @@ async fn expire_workers(node: &Node, leader_since_ms: InstantMs) -> Result<(), P
                 true => (WorkerAction::Prune, worker.heartbeat_ms + DEAD_WORKER_RETENTION_MS),
                 false => (
                     WorkerAction::MarkDead(worker.heartbeat_ms),
-                    worker.heartbeat_ms.max(leader_since_ms)
-                        + MISSED_HEARTBEATS_MAX * worker.profile.heartbeat_interval_ms,
+                    worker.heartbeat_ms.max(leader_since_ms) + worker.profile.dead_after_ms(),
                 ),
             };
             // Stored timestamps follow a virtual clock, but workers send heartbeats in real time.
             let is_expired = match node.virtual_time.as_ref().filter(|_| !worker.is_dead) {
                 Some(virtual_time) => {
-                    millis(virtual_time.silence(namespace, &id))
-                        > MISSED_HEARTBEATS_MAX * worker.profile.heartbeat_interval_ms
+                    millis(virtual_time.silence(namespace, &id)) > worker.profile.dead_after_ms()
                 }
                 None => at_ms < now_ms,
             };

@@ -23,11 +23,16 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::budget::{Holder, Permit, Tenant};
-use boomerang_base::rate_limit::{Rate, TokenBucket};
-use boomerang_core::{GroupId, Owner, Partition, Resources};
-use boomerang_schema::keys::Key;
+use boomerang_core::{
+    Block, ClaimUsage, GroupId, InstantMs, JobState, Owner, Partition, Resources,
+};
+use boomerang_faults::Fault;
 use boomerang_schema::keys::jobs::{Hash, LanePosition};
-use boomerang_schema::rows::jobs::{LaneRow, OutputRow, Report};
+use boomerang_schema::keys::{Key, KeyRange};
+use boomerang_schema::rows::jobs::{
+    ConcurrencyKeyRow, DelayedRow, Flow, LaneRow, LaneSpec, OutputRow, Report, WaitingRow,
+};
+use boomerang_schema::table::StateRow;
 use boomerang_schema::{StoreError, table};
 use boomerang_shard::jobs::{ClaimJobs, Finish, JobReply, JobRequest, Lease, PartitionUpdate};
 use boomerang_wire::peer::{PartitionResponse, partition_request};
@@ -40,9 +45,9 @@ use tokio::time::Instant;
 
 use super::convert::{job_to_proto, resources_from_proto};
 use super::queues::Queue;
-use super::ready::{PartitionStore, ReadyJobs, WorkerOffer};
+use super::ready::{Handlers, PartitionStore, ReadyJobs, WorkerOffer};
 use super::state::{is_shard_paused, propose_and_wait};
-use super::{WAIT_SLICE, millis, millis_rounded_up, read, spans, workers};
+use super::{WAIT_SLICE, millis, read, spans, workers};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::JobTracker;
@@ -61,7 +66,7 @@ const ROUND_BYTES_MIN: usize = 16 * 1024;
 const ROUND_BYTES_DIVISOR: usize = 4;
 /// Capacity that the buffer for messages retains after a burst.
 const INBOX_CAPACITY: usize = 16;
-/// Number of lanes that are loaded before their memory is charged.
+/// Number of lanes or delayed jobs that are loaded before their memory is charged.
 const LANES_PER_READ: usize = 256;
 /// A matcher that loads its lanes in turns serves them this many times as long as loading took.
 const TURN_FACTOR: u32 = 10;
@@ -73,9 +78,8 @@ const PEEK_WAKE_DELAY: Duration = Duration::from_millis(3);
 /// How long a poll may wait if a large job has reserved its worker (see [`super::ready`]). It is
 /// short, so that the worker soon polls again and reports its free resources.
 pub(super) const RESERVED_WAIT: Duration = Duration::from_millis(200);
-/// Burst allowance of a queue's rate limit. The jobs that the limit allows over this duration may
-/// all be claimed at once.
-const RATE_BURST: Duration = Duration::from_millis(100);
+/// How far ahead to look for the next delayed job. It bounds the deleted rows that a scan passes.
+const DELAYED_LOOK_AHEAD_MS: u64 = 10_000;
 /// Above this many lanes (see [`super::ready`]), a round is run as blocking work, because it may
 /// take long enough to delay other Tokio tasks on its thread.
 const BLOCKING_LANES_THRESHOLD: usize = 1_000;
@@ -93,6 +97,8 @@ pub(super) struct Poll {
     /// The client that will hold the leases.
     holder: Owner,
     offer: WorkerOffer,
+    /// See [`ClaimJobs::lease_ms_max`].
+    lease_ms_max: Option<u64>,
     /// Maximum number of jobs to claim. 0 for a peek.
     slots: usize,
     received_at: Instant,
@@ -174,16 +180,19 @@ struct Matcher {
     ready: ReadyJobs,
     /// Covers [`MATCHER_BYTES`] and `ready`.
     memory: Permit,
-    /// The lane at which the next load starts, and the earliest time for that load.
-    next_turn: (Hash, Instant),
+    /// The row of a lane or delayed job at which the next load starts, and the earliest time for
+    /// that load.
+    next_turn: (Key, Instant),
     polls: WaitingPolls,
     /// Size of the jobs that the current round may still claim. The other jobs wait for a later one.
     round_bytes_left: u64,
     /// When to examine all polls again, because workers disconnect and reservations start and end
     /// without a message.
     next_full_round: Instant,
-    /// Enforces this partition's share of the queue's rate limit, in [`Node::rate_limit_time`].
-    rate_limiter: TokenBucket<Instant>,
+    /// The clock at the start of the current round.
+    now_ms: InstantMs,
+    /// Includes the current round's claims. Read only if the queue has limits.
+    usage: ClaimUsage,
     /// How many peeks to wake next, and the earliest time to wake them.
     next_peeks: (usize, Instant),
     /// Whether delivery may be paused. Each round checks until it is not. A shard becomes paused
@@ -203,6 +212,7 @@ pub(crate) async fn claim(
         worker: request.worker_id.parse()?,
         free: resources_from_proto(request.free)?,
         capacity: resources_from_proto(request.capacity)?,
+        handlers: Handlers(request.handlers.into()),
     };
     let received_at = Instant::now();
     let (responder, receiver) = oneshot::channel();
@@ -210,6 +220,7 @@ pub(crate) async fn claim(
     let poll = Poll {
         holder: session.caller.owner,
         offer,
+        lease_ms_max: Some(request.lease_ms_max).filter(|lease_ms| *lease_ms > 0),
         slots: request.slots as usize,
         received_at,
         deadline,
@@ -266,32 +277,36 @@ async fn serve(
     node.check_still_owned(group, context.partition.slot)?;
     let mut changes = context.tracker.registry_changes(context.partition.namespace);
     changes.mark_changed();
-    let rate_limiter = TokenBucket { full_at: node.rate_limit_time(started) };
+    // Random, so that matchers that each serve only one turn still reach all lanes.
+    let first_turn = match rand::random() {
+        true => Key::lane(group, context.partition, rand::random()).into(),
+        false => table::DelayedJob::range(group).partition(context.partition).from,
+    };
     let mut matcher = Matcher {
         context,
         ready: ReadyJobs::default(),
         memory,
-        // Random, so that matchers that each serve only one turn still reach all lanes.
-        next_turn: (rand::random(), started),
+        next_turn: (first_turn, started),
         polls: WaitingPolls::default(),
         round_bytes_left: 0,
         next_full_round: started,
-        rate_limiter,
+        now_ms: 0,
+        usage: ClaimUsage::default(),
         next_peeks: (1, started),
         is_shard_paused: true,
     };
     blocking::in_place(|| matcher.load())?;
     let mut inbox = Vec::new();
     let mut last_poll = started;
-    while last_poll.elapsed() < IDLE_TIMEOUT
-        || node.rate_limit_time(Instant::now()) < matcher.rate_limiter.full_at + IDLE_TIMEOUT
-    {
+    while last_poll.elapsed() < IDLE_TIMEOUT {
         tokio::select! {
             biased;
             _ = changes.changed() => matcher.read_settings()?,
             _ = messages.recv_many(&mut inbox, usize::MAX) => {}
             () = tokio::time::sleep_until(matcher.next_round()) => {}
         }
+        // A round must know every applied change, or a job could overtake an earlier one.
+        inbox.extend(std::iter::from_fn(|| messages.try_recv().ok()));
         for message in inbox.drain(..) {
             match message {
                 Message::Update(update) => {
@@ -313,15 +328,12 @@ async fn serve(
         if matcher.polls.by_key.is_empty() {
             // Exit early if the namespace's other partitions could not start a matcher. A new
             // matcher has not received its first poll yet.
-            let is_rate_limited =
-                node.rate_limit_time(Instant::now()) < matcher.rate_limiter.full_at;
-            if available_bytes < MATCHER_BYTES && !is_rate_limited && messages.is_empty() {
+            if available_bytes < MATCHER_BYTES && messages.is_empty() {
                 break;
             }
         } else if !changes.has_changed().unwrap_or(false) {
             matcher.run_round().await?;
         }
-        matcher.publish_rate_limit();
     }
     Ok(())
 }
@@ -338,68 +350,87 @@ impl Matcher {
         available
     }
 
-    /// Loads as many lanes as fit, starting with the one at which the previous load stopped.
+    /// Loads as many lanes with due jobs as fit, starting where the previous load stopped.
     fn load(&mut self) -> Result<(), StoreError> {
         let started = Instant::now();
-        let PartitionContext { group, partition, .. } = self.context;
-        let lanes = || table::Lane::range(group).partition(partition);
-        let first = || Key::lane(group, partition, self.next_turn.0);
-        let ranges = [lanes().start_at(first()), lanes().end_before(first())];
+        let first = self.next_turn.0.clone();
+        let now_ms = self.context.node.clock.now_ms();
         self.ready = ReadyJobs::default();
+        self.ready.next_delayed_ms = now_ms + 1;
         self.polls.first_unchecked = 0;
-        'ranges: for mut range in ranges {
-            while !range.is_empty() {
-                self.charge_memory();
-                for (key, row) in range.scan(&self.context.node.store, LANES_PER_READ)? {
-                    if !self.ready.load_lane(key.lane, row, &self.context)? {
-                        self.next_turn.0 = key.lane;
-                        break 'ranges;
-                    }
+        let PartitionContext { group, partition, .. } = self.context;
+        let lanes = table::Lane::range(group).partition(partition);
+        let delayed = table::DelayedJob::range(group).partition(partition).below(now_ms + 1);
+        let lane = |key: table::Lane, row: LaneRow| {
+            (Key::lane(group, partition, key.lane).into(), key.lane, row.spec)
+        };
+        let job = |key: table::DelayedJob, row: DelayedRow| {
+            (Key::delayed_job(group, partition, key.position).into(), row.lane, row.spec)
+        };
+        let _ = self.load_lanes(lanes.clone().start_at(first.clone()), lane)?
+            && self.load_lanes(delayed.clone().start_at(first.clone()), job)?
+            && self.load_lanes(lanes.end_before(first.clone()), lane)?
+            && self.load_lanes(delayed.end_before(first), job)?;
+        self.charge_memory();
+        self.next_turn.1 = started + ROUND_INTERVAL_MAX.max(started.elapsed() * TURN_FACTOR);
+        Ok(())
+    }
+
+    /// Loads the lane that each row names. Returns false if one does not fit.
+    fn load_lanes<K: StateRow>(
+        &mut self,
+        mut range: KeyRange<K>,
+        lane_of: impl Fn(K, K::Value) -> (Key, Hash, LaneSpec),
+    ) -> Result<bool, StoreError> {
+        while !range.is_empty() {
+            self.charge_memory();
+            for (key, row) in range.scan(&self.context.node.store, LANES_PER_READ)? {
+                let (key, lane, spec) = lane_of(key, row);
+                if !self.ready.load_lane(lane, spec, &self.context)? {
+                    self.next_turn.0 = key;
+                    return Ok(false);
                 }
             }
         }
-        self.charge_memory();
-        self.next_turn.1 = started + ROUND_INTERVAL_MAX.max(started.elapsed() * TURN_FACTOR);
+        Ok(true)
+    }
+
+    /// Adds the delayed jobs that have become due, and finds out when the next one will.
+    fn add_delayed(&mut self) -> Result<(), StoreError> {
+        let PartitionContext { group, partition, .. } = self.context;
+        let delayed = table::DelayedJob::range(group).partition(partition);
+        let mut due = delayed.clone().at_least(self.ready.next_delayed_ms).below(self.now_ms + 1);
+        let mut add_page = |matcher: &mut Self| {
+            for (key, row) in due.scan(&matcher.context.node.store, LANES_PER_READ)? {
+                matcher.ready.add_delayed(key.position, row, &matcher.context)?;
+            }
+            matcher.charge_memory();
+            Ok::<_, StoreError>(!due.is_empty())
+        };
+        let mut has_more = add_page(self)?;
+        while has_more {
+            has_more = blocking::in_place(|| add_page(self))?;
+        }
+        let until_ms = self.now_ms + DELAYED_LOOK_AHEAD_MS;
+        let next =
+            delayed.at_least(self.now_ms + 1).below(until_ms).first(&self.context.node.store)?;
+        self.ready.next_delayed_ms = next.map_or(until_ms, |(key, _)| key.position.due_ms);
         Ok(())
     }
 
     fn read_settings(&mut self) -> Result<(), Problem> {
         let PartitionContext { node, queue, .. } = &mut self.context;
         *queue = Queue::existing(node, queue.namespace, &queue.name)?;
-        let now = node.rate_limit_time(Instant::now());
-        self.rate_limiter.full_at = self.rate_limiter.full_at.min(now + self.rate().interval);
         self.polls.first_unchecked = 0;
         Ok(())
     }
 
-    /// Tells the virtual clock when the rate limit allows the next claim. Call it only between
-    /// rounds. Otherwise the clock could jump while a claim is being replicated.
-    fn publish_rate_limit(&self) {
-        let node = &self.context.node;
-        let Some(virtual_time) = &node.virtual_time else { return };
-        // In this order, a concurrent jump makes the result too early, which is safe.
-        let now_ms = node.clock.now_ms();
-        let now = node.rate_limit_time(Instant::now());
-        let wait = self.rate_limiter.wait(self.rate(), now);
-        let until_ms = wait.map_or(0, |wait| now_ms + millis_rounded_up(wait));
-        virtual_time.set_rate_limited_until(self.context.partition, until_ms);
+    fn block(&self) -> Option<Block> {
+        self.context.queue.settings.partition_limits().block(self.usage, self.now_ms)
     }
 
-    fn rate(&self) -> Rate {
-        let settings = &self.context.queue.settings;
-        let period =
-            Duration::from_millis(settings.rate_period_ms * u64::from(settings.partitions));
-        Rate {
-            interval: period.checked_div(settings.rate_limit).unwrap_or_default(),
-            tolerance: RATE_BURST,
-        }
-    }
-
-    fn may_claim(&self, now: Instant) -> bool {
-        self.ready.has_ready_jobs()
-            && !self.context.queue.settings.paused
-            && !self.is_shard_paused
-            && self.rate_limiter.wait(self.rate(), self.context.node.rate_limit_time(now)).is_none()
+    fn may_claim(&self) -> bool {
+        self.ready.has_ready_jobs() && !self.is_shard_paused && self.block().is_none()
     }
 
     fn next_round(&self) -> Instant {
@@ -407,20 +438,11 @@ impl Matcher {
         let Some(&(first_deadline, _)) = self.polls.by_deadline.first() else {
             return now + ROUND_INTERVAL_MAX;
         };
-        let next_due_at = self
-            .ready
-            .next_due()
-            .map(|due_ms| now + self.context.node.clock.until(due_ms).min(ROUND_INTERVAL_MAX));
-        let refill_in = self
-            .rate_limiter
-            .full_at
-            .saturating_duration_since(self.context.node.rate_limit_time(now));
-        let refill_at = (!refill_in.is_zero()).then(|| now + refill_in);
-        let wake_peeks_at = Some(self.next_peeks.1).filter(|_| self.next_peeks.0 > 1);
-        [next_due_at, refill_at, wake_peeks_at]
-            .into_iter()
-            .flatten()
-            .fold(first_deadline.min(self.next_full_round), Instant::min)
+        let unblocked_ms = self.block().and_then(Block::until_ms).unwrap_or(InstantMs::MAX);
+        let wake_ms = self.ready.next_wake_ms().min(unblocked_ms);
+        let wake_at = now + self.context.node.clock.until(wake_ms).min(ROUND_INTERVAL_MAX);
+        let wake_peeks_at = if self.next_peeks.0 > 1 { self.next_peeks.1 } else { wake_at };
+        first_deadline.min(self.next_full_round).min(wake_at).min(wake_peeks_at)
     }
 
     async fn run_round(&mut self) -> Result<(), Problem> {
@@ -433,14 +455,23 @@ impl Matcher {
         }
         let now = Instant::now();
         let now_ms = self.context.node.clock.now_ms();
+        self.now_ms = now_ms;
         if self.next_full_round <= now {
             self.next_full_round = now + ROUND_INTERVAL_MAX;
             self.polls.remove_abandoned();
             self.polls.first_unchecked = 0;
-        } else if self.ready.next_due().is_some_and(|due_ms| due_ms <= now_ms) {
+        } else if self.ready.next_wake_ms() <= now_ms {
             self.polls.first_unchecked = 0;
         }
-        self.ready.begin_round(now_ms, self.context.queue.settings.concurrency_per_key);
+        if self.ready.next_delayed_ms <= now_ms {
+            self.add_delayed()?;
+        }
+        let PartitionContext { ref node, group, partition, ref queue, .. } = self.context;
+        self.ready.begin_round(now_ms, queue.settings.key_limits());
+        if queue.settings.concurrency > 0 || queue.settings.rate_limit > 0 {
+            let row = Key::partition(group, partition).read(&node.store)?;
+            self.usage = row.map(|row| row.usage()).unwrap_or_default();
+        }
         let responses = self.context.node.budgets.responses.clone();
         let holder = memory_holder(self.context.partition);
         let available = responses.available(holder);
@@ -456,17 +487,7 @@ impl Matcher {
             return Ok(());
         }
         let _inputs = responses.charge(holder, round_bytes - self.round_bytes_left as usize);
-        // A job's input (its handler and payload) can be read before the job is claimed, because
-        // the claim fails if the job has been replaced since it was chosen.
-        let ids = assignments.iter().flat_map(|(_, jobs)| jobs).map(|position| position.id);
-        let mut inputs =
-            read::read_inputs(&self.context.node, self.context.group, ids)?.into_iter();
         let claims = assignments.into_iter().map(|(poll, jobs)| {
-            let jobs = jobs
-                .into_iter()
-                .zip(&mut inputs)
-                .filter_map(|(position, input)| Some((position, input?)))
-                .collect();
             let reserved = self.ready.is_reserved(&poll.offer.worker);
             self.context.claim(poll, jobs, reserved)
         });
@@ -484,10 +505,10 @@ impl Matcher {
         let mut unmatched_offers = HashSet::new();
         let mut chosen = Vec::new();
         for (key, poll) in polls.unchecked(false) {
-            if !self.may_claim(now) {
+            if !self.may_claim() {
                 break;
             }
-            let jobs = self.jobs_for(poll, now, &mut unmatched_offers)?;
+            let jobs = self.jobs_for(poll, &mut unmatched_offers)?;
             if !jobs.is_empty() {
                 chosen.push((*key, jobs));
             }
@@ -510,7 +531,7 @@ impl Matcher {
             let _ = poll.responder.send(Ok(PartitionResponse { reserved, ..Default::default() }));
         }
         let is_waking_peeks = self.next_peeks.0 > 1;
-        let matches_none = self.may_claim(now) && assignments.is_empty() && !is_waking_peeks;
+        let matches_none = self.may_claim() && assignments.is_empty() && !is_waking_peeks;
         polls.first_unchecked = if matches_none { polls.next_number } else { 0 };
         self.polls = polls;
         Ok(assignments)
@@ -526,7 +547,7 @@ impl Matcher {
             return Ok(false);
         }
         let offer = &poll.offer;
-        let resources = (offer.free.clone(), offer.capacity.clone());
+        let resources = (offer.free.clone(), offer.capacity.clone(), offer.handlers.clone());
         if unmatched_offers.contains(&resources) && !self.ready.is_reserved(&offer.worker) {
             return Ok(false);
         }
@@ -541,7 +562,6 @@ impl Matcher {
     fn jobs_for(
         &mut self,
         poll: &mut Poll,
-        now: Instant,
         unmatched_offers: &mut UnmatchedOffers,
     ) -> Result<Vec<LanePosition>, StoreError> {
         let mut jobs = Vec::new();
@@ -558,7 +578,7 @@ impl Matcher {
             return Ok(jobs);
         }
         let mut bytes_left = page_bytes(&self.context.node) as u64;
-        while jobs.len() < poll.slots && self.may_claim(now) {
+        while jobs.len() < poll.slots && self.may_claim() {
             let offer = &mut poll.offer;
             let found = self.ready.find(offer, &self.context)?;
             let Some((head, bytes)) =
@@ -569,7 +589,8 @@ impl Matcher {
             let Some(round_bytes_left) = self.round_bytes_left.checked_sub(bytes) else { break };
             self.round_bytes_left = round_bytes_left;
             self.ready.take(head, offer, &self.context)?;
-            self.rate_limiter.take(self.rate(), self.context.node.rate_limit_time(now));
+            let limits = self.context.queue.settings.partition_limits();
+            self.usage = limits.after_claim(self.usage, self.now_ms);
             bytes_left = bytes_left.saturating_sub(bytes);
             jobs.push(head.0);
         }
@@ -584,12 +605,12 @@ impl Matcher {
     ) -> Result<(), StoreError> {
         let (count, not_before) = self.next_peeks;
         let mut woken = Vec::new();
-        if self.may_claim(now) && not_before > now {
+        if self.may_claim() && not_before > now {
             return Ok(());
         }
         // Wake the newest peeks first, because they are the least likely to have been abandoned.
         for (key, poll) in polls.unchecked(true).rev() {
-            if woken.len() == count || !self.may_claim(now) {
+            if woken.len() == count || !self.may_claim() {
                 break;
             }
             if self.has_job_for(poll, unmatched_offers)? {
@@ -605,8 +626,8 @@ impl Matcher {
     }
 }
 
-/// Pairs of (free resources, capacity) that match no job in the current round.
-type UnmatchedOffers = HashSet<(Resources, Resources)>;
+/// The free resources, capacity and handlers of the offers that match no job in the current round.
+type UnmatchedOffers = HashSet<(Resources, Resources, Handlers)>;
 
 impl PartitionContext {
     /// Claims jobs and responds to the poll. After an error, the matcher must exit, because it no
@@ -614,7 +635,7 @@ impl PartitionContext {
     async fn claim(
         &self,
         poll: Poll,
-        jobs: Vec<(LanePosition, proto::JobInput)>,
+        jobs: Vec<LanePosition>,
         reserved: bool,
     ) -> Result<(), Problem> {
         let leases = self.acquire_leases(&poll, jobs).await;
@@ -631,7 +652,7 @@ impl PartitionContext {
     async fn acquire_leases(
         &self,
         poll: &Poll,
-        inputs: Vec<(LanePosition, proto::JobInput)>,
+        jobs: Vec<LanePosition>,
     ) -> Result<Vec<proto::Lease>, Problem> {
         let Self { node, group, partition, queue, number, .. } = self;
         // The worker measures `valid_for_ms` from when it sent the poll, so `valid_for_ms` is the
@@ -639,38 +660,39 @@ impl PartitionContext {
         // leader timestamp of the claim. That timestamp is taken after this point, but it is
         // rounded down to a millisecond, so 1 ms is subtracted to be safe.
         let waited_ms = millis(poll.received_at.elapsed());
-        let worker = poll.offer.worker.clone();
-        let concurrency_per_key = queue.settings.concurrency_per_key;
-        let (jobs, numbers) =
-            inputs.iter().map(|(position, _)| (position.id, position.number)).unzip();
         let claim = ClaimJobs {
             partition: *partition,
             holder: poll.holder,
-            worker,
-            concurrency_per_key,
-            jobs,
-            numbers,
+            worker: poll.offer.worker.clone(),
+            lease_ms_max: poll.lease_ms_max.filter(|_| !queue.settings.waits_for_dead_workers),
+            partition_limits: queue.settings.partition_limits(),
+            key_limits: queue.settings.key_limits(),
+            jobs: jobs.iter().map(|position| position.id).collect(),
+            numbers: jobs.iter().map(|position| position.number).collect(),
         };
-        let JobReply::Claimed(claimed_jobs) =
+        let JobReply::Claimed(mut claimed) =
             propose_and_wait(node, *group, JobRequest::Claim(claim)).await?
         else {
             unreachable!("unexpected reply to a claim")
         };
-        let mut leases = Vec::with_capacity(claimed_jobs.len());
-        let mut inputs = inputs.into_iter();
-        for (id, mut job) in claimed_jobs {
-            let (_, input) = inputs
-                .find(|(position, _)| (position.id, position.number) == (id, job.number))
-                .expect("jobs are claimed in request order");
-            read::report_state_change(node, id, &job);
+        claimed.iter().for_each(|(id, job)| read::report_state_change(node, *id, job));
+        claimed.retain(|(_, job)| job.state == JobState::Running);
+        // A client could change a job's payload until now.
+        let inputs = read::read_inputs(node, *group, claimed.iter().map(|(id, _)| *id))?;
+        let mut leases = Vec::with_capacity(claimed.len());
+        for ((id, mut job), input) in claimed.into_iter().zip(inputs) {
+            // Without an input, the job's slot has moved away. The lease then expires.
+            let Some(input) = input else { continue };
             spans::start_attempt(node, id, &mut job, &queue.name);
+            let full_lease_ms = job.spec.lease_ms;
             let job = proto::Job {
                 input: Some(input),
                 ..job_to_proto(id, job, &queue.name, *number, node.clock.now_ms())
             };
+            let lease_ms = if Fault::HideShortLease.is_on() { full_lease_ms } else { job.lease_ms };
             leases.push(proto::Lease {
                 token: job.attempts[0].token.clone(),
-                valid_for_ms: waited_ms + job.lease_ms - 1,
+                valid_for_ms: waited_ms + lease_ms - 1,
                 job: Some(job),
             });
         }
@@ -689,6 +711,7 @@ impl PartitionContext {
         let finish = Finish {
             report: Report::Release,
             delay_ms: None,
+            blocks_key: false,
             exit_code: None,
             error,
             output: OutputRow::default(),
@@ -707,14 +730,22 @@ impl PartitionStore for PartitionContext {
         lane: Hash,
         from: LanePosition,
         limit: usize,
-    ) -> Result<Vec<(LanePosition, u64)>, StoreError> {
+    ) -> Result<Vec<(LanePosition, WaitingRow)>, StoreError> {
         let range = table::WaitingJob::range(self.group).partition(self.partition).lane(lane);
         let from = Key::waiting_job(self.group, self.partition, lane, from);
         let rows = range.start_at(from).scan(&self.node.store, limit)?;
-        Ok(rows.into_iter().map(|(key, bytes)| (key.position, bytes)).collect())
+        let now_ms = self.node.clock.now_ms();
+        let jobs = rows.into_iter().map(|(key, job)| (key.position, job));
+        Ok(jobs.filter(|(position, job)| !job.is_delayed || position.due_ms <= now_ms).collect())
     }
 
-    fn running(&self, key: Hash) -> Result<u64, StoreError> {
-        Ok(Key::job_count(self.group, self.partition, key).read(&self.node.store)?.unwrap_or(0))
+    fn concurrency_key(&self, key: Hash) -> Result<ConcurrencyKeyRow, StoreError> {
+        let row = Key::concurrency_key(self.group, self.partition, key).read(&self.node.store)?;
+        Ok(row.unwrap_or_default())
+    }
+
+    fn has_order_holder(&self, flow: Flow) -> Result<bool, StoreError> {
+        let key = Key::order_holder(self.group, self.partition, flow.order_id());
+        Ok(key.read(&self.node.store)?.is_some())
     }
 }

@@ -11,6 +11,7 @@
 //! The durable state of jobs and of the registry is managed by [`boomerang_shard::jobs`]. This
 //! module keeps only a cache of that state in memory, and the cache is valid for one leader term.
 
+pub(crate) mod concurrency_keys;
 pub(crate) mod control;
 pub(crate) mod convert;
 pub(crate) mod ends;
@@ -25,12 +26,13 @@ pub(crate) mod poll;
 pub(crate) mod queue_admin;
 pub(crate) mod queues;
 pub(crate) mod read;
-mod ready;
+pub(crate) mod ready;
 mod spans;
 pub(crate) mod state;
 pub(crate) mod submit;
 #[cfg(test)]
 mod tests;
+pub(crate) mod waiting;
 pub(crate) mod workers;
 
 use std::collections::HashMap;
@@ -41,6 +43,7 @@ use std::time::Duration;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, InstantMs, Invalid, NamespaceId, Partition, TaskId};
 use boomerang_raft::Observer;
+use boomerang_schema::keys::jobs::DeadlineKind;
 use boomerang_schema::rows::ShardMetaRow;
 use boomerang_shard::Effect;
 use boomerang_shard::jobs::JobEffect;
@@ -65,9 +68,9 @@ pub struct JobTracker {
     runtime: Handle,
     /// The channel to each running matcher. Removing an entry stops its matcher.
     matchers: Mutex<HashMap<(GroupId, Partition), mpsc::UnboundedSender<matcher::Message>>>,
-    /// For each shard, a lower bound on the earliest deadline of its job leases. A shard has no
-    /// entry if no bound is known.
-    deadlines: Mutex<HashMap<GroupId, InstantMs>>,
+    /// For each shard, a lower bound on the earliest deadline of each kind. There is no entry if no
+    /// bound is known.
+    deadlines: Mutex<HashMap<(GroupId, DeadlineKind), InstantMs>>,
     /// Subscriptions to jobs and workflow runs. The sender is dropped when the event occurs, which
     /// wakes its receivers.
     subscriptions: Mutex<HashMap<(TaskId, AwaitedEvent), watch::Sender<()>>>,
@@ -122,8 +125,10 @@ impl JobTracker {
         self.registries.lock().entry(namespace).or_default().subscribe()
     }
 
-    fn record_deadline(&self, group: GroupId, at_ms: InstantMs) {
-        self.deadlines.lock().entry(group).and_modify(|earliest| *earliest = at_ms.min(*earliest));
+    fn record_deadline(&self, group: GroupId, kind: DeadlineKind, at_ms: InstantMs) {
+        if let Some(earliest) = self.deadlines.lock().get_mut(&(group, kind)) {
+            *earliest = at_ms.min(*earliest);
+        }
     }
 
     fn handle_effect(&self, group: GroupId, effect: JobEffect) {
@@ -133,7 +138,7 @@ impl JobTracker {
                     let _ = matcher.send(matcher::Message::Update(update));
                 }
             }
-            JobEffect::Deadline(at_ms) => self.record_deadline(group, at_ms),
+            JobEffect::Deadline(kind, at_ms) => self.record_deadline(group, kind, at_ms),
             JobEffect::Ended { id, has_task } => {
                 self.notify_end(id);
                 if has_task {
@@ -170,7 +175,7 @@ impl Observer for JobTracker {
 
     fn replaced(&self, group: GroupId) {
         self.matchers.lock().retain(|(matcher_group, _), _| *matcher_group != group);
-        self.deadlines.lock().remove(&group);
+        self.deadlines.lock().retain(|(deadline_group, _), _| *deadline_group != group);
         self.ends.reset(group);
         if group == GroupId::SYSTEM {
             self.registries.lock().values().for_each(|changes| changes.send_replace(()));

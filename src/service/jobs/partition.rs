@@ -20,7 +20,7 @@ use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::queues::Queue;
 use crate::jobs::state::propose_and_wait;
-use crate::jobs::{matcher, queues, submit};
+use crate::jobs::{concurrency_keys, matcher, queues, submit};
 use crate::node::Node;
 use crate::problem::Problem;
 
@@ -122,6 +122,19 @@ pub(crate) async fn handle(
             response.job_id =
                 row.and_then(|row| row.latest()).map(|id| id.to_string()).unwrap_or_default();
         }
+        Action::PutKey(put) => {
+            let (queue, group, number) = find_open(service, session, &request).await?;
+            let key =
+                concurrency_keys::store(service, session, &queue, (group, number), put).await?;
+            response.keys.push(key);
+        }
+        Action::ListKeys(list) => {
+            let (queue, group, number) = find(service, session, &request).await?;
+            let read = move |node: &Node, _: &Session| {
+                concurrency_keys::read(node, &queue, (group, number), &list)
+            };
+            response.keys = service.node.read_page(session.clone(), read).await?;
+        }
         Action::Claim(claim) => {
             let (queue, group, number) = find(service, session, &request).await?;
             response = matcher::claim(service, session, queue, (group, number), claim).await?;
@@ -144,12 +157,18 @@ pub(crate) async fn handle(
         }
         Action::Purge(purge_request) => {
             let (queue, group, number) = find(service, session, &request).await?;
-            (response.purged, response.more) =
-                purge(&service.node, group, queue.partition(number), purge_request.everything)
-                    .await?;
+            (response.purged, response.more) = purge(
+                &service.node,
+                session,
+                group,
+                queue.partition(number),
+                purge_request.everything,
+            )
+            .await?;
         }
         Action::Close(_) => {
             let (queue, group, number) = find(service, session, &request).await?;
+            concurrency_keys::remove_overrides(&service.node, &queue, (group, number)).await?;
             let close = JobRequest::Close(queue.partition(number), request.version);
             let JobReply::Counts(counts) = propose_and_wait(&service.node, group, close).await?
             else {
@@ -165,6 +184,7 @@ pub(crate) async fn handle(
 /// Returns the number of jobs purged, and whether the time limit was reached.
 async fn purge(
     node: &Node,
+    session: &Session,
     group: GroupId,
     partition: Partition,
     everything: bool,
@@ -183,8 +203,8 @@ async fn purge(
             if purged > 0 && started.elapsed() > PURGE_TIME_LIMIT {
                 return Ok((purged, true));
             }
-            let request =
-                JobRequest::Purge(partition, state, rows.iter().map(|(key, ())| key.id).collect());
+            let ids = rows.iter().map(|(key, ())| key.id).collect();
+            let request = JobRequest::Purge(partition, state, ids, session.caller.client.clone());
             let page = Box::pin(propose_and_wait(node, group, request));
             if let JobReply::Changed(count) =
                 node.proposer.limiter().run(partition.namespace, WorkKind::Purge, page).await?

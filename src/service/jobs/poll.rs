@@ -32,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 use super::convert::{resources_from_proto, resources_to_proto};
 use super::matcher::{RESERVED_WAIT, UNDELIVERED_ERROR};
 use super::queues::Queue;
+use super::ready::Handlers;
 use super::state::call_leader;
 use super::workers::QUEUES_MAX;
 use super::{WAIT_SLICE, millis, wait_duration, workers};
@@ -99,6 +100,9 @@ struct ActivePoll {
     slots: u32,
     free: Resources,
     capacity: Resources,
+    handlers: Handlers,
+    /// See [`Claim::lease_ms_max`].
+    lease_ms_max: u64,
     reserved_by: Option<Partition>,
     received_at: Instant,
     deadline: Instant,
@@ -131,6 +135,8 @@ pub(crate) async fn poll(
         slots: request.slots.max(1),
         free: Resources::default(),
         capacity: Resources::default(),
+        handlers: Handlers::default(),
+        lease_ms_max: 0,
         reserved_by: None,
         received_at,
         deadline: received_at + wait_duration(request.wait_ms)?,
@@ -203,7 +209,10 @@ impl ActivePoll {
                     "worker_id: this ID is in use by another client",
                 ));
             }
-            self.capacity = worker.profile.capacity;
+            let profile = worker.profile;
+            self.handlers = Handlers::new(&profile.handlers);
+            self.lease_ms_max = if profile.full_leases { 0 } else { profile.dead_after_ms() };
+            self.capacity = profile.capacity;
             self.report_poll();
         }
         self.free = reported_free.unwrap_or_else(|| self.capacity.clone());
@@ -297,6 +306,8 @@ impl ActivePoll {
             wait_ms,
             free,
             capacity,
+            handlers: self.handlers.0.to_vec(),
+            lease_ms_max: self.lease_ms_max,
         })
     }
 

@@ -176,8 +176,7 @@ fn check_empty(name: &QueueName, responses: &[PartitionResponse]) -> Result<(), 
     }
     let text = format!(
         "queue '{name}' has {pending} pending, {running} running and {finished} finished jobs. \
-         Purge it first with the option 'everything'. Finished jobs of tasks and workflow steps \
-         cannot be purged; they expire after a day."
+         Purge it first with the option 'everything', which also deletes its dead letters."
     );
     Err(Problem::new(Code::Conflict, text))
 }

@@ -18,6 +18,7 @@ use boomerang_wire::peer::partition_request::Action;
 use boomerang_wire::peer::{PartitionRequest, PartitionResponse};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
+use boomerang_wire::proto::queue_settings::OnWorkerDead;
 use futures::future::try_join_all;
 
 use super::state::{CallKind, call_leader, call_leader_with, propose_and_wait};
@@ -44,6 +45,17 @@ pub(crate) fn settings(
     name: &QueueName,
 ) -> Result<Option<QueueSettings>, Problem> {
     Ok(Queue::find(node, namespace, name)?.map(|queue| queue.settings))
+}
+
+/// The queue of a partition that has jobs.
+pub(crate) fn of_partition(
+    node: &Node,
+    group: GroupId,
+    partition: Partition,
+) -> Result<Queue, Problem> {
+    let row = Key::partition(group, partition).read(&node.store)?;
+    let row = row.ok_or_else(|| Problem::new(Code::NotFound, "the queue was deleted"))?;
+    Queue::existing(node, partition.namespace, &row.queue)
 }
 
 /// Version of the latest change to the namespace's queues that this node has applied.
@@ -200,9 +212,12 @@ fn merge_settings(
 ) -> Result<QueueSettings, Problem> {
     let old = before.unwrap_or(QueueSettings { retry: defaults.job, ..QueueSettings::default() });
     let saturating_u8 = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
+    let ordered = requested.ordered.unwrap_or(old.ordered);
     let new = QueueSettings {
         partitions: requested.partitions.map_or(old.partitions, saturating_u8),
-        priorities: requested.priorities.map_or(old.priorities, saturating_u8),
+        priorities: requested
+            .priorities
+            .map_or(if ordered { 1 } else { old.priorities }, saturating_u8),
         lease_ms: requested.lease_ms.unwrap_or(old.lease_ms),
         retry: requested.retry.as_ref().map_or(Ok(old.retry), retry_from)?,
         rate_limit: requested.rate_limit.unwrap_or(old.rate_limit),
@@ -213,6 +228,12 @@ fn merge_settings(
         keep_ms: requested.keep_ms.unwrap_or(old.keep_ms),
         keep_bytes: requested.keep_bytes.unwrap_or(old.keep_bytes),
         log_bytes: requested.log_bytes.unwrap_or(old.log_bytes),
+        concurrency: requested.concurrency.unwrap_or(old.concurrency),
+        rate_limit_per_key: requested.rate_limit_per_key.unwrap_or(old.rate_limit_per_key),
+        ordered,
+        waits_for_dead_workers: requested
+            .on_worker_dead
+            .map_or(old.waits_for_dead_workers, |action| action == OnWorkerDead::Wait as i32),
     };
     new.validate()?;
     if before.is_some() && new.partitions != old.partitions {
@@ -226,6 +247,8 @@ fn merge_settings(
 }
 
 fn settings_to_proto(settings: &QueueSettings) -> proto::QueueSettings {
+    let on_worker_dead =
+        if settings.waits_for_dead_workers { OnWorkerDead::Wait } else { OnWorkerDead::Requeue };
     proto::QueueSettings {
         partitions: Some(settings.partitions.into()),
         priorities: Some(settings.priorities.into()),
@@ -239,6 +262,10 @@ fn settings_to_proto(settings: &QueueSettings) -> proto::QueueSettings {
         keep_ms: Some(settings.keep_ms),
         keep_bytes: Some(settings.keep_bytes),
         log_bytes: Some(settings.log_bytes),
+        concurrency: Some(settings.concurrency),
+        rate_limit_per_key: Some(settings.rate_limit_per_key),
+        ordered: Some(settings.ordered),
+        on_worker_dead: Some(on_worker_dead.into()),
     }
 }
 

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::convert::{attempt_to_proto, correlation_id, job_to_proto, state_to_proto};
 use super::state::{propose, read_from_leader, rejection_to_problem};
+use super::waiting::WaitReasons;
 use super::{WAIT_SLICE, keys, millis, spans, wait_duration};
 use crate::Service;
 use crate::auth::sessions::Session;
@@ -86,6 +87,7 @@ fn read_job_details(
     let earlier_claims = job.claims().skip(1).filter(|_| all_attempts);
     let mut job = proto::Job {
         may_control: may_control(session, &job),
+        waiting_on: WaitReasons::new(node).of_job(group, id, &job)?,
         ..job_to_proto(id, job, &partition.queue, partition.number, node.clock.now_ms())
     };
     for claim in earlier_claims {
@@ -185,12 +187,12 @@ pub(crate) async fn change_job<A: 'static>(
     let callback_node = node.clone();
     let is_finish = matches!(request, JobRequest::Finish(..));
     let is_cancel = matches!(request, JobRequest::Cancel(..));
-    let is_reschedule = matches!(request, JobRequest::Reschedule(..));
+    let is_update = matches!(request, JobRequest::Update(..));
     let to_response = move |reply| {
         let JobReply::Job { job, changed } = reply else {
             unreachable!("unexpected reply to a job change: {reply:?}")
         };
-        if is_reschedule {
+        if is_update {
             emit_event(&callback_node, id, &job, EventType::Changed);
         } else if changed && !job.cancelling {
             report_state_change(&callback_node, id, &job);
@@ -202,10 +204,8 @@ pub(crate) async fn change_job<A: 'static>(
     };
     propose(node, node.slots().group_of(id.slot()), request, move |reply| {
         respond(reply.map(to_response).map_err(|problem| match problem.code {
-            // These two conflict only with a job that has already finished.
-            Code::Conflict if is_cancel || is_reschedule => {
-                Problem { code: Code::TooLate, ..problem }
-            }
+            // These two conflict only with a job that has started or finished.
+            Code::Conflict if is_cancel || is_update => Problem { code: Code::TooLate, ..problem },
             _ => problem,
         }))
     })
@@ -214,15 +214,16 @@ pub(crate) async fn change_job<A: 'static>(
 
 /// Logs a job that has failed and will not be retried.
 fn log_failure(node: &Node, id: TaskId, job: &JobRow) {
-    let Some(attempt) = &job.last_attempt else { return };
+    let attempt = job.last_attempt.as_ref();
     let group = node.slots().group_of(id.slot());
     let queue = || {
         let partition = Key::partition(group, job.partition).read(&node.store);
         Some(partition.ok()??.queue.to_string())
     };
-    let cause = match attempt.state {
-        JobAttemptState::Expired => "lease expired",
-        JobAttemptState::TimedOut => "timeout",
+    let cause = match attempt.map(|attempt| attempt.state) {
+        _ if job.is_expired => "job expired",
+        Some(JobAttemptState::Expired) => "lease expired",
+        Some(JobAttemptState::TimedOut) => "timeout",
         _ => "worker reported failure",
     };
     tracing::warn!(
@@ -232,13 +233,13 @@ fn log_failure(node: &Node, id: TaskId, job: &JobRow) {
         queue = queue(),
         name = job.spec.tags.name(),
         task_id = job.spec.task.map(tracing::field::display),
-        attempts = attempt.attempt,
-        worker = attempt.worker.as_str(),
+        attempts = attempt.map_or(0, |attempt| attempt.attempt),
+        worker = attempt.map(|attempt| attempt.worker.as_str()),
         trace_id = job.spec.headers.as_deref().and_then(Headers::trace_id),
         correlation_id = correlation_id(id, job),
         cause,
-        exit_code = attempt.exit_code,
-        error = attempt.error.as_str(),
+        exit_code = attempt.and_then(|attempt| attempt.exit_code),
+        error = job.last_error(),
         "job failed"
     );
 }

@@ -2,11 +2,14 @@
 //! reads the store only through [`PartitionStore`].
 //!
 //! A *flow* is a set of jobs with the same priority, client and concurrency key. Within a flow,
-//! jobs that need the same resources form a *lane*. Only the first jobs of each lane are in memory.
-//! If not all lanes fit, the matcher loads them in turns, and the order below applies to each turn.
+//! jobs that need the same handler and resources form a *lane*. Only the first jobs of each lane
+//! are in memory, and only once they are due. If not all lanes fit, the matcher loads them in turns,
+//! and the order below applies to each turn.
 //!
 //! The highest priority is served first. Within a priority, clients are served round-robin, and so
-//! are the flows of each client. Within a flow, the oldest job that fits the worker is chosen.
+//! are the flows of each client. Within a flow, the oldest job that fits the worker is chosen. A
+//! flow that its key's limits or an unfinished predecessor hold back leaves the round-robin order
+//! until that ends, so it costs the other flows nothing.
 //!
 //! Small jobs could starve a large one. To prevent that, a job *reserves* a worker if it fits the
 //! worker's total capacity but not the resources that are currently free. Until the large job fits,
@@ -15,12 +18,15 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
-use boomerang_core::{ClientNumber, InstantMs, Resources, TaskId, WorkerId};
+use boomerang_core::{ClaimLimits, ClientNumber, InstantMs, Resources, TaskId, WorkerId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::jobs::{Hash, LanePosition};
-use boomerang_schema::rows::jobs::{Flow, LaneRow};
+use boomerang_schema::rows::jobs::{
+    ConcurrencyKeyRow, DelayedRow, Flow, HandlerId, LaneRow, LaneSpec, Order, WaitingRow,
+};
 use boomerang_shard::jobs::PartitionUpdate;
 
 /// Maximum number of jobs in memory per lane.
@@ -28,12 +34,14 @@ const LANE_JOBS_MAX: usize = 256;
 /// Approximate memory of a lane, with its flow and its first few jobs.
 const LANE_BYTES: usize = 1_280;
 /// Approximate memory of a job, and of a label without its text.
-const JOB_BYTES: usize = 64;
+const JOB_BYTES: usize = 96;
 const LABEL_BYTES: usize = 512;
 /// The memory limit divided by this number is for the jobs in the lanes.
 const JOB_MEMORY_DIVISOR: usize = 4;
 /// This many lanes are loaded whatever the memory limit, so that the partition makes progress.
 const LANES_MIN: usize = 2;
+/// Number of sets of handlers for which a client's [`ClientQueue::skipped`] is remembered.
+const HANDLER_SETS_MAX: usize = 16;
 /// A job may reserve a worker once it has been due for this long.
 const RESERVE_AFTER_MS: u64 = 1_000;
 /// Time limit of the first reservation. Also the length of the cooldown: after a reservation
@@ -48,15 +56,32 @@ const RESERVATION_IDLE_MS: u64 = 10_000;
 /// Read access to the partition's current stored state.
 pub(super) trait PartitionStore {
     fn lane(&self, lane: Hash) -> Result<Option<LaneRow>, StoreError>;
-    /// Up to `limit` jobs of a lane, starting at `from`, each with its size in bytes.
+    /// Up to `limit` jobs of a lane, starting at `from`. Omits delayed jobs that are not due.
     fn waiting(
         &self,
         lane: Hash,
         from: LanePosition,
         limit: usize,
-    ) -> Result<Vec<(LanePosition, u64)>, StoreError>;
-    /// The number of running jobs that have the concurrency key `key`.
-    fn running(&self, key: Hash) -> Result<u64, StoreError>;
+    ) -> Result<Vec<(LanePosition, WaitingRow)>, StoreError>;
+    fn concurrency_key(&self, key: Hash) -> Result<ConcurrencyKeyRow, StoreError>;
+    /// Whether a job that has started precedes the jobs of this ordered flow.
+    fn has_order_holder(&self, flow: Flow) -> Result<bool, StoreError>;
+}
+
+/// The handlers of a worker, in ascending order. Empty if the worker accepts every job.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Handlers(pub Arc<[u64]>);
+
+impl Handlers {
+    pub fn new(names: &[String]) -> Self {
+        let mut ids: Vec<u64> = names.iter().map(|name| HandlerId::new(name).0).collect();
+        ids.sort_unstable();
+        Self(ids.into())
+    }
+
+    pub fn accepts(&self, handler: HandlerId) -> bool {
+        self.0.is_empty() || self.0.binary_search(&handler.0).is_ok()
+    }
 }
 
 /// A polling worker and the resources that it offers.
@@ -66,16 +91,17 @@ pub(super) struct WorkerOffer {
     pub free: Resources,
     /// The worker's total resources, all of which are free when it is idle.
     pub capacity: Resources,
+    pub handlers: Handlers,
 }
 
 /// The in-memory part of a lane.
 ///
-/// Invariant: `jobs` is not empty and contains every job of the lane before `unloaded_from`.
+/// Invariant: `jobs` is not empty and contains every job of the lane before `unloaded_from`, except
+/// delayed jobs that are due at or after [`ReadyJobs::next_delayed_ms`].
 struct Lane {
     flow: Flow,
     resources: Resources,
-    /// The size in bytes of each loaded job, by position.
-    jobs: BTreeMap<LanePosition, u64>,
+    jobs: BTreeMap<LanePosition, WaitingRow>,
     /// The position at which the jobs that are not in memory begin. `None` if all jobs are in
     /// memory.
     unloaded_from: Option<LanePosition>,
@@ -96,7 +122,7 @@ pub(super) type Head = (LanePosition, Hash);
 #[derive(Default)]
 struct DueFlow {
     heads: BTreeSet<Head>,
-    /// Position in the round-robin order. `None` while the flow's concurrency key is at its limit.
+    /// Position in the round-robin order. `None` while the flow is held back.
     sequence: Option<u64>,
 }
 
@@ -105,6 +131,86 @@ struct ClientQueue {
     /// The client's position in the round-robin order of clients.
     sequence: u64,
     flows: BTreeMap<u64, Flow>,
+    /// The flows before this position have no job for a worker with these handlers. Otherwise each
+    /// claim of an old worker would pass over all jobs that wait for a new handler.
+    skipped: Vec<(Handlers, u64)>,
+}
+
+impl ClientQueue {
+    fn first_unskipped(&self, handlers: &Handlers) -> u64 {
+        self.skipped.iter().find(|(set, _)| set == handlers).map_or(0, |(_, first)| *first)
+    }
+
+    fn is_skipped(&self, sequence: u64) -> bool {
+        self.skipped.iter().any(|(_, first)| sequence < *first)
+    }
+
+    fn skip(&mut self, handlers: &Handlers, first: u64) {
+        self.skipped.retain(|(set, _)| set != handlers);
+        self.skipped.insert(0, (handlers.clone(), first));
+        self.skipped.truncate(HANDLER_SETS_MAX);
+    }
+}
+
+/// Predicts which claims the state machine will accept. It does not know the claims of the current
+/// round yet, so they are counted here.
+#[derive(Default)]
+struct FlowControl {
+    /// The limits of a concurrency key that has no overrides.
+    limits: ClaimLimits,
+    /// The keys that have allowed a claim in this round.
+    keys: BTreeMap<Hash, ConcurrencyKeyRow>,
+    /// The ordered flows from which a job was taken in this round.
+    started: BTreeSet<Flow>,
+    /// When to check a key again that is held back for a known time.
+    wake_ups: BTreeSet<(InstantMs, Hash)>,
+}
+
+impl FlowControl {
+    fn allows(
+        &mut self,
+        flow: Flow,
+        now_ms: InstantMs,
+        store: &impl PartitionStore,
+    ) -> Result<bool, StoreError> {
+        if flow.order == Order::Queued
+            && (self.started.contains(&flow) || store.has_order_holder(flow)?)
+        {
+            return Ok(false);
+        }
+        let Some(key) = flow.key else { return Ok(true) };
+        let block = match self.keys.get(&key) {
+            Some(row) => row.block(self.limits, now_ms),
+            None => {
+                let row = store.concurrency_key(key)?;
+                let block = row.block(self.limits, now_ms);
+                self.keys.extend(block.is_none().then_some((key, row)));
+                block
+            }
+        };
+        self.wake_ups.extend(block.and_then(|block| Some((block.until_ms()?, key))));
+        Ok(block.is_none())
+    }
+
+    /// Counts a claim that [`Self::allows`] has just allowed.
+    fn take(&mut self, flow: Flow, now_ms: InstantMs) {
+        self.started.extend((flow.order == Order::Queued).then_some(flow));
+        if let Some(row) = flow.key.and_then(|key| self.keys.get_mut(&key)) {
+            row.usage = row.limits(self.limits).after_claim(row.usage, now_ms);
+        }
+    }
+
+    /// Starts a round, and returns the keys that may no longer be held back.
+    fn begin_round(&mut self, now_ms: InstantMs) -> Vec<Option<Hash>> {
+        let mut keys: Vec<_> = std::mem::take(&mut self.keys).into_keys().map(Some).collect();
+        keys.extend(std::mem::take(&mut self.started).into_iter().map(|flow| flow.key));
+        while let Some(&(at_ms, key)) = self.wake_ups.first().filter(|(at_ms, _)| *at_ms <= now_ms)
+        {
+            self.wake_ups.remove(&(at_ms, key));
+            keys.push(Some(key));
+        }
+        keys
+    }
 }
 
 /// A worker that is being kept free for a large job.
@@ -127,8 +233,10 @@ pub(super) struct ReadyJobs {
     /// Whether a lane was skipped because of `bytes_max`.
     is_partial: bool,
     now_ms: InstantMs,
-    /// Maximum number of running jobs per concurrency key. 0 means unlimited.
-    concurrency_per_key: u32,
+    /// The delayed jobs that are due from this time on may be missing. The matcher passes them to
+    /// [`Self::add_delayed`] when they are due.
+    pub next_delayed_ms: InstantMs,
+    control: FlowControl,
     lanes: HashMap<Hash, Lane>,
     not_due: BTreeSet<Head>,
     flows: BTreeMap<Flow, DueFlow>,
@@ -136,9 +244,6 @@ pub(super) struct ReadyJobs {
     clients: BTreeMap<(u8, ClientNumber), ClientQueue>,
     /// The last round-robin position that was assigned. Lower positions are served first.
     last_sequence: u64,
-    /// Number of jobs taken since [`Self::begin_round`], by concurrency key. The store does not
-    /// count them as running yet.
-    taken: HashMap<Hash, u64>,
     reservation: Option<Reservation>,
     /// The number of reservations that have expired in a row, and the time before which no new
     /// reservation may be made.
@@ -146,28 +251,62 @@ pub(super) struct ReadyJobs {
 }
 
 impl ReadyJobs {
-    /// Loads the first jobs of a stored lane. Returns false if the lane does not fit.
+    /// Loads the first jobs of a stored lane, unless it is loaded. Returns false if it does not fit.
     pub fn load_lane(
         &mut self,
         id: Hash,
-        row: LaneRow,
+        spec: LaneSpec,
         store: &impl PartitionStore,
     ) -> Result<bool, StoreError> {
-        let is_added = self.add_lane(id, row, true);
+        if self.lanes.contains_key(&id) {
+            return Ok(true);
+        }
+        let is_added = self.add_lane(id, spec, true);
         self.update_lane(id, store, |_| {})?;
         Ok(is_added)
     }
 
+    /// Adds a delayed job that has become due.
+    pub fn add_delayed(
+        &mut self,
+        position: LanePosition,
+        row: DelayedRow,
+        store: &impl PartitionStore,
+    ) -> Result<(), StoreError> {
+        if !self.lanes.contains_key(&row.lane) {
+            self.add_lane(row.lane, row.spec, self.is_partial);
+        }
+        self.add_job(row.lane, position, row.job, store)
+    }
+
+    fn add_job(
+        &mut self,
+        id: Hash,
+        position: LanePosition,
+        job: WaitingRow,
+        store: &impl PartitionStore,
+    ) -> Result<(), StoreError> {
+        self.update_lane(id, store, |lane| {
+            if lane.unloaded_from.is_none_or(|unloaded_from| position < unloaded_from) {
+                lane.jobs.insert(position, job);
+            }
+        })
+    }
+
     /// Adds a lane without jobs, if it fits. The caller must then call [`Self::update_lane`].
-    fn add_lane(&mut self, id: Hash, row: LaneRow, has_unloaded_jobs: bool) -> bool {
+    fn add_lane(&mut self, id: Hash, spec: LaneSpec, has_unloaded_jobs: bool) -> bool {
         if self.bytes >= self.bytes_max && self.lanes.len() >= LANES_MIN {
             self.is_partial = true;
             return false;
         }
         let first = LanePosition { due_ms: 0, number: 0, id: TaskId::from_stored([0; 16]) };
         let unloaded_from = has_unloaded_jobs.then_some(first);
-        let lane =
-            Lane { flow: row.flow, resources: row.resources, jobs: BTreeMap::new(), unloaded_from };
+        let lane = Lane {
+            flow: spec.flow,
+            resources: spec.resources,
+            jobs: BTreeMap::new(),
+            unloaded_from,
+        };
         self.bytes += lane.bytes();
         self.lanes.insert(id, lane);
         true
@@ -186,12 +325,14 @@ impl ReadyJobs {
         self.lanes.len()
     }
 
-    /// The earliest due time among lane heads that are not due yet.
-    pub fn next_due(&self) -> Option<InstantMs> {
-        self.not_due.first().map(|(position, _)| position.due_ms)
+    /// The earliest time at which a job may become due or stop being held back.
+    pub fn next_wake_ms(&self) -> InstantMs {
+        let due_ms = self.not_due.first().map(|(position, _)| position.due_ms);
+        let unblocked_ms = self.control.wake_ups.first().map(|(at_ms, _)| *at_ms);
+        due_ms.into_iter().chain(unblocked_ms).fold(self.next_delayed_ms, InstantMs::min)
     }
 
-    /// Whether any job is due, not counting jobs whose concurrency key is known to be at its limit.
+    /// Whether any job is due, not counting jobs that are known to be held back.
     pub fn has_ready_jobs(&self) -> bool {
         !self.clients.is_empty()
     }
@@ -213,21 +354,24 @@ impl ReadyJobs {
         store: &impl PartitionStore,
     ) -> Result<(), StoreError> {
         match update {
-            PartitionUpdate::Enqueued(id, position, bytes) => {
+            PartitionUpdate::Enqueued(id, position, job)
+                if job.is_delayed
+                    && (position.due_ms > self.now_ms || !self.lanes.contains_key(&id)) =>
+            {
+                self.next_delayed_ms = self.next_delayed_ms.min(position.due_ms);
+                Ok(())
+            }
+            PartitionUpdate::Enqueued(id, position, job) => {
                 if !self.lanes.contains_key(&id)
                     && let Some(row) = store.lane(id)?
                 {
                     // The lane may have been skipped earlier.
-                    self.add_lane(id, row, self.is_partial);
+                    self.add_lane(id, row.spec, self.is_partial);
                 }
-                self.update_lane(id, store, |lane| {
-                    if lane.unloaded_from.is_none_or(|unloaded_from| position < unloaded_from) {
-                        lane.jobs.insert(position, bytes);
-                    }
-                })
+                self.add_job(id, position, job, store)
             }
             PartitionUpdate::Dequeued(id, position) => self.remove((position, id), store),
-            PartitionUpdate::KeyFreed(key) => {
+            PartitionUpdate::Unblocked(key) => {
                 self.unblock_key(key);
                 Ok(())
             }
@@ -236,12 +380,13 @@ impl ReadyJobs {
 
     /// Starts a round, in which jobs are chosen for the polling workers and then claimed through
     /// Raft. All claims of the previous round must have been applied or rejected.
-    pub fn begin_round(&mut self, now_ms: InstantMs, concurrency_per_key: u32) {
+    pub fn begin_round(&mut self, now_ms: InstantMs, key_limits: ClaimLimits) {
         self.now_ms = now_ms;
-        std::mem::take(&mut self.taken).into_keys().for_each(|key| self.unblock_key(key));
-        if std::mem::replace(&mut self.concurrency_per_key, concurrency_per_key)
-            != concurrency_per_key
-        {
+        self.control.begin_round(now_ms).into_iter().for_each(|key| self.unblock_key(key));
+        if self.flows.is_empty() {
+            self.control.wake_ups.clear();
+        }
+        if std::mem::replace(&mut self.control.limits, key_limits) != key_limits {
             self.flows
                 .keys()
                 .copied()
@@ -281,7 +426,7 @@ impl ReadyJobs {
                 .copied()
                 .filter(|second| second.due_ms <= self.now_ms)
                 .unwrap_or(first);
-            ((position, id), jobs[&position])
+            ((position, id), jobs[&position].bytes)
         }))
     }
 
@@ -297,9 +442,7 @@ impl ReadyJobs {
         let flow = *flow;
         offer.free.cpu_millis -= resources.cpu_millis;
         offer.free.memory_bytes -= resources.memory_bytes;
-        if let Some(key) = flow.key {
-            *self.taken.entry(key).or_default() += 1;
-        }
+        self.control.take(flow, self.now_ms);
         self.dequeue_flow(flow);
         self.enqueue_flow(flow);
         self.clients
@@ -322,7 +465,9 @@ impl ReadyJobs {
         reservation.polled_ms = self.now_ms;
         let job = reservation.job;
         let lane = &self.lanes[&job.1];
-        if self.is_at_limit(lane.flow, store)? || !lane.resources.fit_into(&offer.capacity) {
+        if !self.control.allows(lane.flow, self.now_ms, store)?
+            || !lane.resources.fit_into(&offer.capacity)
+        {
             self.reservation = None;
             return Ok(None);
         }
@@ -336,63 +481,72 @@ impl ReadyJobs {
         offer: &WorkerOffer,
         store: &impl PartitionStore,
     ) -> Result<Option<Head>, StoreError> {
-        let mut client_queues: Vec<_> = self.clients.iter().collect();
+        let mut is_reserved = self.is_reserved(&offer.worker);
+        let mut client_queues: Vec<_> = self.clients.iter_mut().collect();
         client_queues.sort_unstable_by_key(|((priority, _), client_queue)| {
             (Reverse(*priority), client_queue.sequence)
         });
         let mut found = None;
-        let mut flows_at_limit = Vec::new();
-        let mut is_reserved = self.is_reserved(&offer.worker);
-        'flows: for flow in
-            client_queues.into_iter().flat_map(|(_, client_queue)| client_queue.flows.values())
-        {
-            for head in &self.flows[flow].heads {
-                let resources = &self.lanes[&head.1].resources;
-                let fits = resources.fit_into(&offer.free)
-                    && !(is_reserved && (resources.cpu_millis > 0 || resources.memory_bytes > 0));
-                let may_reserve = self.reservation.is_none()
-                    && (head.0.due_ms + RESERVE_AFTER_MS).max(self.reservation_backoff.1)
-                        <= self.now_ms;
-                if !(fits || may_reserve && resources.fit_into(&offer.capacity)) {
-                    continue;
+        let mut held_back = Vec::new();
+        for (_, client_queue) in client_queues {
+            let first = client_queue.first_unskipped(&offer.handlers);
+            let mut next_first = first;
+            let mut has_handler = false;
+            'flows: for (sequence, flow) in client_queue.flows.range(first..) {
+                for head in &self.flows[flow].heads {
+                    let Lane { resources, jobs, .. } = &self.lanes[&head.1];
+                    if !offer.handlers.accepts(jobs[&head.0].handler) {
+                        continue;
+                    }
+                    has_handler = true;
+                    let fits = resources.fit_into(&offer.free)
+                        && !(is_reserved
+                            && (resources.cpu_millis > 0 || resources.memory_bytes > 0));
+                    let may_reserve = self.reservation.is_none()
+                        && (head.0.due_ms + RESERVE_AFTER_MS).max(self.reservation_backoff.1)
+                            <= self.now_ms;
+                    if !(fits || may_reserve && resources.fit_into(&offer.capacity)) {
+                        continue;
+                    }
+                    if !self.control.allows(*flow, self.now_ms, store)? {
+                        held_back.push(*flow);
+                        continue 'flows;
+                    }
+                    if fits {
+                        found = Some(*head);
+                        break 'flows;
+                    }
+                    self.reservation = Some(Reservation {
+                        worker: offer.worker.clone(),
+                        job: *head,
+                        until_ms: self.now_ms + (RESERVATION_MS << self.reservation_backoff.0),
+                        polled_ms: self.now_ms,
+                    });
+                    is_reserved = true;
                 }
-                if self.is_at_limit(*flow, store)? {
-                    flows_at_limit.push(*flow);
-                    continue 'flows;
+                if !has_handler {
+                    next_first = sequence + 1;
                 }
-                if fits {
-                    found = Some(*head);
-                    break 'flows;
-                }
-                let until_ms = self.now_ms + (RESERVATION_MS << self.reservation_backoff.0);
-                self.reservation = Some(Reservation {
-                    worker: offer.worker.clone(),
-                    job: *head,
-                    until_ms,
-                    polled_ms: self.now_ms,
-                });
-                is_reserved = true;
+            }
+            if next_first > first {
+                client_queue.skip(&offer.handlers, next_first);
+            }
+            if found.is_some() {
+                break;
             }
         }
-        flows_at_limit.into_iter().for_each(|flow| self.dequeue_flow(flow));
+        held_back.into_iter().for_each(|flow| self.dequeue_flow(flow));
         Ok(found)
     }
 
-    /// Whether the flow's concurrency key already has the maximum number of running jobs.
-    fn is_at_limit(&self, flow: Flow, store: &impl PartitionStore) -> Result<bool, StoreError> {
-        let Some(key) = flow.key.filter(|_| self.concurrency_per_key > 0) else { return Ok(false) };
-        Ok(store.running(key)? + self.taken.get(&key).unwrap_or(&0)
-            >= self.concurrency_per_key.into())
-    }
-
     /// Returns the flows with this concurrency key to the round-robin order.
-    fn unblock_key(&mut self, key: Hash) {
-        let first = Flow { key: Some(key), priority: 0, client: ClientNumber(0) };
+    fn unblock_key(&mut self, key: Option<Hash>) {
+        let first = Flow { key, priority: 0, client: ClientNumber(0), order: Order::None };
         let flows: Vec<Flow> = self
             .flows
             .range(first..)
             .map(|(flow, _)| *flow)
-            .take_while(|flow| flow.key == first.key)
+            .take_while(|flow| flow.key == key)
             .collect();
         flows.into_iter().for_each(|flow| self.enqueue_flow(flow));
     }
@@ -458,7 +612,14 @@ impl ReadyJobs {
             return;
         }
         let flow = self.lanes[&head.1].flow;
-        self.flows.entry(flow).or_default().heads.insert(head);
+        let due = self.flows.entry(flow).or_default();
+        due.heads.insert(head);
+        // The new head may suit a worker that skips this flow. Moving the flow keeps that valid.
+        if let Some(sequence) = due.sequence
+            && self.clients[&(flow.priority, flow.client)].is_skipped(sequence)
+        {
+            self.dequeue_flow(flow);
+        }
         self.enqueue_flow(flow);
     }
 
@@ -487,7 +648,7 @@ impl ReadyJobs {
         let client_queue = self
             .clients
             .entry((flow.priority, flow.client))
-            .or_insert(ClientQueue { sequence, flows: BTreeMap::new() });
+            .or_insert(ClientQueue { sequence, flows: BTreeMap::new(), skipped: Vec::new() });
         client_queue.flows.insert(sequence, flow);
     }
 

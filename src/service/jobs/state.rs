@@ -10,7 +10,7 @@ use boomerang_dispatch::propose::{Proposal, ProposeError};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_shard::Reply;
-use boomerang_shard::jobs::{JobRejection, JobReply, JobRequest};
+use boomerang_shard::jobs::{JobRejection, JobReply, JobRequest, PutKey};
 use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use boomerang_wire::routing::Access;
@@ -20,6 +20,7 @@ use tokio::sync::oneshot;
 
 use crate::Service;
 use crate::auth::sessions::Session;
+use crate::jobs::convert::ordered_conflict;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::erased::{Forwardable, erase, typed};
@@ -75,7 +76,7 @@ pub(super) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> P
         ),
         JobRejection::WrongState(state) => {
             let state = match state {
-                JobState::Waiting => "has not finished",
+                JobState::Waiting => "has not started",
                 JobState::Running => "is running",
                 JobState::Succeeded => "has succeeded",
                 JobState::Failed => "has failed",
@@ -97,18 +98,10 @@ pub(super) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> P
                  it to finish"
             ),
         ),
-        JobRejection::Started => {
-            Problem::new(Code::TooLate, "the job has already started, so it cannot be rescheduled")
-        }
+        JobRejection::Ordered => ordered_conflict("priority"),
         JobRejection::OwnedByRun(run) => Problem::new(
             Code::Conflict,
             format!("the job is a step of workflow run {run}; retry that run instead"),
-        ),
-        JobRejection::InputDropped(task) => Problem::new(
-            Code::Conflict,
-            format!(
-                "the job's payload was too large to retain; retry or trigger task {task} instead"
-            ),
         ),
         JobRejection::Closed => Problem::overloaded(
             "a queue deletion is in progress; nothing was stored, retry the request",
@@ -133,16 +126,19 @@ fn holder(request: &JobRequest) -> Option<Holder> {
         JobRequest::Claim(claim) => claim.holder.into(),
         JobRequest::Heartbeat(lease, _) | JobRequest::Finish(lease, _) => lease.holder.into(),
         JobRequest::Worker(owner, ..) | JobRequest::CreateQueue(owner, ..) => (*owner).into(),
-        JobRequest::Cancel(_, access_scope)
+        JobRequest::Cancel(_, access_scope, _)
         | JobRequest::Retry(_, access_scope)
-        | JobRequest::Reschedule(_, access_scope, _) => (*access_scope).into(),
+        | JobRequest::Update(_, access_scope, _) => (*access_scope).into(),
         JobRequest::Purge(partition, ..) | JobRequest::Close(partition, _) => {
             partition.namespace.into()
         }
-        JobRequest::PutQueue(namespace, ..) | JobRequest::DeleteQueue(namespace, ..) => {
-            (*namespace).into()
-        }
-        JobRequest::Deadline(_) | JobRequest::Trim(..) | JobRequest::RewindClock(_) => return None,
+        JobRequest::PutQueue(namespace, ..)
+        | JobRequest::DeleteQueue(namespace, ..)
+        | JobRequest::PutKey(PutKey { namespace, .. }) => (*namespace).into(),
+        JobRequest::Deadline(_)
+        | JobRequest::Trim(..)
+        | JobRequest::RewindClock(_)
+        | JobRequest::ExpireKey(..) => return None,
     })
 }
 

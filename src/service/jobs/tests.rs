@@ -1085,7 +1085,7 @@ async fn key_refers_to_newest_unfinished_job_or_else_last_finished() {
 async fn job_is_rescheduled_until_it_starts() {
     let fixture = Fixture::start(QueueSettings::default()).await;
     let update = async |delay_ms: Option<u64>| {
-        let request = UpdateJobRequest { job_id: "key:q/k".into(), due_ms: None, delay_ms };
+        let request = UpdateJobRequest { job_id: "key:q/k".into(), delay_ms, ..Default::default() };
         fixture
             .test_node
             .call(&fixture.test_node.client(), request)

@@ -31,6 +31,8 @@ use crate::routing::pages::page_budget;
 /// Maximum number of queues that one worker may poll.
 pub(crate) const QUEUES_MAX: usize = 32;
 const TEXT_BYTES_MAX: usize = 128;
+/// Limits the names of a worker's handlers, each with 8 bytes of overhead.
+const HANDLERS_BYTES_MAX: usize = 16 * 1024;
 const STORED_JOB_IDS_MAX: usize = 256;
 
 pub(crate) fn read_worker(
@@ -108,8 +110,16 @@ fn validate(
 }
 
 fn profile_from_proto(profile: proto::WorkerProfile) -> Result<WorkerProfile, Problem> {
-    let proto::WorkerProfile { capacity, slots, version, host, queues, heartbeat_interval_ms } =
-        profile;
+    let proto::WorkerProfile {
+        capacity,
+        slots,
+        version,
+        host,
+        queues,
+        heartbeat_interval_ms,
+        handlers,
+        full_leases,
+    } = profile;
     for (field, text) in [("version", &version), ("host", &host)] {
         check_field_size(field, text.len(), TEXT_BYTES_MAX)?;
         if text.contains(char::is_control) {
@@ -122,6 +132,8 @@ fn profile_from_proto(profile: proto::WorkerProfile) -> Result<WorkerProfile, Pr
             queues.len()
         )));
     }
+    let handlers_bytes = handlers.iter().map(|name| name.len() + 8).sum();
+    check_field_size("handlers", handlers_bytes, HANDLERS_BYTES_MAX)?;
     let heartbeat_interval_ms = match heartbeat_interval_ms {
         0 => 10_000,
         100..=600_000 => heartbeat_interval_ms,
@@ -135,6 +147,8 @@ fn profile_from_proto(profile: proto::WorkerProfile) -> Result<WorkerProfile, Pr
         host,
         queues,
         heartbeat_interval_ms,
+        handlers,
+        full_leases,
     })
 }
 
@@ -210,6 +224,8 @@ fn to_proto(id: &WorkerId, worker: WorkerRow) -> proto::Worker {
             host: profile.host,
             queues: profile.queues.iter().map(ToString::to_string).collect(),
             heartbeat_interval_ms: profile.heartbeat_interval_ms,
+            handlers: profile.handlers,
+            full_leases: profile.full_leases,
         }),
         load: Some(proto::WorkerLoad {
             cpu_millis: load.cpu_millis,

@@ -1,7 +1,7 @@
 //! Reads the metric values that are in the store. Every scan has a row limit, so the cost of a
 //! survey does not grow with the backlog. Tasks in flight are read in addition to that limit.
 
-use boomerang_core::{GroupId, InstantMs, NamespaceId, Owner, Partition, QueueName};
+use boomerang_core::{GroupId, InstantMs, JobState, NamespaceId, Owner, Partition, QueueName};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::UsageRow;
@@ -10,6 +10,7 @@ use boomerang_schema::table;
 use boomerang_wire::proto::worker::State;
 
 use super::reported_shards;
+use crate::jobs::waiting::{LaneHead, visit_lane_heads};
 use crate::jobs::workers;
 use crate::node::Node;
 use crate::quotas::{Quotas, usage};
@@ -151,12 +152,13 @@ fn read_partitions(
     lanes_max: usize,
 ) -> Result<Vec<PartitionSurvey>, StoreError> {
     let owned = node.proposer.slots().owned(group)?;
-    let with_lanes = rows.iter().filter(|(_, row)| row.lanes > 0).count();
+    let has_lanes = |row: &PartitionRow| row.counts[JobState::Waiting as usize] > 0;
+    let with_lanes = rows.iter().filter(|(_, row)| has_lanes(row)).count();
     let lanes_max = (lanes_max / with_lanes.max(1)).clamp(1, LANES_PER_PARTITION_MAX);
     let mut partitions = Vec::new();
     for (table::QueuePartition { partition }, row) in rows {
         if owned.contains(partition.slot) {
-            let lanes = lanes_max.min(row.lanes as usize);
+            let lanes = if has_lanes(&row) { lanes_max } else { 0 };
             partitions.push(PartitionSurvey {
                 namespace: partition.namespace,
                 queue: row.queue,
@@ -168,25 +170,19 @@ fn read_partitions(
     Ok(partitions)
 }
 
-/// Reads the first job of each of the partition's first `lanes` lanes. Lanes are sorted by hash, so
-/// those are a random sample if there are more.
+/// Reads the first job of about `lanes` lanes of the partition.
 fn first_ready_ms(
     node: &Node,
     group: GroupId,
     partition: Partition,
     lanes: usize,
 ) -> Result<Option<InstantMs>, StoreError> {
-    let waiting = table::WaitingJob::range(group).partition(partition);
-    let mut range = waiting.clone();
     let mut earliest: Option<InstantMs> = None;
-    for _ in 0..lanes {
-        let first = range.scan(&node.store, 1)?.pop();
-        let Some((table::WaitingJob { lane, position, .. }, _)) = first else { break };
+    visit_lane_heads(node, group, partition, lanes, |LaneHead { position, .. }| {
         // A job can be submitted with a due time in the past.
         let ready_ms = position.due_ms.max(position.id.created_at());
-        earliest = Some(earliest.map_or(ready_ms, |earliest| earliest.min(ready_ms)));
-        range.from = waiting.clone().lane(lane).until;
-    }
+        Ok(*earliest.insert(earliest.map_or(ready_ms, |earliest| earliest.min(ready_ms))))
+    })?;
     Ok(earliest)
 }
 

@@ -1,14 +1,14 @@
 //! In-memory state that only a node with a virtual clock keeps.
 //!
 //! An advance of the clock reads most of what it needs from the store. This module adds what the
-//! store does not tell: which workers are present in real time, which tasks only wait for a job or
-//! workflow run, and when a queue's rate limit allows the next job.
+//! store does not tell: which workers are present in real time, and which tasks only wait for a job
+//! or workflow run.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use boomerang_core::locks::Mutex;
-use boomerang_core::{InstantMs, NamespaceId, Partition, QueueName, Resources, TaskId, WorkerId};
+use boomerang_core::{NamespaceId, QueueName, Resources, TaskId, WorkerId};
 use tokio::time::Instant;
 
 /// How long a worker is expected to poll again after its last poll or job. It matters only for
@@ -33,7 +33,6 @@ struct State {
     arrivals: u64,
     /// The job or workflow run that each task waits for.
     targets: HashMap<TaskId, TaskId>,
-    rate_limited_until: HashMap<Partition, InstantMs>,
 }
 
 struct Poller {
@@ -119,23 +118,13 @@ impl VirtualTime {
         self.state.lock().targets.get(&task).copied()
     }
 
-    pub fn set_rate_limited_until(&self, partition: Partition, until_ms: InstantMs) {
-        self.state.lock().rate_limited_until.insert(partition, until_ms);
-    }
-
-    /// The partition's rate limit allows no claim before this time.
-    pub fn rate_limited_until(&self, partition: Partition) -> InstantMs {
-        self.state.lock().rate_limited_until.get(&partition).copied().unwrap_or(0)
-    }
-
-    pub fn evict_stale(&self, now_ms: InstantMs) {
+    pub fn evict_stale(&self) {
         let mut state = self.state.lock();
         state.heartbeats.retain(|_, at| at.elapsed() < HEARTBEAT_RETENTION);
         // Keep a poller for long, because it may be running a job.
         state.pollers.retain(|_, poller| {
             poller.open_polls > 0 || poller.last_seen.elapsed() < HEARTBEAT_RETENTION
         });
-        state.rate_limited_until.retain(|_, until_ms| *until_ms > now_ms);
     }
 }
 

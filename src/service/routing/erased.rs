@@ -122,10 +122,20 @@ fn partition_effect(request: &peer::PartitionRequest) -> Effect {
         Some(Action::Submit(submit)) => jobs_effect(&submit.jobs),
         Some(Action::Claim(claim)) if claim.slots > 0 => Effect::NonIdempotent,
         Some(Action::Purge(_)) => Effect::NonIdempotent,
-        Some(Action::Put(_) | Action::Create(_) | Action::Close(_) | Action::Renew(_)) => {
-            Effect::Idempotent
-        }
-        Some(Action::Claim(_) | Action::Count(_) | Action::LookUp(_) | Action::FindKey(_))
+        Some(
+            Action::Put(_)
+            | Action::Create(_)
+            | Action::Close(_)
+            | Action::Renew(_)
+            | Action::PutKey(_),
+        ) => Effect::Idempotent,
+        Some(
+            Action::Claim(_)
+            | Action::Count(_)
+            | Action::LookUp(_)
+            | Action::FindKey(_)
+            | Action::ListKeys(_),
+        )
         | None => Effect::ReadOnly,
     }
 }

@@ -29,25 +29,33 @@ use boomerang_core::{NamespaceId, Owner, Partition, QueueName};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::AuditRow;
+use boomerang_schema::rows::jobs::PartitionRow;
 
-use super::{JobEffect, JobReply};
+use super::{JobEffect, JobRejection, JobReply};
 use crate::Shard;
 
 impl Shard<'_, '_> {
-    pub(super) fn is_closed(&self, partition: Partition, version: u64) -> Result<bool, StoreError> {
+    fn is_closed(&self, partition: Partition, version: u64) -> Result<bool, StoreError> {
         let closed: Option<u64> =
             self.rows.get(&Key::closed_version(self.group, partition.namespace, partition.slot))?;
         Ok(closed.is_some_and(|closed| version <= closed))
     }
 
-    /// The partition's number of jobs in each state, or `None` if the partition has no row.
-    pub(super) fn job_counts(&self, partition: Partition) -> Result<Option<[u64; 5]>, StoreError> {
-        match self.partitions.get(&partition) {
-            Some(row) => Ok(Some(row.counts)),
-            None => {
-                Ok(self.rows.get(&Key::partition(self.group, partition))?.map(|row| row.counts))
-            }
+    /// Creates the partition's row unless it exists. Returns false if `version` is closed.
+    pub(super) fn open_partition(
+        &mut self,
+        partition: Partition,
+        queue: &QueueName,
+        number: u8,
+        version: u64,
+    ) -> Result<bool, StoreError> {
+        if self.is_closed(partition, version)? {
+            return Ok(false);
         }
+        if self.find_partition(partition)?.is_none() {
+            self.partitions.insert(partition, PartitionRow::new(queue.clone(), number));
+        }
+        Ok(true)
     }
 
     pub(super) fn close_partition(
@@ -55,8 +63,14 @@ impl Shard<'_, '_> {
         partition: Partition,
         version: u64,
     ) -> Result<JobReply, StoreError> {
-        let counts = self.job_counts(partition)?.unwrap_or_default();
+        let row = self.find_partition(partition)?;
+        let (counts, overridden_keys) =
+            row.map(|row| (row.counts, row.overridden_keys)).unwrap_or_default();
         if counts == [0; 5] {
+            // The leader has removed the overrides, so a client is adding new ones.
+            if overridden_keys > 0 {
+                return Ok(JobReply::Rejected(JobRejection::Closed));
+            }
             self.partitions.remove(&partition);
             self.rows.delete(Key::partition(self.group, partition));
             if !self.is_closed(partition, version)? {
@@ -154,7 +168,10 @@ pub(crate) mod tests {
             JobReply::Counts([1, 0, 0, 0, 0])
         );
         let jobs = shard.jobs().into_keys().collect();
-        shard.request(1, JobRequest::Purge(partition(), JobState::Waiting, jobs));
+        shard.request(
+            1,
+            JobRequest::Purge(partition(), JobState::Waiting, jobs, "c".parse().unwrap()),
+        );
         assert_eq!(shard.request(1, JobRequest::Close(partition(), 1)), JobReply::Counts([0; 5]));
         assert_eq!(shard.request(1, delete(1)), JobReply::Changed(1));
         shard

@@ -2,62 +2,48 @@
 //! with the old job and then [`Shard::store_job`] with the new one, so no index entry or counter
 //! can go stale.
 
-use boomerang_core::{InstantMs, JobState, Partition, Resources, TaskId};
+use std::collections::btree_map::Entry;
+
+use boomerang_core::{JobState, Partition, TaskId};
+use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{Hash, LanePosition};
+use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::jobs::{
-    EndedRow, Flow, JobInputRow, JobRow, KeyKind, LaneRow, PartitionRow,
+    DelayedRow, EndedRow, HandlerId, JobRow, KeyHolderRow, KeyKind, LaneRow, LaneSpec, Order,
+    PartitionRow, WaitingRow,
 };
-use bytes::Bytes;
+use boomerang_schema::table::StateRow;
 
 use super::{JobEffect, PartitionUpdate};
 use crate::usage::add;
 use crate::{Effect, Shard};
 
-/// How long a job submitted by a task is retained after it finishes, so that the task can read the
-/// outcome. Overrides the queue's retention.
-const TASK_JOB_RETENTION_MS: u64 = 24 * 3_600_000;
-/// The finished job of a task keeps a larger `JobInputRow` (the input for the worker) only if the
-/// job can be retried.
-const SMALL_INPUT_BYTES_MAX: u64 = 4 * 1024;
-/// Limit on the total size of those larger rows in a partition. Neither a quota nor the queue's
-/// retention limits the jobs of tasks, so a failing schedule could otherwise fill the disk.
-const RETRYABLE_BYTES_MAX: u64 = 16 << 20;
 /// Estimated size of a job's names, IDs and attempt in a poll response. The job's spec, input and
 /// progress are counted separately.
 const LEASE_OVERHEAD_BYTES: u64 = 1024;
 /// Approximate size of a job row with an attempt, excluding its spec.
 const JOB_ROW_BYTES: usize = 224;
 
-/// The job's deadline. For a running job, this is when its lease expires. For a finished job that a
-/// task submitted, this is when the job is removed. Other jobs have no deadline.
-pub(super) fn deadline(job: &JobRow) -> Option<InstantMs> {
-    let removal = || {
-        job.spec
-            .task
-            .filter(|_| job.state.has_ended())
-            .map(|_| job.ended_ms + TASK_JOB_RETENTION_MS)
-    };
-    job.running().map(|attempt| attempt.lease_until_ms).or_else(removal)
-}
-
 fn lane_position(id: TaskId, job: &JobRow) -> LanePosition {
     LanePosition { due_ms: job.due_ms, number: job.number, id }
 }
 
-fn lease_bytes(job: &JobRow) -> u64 {
-    LEASE_OVERHEAD_BYTES + job.input_bytes + (job.spec.bytes() + job.progress.len()) as u64
+fn lane_spec(job: &JobRow) -> LaneSpec {
+    LaneSpec { flow: job.flow(), resources: job.spec.resources.clone() }
+}
+
+fn waiting_row(job: &JobRow) -> WaitingRow {
+    let variable_bytes = job.input_bytes + (job.spec.bytes() + job.progress.len()) as u64;
+    WaitingRow {
+        bytes: LEASE_OVERHEAD_BYTES + variable_bytes,
+        handler: HandlerId::new(&job.spec.handler),
+        is_delayed: job.is_delayed,
+    }
 }
 
 fn retained_bytes(job: &JobRow) -> u64 {
     job.input_bytes + job.attempt_bytes + (job.spec.bytes() + job.progress.len()) as u64
-}
-
-/// Key of the counter that tracks how many of a flow's lanes have resource requirements. [`super`]
-/// explains flows and lanes.
-pub(super) fn resources_counter(flow: Flow) -> Hash {
-    flow.lane(&Resources::default())
 }
 
 impl Shard<'_, '_> {
@@ -68,21 +54,35 @@ impl Shard<'_, '_> {
     pub(super) fn emit_job_waiting(&mut self, id: TaskId, job: &JobRow) {
         self.emit_job_effect(JobEffect::Partition(
             job.partition,
-            PartitionUpdate::Enqueued(job.lane, lane_position(id, job), lease_bytes(job)),
+            PartitionUpdate::Enqueued(job.lane, lane_position(id, job), waiting_row(job)),
         ));
     }
 
-    /// Returns the counters of an existing partition for modification. They are cached, and written
-    /// at the end of the batch.
+    pub(super) fn emit_unblocked(&mut self, partition: Partition, key: Option<Hash>) {
+        self.emit_job_effect(JobEffect::Partition(partition, PartitionUpdate::Unblocked(key)));
+    }
+
+    /// Returns the counters of a partition for modification. They are cached, and written at the
+    /// end of the batch.
+    pub(super) fn find_partition(
+        &mut self,
+        partition: Partition,
+    ) -> Result<Option<&mut PartitionRow>, StoreError> {
+        Ok(match self.partitions.entry(partition) {
+            Entry::Occupied(occupied) => Some(occupied.into_mut()),
+            Entry::Vacant(vacant) => {
+                self.rows.get(&Key::partition(self.group, partition))?.map(|row| vacant.insert(row))
+            }
+        })
+    }
+
+    /// Like [`Self::find_partition`], for a partition that has jobs.
     pub(crate) fn partition_mut(
         &mut self,
         partition: Partition,
     ) -> Result<&mut PartitionRow, StoreError> {
-        if !self.partitions.contains_key(&partition) {
-            let stored = self.rows.require(&Key::partition(self.group, partition))?;
-            self.partitions.insert(partition, stored);
-        }
-        Ok(self.partitions.get_mut(&partition).expect("the partition is cached"))
+        self.find_partition(partition)?
+            .ok_or_else(|| StoreError::corrupt("a job", "its partition is missing"))
     }
 
     pub(crate) fn store_partitions(&mut self) {
@@ -91,162 +91,144 @@ impl Shard<'_, '_> {
         }
     }
 
-    pub(super) fn count(&self, partition: Partition, counter: Hash) -> Result<u64, StoreError> {
-        Ok(self.rows.get(&Key::job_count(self.group, partition, counter))?.unwrap_or(0))
+    /// Writes a row if `change` is 1, and deletes it if `change` is -1.
+    fn set_row<K: StateRow>(&mut self, key: RowKey<K>, value: &K::Value, change: i64) {
+        match change {
+            1 => self.rows.put(key, value),
+            _ => self.rows.delete(key),
+        }
     }
 
-    fn add_to_count(
-        &mut self,
-        partition: Partition,
-        counter: Hash,
-        delta: i64,
-    ) -> Result<(), StoreError> {
-        let mut count = self.count(partition, counter)?;
-        add(&mut count, delta);
-        match count {
-            0 => self.rows.delete(Key::job_count(self.group, partition, counter)),
-            count => self.rows.put(Key::job_count(self.group, partition, counter), &count),
+    /// Adds a job to the indexes of keys and labels (`change` is 1) or removes it (-1). These do
+    /// not depend on the job's state.
+    pub(super) fn index_job_tags(&mut self, id: TaskId, job: &JobRow, change: i64) {
+        let keys = [KeyKind::Application.hash_key(&job.spec.key), job.spec.concurrency_hash()];
+        for hash in keys.into_iter().flatten() {
+            self.set_row(Key::job_by_key(self.group, job.partition, hash, id), &(), change);
         }
-        Ok(())
+        for (key, value) in job.spec.tags.labels() {
+            let label = [key.as_str(), value.as_str()].join("=");
+            self.set_row(Key::job_by_label(self.group, job.partition, &label, id), &(), change);
+        }
     }
 
-    /// Adds a job to its lane's count (`delta` is 1) or removes it (-1). The lane row exists only
-    /// while the lane has waiting jobs.
-    fn add_to_lane(&mut self, job: &JobRow, delta: i8) -> Result<(), StoreError> {
-        let key = Key::lane(self.group, job.partition, job.lane);
-        let empty_lane = || LaneRow {
-            flow: Flow::new(job.owner.client, &job.spec),
-            resources: job.spec.resources.clone(),
-            waiting: 0,
-        };
-        let mut lane = self.rows.get(&key)?.unwrap_or_else(empty_lane);
-        let before = lane.waiting;
-        lane.waiting = before
-            .checked_add_signed(delta.into())
-            .expect("a lane's job count never drops below zero");
-        if before == 0 || lane.waiting == 0 {
-            let lanes = &mut self.partition_mut(job.partition)?.lanes;
-            *lanes = lanes.saturating_add_signed(delta.into());
-            if lane.resources != Resources::default() {
-                self.add_to_count(job.partition, resources_counter(lane.flow), delta.into())?;
-            }
-        }
-        match lane.waiting {
-            0 => self.rows.delete(key),
-            _ => self.rows.put(key, &lane),
-        }
-        Ok(())
-    }
-
-    /// Writes a job and all rows derived from its state. For a finished job, also sets its end time
-    /// and its position in the removal order, and releases its key.
+    /// Writes a job and all rows derived from its state.
     pub(super) fn store_job(&mut self, id: TaskId, job: &mut JobRow) -> Result<(), StoreError> {
-        let partition = job.partition;
-        match job.state {
-            JobState::Waiting if job.is_follower => {}
-            JobState::Waiting => {
-                self.add_to_lane(job, 1)?;
-                self.rows.put(
-                    Key::waiting_job(self.group, partition, job.lane, lane_position(id, job)),
-                    &lease_bytes(job),
-                );
-                self.emit_job_waiting(id, job);
-            }
-            JobState::Running => {
-                if let Some(key) = KeyKind::Concurrency.hash_key(&job.spec.concurrency_key) {
-                    self.add_to_count(partition, key, 1)?;
-                }
-            }
-            JobState::Succeeded | JobState::Failed | JobState::Cancelled => {
-                // A job that has already ended is stored again to restart its retention.
-                if job.ended_ms == 0 {
-                    self.feed_job(id, job)?;
-                }
-                job.ended_ms = self.meta.now_ms;
-                job.cancelling = false;
-                job.is_follower = false;
-                self.release_job_key(id, job, true)?;
-                if job.spec.task.is_none() {
-                    let counters = self.partition_mut(partition)?;
-                    job.number = counters.ended.end;
-                    counters.ended.end += 1;
-                    counters.ended_bytes += retained_bytes(job);
-                    self.rows.put(
-                        Key::ended_job(self.group, partition, job.number),
-                        &EndedRow { id, ended_ms: job.ended_ms },
-                    );
-                } else if job.input_bytes > SMALL_INPUT_BYTES_MAX {
-                    self.retain_or_drop_input(id, job)?;
-                }
-                self.emit_job_effect(JobEffect::Ended { id, has_task: job.spec.task.is_some() });
-            }
+        job.is_delayed = job.state == JobState::Waiting && job.due_ms > self.meta.now_ms;
+        if job.state.has_ended() {
+            self.end_job(id, job)?;
         }
-        if let Some(at_ms) = deadline(job) {
-            self.rows.put(Key::job_deadline(self.group, at_ms, id), &());
-            self.emit_job_effect(JobEffect::Deadline(at_ms));
+        if let Some((kind, at_ms)) = job.deadline() {
+            self.emit_job_effect(JobEffect::Deadline(kind, at_ms));
         }
-        self.partition_mut(partition)?.counts[job.state as usize] += 1;
-        self.rows.put(Key::job_by_state(self.group, partition, job.state, id), &());
         self.rows.put_sized(Key::job(self.group, id), job, JOB_ROW_BYTES + job.spec.bytes());
-        self.count_job(job, 1)
+        self.index_job(id, job, 1)
     }
 
-    /// Decides whether a task's finished job keeps its large input.
-    fn retain_or_drop_input(&mut self, id: TaskId, job: &mut JobRow) -> Result<(), StoreError> {
-        let may_be_retried = job.state != JobState::Succeeded && job.spec.run.is_none();
-        let counters = self.partition_mut(job.partition)?;
-        if may_be_retried && counters.retryable_bytes + job.input_bytes <= RETRYABLE_BYTES_MAX {
-            counters.retryable_bytes += job.input_bytes;
-        } else {
-            self.rows.delete(Key::job_input(self.group, id));
-            self.rows.put(Key::job_input(self.group, id), &JobInputRow(Bytes::new()));
-            job.input_bytes = 0;
-            job.is_input_dropped = true;
+    /// Reverses [`Shard::store_job`], but leaves the job row and the rows of its keys and labels in
+    /// place.
+    pub(super) fn unindex_job(&mut self, id: TaskId, job: &JobRow) -> Result<(), StoreError> {
+        if let Some(dead_letter_id) = job.dead_letter_id {
+            let row = self.rows.require(&Key::dead_letter(self.group, dead_letter_id))?;
+            self.delete_dead_letter(dead_letter_id, &row)?;
         }
+        self.index_job(id, job, -1)
+    }
+
+    /// Handles a job that has just finished: releases its key, and makes it a dead letter or gives
+    /// it a position in the removal order.
+    fn end_job(&mut self, id: TaskId, job: &mut JobRow) -> Result<(), StoreError> {
+        self.feed_job(id, job)?;
+        job.ended_ms = self.meta.now_ms;
+        job.cancelling = false;
+        job.is_follower = false;
+        self.release_job_key(id, job, true)?;
+        // A workflow run holds the failures of its steps.
+        if job.state == JobState::Failed
+            && job.spec.run.is_none()
+            && !Fault::DropJobDeadLetter.is_on()
+        {
+            job.dead_letter_id = Some(self.add_job_dead_letter(id, job)?);
+        } else {
+            let ended = &mut self.partition_mut(job.partition)?.ended;
+            job.number = ended.end;
+            ended.end += 1;
+        }
+        self.emit_job_effect(JobEffect::Ended { id, has_task: job.spec.task.is_some() });
         Ok(())
     }
 
-    /// Reverses [`Shard::store_job`], but leaves the job row and the rows of its keys in place.
-    pub(super) fn unindex_job(&mut self, id: TaskId, job: &JobRow) -> Result<(), StoreError> {
+    /// Adds a job to the indexes and counters of its state (`change` is 1) or removes it (-1).
+    fn index_job(&mut self, id: TaskId, job: &JobRow, change: i64) -> Result<(), StoreError> {
+        let group = self.group;
         let partition = job.partition;
-        match job.state {
-            JobState::Waiting if job.is_follower => {}
-            JobState::Waiting => {
-                self.add_to_lane(job, -1)?;
-                self.rows.delete(Key::waiting_job(
-                    self.group,
-                    partition,
-                    job.lane,
-                    lane_position(id, job),
-                ));
-                self.emit_job_effect(JobEffect::Partition(
-                    partition,
-                    PartitionUpdate::Dequeued(job.lane, lane_position(id, job)),
-                ));
-            }
-            JobState::Running => {
-                if let Some(key) = KeyKind::Concurrency.hash_key(&job.spec.concurrency_key) {
-                    self.add_to_count(partition, key, -1)?;
-                    self.emit_job_effect(JobEffect::Partition(
-                        partition,
-                        PartitionUpdate::KeyFreed(key),
-                    ));
-                }
-            }
-            JobState::Succeeded | JobState::Failed | JobState::Cancelled => {
-                if job.spec.task.is_none() {
-                    self.partition_mut(partition)?.ended_bytes -= retained_bytes(job);
-                    self.rows.delete(Key::ended_job(self.group, partition, job.number));
-                } else if job.input_bytes > SMALL_INPUT_BYTES_MAX {
-                    self.partition_mut(partition)?.retryable_bytes -= job.input_bytes;
-                }
-            }
+        if !job.state.has_ended() {
+            self.index_unfinished_job(id, job, change)?;
+        } else if job.dead_letter_id.is_none() {
+            let bytes = change * retained_bytes(job).cast_signed();
+            add(&mut self.partition_mut(partition)?.ended_bytes, bytes);
+            let row = EndedRow { id, ended_ms: job.ended_ms };
+            self.set_row(Key::ended_job(group, partition, job.number), &row, change);
         }
-        if let Some(at_ms) = deadline(job) {
-            self.rows.delete(Key::job_deadline(self.group, at_ms, id));
+        if let Some((kind, at_ms)) = job.deadline() {
+            self.set_row(Key::job_deadline(group, kind, at_ms, id), &(), change);
         }
-        self.partition_mut(partition)?.counts[job.state as usize] -= 1;
-        self.rows.delete(Key::job_by_state(self.group, partition, job.state, id));
-        self.count_job(job, -1)
+        add(&mut self.partition_mut(partition)?.counts[job.state as usize], change);
+        self.set_row(Key::job_by_state(group, partition, job.state, id), &(), change);
+        self.count_job(job, change)
+    }
+
+    fn index_unfinished_job(
+        &mut self,
+        id: TaskId,
+        job: &JobRow,
+        change: i64,
+    ) -> Result<(), StoreError> {
+        let partition = job.partition;
+        let flow = job.flow();
+        let is_running = job.state == JobState::Running;
+        if let Some(hash) = flow.key {
+            let key = self.concurrency_key(partition, hash, &job.spec.concurrency_key)?;
+            add(if is_running { &mut key.usage.running } else { &mut key.waiting }, change);
+        }
+        if job.order == Order::Started {
+            let key = Key::order_holder(self.group, partition, flow.order_id());
+            self.set_row(key, &KeyHolderRow(id), change);
+        }
+        if change < 0
+            && (job.order == Order::Started
+                || is_running
+                    && (flow.key.is_some() || self.partition_mut(partition)?.has_concurrency_limit))
+        {
+            self.emit_unblocked(partition, flow.key);
+        }
+        if is_running || job.is_follower {
+            return Ok(());
+        }
+        self.index_in_lane(id, job, change)
+    }
+
+    fn index_in_lane(&mut self, id: TaskId, job: &JobRow, change: i64) -> Result<(), StoreError> {
+        let group = self.group;
+        let JobRow { partition, lane, .. } = *job;
+        let position = lane_position(id, job);
+        let row = waiting_row(job);
+        self.set_row(Key::waiting_job(group, partition, lane, position), &row, change);
+        if job.is_delayed {
+            let row = DelayedRow { lane, spec: lane_spec(job), job: row };
+            self.set_row(Key::delayed_job(group, partition, position), &row, change);
+        } else {
+            let key = Key::lane(group, partition, lane);
+            let stored = self.rows.get(&key)?;
+            let mut row = stored.unwrap_or_else(|| LaneRow { spec: lane_spec(job), waiting: 0 });
+            add(&mut row.waiting, change);
+            self.set_row(key, &row, if row.waiting > 0 { 1 } else { -1 });
+        }
+        let update = match change {
+            1 => PartitionUpdate::Enqueued(lane, position, row),
+            _ => PartitionUpdate::Dequeued(lane, position),
+        };
+        self.emit_job_effect(JobEffect::Partition(partition, update));
+        Ok(())
     }
 }

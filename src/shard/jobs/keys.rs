@@ -103,6 +103,7 @@ impl Shard<'_, '_> {
         old: JobRow,
     ) -> Result<(), StoreError> {
         self.unindex_job(id, &old)?;
+        self.index_job_tags(id, &old, -1);
         self.rows.delete(Key::job_input(self.group, id));
         job.is_follower = old.is_follower;
         job.other_idempotency_keys = old.other_idempotency_keys;

@@ -8,15 +8,18 @@
 //!    never later than the stored one.
 //! 3. The lease token is the fencing token of the log entry that claimed the job: (`fence_base` +
 //!    term, index). `fence_base` keeps tokens increasing across slot migrations and restores.
+//!
+//! No lease is ever revoked. Instead, a registered worker gets leases that end when it would count
+//! as dead. It therefore knows how long it has the job, and the system shard plays no part.
 
 use boomerang_core::{Fence, InstantMs, JobState, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobRow, KeyKind, Report};
+use boomerang_schema::keys::jobs::DeadlineKind;
+use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobRow, Order, Report};
 use bytes::Bytes;
 
-use super::indexes::deadline;
 use super::{ClaimJobs, Finish, JobEffect, JobRejection, JobReply, Lease};
 use crate::Shard;
 use crate::settle::deterministic_random;
@@ -26,8 +29,6 @@ const ATTEMPT_BYTES: u64 = 128;
 /// Grace period before expiring a lease that another leader granted. Each leader's clock may be off
 /// by half a second, so the two clocks may differ by a second.
 const CLOCK_SKEW_GRACE_MS: u64 = 1_000;
-/// A task reads its job's outcome within this time after the job ends, unless delivery is paused.
-const OUTCOME_READ_MS_MAX: u64 = 10 * 60_000;
 const STALE: JobReply = JobReply::Rejected(JobRejection::StaleLease);
 
 impl Lease {
@@ -42,6 +43,13 @@ fn has_timed_out(job: &JobRow, at_ms: InstantMs) -> bool {
     })
 }
 
+/// Whether the job waits for an attempt that may no longer start.
+fn has_expired(job: &JobRow, now_ms: InstantMs) -> bool {
+    job.state == JobState::Waiting
+        && job.expires_ms.is_some_and(|expires_ms| expires_ms < now_ms)
+        && !Fault::IgnoreExpiry.is_on()
+}
+
 impl Shard<'_, '_> {
     fn fence(&self) -> Fence {
         Fence {
@@ -51,23 +59,21 @@ impl Shard<'_, '_> {
     }
 
     pub(super) fn claim(&mut self, claim: ClaimJobs) -> Result<JobReply, StoreError> {
-        let ClaimJobs { partition, holder, worker, concurrency_per_key, jobs, numbers } = claim;
         let now_ms = self.meta.now_ms;
         let token = self.fence();
-        let mut claimed = Vec::with_capacity(jobs.len());
-        for (id, number) in jobs.into_iter().zip(numbers) {
+        let mut claimed = Vec::with_capacity(claim.jobs.len());
+        for (&id, &number) in claim.jobs.iter().zip(&claim.numbers) {
             let Some(mut job) = self.job(id)?.filter(|job| {
                 job.state == JobState::Waiting && !job.is_follower && job.number == number
             }) else {
                 continue;
             };
-            let running_count = KeyKind::Concurrency
-                .hash_key(&job.spec.concurrency_key)
-                .map_or(Ok(0), |key| self.count(partition, key))?;
-            if job.due_ms > now_ms
-                || (1..=running_count).contains(&concurrency_per_key.into())
-                || self.meta.is_paused()
-            {
+            if has_expired(&job, now_ms) {
+                self.expire_job(id, &mut job)?;
+                claimed.push((id, job));
+                continue;
+            }
+            if job.due_ms > now_ms || self.meta.is_paused() || !self.admit_claim(&claim, &job)? {
                 // The job cannot be claimed yet. The leader removed it from the in-memory queue
                 // when proposing this claim, so tell the leader to put it back.
                 self.emit_job_waiting(id, &job);
@@ -75,26 +81,69 @@ impl Shard<'_, '_> {
             }
             self.unindex_job(id, &job)?;
             let last_claim = self.archive_last_attempt(id, &mut job)?;
+            let lease_ms = job.spec.lease_ms.min(claim.lease_ms_max.unwrap_or(u64::MAX));
             job.state = JobState::Running;
             job.attempt_bytes += ATTEMPT_BYTES;
             job.last_attempt = Some(JobAttemptRow {
                 claim: last_claim + 1,
                 attempt: job.attempt,
                 state: JobAttemptState::Running,
-                worker: worker.clone(),
-                holder: holder.client,
+                worker: claim.worker.clone(),
+                holder: claim.holder.client,
                 token,
                 started_ms: now_ms,
-                lease_until_ms: now_ms + job.spec.lease_ms,
+                lease_ms,
+                lease_until_ms: now_ms + lease_ms,
                 ended_ms: 0,
                 report: None,
                 exit_code: None,
                 error: String::new(),
             });
+            if job.order == Order::Queued {
+                job.order = Order::Started;
+                job.update_lane();
+            }
             self.store_job(id, &mut job)?;
             claimed.push((id, job));
         }
         Ok(JobReply::Claimed(claimed))
+    }
+
+    /// Whether the job's order and the limits of its partition and concurrency key allow a claim.
+    /// If so, counts the claim against their rate limits.
+    fn admit_claim(&mut self, claim: &ClaimJobs, job: &JobRow) -> Result<bool, StoreError> {
+        let ClaimJobs { partition, partition_limits, key_limits, .. } = *claim;
+        let now_ms = self.meta.now_ms;
+        let flow = job.flow();
+        let usage = self.partition_mut(partition)?.usage();
+        if partition_limits.block(usage, now_ms).is_some()
+            || job.order == Order::Queued
+                && self.rows.contains(&Key::order_holder(self.group, partition, flow.order_id()))?
+        {
+            return Ok(false);
+        }
+        if let Some(hash) = flow.key {
+            let key = self.concurrency_key(partition, hash, &job.spec.concurrency_key)?;
+            if key.block(key_limits, now_ms).is_some() {
+                return Ok(false);
+            }
+            let limits = key.limits(key_limits);
+            if limits.rate_limit > 0 && !Fault::ForgetKeyRate.is_on() {
+                key.usage.last_claim_us = limits.after_claim(key.usage, now_ms).last_claim_us;
+                key.counted_until_ms = now_ms + limits.rate_period_ms;
+            }
+        }
+        let row = self.partition_mut(partition)?;
+        row.last_claim_us = partition_limits.after_claim(usage, now_ms).last_claim_us;
+        row.has_concurrency_limit = partition_limits.concurrency > 0;
+        Ok(true)
+    }
+
+    fn expire_job(&mut self, id: TaskId, job: &mut JobRow) -> Result<(), StoreError> {
+        self.unindex_job(id, job)?;
+        job.state = JobState::Failed;
+        job.is_expired = true;
+        self.store_job(id, job)
     }
 
     /// Copies the last attempt to its own row before a new one replaces it, and drops the oldest
@@ -140,11 +189,11 @@ impl Shard<'_, '_> {
         let cancel = job.cancelling || has_timed_out(&job, now_ms);
         let attempt = job.last_attempt.as_mut().expect("the lease is valid");
         let until_ms =
-            attempt.lease_until_ms.max(if cancel { 0 } else { now_ms + job.spec.lease_ms });
+            attempt.lease_until_ms.max(if cancel { 0 } else { now_ms + attempt.lease_ms });
         if until_ms > attempt.lease_until_ms && !Fault::LoseLeaseExtension.is_on() {
-            self.rows.delete(Key::job_deadline(self.group, attempt.lease_until_ms, lease.id));
-            self.rows.put(Key::job_deadline(self.group, until_ms, lease.id), &());
-            self.emit_job_effect(JobEffect::Deadline(until_ms));
+            let key = |at_ms| Key::job_deadline(self.group, DeadlineKind::Lease, at_ms, lease.id);
+            self.rows.move_entry(Some(key(attempt.lease_until_ms)), Some(key(until_ms)));
+            self.emit_job_effect(JobEffect::Deadline(DeadlineKind::Lease, until_ms));
             attempt.lease_until_ms = until_ms;
         }
         if let Some(progress) = progress {
@@ -157,7 +206,7 @@ impl Shard<'_, '_> {
     }
 
     pub(super) fn finish(&mut self, lease: Lease, finish: Finish) -> Result<JobReply, StoreError> {
-        let Finish { report, delay_ms, exit_code, error, output } = finish;
+        let Finish { report, delay_ms, blocks_key, exit_code, error, output } = finish;
         let Some(mut job) = self.job_for_lease(lease)? else { return Ok(STALE) };
         if !(self.is_lease_valid(lease, &job)
             || Fault::IgnoreTokens.is_on() && job.running().is_some())
@@ -180,7 +229,15 @@ impl Shard<'_, '_> {
         } else {
             JobAttemptState::Failed
         };
-        let requested_due_ms = delay_ms.map(|delay_ms| now_ms.saturating_add(delay_ms));
+        let mut requested_due_ms = delay_ms.map(|delay_ms| now_ms.saturating_add(delay_ms));
+        // The job then keeps its due time, so that it is the first to run after the block.
+        if blocks_key
+            && let Some(hash) = job.spec.concurrency_hash()
+            && let Some(until_ms) = requested_due_ms.take()
+        {
+            let key = self.concurrency_key(job.partition, hash, &job.spec.concurrency_key)?;
+            key.blocked_until_ms = key.blocked_until_ms.max(until_ms);
+        }
         let (state, next_due_ms) = match report {
             Report::Complete => (JobAttemptState::Succeeded, None),
             _ if job.cancelling => (JobAttemptState::Cancelled, None),
@@ -224,34 +281,22 @@ impl Shard<'_, '_> {
 
     pub(super) fn handle_job_deadline(&mut self, id: TaskId) -> Result<JobReply, StoreError> {
         let now_ms = self.meta.now_ms;
-        let Some(mut job) =
-            self.job(id)?.filter(|job| deadline(job).is_some_and(|at_ms| at_ms <= now_ms))
-        else {
-            return Ok(JobReply::Changed(0));
-        };
-        if job.running().is_some_and(|attempt| {
-            attempt.token.term != self.fence().term
-                && now_ms < attempt.lease_until_ms + CLOCK_SKEW_GRACE_MS
+        let Some(mut job) = self.job(id)? else { return Ok(JobReply::Changed(0)) };
+        if has_expired(&job, now_ms) {
+            self.expire_job(id, &mut job)?;
+            return Ok(JobReply::Job { job: Box::new(job), changed: true });
+        }
+        let term = self.fence().term;
+        if job.running().is_none_or(|attempt| {
+            let grace_ms = if attempt.token.term == term { 0 } else { CLOCK_SKEW_GRACE_MS };
+            now_ms < attempt.lease_until_ms + grace_ms
         }) {
             return Ok(JobReply::Changed(0));
         }
-        let (restored_ms, backup_ms) = self
-            .meta
-            .restore
-            .map_or((0, 0), |restore| (restore.restored_ms, restore.backup_watermark_ms));
-        if job.state.has_ended()
-            && self.meta.is_paused()
-            && job.ended_ms + OUTCOME_READ_MS_MAX >= backup_ms
-        {
-            // The job ended just before the backup or during the pause. Its task may not have read
-            // the outcome, and would submit the job again if it were gone. Storing it again
-            // restarts its retention.
-            self.unindex_job(id, &job)?;
-            return self.store_job(id, &mut job).map(|()| JobReply::Changed(1));
-        }
-        if job.state.has_ended() || Fault::DropExpired.is_on() {
+        if Fault::DropExpired.is_on() {
             return self.remove_job(id, &job).map(|()| JobReply::Changed(1));
         }
+        let restored_ms = self.meta.restore.map_or(0, |restore| restore.restored_ms);
         self.unindex_job(id, &job)?;
         // Keep the due time, so that the job keeps its queue position and the next poll gets it.
         let next_due_ms =
@@ -267,6 +312,9 @@ impl Shard<'_, '_> {
             attempt.error =
                 format!("the cluster went down while worker '{}' had the job", attempt.worker);
             (JobAttemptState::Released, Some(job.due_ms))
+        } else if attempt.lease_ms < job.spec.lease_ms {
+            attempt.error = format!("worker '{}' stopped sending heartbeats", attempt.worker);
+            (state, next_due_ms)
         } else {
             attempt.error = format!("the lease of worker '{}' ran out", attempt.worker);
             (state, next_due_ms)
@@ -292,6 +340,10 @@ impl Shard<'_, '_> {
             Some(due_ms) => {
                 job.due_ms = due_ms;
                 job.attempt += u32::from(state != JobAttemptState::Released);
+                if job.order == Order::Started && Fault::ForgetOrder.is_on() {
+                    job.order = Order::Queued;
+                    job.update_lane();
+                }
                 JobState::Waiting
             }
             None if state == JobAttemptState::Succeeded => JobState::Succeeded,

@@ -1,30 +1,22 @@
-//! Routes job requests to their handlers, and implements submit, reschedule, cancel, retry, purge
+//! Routes job requests to their handlers, and implements submit, update, cancel, retry, purge
 //! and retention.
 
-use boomerang_core::{AccessScope, Due, JobState, Partition, TaskId};
+use boomerang_core::{AccessScope, ClientId, Due, JobState, Partition, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::Hash;
-use boomerang_schema::rows::jobs::{
-    Flow, JobInputRow, JobRow, KeyHolderRow, KeyKind, PartitionRow,
-};
+use boomerang_schema::rows::jobs::{JobInputRow, JobRow, KeyHolderRow, KeyKind, Order};
+use boomerang_wire::convert::job_input_with_payload;
 use bytes::Bytes;
 
-use super::indexes::resources_counter;
 use super::keys::holder_key;
 use super::{
-    JobRejection, JobReply, JobRequest, NewJob, OnConflict, Retention, Submit, SubmitOutcome,
-    Submitted,
+    JobChange, JobRejection, JobReply, JobRequest, NewJob, OnConflict, Retention, Submit,
+    SubmitOutcome, Submitted,
 };
 use crate::Shard;
 
-/// Maximum number of lanes per partition. The leader keeps the first jobs of each lane in memory,
-/// which takes about 1 KB per lane.
-const LANES_MAX: u32 = 100_000;
-/// Maximum number of lanes per flow, that is, of distinct resource requirements among the flow's
-/// waiting jobs. A worker's poll may have to check all of them.
-const DISTINCT_RESOURCES_MAX: u64 = 1_000;
 /// Approximate number of rows that one change of a job's state writes.
 const ROWS_PER_JOB: usize = 5;
 /// Maximum number of finished jobs that one `Trim` request removes.
@@ -40,21 +32,24 @@ impl Shard<'_, '_> {
             JobRequest::Claim(claim) => self.claim(claim),
             JobRequest::Heartbeat(lease, progress) => self.heartbeat(lease, progress),
             JobRequest::Finish(lease, finish) => self.finish(lease, finish),
-            JobRequest::Cancel(id, access_scope) => {
-                self.control_job(id, access_scope, Self::cancel_job)
+            JobRequest::Cancel(id, access_scope, by) => {
+                self.control_job(id, access_scope, |shard, job| shard.cancel_job(id, job, &by))
             }
             JobRequest::Retry(id, access_scope) => {
-                self.control_job(id, access_scope, Self::retry_job)
+                self.control_job(id, access_scope, |shard, job| shard.retry_job(id, job, None))
             }
-            JobRequest::Reschedule(id, access_scope, due) => {
-                self.control_job(id, access_scope, |shard, id, job| {
-                    shard.reschedule_job(id, job, due)
-                })
+            JobRequest::Update(id, access_scope, change) => {
+                self.control_job(id, access_scope, |shard, job| shard.update_job(id, job, change))
+            }
+            JobRequest::PutKey(put) => self.put_key(put),
+            // An expired row is deleted when the batch's keys are stored.
+            JobRequest::ExpireKey(partition, hash) => {
+                self.concurrency_key(partition, hash, "").map(|_| JobReply::Changed(1))
             }
             JobRequest::Deadline(id) => self.handle_job_deadline(id),
             JobRequest::RewindClock(id) => self.rewind_job_clock(id),
             JobRequest::Trim(partition, retention) => self.trim(partition, retention),
-            JobRequest::Purge(_, state, jobs) => self.purge_jobs(state, jobs),
+            JobRequest::Purge(_, state, jobs, by) => self.purge_jobs(state, jobs, &by),
             JobRequest::PutQueue(namespace, name, version, settings) => {
                 self.put_queue(namespace, name, version, settings, None)
             }
@@ -82,6 +77,8 @@ impl Shard<'_, '_> {
             Some(Key::from(holder_key(group, partition, &job.spec, hash)))
         });
         keys.extend(holders);
+        let hashes = submit.jobs.iter().filter_map(|job| job.spec.concurrency_hash());
+        keys.extend(hashes.map(|hash| Key::concurrency_key(group, partition, hash).into()));
         self.rows.reserve(submit.jobs.len() * ROWS_PER_JOB);
     }
 
@@ -91,24 +88,8 @@ impl Shard<'_, '_> {
 
     fn submit(&mut self, mut submit: Submit) -> Result<JobReply, StoreError> {
         let partition = Partition::new(submit.owner.namespace, &submit.queue, submit.partition);
-        if self.is_closed(partition, submit.version)? {
+        if !self.open_partition(partition, &submit.queue, submit.partition, submit.version)? {
             return Ok(JobReply::Rejected(JobRejection::Closed));
-        }
-        if !self.partitions.contains_key(&partition) {
-            let queue = submit.queue.clone();
-            let number = submit.partition;
-            let empty_row = PartitionRow {
-                queue,
-                number,
-                submitted: 0,
-                counts: [0; 5],
-                lanes: 0,
-                ended: 0..0,
-                ended_bytes: 0,
-                retryable_bytes: 0,
-            };
-            let row = self.rows.get(&Key::partition(self.group, partition))?.unwrap_or(empty_row);
-            self.partitions.insert(partition, row);
         }
         let jobs = std::mem::take(&mut submit.jobs);
         let replies = jobs.into_iter().map(|job| self.submit_one(partition, &submit, job));
@@ -121,8 +102,16 @@ impl Shard<'_, '_> {
         submit: &Submit,
         new_job: NewJob,
     ) -> Result<Result<Submitted, JobRejection>, StoreError> {
-        let NewJob { spec, input, due_ms, delay_ms, over_quota, is_precancelled, on_conflict } =
-            new_job;
+        let NewJob {
+            spec,
+            input,
+            due_ms,
+            delay_ms,
+            over_quota,
+            is_precancelled,
+            on_conflict,
+            is_ordered,
+        } = new_job;
         let idempotency = KeyKind::Idempotency
             .hash_key(&spec.idempotency_key)
             .filter(|_| !Fault::SkipIdempotency.is_on());
@@ -165,13 +154,10 @@ impl Shard<'_, '_> {
         if over_quota && replaced.as_ref().is_none_or(|(_, old)| is_larger(old)) {
             return Ok(Err(JobRejection::OverQuota));
         }
-        let flow = Flow::new(submit.owner.client, &spec);
-        let lane = flow.lane(&spec.resources);
-        let length_max = if replaced.is_some() { 0 } else { submit.length_max };
-        if !is_precancelled
-            && let Some(rejection) = self.limit_reached(partition, length_max, flow, lane)?
-        {
-            return Ok(Err(rejection));
+        let waiting = self.partition_mut(partition)?.counts[JobState::Waiting as usize];
+        if replaced.is_none() && !is_precancelled && (1..=waiting).contains(&submit.length_max) {
+            let description = "pending jobs in this partition (max_length)";
+            return Ok(Err(JobRejection::Limit(submit.length_max, description)));
         }
         let (id, number) = match &replaced {
             Some((id, _)) => (*id, self.next_number(partition)?),
@@ -182,9 +168,9 @@ impl Shard<'_, '_> {
             client: submit.client.clone(),
             partition,
             spec,
-            lane,
+            lane: Hash::default(),
             state: if is_precancelled { JobState::Cancelled } else { JobState::Waiting },
-            due_ms: if due_ms > 0 { due_ms } else { self.meta.now_ms.saturating_add(delay_ms) },
+            due_ms: 0,
             number,
             attempt: 1,
             ended_ms: 0,
@@ -194,15 +180,23 @@ impl Shard<'_, '_> {
             progress: Bytes::new(),
             last_attempt: None,
             input_bytes,
-            is_input_dropped: false,
             attempt_bytes: 0,
+            is_delayed: false,
+            order: if is_ordered { Order::Queued } else { Order::None },
+            expires_ms: None,
+            is_expired: false,
+            dead_letter_id: None,
+            cancelled_by: None,
         };
+        let now_ms = self.meta.now_ms;
+        job.set_first_due(if due_ms > 0 { due_ms } else { now_ms.saturating_add(delay_ms) });
+        job.update_lane();
         if let Some((_, old)) = replaced {
             self.replace_job(id, &mut job, old)?;
-        } else if let Some(key) = KeyKind::Application.hash_key(&job.spec.key) {
-            self.rows.put(Key::job_by_key(self.group, partition, key, id), &());
+        } else {
             self.acquire_job_key(id, &job)?;
         }
+        self.index_job_tags(id, &job, 1);
         let row_bytes = input.len() + 16;
         self.rows.put_sized(Key::job_input(self.group, id), &JobInputRow(input), row_bytes);
         if let Some(holder) = holder {
@@ -210,37 +204,6 @@ impl Shard<'_, '_> {
         }
         self.store_job(id, &mut job)?;
         Ok(Ok(Submitted { id, job, outcome }))
-    }
-
-    fn limit_reached(
-        &mut self,
-        partition: Partition,
-        length_max: u64,
-        flow: Flow,
-        lane: Hash,
-    ) -> Result<Option<JobRejection>, StoreError> {
-        let PartitionRow { counts, lanes, .. } = *self.partition_mut(partition)?;
-        if (1..=counts[JobState::Waiting as usize]).contains(&length_max) {
-            return Ok(Some(JobRejection::Limit(
-                length_max,
-                "pending jobs in this partition (max_length)",
-            )));
-        }
-        if u64::from(lanes) < DISTINCT_RESOURCES_MAX
-            || self.rows.get(&Key::lane(self.group, partition, lane))?.is_some()
-        {
-            return Ok(None);
-        }
-        if lanes >= LANES_MAX {
-            let description = "combinations of client, priority, concurrency key and needs among \
-                               the pending jobs of a partition";
-            return Ok(Some(JobRejection::Limit(LANES_MAX.into(), description)));
-        }
-        let distinct_resources = self.count(partition, resources_counter(flow))?;
-        Ok((distinct_resources >= DISTINCT_RESOURCES_MAX).then_some(JobRejection::Limit(
-            DISTINCT_RESOURCES_MAX,
-            "distinct values of needs among a client's pending jobs",
-        )))
     }
 
     fn next_number(&mut self, partition: Partition) -> Result<u64, StoreError> {
@@ -273,29 +236,40 @@ impl Shard<'_, '_> {
         &mut self,
         id: TaskId,
         access_scope: AccessScope,
-        action: impl FnOnce(&mut Self, TaskId, JobRow) -> Result<JobReply, StoreError>,
+        action: impl FnOnce(&mut Self, JobRow) -> Result<JobReply, StoreError>,
     ) -> Result<JobReply, StoreError> {
         match self.job(id)?.filter(|job| access_scope.contains(job.controller())) {
-            Some(job) => action(self, id, job),
+            Some(job) => action(self, job),
             None => Ok(JobReply::Rejected(JobRejection::NotFound)),
         }
     }
 
-    fn cancel_job(&mut self, id: TaskId, mut job: JobRow) -> Result<JobReply, StoreError> {
+    fn cancel_job(
+        &mut self,
+        id: TaskId,
+        mut job: JobRow,
+        by: &ClientId,
+    ) -> Result<JobReply, StoreError> {
         if let JobState::Succeeded | JobState::Failed = job.state {
             return Ok(JobReply::Rejected(JobRejection::WrongState(job.state)));
         }
-        let changed = self.stop_job(id, &mut job)?;
+        let changed = self.stop_job(id, &mut job, by)?;
         Ok(JobReply::Job { job: Box::new(job), changed })
     }
 
     /// Cancels a job. A running job is only flagged, and keeps its lease and keys until its worker
     /// stops it. Returns whether the job changed.
-    fn stop_job(&mut self, id: TaskId, job: &mut JobRow) -> Result<bool, StoreError> {
+    fn stop_job(
+        &mut self,
+        id: TaskId,
+        job: &mut JobRow,
+        by: &ClientId,
+    ) -> Result<bool, StoreError> {
         if job.state.has_ended() || job.cancelling {
             return Ok(false);
         }
         self.unindex_job(id, job)?;
+        job.cancelled_by = Some(by.clone());
         match job.state {
             JobState::Running => job.cancelling = true,
             _ => job.state = JobState::Cancelled,
@@ -303,50 +277,99 @@ impl Shard<'_, '_> {
         self.store_job(id, job).map(|()| true)
     }
 
-    fn reschedule_job(
+    fn update_job(
         &mut self,
         id: TaskId,
         mut job: JobRow,
-        due: Due,
+        change: JobChange,
     ) -> Result<JobReply, StoreError> {
-        if job.state.has_ended() {
+        let JobChange { due, payload, headers, priority } = change;
+        if job.state != JobState::Waiting {
             return Ok(JobReply::Rejected(JobRejection::WrongState(job.state)));
         }
-        if job.has_started() {
-            return Ok(JobReply::Rejected(JobRejection::Started));
+        if job.order != Order::None && priority.is_some_and(|priority| priority > 0) {
+            return Ok(JobReply::Rejected(JobRejection::Ordered));
         }
         self.unindex_job(id, &job)?;
-        job.due_ms = due.at(self.meta.now_ms);
-        job.number = self.next_number(job.partition)?;
+        if let Some(due_ms) = due.map(|due| due.at(self.meta.now_ms)) {
+            job.number = self.next_number(job.partition)?;
+            match job.has_started() {
+                true => job.due_ms = due_ms,
+                false => job.set_first_due(due_ms),
+            }
+        }
+        if let Some(payload) = payload {
+            self.replace_job_payload(id, &mut job, payload)?;
+        }
+        if let Some(headers) = headers {
+            job.spec.headers = Some(match job.spec.headers {
+                Some(old) => Box::new(headers.with_defaults(*old)),
+                None => headers,
+            });
+        }
+        if let Some(priority) = priority {
+            job.spec.priority = priority;
+            job.update_lane();
+        }
         self.store_job(id, &mut job)?;
         Ok(JobReply::Job { job: Box::new(job), changed: true })
     }
 
-    fn retry_job(&mut self, id: TaskId, mut job: JobRow) -> Result<JobReply, StoreError> {
+    /// The job must be unindexed.
+    fn replace_job_payload(
+        &mut self,
+        id: TaskId,
+        job: &mut JobRow,
+        payload: Bytes,
+    ) -> Result<(), StoreError> {
+        let JobInputRow(input) = self.rows.require(&Key::job_input(self.group, id))?;
+        let input = job_input_with_payload(input, payload);
+        job.input_bytes = input.len() as u64;
+        self.rows.delete(Key::job_input(self.group, id));
+        self.rows.put(Key::job_input(self.group, id), &JobInputRow(input));
+        Ok(())
+    }
+
+    /// Makes a job due now. This is also how its dead letter is replayed, which can replace the
+    /// payload.
+    pub(crate) fn retry_job(
+        &mut self,
+        id: TaskId,
+        mut job: JobRow,
+        payload: Option<Bytes>,
+    ) -> Result<JobReply, StoreError> {
+        let now_ms = self.meta.now_ms;
+        if job.state == JobState::Waiting && job.has_started() {
+            let due = (job.due_ms > now_ms).then_some(Due::In(0));
+            return self.update_job(id, job, JobChange { due, ..JobChange::default() });
+        }
         if !matches!(job.state, JobState::Failed | JobState::Cancelled) {
             return Ok(JobReply::Rejected(JobRejection::WrongState(job.state)));
         }
         if let Some(run) = job.spec.run {
             return Ok(JobReply::Rejected(JobRejection::OwnedByRun(run)));
         }
-        // A task that has not read the job's outcome yet keeps waiting, and gets the new outcome.
-        if let Some(task) = job.spec.task.filter(|_| job.is_input_dropped) {
-            return Ok(JobReply::Rejected(JobRejection::InputDropped(task)));
-        }
         if let Some(holder) = self.job_key_holder(job.partition, job.owner, &job.spec.key)? {
             return Ok(JobReply::Rejected(JobRejection::KeyHeld(holder)));
         }
         self.acquire_job_key(id, &job)?;
         self.unindex_job(id, &job)?;
-        let number = self.next_number(job.partition)?;
         job = JobRow {
             state: JobState::Waiting,
-            due_ms: self.meta.now_ms,
-            number,
+            number: self.next_number(job.partition)?,
             attempt: 1,
             ended_ms: 0,
+            order: if job.order == Order::None { Order::None } else { Order::Queued },
+            is_expired: false,
+            dead_letter_id: None,
+            cancelled_by: None,
             ..job
         };
+        job.set_first_due(now_ms);
+        job.update_lane();
+        if let Some(payload) = payload {
+            self.replace_job_payload(id, &mut job, payload)?;
+        }
         self.store_job(id, &mut job)?;
         Ok(JobReply::Job { job: Box::new(job), changed: true })
     }
@@ -366,7 +389,7 @@ impl Shard<'_, '_> {
         if let Some(attempt) = &mut job.last_attempt {
             // A worker's lease never has more than `lease_ms` left, so this cap cannot cut it
             // short.
-            attempt.lease_until_ms = attempt.lease_until_ms.min(now_ms + job.spec.lease_ms);
+            attempt.lease_until_ms = attempt.lease_until_ms.min(now_ms + attempt.lease_ms);
             job.due_ms = job
                 .due_ms
                 .min(now_ms + job.due_ms.saturating_sub(attempt.started_ms.max(attempt.ended_ms)));
@@ -376,12 +399,17 @@ impl Shard<'_, '_> {
         self.store_job(id, &mut job).map(|()| JobReply::Changed(1))
     }
 
-    fn purge_jobs(&mut self, state: JobState, jobs: Vec<TaskId>) -> Result<JobReply, StoreError> {
+    fn purge_jobs(
+        &mut self,
+        state: JobState,
+        jobs: Vec<TaskId>,
+        by: &ClientId,
+    ) -> Result<JobReply, StoreError> {
         let mut purged = 0;
         for id in jobs {
             let Some(mut job) = self.job(id)?.filter(|job| job.state == state) else { continue };
-            if state == JobState::Running || job.spec.task.is_some() {
-                purged += u64::from(self.stop_job(id, &mut job)?);
+            if state == JobState::Running || job.spec.task.is_some() && !state.has_ended() {
+                purged += u64::from(self.stop_job(id, &mut job, by)?);
             } else {
                 if !state.has_ended() {
                     self.feed_job(id, &job)?;
@@ -395,7 +423,7 @@ impl Shard<'_, '_> {
 
     fn trim(&mut self, partition: Partition, retention: Retention) -> Result<JobReply, StoreError> {
         // The queue may have been deleted since the leader proposed this.
-        if self.job_counts(partition)?.is_none() {
+        if self.find_partition(partition)?.is_none() {
             return Ok(JobReply::Changed(0));
         }
         let mut trimmed = 0;
@@ -416,7 +444,7 @@ impl Shard<'_, '_> {
         Ok(JobReply::Changed(trimmed))
     }
 
-    pub(super) fn remove_job(&mut self, id: TaskId, job: &JobRow) -> Result<(), StoreError> {
+    pub(crate) fn remove_job(&mut self, id: TaskId, job: &JobRow) -> Result<(), StoreError> {
         self.unindex_job(id, job)?;
         job.claims().for_each(|number| self.rows.delete(Key::job_output(self.group, id, number)));
         job.claims()
@@ -427,9 +455,7 @@ impl Shard<'_, '_> {
             self.rows.delete(holder_key(self.group, job.partition, &job.spec, *key));
         }
         self.release_job_key(id, job, false)?;
-        if let Some(key) = KeyKind::Application.hash_key(&job.spec.key) {
-            self.rows.delete(Key::job_by_key(self.group, job.partition, key, id));
-        }
+        self.index_job_tags(id, job, -1);
         self.rows.delete(Key::job_input(self.group, id));
         self.rows.delete(Key::job(self.group, id));
         Ok(())

@@ -4,10 +4,10 @@
 //! ```text
 //!                   claim                  complete
 //!   submit --> waiting ---------> running ----------> succeeded ---+
-//!               ^  |                 | |                           |
-//!               |  +-- cancel --+    | +-- last attempt --> failed +--> removed, oldest first
-//!               |               v    |                             |
-//!               |         cancelled <+ cancel requested -----------+
+//!               ^  |                 | |                           +--> removed, oldest first
+//!               |  +-- cancel --> cancelled -----------------------+
+//!               |  |                 | |
+//!               |  +-- expiry -------|-+-- last attempt --> failed: a dead letter
 //!               +--------------------+ fail, release, lease expiry
 //! ```
 //!
@@ -17,15 +17,17 @@
 //!
 //! A queue is split into *partitions*. Within a partition, waiting jobs with the same client,
 //! priority and concurrency key form a *flow*, the unit of fair queueing. The jobs of a flow that
-//! need the same resources form a *lane*.
+//! need the same handler and resources form a *lane*.
 //!
-//! - [`lifecycle`]: submit, reschedule, cancel, retry and remove
+//! - [`lifecycle`]: submit, update, cancel, retry and remove
+//! - [`concurrency_keys`]: the limits, overrides and backlog of each concurrency key
 //! - [`keys`]: application keys, replacement and followers
 //! - [`leases`]: claim, heartbeat, finish and expire
 //! - [`indexes`]: rows derived from a job's state
 //! - [`registry`]: queues and workers, stored in the system shard
 //! - [`deletion`]: deleting an empty queue without losing a concurrent submission
 
+mod concurrency_keys;
 pub(crate) mod deletion;
 mod indexes;
 mod keys;
@@ -36,23 +38,26 @@ mod registry;
 pub(crate) mod tests;
 
 use boomerang_core::{
-    AccessScope, ClientId, Due, Fence, InstantMs, JobState, NamespaceId, Owner, Partition,
-    QueueName, QueueSettings, Slot, TaskId, WorkerId,
+    AccessScope, ClaimLimits, ClientId, Due, Fence, Headers, InstantMs, JobState, NamespaceId,
+    Owner, Partition, QueueName, QueueSettings, Slot, TaskId, WorkerId,
 };
-use boomerang_schema::keys::jobs::{Hash, LanePosition};
+use boomerang_schema::keys::jobs::{DeadlineKind, Hash, LanePosition};
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::rows::jobs::{
-    Drain, EndedRow, JobRow, JobSpec, OutputRow, Report, WorkerLoad, WorkerProfile,
+    ConcurrencyKeyRow, Drain, EndedRow, JobRow, JobSpec, KeyOverrides, OutputRow, Report,
+    WaitingRow, WorkerLoad, WorkerProfile,
 };
 use boomerang_schema::rows::workflows::OnConflict;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::concurrency_keys::CachedKeys;
+
 /// Each job that a request references counts as this many bytes toward a log entry's size
 /// limit. As a result, one entry changes at most about 1,000 jobs.
 const JOB_REFERENCE_BYTES: usize = 1024;
 /// About the largest size of a worker's row, which each request for that worker rewrites.
-const WORKER_ROW_BYTES: usize = 12 * 1024;
+const WORKER_ROW_BYTES: usize = 28 * 1024;
 
 /// A request that changes queues, jobs or workers. This enum and all enums nested in it are stored
 /// in the Raft log by position: add variants only at the end.
@@ -63,16 +68,18 @@ pub enum JobRequest {
     /// Extends a lease, and optionally updates the job's progress.
     Heartbeat(Lease, Option<Bytes>),
     Finish(Lease, Finish),
-    Cancel(TaskId, AccessScope),
+    /// Cancels the job on behalf of this client.
+    Cancel(TaskId, AccessScope, ClientId),
+    /// Requeues a failed or cancelled job, or ends the backoff of a job that has started.
     Retry(TaskId, AccessScope),
-    /// Handles a job's deadline. For a running job, expires its lease. For a finished job that a
-    /// task submitted, removes the job. Does nothing if the deadline has not passed.
+    /// Expires the lease of a running job, or a waiting job itself. Does nothing if the job's
+    /// [deadline](JobRow::deadline) has not passed.
     Deadline(TaskId),
     /// Removes a batch of the oldest finished jobs that are past their retention.
     Trim(Partition, Retention),
     /// Removes the listed jobs that are still in the given state. A job that is running, or that a
-    /// task submitted, is never removed. It is cancelled instead, unless it has already finished.
-    Purge(Partition, JobState, Vec<TaskId>),
+    /// task waits for, is not removed. It is cancelled instead, on behalf of this client.
+    Purge(Partition, JobState, Vec<TaskId>, ClientId),
     /// Stores a queue's settings if its current version matches the `u64` (0 for a new queue).
     /// System shard only.
     PutQueue(NamespaceId, QueueName, u64, QueueSettings),
@@ -86,10 +93,37 @@ pub enum JobRequest {
     /// Deletes a queue's settings if its version still matches the `u64`, the version that was
     /// passed to `Close`. System shard only.
     DeleteQueue(NamespaceId, QueueName, u64, Box<AuditRow>),
-    /// Changes the due time of a job that has not started.
-    Reschedule(TaskId, AccessScope, Due),
+    /// Changes a waiting job.
+    Update(TaskId, AccessScope, JobChange),
     /// Creates a queue for this client's first job, unless it exists. System shard only.
     CreateQueue(Owner, QueueName, QueueSettings),
+    PutKey(PutKey),
+    /// Deletes the row of a concurrency key if its [expiry](ConcurrencyKeyRow::expiry_ms) has
+    /// passed.
+    ExpireKey(Partition, Hash),
+}
+
+/// The editable fields of a job. `None` leaves a field unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobChange {
+    pub due: Option<Due>,
+    pub payload: Option<Bytes>,
+    /// Replaces the headers that it has.
+    pub headers: Option<Box<Headers>>,
+    pub priority: Option<u8>,
+}
+
+/// Replaces the overrides of a concurrency key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PutKey {
+    pub namespace: NamespaceId,
+    pub queue: QueueName,
+    /// See [`Submit::version`]. Ignored if the overrides are removed.
+    pub version: u64,
+    pub partition: u8,
+    pub key: String,
+    /// `None` also ends a worker's block.
+    pub overrides: Option<KeyOverrides>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,6 +156,8 @@ pub struct NewJob {
     /// not checked. Only tasks submit such jobs, and their jobs have no `key`.
     pub is_precancelled: bool,
     pub on_conflict: OnConflict,
+    /// Whether the queue is ordered.
+    pub is_ordered: bool,
 }
 
 impl NewJob {
@@ -135,11 +171,14 @@ pub struct ClaimJobs {
     pub partition: Partition,
     pub holder: Owner,
     pub worker: WorkerId,
-    /// Maximum number of running jobs per concurrency key. 0 means no limit.
-    pub concurrency_per_key: u32,
+    /// Shortens longer leases.
+    pub lease_ms_max: Option<u64>,
+    pub partition_limits: ClaimLimits,
+    /// The limits of a concurrency key that has no overrides.
+    pub key_limits: ClaimLimits,
     pub jobs: Vec<TaskId>,
     /// Each job's [`JobRow::number`] when the leader chose it. Replacing a job changes its number,
-    /// so a job is never leased with the input or the resources that it had before.
+    /// so a job is never leased for the handler or the resources that it had before.
     pub numbers: Vec<u64>,
 }
 
@@ -156,6 +195,8 @@ pub struct Finish {
     pub report: Report,
     /// Delay before the next attempt. Overrides the retry policy's backoff.
     pub delay_ms: Option<u64>,
+    /// Applies the delay of a release to the job's concurrency key, if it has one.
+    pub blocks_key: bool,
     pub exit_code: Option<i32>,
     pub error: String,
     pub output: OutputRow,
@@ -202,7 +243,11 @@ impl JobRequest {
             Self::Submit(submit) => {
                 Some(Partition::new(submit.owner.namespace, &submit.queue, submit.partition).slot)
             }
+            Self::PutKey(put) => {
+                Some(Partition::new(put.namespace, &put.queue, put.partition).slot)
+            }
             Self::Close(partition, _)
+            | Self::ExpireKey(partition, _)
             | Self::Claim(ClaimJobs { partition, .. })
             | Self::Trim(partition, _)
             | Self::Purge(partition, ..) => Some(partition.slot),
@@ -213,12 +258,12 @@ impl JobRequest {
     /// IDs of the existing jobs that the request references.
     pub fn jobs(&self) -> &[TaskId] {
         match self {
-            Self::Claim(ClaimJobs { jobs, .. }) | Self::Purge(.., jobs) => jobs,
+            Self::Claim(ClaimJobs { jobs, .. }) | Self::Purge(_, _, jobs, _) => jobs,
             Self::Heartbeat(Lease { id, .. }, _)
             | Self::Finish(Lease { id, .. }, _)
-            | Self::Cancel(id, _)
+            | Self::Cancel(id, ..)
             | Self::Retry(id, _)
-            | Self::Reschedule(id, ..)
+            | Self::Update(id, ..)
             | Self::RewindClock(id)
             | Self::Deadline(id) => std::slice::from_ref(id),
             Self::Submit(_)
@@ -227,6 +272,8 @@ impl JobRequest {
             | Self::CreateQueue(..)
             | Self::Worker(..)
             | Self::Close(..)
+            | Self::PutKey(_)
+            | Self::ExpireKey(..)
             | Self::DeleteQueue(..) => &[],
         }
     }
@@ -238,6 +285,9 @@ impl JobRequest {
             Self::Heartbeat(_, progress) => progress.as_ref().map_or(0, Bytes::len),
             Self::Finish(_, finish) => finish.output.bytes() + finish.error.len(),
             Self::Worker(..) => WORKER_ROW_BYTES,
+            Self::Update(.., change) => {
+                JOB_REFERENCE_BYTES + change.payload.as_ref().map_or(0, Bytes::len)
+            }
             _ => self.jobs().len().max(1) * JOB_REFERENCE_BYTES,
         }
     }
@@ -252,8 +302,10 @@ impl JobRequest {
 pub enum JobReply {
     /// One result per job, in request order.
     Submitted(Vec<Result<Submitted, JobRejection>>),
-    /// The jobs that were leased to the worker.
+    /// The jobs that were leased to the worker, and those that failed instead because they had
+    /// expired.
     Claimed(Vec<(TaskId, JobRow)>),
+    Key(ConcurrencyKeyRow),
     /// The lease expires at `until_ms`, which is `remaining_ms` after the log entry's timestamp.
     /// `cancel` tells the worker to stop the job, which was cancelled or has timed out.
     Extended {
@@ -308,13 +360,10 @@ pub enum JobRejection {
     InUse,
     /// This unfinished job holds the key.
     KeyHeld(TaskId),
-    /// The job cannot be rescheduled, because a worker has claimed it at least once.
-    Started,
+    /// The job cannot get a priority, because it is in an ordered queue.
+    Ordered,
     /// The job cannot be retried, because it belongs to a step of this workflow run.
     OwnedByRun(TaskId),
-    /// The job cannot be retried, because its input was dropped. Contains the task that submitted
-    /// it.
-    InputDropped(TaskId),
     OverQuota,
     /// A limit was reached. Contains the limit and a description of what it counts.
     Limit(u64, &'static str),
@@ -328,7 +377,7 @@ pub enum JobRejection {
 pub enum JobEffect {
     Partition(Partition, PartitionUpdate),
     /// A job deadline was set for this time.
-    Deadline(InstantMs),
+    Deadline(DeadlineKind, InstantMs),
     /// A job has finished. `has_task` is true if a task or step submitted it and is waiting for it.
     Ended {
         id: TaskId,
@@ -341,10 +390,9 @@ pub enum JobEffect {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PartitionUpdate {
-    /// A job is waiting in this lane. The `u64` is the job's maximum size in a poll response, in
-    /// bytes.
-    Enqueued(Hash, LanePosition, u64),
+    /// A job is waiting in this lane.
+    Enqueued(Hash, LanePosition, WaitingRow),
     Dequeued(Hash, LanePosition),
-    /// A job with this concurrency key stopped running.
-    KeyFreed(Hash),
+    /// A limit may no longer hold back the jobs with this concurrency key, or those without one.
+    Unblocked(Option<Hash>),
 }

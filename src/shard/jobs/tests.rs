@@ -26,6 +26,10 @@ fn partition() -> Partition {
     Partition::new(OWNER.namespace, &"q".parse().unwrap(), 0)
 }
 
+fn client() -> ClientId {
+    "c".parse().unwrap()
+}
+
 fn submission(job: NewJob, length_max: u64) -> JobRequest {
     JobRequest::Submit(Submit {
         owner: OWNER,
@@ -105,7 +109,9 @@ impl TestShard {
             partition: partition(),
             holder: OWNER,
             worker: "w".parse().unwrap(),
-            concurrency_per_key: CONCURRENCY_PER_KEY,
+            lease_ms_max: None,
+            partition_limits: ClaimLimits::default(),
+            key_limits: ClaimLimits { concurrency: CONCURRENCY_PER_KEY, ..ClaimLimits::default() },
             numbers: ids.iter().map(|id| jobs[id].number).collect(),
             jobs: ids,
         }
@@ -139,6 +145,7 @@ impl TestShard {
                     Finish {
                         report,
                         delay_ms: rng.random_bool(0.3).then_some(9),
+                        blocks_key: false,
                         exit_code: Some(-1),
                         error: "why".into(),
                         output,
@@ -147,16 +154,20 @@ impl TestShard {
             }
             (9..11, _, Some(lease)) => JobRequest::Deadline(lease.id),
             (11, Some(id), _) => JobRequest::Deadline(id),
-            (12, Some(id), _) => JobRequest::Cancel(id, access_scope),
+            (12, Some(id), _) => JobRequest::Cancel(id, access_scope, client()),
             (13, Some(id), _) => JobRequest::Retry(id, access_scope),
             (14, Some(_), _) => {
                 JobRequest::Trim(partition(), Retention { keep_ms: 90_000, keep_bytes: 1_000 })
             }
             (15, Some(_), _) => {
-                JobRequest::Purge(partition(), *JobState::ALL.choose(rng).unwrap(), ids)
+                JobRequest::Purge(partition(), *JobState::ALL.choose(rng).unwrap(), ids, client())
             }
             (16, ..) => random_registry_request(rng),
-            (17, Some(id), _) => JobRequest::Reschedule(id, access_scope, Due::In(2_000)),
+            (17, Some(id), _) => JobRequest::Update(
+                id,
+                access_scope,
+                JobChange { due: Some(Due::In(2_000)), ..JobChange::default() },
+            ),
             _ => submission(random_job(rng), 8),
         }
     }
@@ -346,6 +357,7 @@ fn random_job(rng: &mut StdRng) -> NewJob {
         task,
         author: Some(OWNER.client),
         run: task.filter(|_| rng.random_bool(0.5)),
+        ..JobSpec::default()
     };
     let on_conflict =
         *[OnConflict::Keep, OnConflict::Replace, OnConflict::Replace, OnConflict::Reject]
@@ -394,7 +406,7 @@ fn random_logs_keep_invariants_replay_identically_and_leak_no_rows() {
         assert_eq!(replay(&shard.log), shard.rows);
         for id in shard.jobs().into_keys() {
             for request in [
-                JobRequest::Cancel(id, AccessScope::Own(OWNER)),
+                JobRequest::Cancel(id, AccessScope::Own(OWNER), client()),
                 JobRequest::Deadline(id),
                 JobRequest::Deadline(id),
             ] {
@@ -412,7 +424,7 @@ fn random_logs_keep_invariants_replay_identically_and_leak_no_rows() {
             panic!("unexpected rows remain: {remaining:?}")
         };
         let row: PartitionRow = decode(row).unwrap();
-        assert_eq!((row.counts, row.lanes, row.ended_bytes), ([0; 5], 0, 0));
+        assert_eq!((row.counts, row.ended_bytes), ([0; 5], 0));
         assert_eq!(shard.rows().count(), shard.rows.0.len(), "usage rows should be removed");
     }
 }
@@ -487,38 +499,6 @@ fn restored_job_keeps_its_attempt_and_is_not_leased_while_paused() {
 }
 
 #[test]
-fn finished_job_is_kept_while_paused_if_its_task_may_not_have_read_it() {
-    const DAY_MS: u64 = 24 * 3_600_000;
-    // The job ends at `DAY_MS`.
-    for (case, backup_watermark_ms, restored_ms, kept) in [
-        ("ended during the pause", 0, 1, 1),
-        ("ended just before the backup", DAY_MS + 1_000, 2 * DAY_MS, 1),
-        ("ended long before the backup", DAY_MS + DAY_MS / 2, 2 * DAY_MS, 0),
-    ] {
-        let mut shard = TestShard::default();
-        let spec = JobSpec { task: Some(TaskId::new(0, Slot(0), 1)), ..JobSpec::default() };
-        let submit = Submit {
-            owner: OWNER,
-            client: "c".parse().unwrap(),
-            queue: "q".parse().unwrap(),
-            version: 1,
-            partition: 0,
-            length_max: 0,
-            jobs: vec![NewJob { spec, ..NewJob::default() }],
-        };
-        shard.request(DAY_MS, JobRequest::Submit(submit));
-        let id = shard.jobs().into_keys().next().unwrap();
-        shard.request(0, JobRequest::Cancel(id, AccessScope::Own(OWNER)));
-        shard.meta.restore = Some(RestoreState { restored_ms, backup_watermark_ms, resume: None });
-        shard.request(DAY_MS, JobRequest::Deadline(id));
-        assert_eq!(shard.jobs().len(), kept, "{case}");
-        shard.meta.restore = None;
-        shard.request(DAY_MS, JobRequest::Deadline(id));
-        assert_eq!(shard.jobs().len(), 0, "{case}");
-    }
-}
-
-#[test]
 fn dropped_attempts_stop_counting_against_quota() {
     let (mut shard, id) = shard_with_leased_job(1);
     let claim = shard.claim(vec![id]);
@@ -532,6 +512,7 @@ fn dropped_attempts_stop_counting_against_quota() {
         let release = Finish {
             report: Report::Release,
             delay_ms: None,
+            blocks_key: false,
             exit_code: None,
             error: "why".into(),
             output,
@@ -588,33 +569,18 @@ fn replacement_needs_no_quota_or_room_unless_it_grows() {
 }
 
 #[test]
-fn job_of_a_task_is_retried_unless_it_is_a_step_or_lost_its_input() {
+fn job_of_a_task_is_retried_unless_it_is_a_step() {
     let mut shard = TestShard::default();
     let task = TaskId::new(0, Slot(0), 1);
-    let mut store_cancelled = |run, bytes| {
+    let rejections = [None, Some(task)].map(|run| {
         let spec = JobSpec { task: Some(task), run, ..JobSpec::default() };
-        let input = vec![0u8; bytes].into();
-        shard.submit(NewJob { spec, input, is_precancelled: true, ..NewJob::default() }).id
-    };
-    let ids = [
-        store_cancelled(None, 16 << 20),
-        store_cancelled(None, 5_000),
-        store_cancelled(Some(task), 1),
-    ];
-    let rejections =
-        ids.map(|id| match shard.request(1, JobRequest::Retry(id, AccessScope::Own(OWNER))) {
+        let id = shard.submit(NewJob { spec, is_precancelled: true, ..NewJob::default() }).id;
+        match shard.request(1, JobRequest::Retry(id, AccessScope::Own(OWNER))) {
             JobReply::Rejected(rejection) => Some(rejection),
             _ => None,
-        });
-    assert_eq!(
-        rejections,
-        [None, Some(JobRejection::InputDropped(task)), Some(JobRejection::OwnedByRun(task))]
-    );
-    shard.request(1, JobRequest::Cancel(ids[0], AccessScope::Own(OWNER)));
-    assert!(
-        !shard.jobs()[&ids[0]].is_input_dropped,
-        "a retry should free the job's share of the limit"
-    );
+        }
+    });
+    assert_eq!(rejections, [None, Some(JobRejection::OwnedByRun(task))]);
 }
 
 #[test]
@@ -649,12 +615,6 @@ fn feed_records_each_job_and_attempt_that_ends() {
         for _ in 0..300 {
             let request = shard.random_request(&mut rng);
             check(&mut shard, rng.random_range(1..3_000), request);
-        }
-        // While delivery is paused, the finished job of a task is stored again at its deadline.
-        shard.meta.restore =
-            Some(RestoreState { restored_ms: 0, backup_watermark_ms: 0, resume: None });
-        for id in shard.jobs().into_keys() {
-            check(&mut shard, 25 * 3_600_000, JobRequest::Deadline(id));
         }
     }
 }

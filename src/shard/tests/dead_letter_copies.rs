@@ -1,7 +1,7 @@
 //! Tests that the copy of a dead letter survives an outage of its destination, at a bounded cost.
 
 use super::*;
-use crate::settle::PENDING_COPIES_MAX;
+use crate::dead_letters::PENDING_COPIES_MAX;
 use boomerang_schema::keys::Key;
 
 const YEAR_MS: u64 = 365 * 24 * 3_600_000;

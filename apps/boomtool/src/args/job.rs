@@ -347,6 +347,7 @@ impl JobFilter {
             idempotency_key: self.idempotency_key,
             correlation_id: self.correlation_id,
             task: self.task,
+            ..Default::default()
         }
     }
 }

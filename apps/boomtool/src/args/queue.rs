@@ -120,6 +120,7 @@ impl QueueSet {
             keep: self.keep,
             keep_bytes: self.keep_bytes,
             log_bytes: self.log_bytes,
+            ..Default::default()
         })
     }
 }

@@ -9,7 +9,7 @@ use prost::Message;
 use tokio::time::sleep;
 
 use super::{
-    Job, JobAttempt, JobCreated, JobState, Listing, LogChunk, NewJob, POLL_INTERVAL, Reschedule,
+    Job, JobAttempt, JobChange, JobCreated, JobState, Listing, LogChunk, NewJob, POLL_INTERVAL,
     Rescheduled, Result, Timestamp, convert_all, long_poll, required, wait_until_finished,
 };
 use crate::batch::{check_count, checked};
@@ -118,10 +118,10 @@ impl Client {
         required(self.call(proto::GetJobRequest { job_id, all_attempts, wait_ms }).await?.job)
     }
 
-    /// Changes the due time of a job that has not started. `due` is a `Duration` from now, or a
-    /// `SystemTime`.
-    pub async fn update_job(&self, id: &str, due: impl Into<Reschedule>) -> Result<Rescheduled> {
-        let request = due.into().into_job_message(id.to_owned())?;
+    /// Changes a job that waits for an attempt. To change only the due time, pass a `Duration` from
+    /// now or a `SystemTime`.
+    pub async fn update_job(&self, id: &str, change: impl Into<JobChange>) -> Result<Rescheduled> {
+        let request = change.into().into_message(id.to_owned())?;
         Ok(Rescheduled { due: Timestamp(self.call(request).await?.due_ms) })
     }
 

@@ -239,7 +239,7 @@ impl CallbackDetails {
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct AttemptFailure {
     /// The failure class. One of `refused`, `timeout`, `bad_status`, `bad_response`, `broken`,
-    /// `unreachable`, `too_large`, `circuit_open`, `forbidden`, `overdue`.
+    /// `unreachable`, `too_large`, `circuit_open`, `forbidden`, `overdue`, `expired`.
     pub class: String,
     /// Human-readable error message.
     pub error: String,

@@ -46,8 +46,8 @@ pub struct NewJob {
     /// Name for display and filtering. It need not be unique.
     pub name: Option<String>,
     pub command: Option<JobCommand>,
-    /// Name of a function registered with the worker. Cannot be combined with `command` or
-    /// `container`.
+    /// Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
+    /// `command` or `container`.
     pub handler: Option<String>,
     /// Input of the handler, or standard input of the command. Encoded like a task's payload.
     #[serde(default, deserialize_with = "keep_null")]
@@ -96,8 +96,8 @@ pub struct NewJob {
     #[schema(min_length = 1, max_length = 256)]
     pub key: Option<String>,
     /// Groups jobs for fair queueing: different keys are served round-robin. The queue's
-    /// `concurrency_per_key` limits how many jobs with the same key run at once. The key may be at
-    /// most 256 bytes long.
+    /// `concurrency_per_key`, `rate_limit_per_key` and `ordered` apply to the jobs with the same
+    /// key. The key may be at most 256 bytes long.
     pub concurrency_key: Option<String>,
     /// Media type of the payload, such as `application/json`.
     pub content_type: Option<String>,
@@ -105,6 +105,9 @@ pub struct NewJob {
     /// `X-Correlation-Id` header, else the job ID.
     pub correlation_id: Option<String>,
     pub on_conflict: Option<OnConflict>,
+    /// No attempt starts later than this after the job's first due time. The job then fails with
+    /// the class `expired`. Default: the job never expires.
+    pub expires_after: Option<Span>,
 }
 
 impl NewJob {
@@ -139,7 +142,42 @@ impl NewJob {
                 ..Default::default()
             }),
             on_conflict: self.on_conflict.map(|value| value.number()).unwrap_or_default(),
+            expires_after_ms: self.expires_after.map(|value| value.0.max(1)).unwrap_or_default(),
         })
+    }
+}
+
+/// Changes to a job. Absent fields are left unchanged.
+#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"delay": "10m", "priority": 5}))]
+pub struct JobChange {
+    /// New due time. Set at most one of `due` and `delay`.
+    pub due: Option<Instant>,
+    /// New due time relative to now.
+    pub delay: Option<Span>,
+    /// Media type of the new payload. Only with `payload`.
+    pub content_type: Option<String>,
+    /// From 0 to the queue's `priorities` minus 1.
+    #[schema(format = "uint32")]
+    pub priority: Option<u32>,
+    /// New input of the handler or command. Encoded like a task's payload.
+    #[serde(default, deserialize_with = "keep_null")]
+    #[schema(value_type = Option<Value>)]
+    pub payload: Option<Box<RawValue>>,
+    #[schema(content_encoding = "base64")]
+    pub payload_base64: Option<String>,
+}
+
+impl JobChange {
+    pub(crate) fn copy_to_message(self) -> proto::UpdateJobRequest {
+        proto::UpdateJobRequest {
+            due_ms: self.due.map(|value| value.0),
+            delay_ms: self.delay.map(|value| value.0),
+            content_type: self.content_type.unwrap_or_default(),
+            priority: self.priority,
+            ..Default::default()
+        }
     }
 }
 
@@ -156,8 +194,8 @@ pub struct JobTemplate {
     pub name: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<JobCommand>,
-    /// Name of a function registered with the worker. Cannot be combined with `command` or
-    /// `container`.
+    /// Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
+    /// `command` or `container`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub handler: Option<String>,
     #[serde(default, deserialize_with = "keep_null", skip_serializing_if = "Option::is_none")]
@@ -202,8 +240,8 @@ pub struct JobTemplate {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Span>,
     /// Groups jobs for fair queueing: different keys are served round-robin. The queue's
-    /// `concurrency_per_key` limits how many jobs with the same key run at once. The key may be at
-    /// most 256 bytes long.
+    /// `concurrency_per_key`, `rate_limit_per_key` and `ordered` apply to the jobs with the same
+    /// key. The key may be at most 256 bytes long.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub concurrency_key: Option<String>,
     /// Media type of the payload, such as `application/json`.
@@ -408,8 +446,8 @@ pub struct Job {
     pub labels: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<JobCommand>,
-    /// Name of a function registered with the worker. Cannot be combined with `command` or
-    /// `container`.
+    /// Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
+    /// `command` or `container`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub handler: String,
     /// The complete environment of the command. Nothing is inherited from the worker.
@@ -435,6 +473,8 @@ pub struct Job {
     /// worker releases the job back to the queue.
     pub attempt: u32,
     pub attempts_max: u32,
+    /// How long a claim or heartbeat reserves the job. While the job runs, this is the duration of
+    /// its current lease, which is shorter if the worker's `heartbeat_interval` limits it.
     pub lease: Span,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Span>,
@@ -453,6 +493,24 @@ pub struct Job {
     /// The workflow run whose step submitted the job, if any. Retry the run instead of the job.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub run: String,
+    /// Why the job is not running. Absent if it is running or has finished.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiting_on: Option<WaitingOn>,
+    /// No attempt starts after this time. Unset if the job does not expire.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<Instant>,
+    /// Why the job failed. Absent in any other state.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failure: Option<AttemptFailure>,
+    /// The failed job's dead letter. Unset if its workflow run holds the failure instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dead_letter: Option<String>,
+    /// The client that cancelled the job.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub cancelled_by: String,
+    /// If a schedule submitted the job, or started its run: the due time of that occurrence.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scheduled_for: Option<Instant>,
     /// Most recent progress reported by a heartbeat of any attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Value>)]
@@ -501,6 +559,12 @@ impl Job {
             task: message.task_id,
             may_control: message.may_control,
             run: message.run_id,
+            waiting_on: message.waiting_on.map(WaitingOn::from),
+            expires_at: Instant::unless_zero(message.expires_at_ms),
+            failure: message.failure.map(AttemptFailure::from),
+            dead_letter: convert::non_empty(message.dead_letter_id),
+            cancelled_by: message.cancelled_by,
+            scheduled_for: Instant::unless_zero(message.scheduled_for_ms),
             progress: Default::default(),
             progress_base64: Default::default(),
             last_attempt: Default::default(),
@@ -509,9 +573,104 @@ impl Job {
     }
 }
 
+/// Why an unfinished task, job or step is not running. It is computed when the item is read.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct WaitingOn {
+    pub reason: WaitingReason,
+    /// When the wait ends. Unset if that is not known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub until: Option<Instant>,
+    /// The details, for a person to read. The wording may change.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub message: String,
+}
+
+impl From<proto::WaitingOn> for WaitingOn {
+    fn from(message: proto::WaitingOn) -> Self {
+        Self {
+            reason: WaitingReason::from_number(message.reason).unwrap_or_default(),
+            until: Instant::unless_zero(message.until_ms),
+            message: message.message,
+        }
+    }
+}
+
+/// What the item waits for.
+///
+/// - `due_time`: It is not due yet.
+/// - `backoff`: An attempt has failed, and the next one is not due yet.
+/// - `no_worker`: No worker is free to take it.
+/// - `no_handler`: No worker of its queue has its handler.
+/// - `paused`: The item is paused, or its queue, concurrency key, destination or run is.
+/// - `rate_limit`: A rate limit holds it back, or a worker has blocked its concurrency key.
+/// - `concurrency`: A limit on how much may run or be queued at once is reached.
+/// - `order`: Another item must finish first.
+/// - `resources`: No worker of its queue has the resources that it requires.
+/// - `signal`: It waits for a signal, a token or an approval.
+/// - `child`: It waits for a job, run or child step that it has started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum WaitingReason {
+    #[default]
+    DueTime,
+    Backoff,
+    NoWorker,
+    NoHandler,
+    Paused,
+    RateLimit,
+    Concurrency,
+    Order,
+    Resources,
+    Signal,
+    Child,
+}
+
+impl WaitingReason {
+    /// Converts a number of [`proto::waiting_on::Reason`].
+    pub fn from_number(number: i32) -> Option<Self> {
+        match number {
+            1 => Some(Self::DueTime),
+            2 => Some(Self::Backoff),
+            3 => Some(Self::NoWorker),
+            4 => Some(Self::NoHandler),
+            5 => Some(Self::Paused),
+            6 => Some(Self::RateLimit),
+            7 => Some(Self::Concurrency),
+            8 => Some(Self::Order),
+            9 => Some(Self::Resources),
+            10 => Some(Self::Signal),
+            11 => Some(Self::Child),
+            _ => None,
+        }
+    }
+
+    /// Converts to a number of [`proto::waiting_on::Reason`].
+    pub fn number(self) -> i32 {
+        match self {
+            Self::DueTime => 1,
+            Self::Backoff => 2,
+            Self::NoWorker => 3,
+            Self::NoHandler => 4,
+            Self::Paused => 5,
+            Self::RateLimit => 6,
+            Self::Concurrency => 7,
+            Self::Order => 8,
+            Self::Resources => 9,
+            Self::Signal => 10,
+            Self::Child => 11,
+        }
+    }
+}
+
+impl From<proto::waiting_on::Reason> for WaitingReason {
+    fn from(value: proto::waiting_on::Reason) -> Self {
+        Self::from_number(value.into()).unwrap_or_default()
+    }
+}
+
 /// The lifecycle state of a job.
 ///
-/// - `queued`: Due, and waiting for a worker or for the previous holder of its key.
+/// - `queued`: Due, and on its first attempt. `waiting_on` says why it has not started.
 /// - `scheduled`: Not due yet, and on its first attempt.
 /// - `retrying`: Waiting for the next attempt after a failure.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -715,7 +874,7 @@ pub struct JobFilter {
     /// Matches jobs with exactly this name.
     pub name: Option<String>,
     /// Matches jobs that have all of these labels. Each is `key=value` for an exact match, or
-    /// `key=prefix*` for a prefix match.
+    /// `key=prefix*` for a prefix match. Uses an index.
     #[serde(default)]
     pub label: Vec<String>,
     /// Matches the worker of the job's latest attempt.
@@ -732,6 +891,20 @@ pub struct JobFilter {
     /// True matches only jobs that have succeeded, failed or been cancelled, and false only the
     /// others. Ignored if `state` is set.
     pub finished: Option<bool>,
+    /// Matches jobs with exactly this handler.
+    pub handler: Option<String>,
+    /// Matches jobs whose latest error contains this text.
+    pub error: Option<String>,
+    /// Matches jobs with this concurrency key. Uses an index.
+    pub concurrency_key: Option<String>,
+    /// Matches jobs that were created at or after this time.
+    pub created_after: Option<Instant>,
+    /// Matches jobs that were created before this time.
+    pub created_before: Option<Instant>,
+    /// Matches jobs that finished at or after this time.
+    pub ended_after: Option<Instant>,
+    /// Matches jobs that finished before this time.
+    pub ended_before: Option<Instant>,
 }
 
 impl JobFilter {
@@ -749,6 +922,13 @@ impl JobFilter {
             name_prefix: self.name_prefix.unwrap_or_default(),
             key: self.key.unwrap_or_default(),
             finished: self.finished,
+            handler: self.handler.unwrap_or_default(),
+            error: self.error.unwrap_or_default(),
+            concurrency_key: self.concurrency_key.unwrap_or_default(),
+            created_after_ms: self.created_after.map(|value| value.0).unwrap_or_default(),
+            created_before_ms: self.created_before.map(|value| value.0).unwrap_or_default(),
+            ended_after_ms: self.ended_after.map(|value| value.0).unwrap_or_default(),
+            ended_before_ms: self.ended_before.map(|value| value.0).unwrap_or_default(),
             ..Default::default()
         }
     }
@@ -765,6 +945,9 @@ impl JobFilter {
             ("task", &self.task),
             ("name_prefix", &self.name_prefix),
             ("key", &self.key),
+            ("handler", &self.handler),
+            ("error", &self.error),
+            ("concurrency_key", &self.concurrency_key),
         ])
     }
 }
@@ -783,6 +966,13 @@ impl QueryParams for JobFilter {
         "name_prefix",
         "key",
         "finished",
+        "handler",
+        "error",
+        "concurrency_key",
+        "created_after",
+        "created_before",
+        "ended_after",
+        "ended_before",
     ];
 }
 
@@ -920,12 +1110,12 @@ pub struct QueuePath {
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"lease": "1m", "rate_limit": 100, "retry": {"attempts": 5}}))]
 pub struct QueueSettings {
-    /// Number of partitions, from 1 to 64. Default: 1, which keeps the jobs in strict order. Cannot
-    /// be changed after the queue is created.
+    /// Number of partitions, from 1 to 64. Default: 1. Cannot be changed after the queue is
+    /// created.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 64)]
     pub partitions: Option<u32>,
-    /// Number of priority levels, from 1 to 100. Default: 10.
+    /// Number of priority levels, from 1 to 100. Default: 10, or 1 with `ordered`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 100)]
     pub priorities: Option<u32>,
@@ -942,7 +1132,7 @@ pub struct QueueSettings {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(format = "uint32")]
     pub rate_limit: Option<u32>,
-    /// The period for `rate_limit`. Default: one second.
+    /// The period for `rate_limit` and `rate_limit_per_key`. Default: one second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rate_period: Option<Span>,
     /// Maximum number of running jobs per concurrency key. 0, the default, means no limit.
@@ -956,7 +1146,7 @@ pub struct QueueSettings {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub paused: Option<bool>,
     /// How long finished jobs are retained with their results and logs. Default: one day. They are
-    /// always retained for at least one minute.
+    /// always retained for at least one minute. Dead letters have their own retention.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep: Option<Span>,
     /// Size limit for finished jobs, above which the oldest are removed early. Default: 256 MiB.
@@ -966,6 +1156,24 @@ pub struct QueueSettings {
     /// Default: 1 GiB.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_bytes: Option<u64>,
+    /// Maximum number of running jobs. Requires a queue with one partition. 0, the default, means
+    /// no limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(format = "uint32")]
+    pub concurrency: Option<u32>,
+    /// Maximum number of claims per `rate_period` for each concurrency key. Claims are evenly
+    /// spaced. 0, the default, means no limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(format = "uint32")]
+    pub rate_limit_per_key: Option<u32>,
+    /// Runs the jobs of a client that have the same concurrency key one at a time and in order,
+    /// also across retries. Jobs cannot have a priority or resources. A change affects only jobs
+    /// submitted afterwards.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ordered: Option<bool>,
+    /// Default: `requeue`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_worker_dead: Option<OnWorkerDead>,
 }
 
 impl From<proto::QueueSettings> for QueueSettings {
@@ -983,6 +1191,10 @@ impl From<proto::QueueSettings> for QueueSettings {
             keep: message.keep_ms.map(Span),
             keep_bytes: message.keep_bytes,
             log_bytes: message.log_bytes,
+            concurrency: message.concurrency,
+            rate_limit_per_key: message.rate_limit_per_key,
+            ordered: message.ordered,
+            on_worker_dead: message.on_worker_dead.and_then(OnWorkerDead::from_number),
         }
     }
 }
@@ -1002,7 +1214,168 @@ impl QueueSettings {
             keep_ms: self.keep.map(|value| value.0),
             keep_bytes: self.keep_bytes,
             log_bytes: self.log_bytes,
+            concurrency: self.concurrency,
+            rate_limit_per_key: self.rate_limit_per_key,
+            ordered: self.ordered,
+            on_worker_dead: self.on_worker_dead.map(|value| value.number()),
         })
+    }
+}
+
+/// What happens to the jobs of a registered worker that has stopped sending heartbeats.
+///
+/// - `requeue`: A lease lasts at most three of the worker's heartbeat intervals.
+/// - `wait`: A lease lasts the job's full `lease`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum OnWorkerDead {
+    #[default]
+    Requeue,
+    Wait,
+}
+
+impl OnWorkerDead {
+    /// Converts a number of [`proto::queue_settings::OnWorkerDead`].
+    pub fn from_number(number: i32) -> Option<Self> {
+        match number {
+            0 => Some(Self::Requeue),
+            1 => Some(Self::Wait),
+            _ => None,
+        }
+    }
+
+    /// Converts to a number of [`proto::queue_settings::OnWorkerDead`].
+    pub fn number(self) -> i32 {
+        match self {
+            Self::Requeue => 0,
+            Self::Wait => 1,
+        }
+    }
+}
+
+impl From<proto::queue_settings::OnWorkerDead> for OnWorkerDead {
+    fn from(value: proto::queue_settings::OnWorkerDead) -> Self {
+        Self::from_number(value.into()).unwrap_or_default()
+    }
+}
+
+#[derive(Debug, Clone, Default, Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub struct QueueKeyPath {
+    /// Name of the queue.
+    #[param(pattern = "^[A-Za-z0-9_][A-Za-z0-9_.:@-]{0,127}$", example = "mail")]
+    pub name: String,
+    /// The concurrency key.
+    #[param(min_length = 1, max_length = 256, example = "customer-17")]
+    pub key: String,
+}
+
+/// Selects concurrency keys.
+#[derive(Debug, Clone, Default, Deserialize, IntoParams, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct QueueKeyQuery {
+    /// If set, returns only this key.
+    pub key: Option<String>,
+    /// Returns only keys that have overrides.
+    #[serde(default)]
+    pub overridden: bool,
+    /// Maximum number of keys. Default: 100; the maximum is 1,000.
+    #[param(minimum = 1, maximum = 1000)]
+    #[schema(minimum = 1, maximum = 1000)]
+    pub limit: Option<u32>,
+}
+
+impl QueueKeyQuery {
+    pub fn into_message(self) -> Result<proto::ListQueueKeysRequest, Invalid> {
+        Ok(proto::ListQueueKeysRequest {
+            key: self.key.unwrap_or_default(),
+            overridden: self.overridden,
+            limit: convert::page_limit(self.limit)?,
+            ..Default::default()
+        })
+    }
+}
+
+impl QueryParams for QueueKeyQuery {
+    const NAMES: &[&str] = &["key", "overridden", "limit"];
+}
+
+/// Settings of one concurrency key that replace those of its queue.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"concurrency": 10, "rate_limit": 100}))]
+pub struct KeyOverrides {
+    /// Replaces the queue's `concurrency_per_key`. 0 means no limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(format = "uint32")]
+    pub concurrency: Option<u32>,
+    /// Replaces the queue's `rate_limit_per_key`. 0 means no limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(format = "uint32")]
+    pub rate_limit: Option<u32>,
+    /// No job with this key is leased.
+    #[serde(default)]
+    pub paused: bool,
+}
+
+impl From<proto::KeyOverrides> for KeyOverrides {
+    fn from(message: proto::KeyOverrides) -> Self {
+        Self {
+            concurrency: message.concurrency,
+            rate_limit: message.rate_limit,
+            paused: message.paused,
+        }
+    }
+}
+
+impl KeyOverrides {
+    pub fn into_message(self) -> proto::KeyOverrides {
+        proto::KeyOverrides {
+            concurrency: self.concurrency,
+            rate_limit: self.rate_limit,
+            paused: self.paused,
+        }
+    }
+}
+
+/// A concurrency key of a queue.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct QueueKey {
+    pub key: String,
+    /// Number of jobs that are scheduled, queued or retrying.
+    pub pending: u64,
+    pub running: u64,
+    /// Absent if the key follows the queue's settings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub overrides: Option<KeyOverrides>,
+    /// Why no further job with this key can start now. Absent if one can.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiting_on: Option<WaitingOn>,
+}
+
+impl From<proto::QueueKey> for QueueKey {
+    fn from(message: proto::QueueKey) -> Self {
+        Self {
+            key: message.key,
+            pending: message.pending,
+            running: message.running,
+            overrides: message.overrides.map(KeyOverrides::from),
+            waiting_on: message.waiting_on.map(WaitingOn::from),
+        }
+    }
+}
+
+/// Concurrency keys of a queue.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct QueueKeys {
+    /// The longest backlog first.
+    pub keys: Vec<QueueKey>,
+}
+
+impl From<proto::ListQueueKeysResponse> for QueueKeys {
+    fn from(message: proto::ListQueueKeysResponse) -> Self {
+        Self { keys: message.keys.into_iter().map(QueueKey::from).collect() }
     }
 }
 
@@ -1318,6 +1691,10 @@ pub struct AttemptEnd {
     pub delay: Option<Span>,
     /// Only with `fail`: the stack trace. At most 8 KiB are stored.
     pub stack: Option<String>,
+    /// Only with `release` and a delay. `key` blocks the job's concurrency key for that long, as
+    /// after a response with status 429. If the job has no concurrency key, only the job is
+    /// delayed.
+    pub scope: Option<ReleaseScope>,
     /// Result as any JSON value, up to 64 KiB.
     #[serde(default, deserialize_with = "keep_null")]
     #[schema(value_type = Option<Value>)]
@@ -1337,6 +1714,7 @@ impl std::fmt::Debug for AttemptEnd {
             .field("log_tail", &self.log_tail)
             .field("delay", &self.delay)
             .field("stack", &self.stack)
+            .field("scope", &self.scope)
             .field("result", &self.result)
             .field("result_base64", &self.result_base64)
             .field("retryable", &self.retryable)
@@ -1353,8 +1731,46 @@ impl AttemptEnd {
             log_tail: self.log_tail.map(|value| value.into()).unwrap_or_default(),
             delay_ms: self.delay.map(|value| value.0),
             stack: self.stack.unwrap_or_default(),
+            scope: self.scope.map(|value| value.number()).unwrap_or_default(),
             ..Default::default()
         }
+    }
+}
+
+/// What the delay of a release applies to.
+///
+/// - `job`: Only this job.
+/// - `key`: All jobs of the queue that have this job's concurrency key.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ReleaseScope {
+    #[default]
+    Job,
+    Key,
+}
+
+impl ReleaseScope {
+    /// Converts a number of [`proto::finish_job_request::Scope`].
+    pub fn from_number(number: i32) -> Option<Self> {
+        match number {
+            0 => Some(Self::Job),
+            1 => Some(Self::Key),
+            _ => None,
+        }
+    }
+
+    /// Converts to a number of [`proto::finish_job_request::Scope`].
+    pub fn number(self) -> i32 {
+        match self {
+            Self::Job => 0,
+            Self::Key => 1,
+        }
+    }
+}
+
+impl From<proto::finish_job_request::Scope> for ReleaseScope {
+    fn from(value: proto::finish_job_request::Scope) -> Self {
+        Self::from_number(value.into()).unwrap_or_default()
     }
 }
 
@@ -1442,12 +1858,17 @@ pub struct WorkerProfile {
     /// The worker's host name, at most 128 bytes.
     #[serde(default)]
     pub host: String,
-    /// The queues that the worker polls, at most 32. Informational only.
+    /// The queues that the worker polls, at most 32. They are used only to explain why a job waits.
     #[serde(default)]
     pub queues: Vec<String>,
-    /// Interval between worker heartbeats, from 100 ms to ten minutes. Default: ten seconds.
+    /// Interval between worker heartbeats, from 100 ms to ten minutes. Default: ten seconds. The
+    /// worker's leases last at most three intervals, unless the queue's `on_worker_dead` is `wait`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub heartbeat_interval: Option<Span>,
+    /// The handlers that the worker has, at most 16 KiB in total. It then gets no other jobs. The
+    /// empty name stands for jobs without a handler. Default: the worker gets every job.
+    #[serde(default)]
+    pub handlers: Vec<String>,
 }
 
 impl From<proto::WorkerProfile> for WorkerProfile {
@@ -1459,6 +1880,7 @@ impl From<proto::WorkerProfile> for WorkerProfile {
             host: message.host,
             queues: message.queues,
             heartbeat_interval: Span::unless_zero(message.heartbeat_interval_ms),
+            handlers: message.handlers,
         }
     }
 }
@@ -1475,6 +1897,8 @@ impl WorkerProfile {
                 .heartbeat_interval
                 .map(|value| value.0.max(1))
                 .unwrap_or_default(),
+            handlers: self.handlers,
+            ..Default::default()
         }
     }
 }

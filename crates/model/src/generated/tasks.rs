@@ -1462,7 +1462,7 @@ pub struct DeadLetterGroup {
     /// ID of one dead letter in the group.
     pub example: String,
     /// The failure class. One of `refused`, `timeout`, `bad_status`, `bad_response`, `broken`,
-    /// `unreachable`, `too_large`, `circuit_open`, `forbidden`, `overdue`.
+    /// `unreachable`, `too_large`, `circuit_open`, `forbidden`, `overdue`, `expired`.
     pub class: String,
     /// Error message of the `example` dead letter.
     pub error: String,
@@ -1906,7 +1906,7 @@ pub struct FeedRecord {
     pub error: String,
     /// The failure class of a task's attempt. One of `refused`, `timeout`, `bad_status`,
     /// `bad_response`, `broken`, `unreachable`, `too_large`, `circuit_open`, `forbidden`,
-    /// `overdue`.
+    /// `overdue`, `expired`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub error_class: String,
     /// The status code, if an HTTP receiver responded with an error.

@@ -39,7 +39,7 @@ mirror!(Backoff = retry_policy::Strategy: Fixed, Exponential);
 mirror!(DstOverlap = timetable::DstOverlap: First, Both);
 mirror!(
     FailureClass = proto::FailureClass: Refused, Timeout, BadStatus, BadResponse, Broken,
-    Unreachable, TooLarge, CircuitOpen, Forbidden, Overdue
+    Unreachable, TooLarge, CircuitOpen, Forbidden, Overdue, Expired
 );
 
 impl Mirrored for Protocol {

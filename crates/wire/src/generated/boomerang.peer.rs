@@ -794,7 +794,7 @@ pub struct PartitionRequest {
     /// The operation to perform.
     #[prost(
         oneof = "partition_request::Action",
-        tags = "4, 5, 6, 7, 8, 9, 11, 12, 14, 15"
+        tags = "4, 5, 6, 7, 8, 9, 11, 12, 14, 15, 16, 17"
     )]
     pub action: ::core::option::Option<partition_request::Action>,
 }
@@ -835,6 +835,13 @@ pub mod partition_request {
         pub free: ::core::option::Option<super::super::Resources>,
         #[prost(message, optional, tag = "5")]
         pub capacity: ::core::option::Option<super::super::Resources>,
+        /// Hashes of the worker's handlers, in ascending order. Empty if it accepts every job.
+        #[prost(fixed64, repeated, tag = "6")]
+        pub handlers: ::prost::alloc::vec::Vec<u64>,
+        /// The time after which the worker counts as dead without a heartbeat. 0 if its leases do not
+        /// depend on that.
+        #[prost(uint64, tag = "7")]
+        pub lease_ms_max: u64,
     }
     /// The operation to perform.
     #[allow(clippy::all)]
@@ -869,6 +876,11 @@ pub mod partition_request {
         /// Sent to the system shard's leader: creates the queue for the caller's job, unless it exists.
         #[prost(bool, tag = "15")]
         Create(bool),
+        /// The response has the key in `keys`.
+        #[prost(message, tag = "16")]
+        PutKey(super::super::PutQueueKeyRequest),
+        #[prost(message, tag = "17")]
+        ListKeys(super::super::ListQueueKeysRequest),
     }
 }
 /// The result of a `PartitionRequest`. Which fields are set depends on the operation.
@@ -899,6 +911,8 @@ pub struct PartitionResponse {
     /// With `find_key`: the job, or empty if there is none.
     #[prost(string, tag = "9")]
     pub job_id: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "10")]
+    pub keys: ::prost::alloc::vec::Vec<super::QueueKey>,
 }
 /// The part of starting a workflow run that one shard's leader executes.
 #[allow(clippy::all)]

@@ -176,6 +176,8 @@ pub enum FailureClass {
     Forbidden = 9,
     /// Not sent: the occurrence was overdue when delivery resumed after a restore.
     Overdue = 50,
+    /// Not started: the time that `expires_after_ms` allows had passed.
+    Expired = 51,
 }
 impl FailureClass {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -195,6 +197,7 @@ impl FailureClass {
             Self::CircuitOpen => "CIRCUIT_OPEN",
             Self::Forbidden => "FORBIDDEN",
             Self::Overdue => "OVERDUE",
+            Self::Expired => "EXPIRED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -211,6 +214,7 @@ impl FailureClass {
             "CIRCUIT_OPEN" => Some(Self::CircuitOpen),
             "FORBIDDEN" => Some(Self::Forbidden),
             "OVERDUE" => Some(Self::Overdue),
+            "EXPIRED" => Some(Self::Expired),
             _ => None,
         }
     }
@@ -534,7 +538,7 @@ pub struct BoomerangEnvelope {
     pub request_id: u64,
     #[prost(
         oneof = "boomerang_envelope::Payload",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 180, 181, 182, 183, 184, 185, 186, 187, 188, 189, 190, 191, 192, 193, 194, 195, 196, 197, 210, 211, 212, 213"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 180, 181, 182, 183, 184, 185, 186, 187, 188, 189, 190, 191, 192, 193, 194, 195, 196, 197, 210, 211, 212, 213, 214, 215, 216, 217"
     )]
     pub payload: ::core::option::Option<boomerang_envelope::Payload>,
 }
@@ -906,6 +910,14 @@ pub mod boomerang_envelope {
         DeleteDeadLetterRequest(super::DeleteDeadLetterRequest),
         #[prost(message, tag = "213")]
         DeleteDeadLetterResponse(super::DeleteDeadLetterResponse),
+        #[prost(message, tag = "214")]
+        PutQueueKeyRequest(super::PutQueueKeyRequest),
+        #[prost(message, tag = "215")]
+        PutQueueKeyResponse(super::PutQueueKeyResponse),
+        #[prost(message, tag = "216")]
+        ListQueueKeysRequest(super::ListQueueKeysRequest),
+        #[prost(message, tag = "217")]
+        ListQueueKeysResponse(super::ListQueueKeysResponse),
     }
 }
 /// Machine-readable error details. Which fields are set depends on the response's status.
@@ -5365,8 +5377,8 @@ pub struct JobInput {
     /// Input for a handler, or standard input for a command or container.
     #[prost(bytes = "bytes", tag = "1")]
     pub payload: ::prost::bytes::Bytes,
-    /// Name of a function registered with the worker. Cannot be combined with `command` or
-    /// `container`.
+    /// Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
+    /// `command` or `container`.
     #[prost(string, tag = "2")]
     pub handler: ::prost::alloc::string::String,
     /// The command to run. With `container`, it runs inside the container and replaces the image's
@@ -5519,8 +5531,8 @@ pub struct NewJob {
     #[prost(string, tag = "12")]
     pub key: ::prost::alloc::string::String,
     /// Groups jobs for fair queueing: different keys are served round-robin. The queue's
-    /// `concurrency_per_key` limits how many jobs with the same key run at once. The key may be at
-    /// most 256 bytes long.
+    /// `concurrency_per_key`, `rate_limit_per_key` and `ordered` apply to the jobs with the same key.
+    /// The key may be at most 256 bytes long.
     #[prost(string, tag = "13")]
     pub concurrency_key: ::prost::alloc::string::String,
     /// If `correlation_id` is empty, the job ID is used.
@@ -5528,6 +5540,10 @@ pub struct NewJob {
     pub headers: ::core::option::Option<Headers>,
     #[prost(enumeration = "OnConflict", tag = "15")]
     pub on_conflict: i32,
+    /// No attempt starts later than this after the job's first due time. The job then fails with the
+    /// class `EXPIRED`. Default: the job never expires.
+    #[prost(uint64, tag = "16")]
+    pub expires_after_ms: u64,
 }
 /// Adds jobs to a queue.
 #[allow(clippy::all)]
@@ -5621,6 +5637,8 @@ pub struct Job {
     pub attempt: u32,
     #[prost(uint32, tag = "14")]
     pub attempts_max: u32,
+    /// How long a claim or heartbeat reserves the job. While the job runs, this is the duration of its
+    /// current lease, which is shorter if the worker's `heartbeat_interval_ms` limits it.
     #[prost(uint64, tag = "15")]
     pub lease_ms: u64,
     #[prost(uint64, tag = "16")]
@@ -5657,6 +5675,24 @@ pub struct Job {
     /// The workflow run whose step submitted the job, if any. Retry the run instead of the job.
     #[prost(string, tag = "27")]
     pub run_id: ::prost::alloc::string::String,
+    /// Why the job is not running. Absent if it is running or has finished.
+    #[prost(message, optional, tag = "28")]
+    pub waiting_on: ::core::option::Option<WaitingOn>,
+    /// No attempt starts after this time. Unset if the job does not expire.
+    #[prost(uint64, tag = "29")]
+    pub expires_at_ms: u64,
+    /// Why the job failed. Absent in any other state.
+    #[prost(message, optional, tag = "30")]
+    pub failure: ::core::option::Option<AttemptFailure>,
+    /// The failed job's dead letter. Unset if its workflow run holds the failure instead.
+    #[prost(string, tag = "31")]
+    pub dead_letter_id: ::prost::alloc::string::String,
+    /// The client that cancelled the job.
+    #[prost(string, tag = "32")]
+    pub cancelled_by: ::prost::alloc::string::String,
+    /// If a schedule submitted the job, or started its run: the due time of that occurrence.
+    #[prost(uint64, tag = "33")]
+    pub scheduled_for_ms: u64,
 }
 /// Nested message and enum types in `Job`.
 pub mod job {
@@ -5677,7 +5713,7 @@ pub mod job {
     pub enum State {
         /// In a filter, matches any state.
         Any = 0,
-        /// Due, and waiting for a worker or for the previous holder of its key.
+        /// Due, and on its first attempt. `waiting_on` says why it has not started.
         Queued = 1,
         Running = 2,
         Succeeded = 3,
@@ -5716,6 +5752,101 @@ pub mod job {
                 "CANCELLED" => Some(Self::Cancelled),
                 "SCHEDULED" => Some(Self::Scheduled),
                 "RETRYING" => Some(Self::Retrying),
+                _ => None,
+            }
+        }
+    }
+}
+/// Why an unfinished task, job or step is not running. It is computed when the item is read.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WaitingOn {
+    #[prost(enumeration = "waiting_on::Reason", tag = "1")]
+    pub reason: i32,
+    /// When the wait ends. Unset if that is not known.
+    #[prost(uint64, tag = "2")]
+    pub until_ms: u64,
+    /// The details, for a person to read. The wording may change.
+    #[prost(string, tag = "3")]
+    pub message: ::prost::alloc::string::String,
+}
+/// Nested message and enum types in `WaitingOn`.
+pub mod waiting_on {
+    /// What the item waits for.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Reason {
+        Unspecified = 0,
+        /// It is not due yet.
+        DueTime = 1,
+        /// An attempt has failed, and the next one is not due yet.
+        Backoff = 2,
+        /// No worker is free to take it.
+        NoWorker = 3,
+        /// No worker of its queue has its handler.
+        NoHandler = 4,
+        /// The item is paused, or its queue, concurrency key, destination or run is.
+        Paused = 5,
+        /// A rate limit holds it back, or a worker has blocked its concurrency key.
+        RateLimit = 6,
+        /// A limit on how much may run or be queued at once is reached.
+        Concurrency = 7,
+        /// Another item must finish first.
+        Order = 8,
+        /// No worker of its queue has the resources that it requires.
+        Resources = 9,
+        /// It waits for a signal, a token or an approval.
+        Signal = 10,
+        /// It waits for a job, run or child step that it has started.
+        Child = 11,
+    }
+    impl Reason {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "REASON_UNSPECIFIED",
+                Self::DueTime => "DUE_TIME",
+                Self::Backoff => "BACKOFF",
+                Self::NoWorker => "NO_WORKER",
+                Self::NoHandler => "NO_HANDLER",
+                Self::Paused => "PAUSED",
+                Self::RateLimit => "RATE_LIMIT",
+                Self::Concurrency => "CONCURRENCY",
+                Self::Order => "ORDER",
+                Self::Resources => "RESOURCES",
+                Self::Signal => "SIGNAL",
+                Self::Child => "CHILD",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "REASON_UNSPECIFIED" => Some(Self::Unspecified),
+                "DUE_TIME" => Some(Self::DueTime),
+                "BACKOFF" => Some(Self::Backoff),
+                "NO_WORKER" => Some(Self::NoWorker),
+                "NO_HANDLER" => Some(Self::NoHandler),
+                "PAUSED" => Some(Self::Paused),
+                "RATE_LIMIT" => Some(Self::RateLimit),
+                "CONCURRENCY" => Some(Self::Concurrency),
+                "ORDER" => Some(Self::Order),
+                "RESOURCES" => Some(Self::Resources),
+                "SIGNAL" => Some(Self::Signal),
+                "CHILD" => Some(Self::Child),
                 _ => None,
             }
         }
@@ -5869,7 +6000,7 @@ pub struct ListJobsRequest {
     #[prost(string, tag = "4")]
     pub name: ::prost::alloc::string::String,
     /// Matches jobs that have all of these labels. Each is `key=value` for an exact match, or
-    /// `key=prefix*` for a prefix match.
+    /// `key=prefix*` for a prefix match. Uses an index.
     #[prost(string, repeated, tag = "5")]
     pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Matches the worker of the job's latest attempt.
@@ -5902,6 +6033,27 @@ pub struct ListJobsRequest {
     /// others. Ignored if `state` is set.
     #[prost(bool, optional, tag = "15")]
     pub finished: ::core::option::Option<bool>,
+    /// Matches jobs with exactly this handler.
+    #[prost(string, tag = "16")]
+    pub handler: ::prost::alloc::string::String,
+    /// Matches jobs whose latest error contains this text.
+    #[prost(string, tag = "17")]
+    pub error: ::prost::alloc::string::String,
+    /// Matches jobs with this concurrency key. Uses an index.
+    #[prost(string, tag = "18")]
+    pub concurrency_key: ::prost::alloc::string::String,
+    /// Matches jobs that were created at or after this time.
+    #[prost(uint64, tag = "19")]
+    pub created_after_ms: u64,
+    /// Matches jobs that were created before this time.
+    #[prost(uint64, tag = "20")]
+    pub created_before_ms: u64,
+    /// Matches jobs that finished at or after this time.
+    #[prost(uint64, tag = "21")]
+    pub ended_after_ms: u64,
+    /// Matches jobs that finished before this time.
+    #[prost(uint64, tag = "22")]
+    pub ended_before_ms: u64,
 }
 /// A page of jobs.
 #[allow(clippy::all)]
@@ -5945,7 +6097,8 @@ pub struct CancelJobResponse {
     #[prost(bool, tag = "4")]
     pub in_flight: bool,
 }
-/// Requeues a failed or cancelled job. It is due immediately and has its full number of attempts.
+/// Makes a job due immediately. A failed or cancelled job gets its full number of attempts again,
+/// and stops being a dead letter. A job that waits for its next attempt skips the backoff.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RetryJobRequest {
@@ -5956,8 +6109,8 @@ pub struct RetryJobRequest {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RetryJobResponse {
-    /// `CONFLICT` if the job is not failed or cancelled, if another job now holds its key, or if it
-    /// belongs to a workflow step.
+    /// `CONFLICT` if the job has not started, is running or has succeeded, if another job now holds
+    /// its key, or if it has finished and belongs to a workflow step.
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -5969,18 +6122,27 @@ pub struct RetryJobResponse {
     #[prost(uint64, tag = "3")]
     pub due_ms: u64,
 }
-/// Reschedules a job that has not started. Set exactly one of `due_ms` and `delay_ms`. Fails with
-/// `TOO_LATE` once the job has started.
+/// Changes a job that waits for an attempt. Absent fields are left unchanged. Fails with `TOO_LATE`
+/// if the job is running or has finished.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpdateJobRequest {
     #[prost(string, tag = "1")]
     pub job_id: ::prost::alloc::string::String,
+    /// New due time. Set at most one of `due_ms` and `delay_ms`.
     #[prost(uint64, optional, tag = "2")]
     pub due_ms: ::core::option::Option<u64>,
     /// New due time relative to now.
     #[prost(uint64, optional, tag = "3")]
     pub delay_ms: ::core::option::Option<u64>,
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub payload: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Media type of the new payload. Only with `payload`.
+    #[prost(string, tag = "5")]
+    pub content_type: ::prost::alloc::string::String,
+    /// From 0 to the queue's `priorities` minus 1.
+    #[prost(uint32, optional, tag = "6")]
+    pub priority: ::core::option::Option<u32>,
 }
 /// The result of an `UpdateJobRequest`.
 #[allow(clippy::all)]
@@ -6119,6 +6281,10 @@ pub struct FinishJobRequest {
     /// Only with `FAIL`: the stack trace. At most 8 KiB are stored.
     #[prost(string, tag = "10")]
     pub stack: ::prost::alloc::string::String,
+    /// Only with `RELEASE` and a delay. `KEY` blocks the job's concurrency key for that long, as after
+    /// a response with status 429. If the job has no concurrency key, only the job is delayed.
+    #[prost(enumeration = "finish_job_request::Scope", tag = "11")]
+    pub scope: i32,
 }
 /// Nested message and enum types in `FinishJobRequest`.
 pub mod finish_job_request {
@@ -6166,6 +6332,46 @@ pub mod finish_job_request {
                 "COMPLETE" => Some(Self::Complete),
                 "FAIL" => Some(Self::Fail),
                 "RELEASE" => Some(Self::Release),
+                _ => None,
+            }
+        }
+    }
+    /// What the delay of a release applies to.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Scope {
+        /// Only this job.
+        Job = 0,
+        /// All jobs of the queue that have this job's concurrency key.
+        Key = 1,
+    }
+    impl Scope {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Job => "JOB",
+                Self::Key => "KEY",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "JOB" => Some(Self::Job),
+                "KEY" => Some(Self::Key),
                 _ => None,
             }
         }
@@ -6283,11 +6489,10 @@ pub struct ReadJobLogResponse {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueueSettings {
-    /// Number of partitions, from 1 to 64. Default: 1, which keeps the jobs in strict order. Cannot be
-    /// changed after the queue is created.
+    /// Number of partitions, from 1 to 64. Default: 1. Cannot be changed after the queue is created.
     #[prost(uint32, optional, tag = "1")]
     pub partitions: ::core::option::Option<u32>,
-    /// Number of priority levels, from 1 to 100. Default: 10.
+    /// Number of priority levels, from 1 to 100. Default: 10, or 1 with `ordered`.
     #[prost(uint32, optional, tag = "2")]
     pub priorities: ::core::option::Option<u32>,
     /// Lease duration for jobs that do not set one, from 100 ms to one day. Default: 30 seconds. A
@@ -6302,7 +6507,7 @@ pub struct QueueSettings {
     /// divided equally among the partitions. 0 means no limit.
     #[prost(uint32, optional, tag = "5")]
     pub rate_limit: ::core::option::Option<u32>,
-    /// The period for `rate_limit`. Default: one second.
+    /// The period for `rate_limit` and `rate_limit_per_key`. Default: one second.
     #[prost(uint64, optional, tag = "6")]
     pub rate_period_ms: ::core::option::Option<u64>,
     /// Maximum number of running jobs per concurrency key. 0, the default, means no limit.
@@ -6315,7 +6520,7 @@ pub struct QueueSettings {
     #[prost(bool, optional, tag = "9")]
     pub paused: ::core::option::Option<bool>,
     /// How long finished jobs are retained with their results and logs. Default: one day. They are
-    /// always retained for at least one minute.
+    /// always retained for at least one minute. Dead letters have their own retention.
     #[prost(uint64, optional, tag = "10")]
     pub keep_ms: ::core::option::Option<u64>,
     /// Size limit for finished jobs, above which the oldest are removed early. Default: 256 MiB.
@@ -6325,6 +6530,65 @@ pub struct QueueSettings {
     /// Default: 1 GiB.
     #[prost(uint64, optional, tag = "12")]
     pub log_bytes: ::core::option::Option<u64>,
+    /// Maximum number of running jobs. Requires a queue with one partition. 0, the default, means no
+    /// limit.
+    #[prost(uint32, optional, tag = "13")]
+    pub concurrency: ::core::option::Option<u32>,
+    /// Maximum number of claims per `rate_period_ms` for each concurrency key. Claims are evenly
+    /// spaced. 0, the default, means no limit.
+    #[prost(uint32, optional, tag = "14")]
+    pub rate_limit_per_key: ::core::option::Option<u32>,
+    /// Runs the jobs of a client that have the same concurrency key one at a time and in order, also
+    /// across retries. Jobs cannot have a priority or resources. A change affects only jobs submitted
+    /// afterwards.
+    #[prost(bool, optional, tag = "15")]
+    pub ordered: ::core::option::Option<bool>,
+    /// Default: `REQUEUE`.
+    #[prost(enumeration = "queue_settings::OnWorkerDead", optional, tag = "16")]
+    pub on_worker_dead: ::core::option::Option<i32>,
+}
+/// Nested message and enum types in `QueueSettings`.
+pub mod queue_settings {
+    /// What happens to the jobs of a registered worker that has stopped sending heartbeats.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum OnWorkerDead {
+        /// A lease lasts at most three of the worker's heartbeat intervals.
+        Requeue = 0,
+        /// A lease lasts the job's full `lease_ms`.
+        Wait = 1,
+    }
+    impl OnWorkerDead {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Requeue => "REQUEUE",
+                Self::Wait => "WAIT",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "REQUEUE" => Some(Self::Requeue),
+                "WAIT" => Some(Self::Wait),
+                _ => None,
+            }
+        }
+    }
 }
 /// The number of jobs in each state. Finished jobs count only while they are retained.
 #[allow(clippy::all)]
@@ -6429,6 +6693,96 @@ pub struct ListQueuesResponse {
     pub detail: ::core::option::Option<Detail>,
     #[prost(message, repeated, tag = "3")]
     pub queues: ::prost::alloc::vec::Vec<Queue>,
+}
+/// Settings of one concurrency key that replace those of its queue.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyOverrides {
+    /// Replaces the queue's `concurrency_per_key`. 0 means no limit.
+    #[prost(uint32, optional, tag = "1")]
+    pub concurrency: ::core::option::Option<u32>,
+    /// Replaces the queue's `rate_limit_per_key`. 0 means no limit.
+    #[prost(uint32, optional, tag = "2")]
+    pub rate_limit: ::core::option::Option<u32>,
+    /// No job with this key is leased.
+    #[prost(bool, tag = "3")]
+    pub paused: bool,
+}
+/// A concurrency key of a queue.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueKey {
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// Number of jobs that are scheduled, queued or retrying.
+    #[prost(uint64, tag = "2")]
+    pub pending: u64,
+    #[prost(uint64, tag = "3")]
+    pub running: u64,
+    /// Absent if the key follows the queue's settings.
+    #[prost(message, optional, tag = "4")]
+    pub overrides: ::core::option::Option<KeyOverrides>,
+    /// Why no further job with this key can start now. Absent if one can.
+    #[prost(message, optional, tag = "5")]
+    pub waiting_on: ::core::option::Option<WaitingOn>,
+}
+/// Replaces the overrides of a concurrency key.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutQueueKeyRequest {
+    /// Name of the queue, which must exist.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The concurrency key. It need not have any jobs.
+    #[prost(string, tag = "2")]
+    pub key: ::prost::alloc::string::String,
+    /// If absent, removes the overrides, and ends a block that a worker has put on the key.
+    #[prost(message, optional, tag = "3")]
+    pub overrides: ::core::option::Option<KeyOverrides>,
+}
+/// The result of a `PutQueueKeyRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutQueueKeyResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, optional, tag = "3")]
+    pub key: ::core::option::Option<QueueKey>,
+}
+/// Lists the concurrency keys of a queue that have the most pending jobs.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListQueueKeysRequest {
+    /// Name of the queue.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// If set, returns only this key.
+    #[prost(string, tag = "2")]
+    pub key: ::prost::alloc::string::String,
+    /// Returns only keys that have overrides.
+    #[prost(bool, tag = "3")]
+    pub overridden: bool,
+    /// Maximum number of keys. Default: 100; the maximum is 1,000.
+    #[prost(uint32, tag = "4")]
+    pub limit: u32,
+}
+/// The result of a `ListQueueKeysRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListQueueKeysResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    /// The longest backlog first.
+    #[prost(message, repeated, tag = "3")]
+    pub keys: ::prost::alloc::vec::Vec<QueueKey>,
 }
 /// Removes the pending jobs of a queue. One request runs for at most a few seconds.
 #[allow(clippy::all)]
@@ -6565,12 +6919,21 @@ pub struct WorkerProfile {
     /// The worker's host name, at most 128 bytes.
     #[prost(string, tag = "4")]
     pub host: ::prost::alloc::string::String,
-    /// The queues that the worker polls, at most 32. Informational only.
+    /// The queues that the worker polls, at most 32. They are used only to explain why a job waits.
     #[prost(string, repeated, tag = "5")]
     pub queues: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Interval between worker heartbeats, from 100 ms to ten minutes. Default: ten seconds.
+    /// Interval between worker heartbeats, from 100 ms to ten minutes. Default: ten seconds. The
+    /// worker's leases last at most three intervals, unless the queue's `on_worker_dead` is `WAIT`.
     #[prost(uint64, tag = "6")]
     pub heartbeat_interval_ms: u64,
+    /// The handlers that the worker has, at most 16 KiB in total. It then gets no other jobs. The
+    /// empty name stands for jobs without a handler. Default: the worker gets every job.
+    #[prost(string, repeated, tag = "7")]
+    pub handlers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The worker's leases always last the job's full `lease_ms`, because its protocol has no job
+    /// heartbeats.
+    #[prost(bool, tag = "8")]
+    pub full_leases: bool,
 }
 /// A worker's current resource usage.
 #[allow(clippy::all)]

@@ -1819,6 +1819,56 @@ pub mod workers_client {
                 .insert(GrpcMethod::new("boomerang.v1.Workers", "PurgeQueue"));
             self.inner.unary(req, path, codec).await
         }
+        /// Overrides the limits of one concurrency key, or removes its overrides.
+        pub async fn put_queue_key(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::PutQueueKeyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::PutQueueKeyResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Workers/PutQueueKey",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Workers", "PutQueueKey"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the concurrency keys of a queue that have the longest backlogs.
+        pub async fn list_queue_keys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::ListQueueKeysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::ListQueueKeysResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Workers/ListQueueKeys",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Workers", "ListQueueKeys"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Deletes an empty queue.
         pub async fn delete_queue(
             &mut self,

@@ -512,6 +512,7 @@ pub fn fill(store: &Store) {
     put(store, Key::usage(GROUP, owner), &usage);
     put(store, Key::history_use(GROUP, 4, owner), &HistoryUseRow { stored: 2, omitted: 300 });
     let dead_letter = DeadLetterRow {
+        is_job: false,
         owner,
         client: client.clone(),
         policy: policy(),

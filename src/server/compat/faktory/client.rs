@@ -405,6 +405,7 @@ impl Client {
                     version: "faktory".to_owned(),
                     host: self.host.clone(),
                     heartbeat_interval_ms: BEAT_INTERVAL_MS,
+                    full_leases: true,
                     ..Default::default()
                 };
                 self.call_once(proto::HeartbeatWorkerRequest { profile: Some(profile), ..request })

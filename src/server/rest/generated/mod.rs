@@ -64,6 +64,9 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
     pause_queue,
     resume_queue,
     purge_queue,
+    list_queue_keys,
+    put_queue_key,
+    delete_queue_key,
     poll_queues,
     heartbeat_job,
     append_job_log,
@@ -901,8 +904,8 @@ async fn cancel_job(
 
 /// Retry a job
 ///
-/// Resets the job's attempt count. Fails with `conflict` unless the job has failed or been
-/// cancelled.
+/// A failed or cancelled job gets its full number of attempts again, and stops being a dead letter.
+/// A `retrying` job skips its backoff. Fails with `conflict` in any other state.
 #[endpoint(
     post, path = "/v1/jobs/{id}/retry", tag = "jobs",
     params(JobPath, JobQuery),
@@ -1048,6 +1051,69 @@ async fn purge_queue(
     request.name = queue_path.name;
     let response = caller.call(request).await?;
     Ok(json_response(StatusCode::OK, &QueuePurged::from(response)))
+}
+
+/// List the concurrency keys with the longest backlogs
+#[endpoint(
+    get, path = "/v1/queues/{name}/keys", tag = "queues",
+    params(QueuePath, QueueKeyQuery),
+    responses((status = 200, description = "The keys, with the longest backlog first", body = QueueKeys))
+)]
+async fn list_queue_keys(
+    caller: HttpCaller,
+    Path(queue_path): Path<QueuePath>,
+    query: QueryString,
+) -> Result<Response, Failure> {
+    let queue_key_query: QueueKeyQuery = query.parse()?;
+    let caller = caller.without_redirect();
+    let mut request = queue_key_query.into_message()?;
+    request.name = queue_path.name;
+    let response = caller.call(request).await?;
+    Ok(json_response(StatusCode::OK, &QueueKeys::from(response)))
+}
+
+/// Override the limits of a concurrency key
+///
+/// Replaces any earlier overrides of the key. Running jobs continue.
+#[endpoint(
+    put, path = "/v1/queues/{name}/keys/{key}", tag = "queues",
+    params(QueueKeyPath),
+    request_body = KeyOverrides,
+    responses((status = 200, description = "The key. The overrides are in effect", body = QueueKey))
+)]
+async fn put_queue_key(
+    caller: HttpCaller,
+    Path(queue_key_path): Path<QueueKeyPath>,
+    Json(key_overrides): Json<KeyOverrides>,
+) -> Result<Response, Failure> {
+    let caller = caller.without_redirect();
+    let mut request = proto::PutQueueKeyRequest::default();
+    request.name = queue_key_path.name;
+    request.key = queue_key_path.key;
+    request.overrides = Some(key_overrides.into_message());
+    let response = caller.call(request).await.map_err(|error| error.strip_path("overrides"))?;
+    let response = response.key.ok_or_else(Failure::incomplete)?;
+    Ok(json_response(StatusCode::OK, &QueueKey::from(response)))
+}
+
+/// Remove the overrides of a concurrency key
+///
+/// Also ends a block that a worker has put on the key.
+#[endpoint(
+    delete, path = "/v1/queues/{name}/keys/{key}", tag = "queues",
+    params(QueueKeyPath),
+    responses((status = 204, description = "The key follows the queue's settings"))
+)]
+async fn delete_queue_key(
+    caller: HttpCaller,
+    Path(queue_key_path): Path<QueueKeyPath>,
+) -> Result<StatusCode, Failure> {
+    let caller = caller.without_redirect();
+    let mut request = proto::PutQueueKeyRequest::default();
+    request.name = queue_key_path.name;
+    request.key = queue_key_path.key;
+    caller.call(request).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Claim jobs from several queues

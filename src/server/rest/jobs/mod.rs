@@ -1,4 +1,4 @@
-//! Endpoints that create and reschedule jobs, and read their results. Workers use [`leases`].
+//! Endpoints that create and change jobs, and read their results. Workers use [`leases`].
 
 mod leases;
 pub(crate) mod logs;
@@ -9,8 +9,8 @@ use boomerang_core::QueueName;
 use boomerang_model::convert::{job_reference, wait_ms};
 use boomerang_model::{
     AttemptFilter, AttemptReport, DEFAULT_QUEUE, Instant, JobAttempts, JobBatchItem,
-    JobBatchResult, JobCreated, JobPath, JobQuery, JobResult, JobState, NewJob, NewJobs,
-    Reschedule, Rescheduled, Wait,
+    JobBatchResult, JobChange, JobCreated, JobPath, JobQuery, JobResult, JobState, NewJob, NewJobs,
+    Rescheduled, Wait,
 };
 use boomerang_openapi::endpoint;
 use boomerang_service::problem::Problem;
@@ -178,19 +178,20 @@ async fn list_job_attempts(
     Ok(ok(&found))
 }
 
-/// Reschedule a job
+/// Change a job
 ///
-/// Fails with `too_late` if the job has started or finished.
+/// Changes the due time, payload or priority. Fails with `too_late` if the job is running or has
+/// finished.
 #[endpoint(
-    patch, path = "/v1/jobs/{id}", tag = "jobs", params(JobPath, JobQuery), request_body = Reschedule,
-    responses((status = 200, description = "The job was rescheduled", body = Rescheduled))
+    patch, path = "/v1/jobs/{id}", tag = "jobs", params(JobPath, JobQuery), request_body = JobChange,
+    responses((status = 200, description = "The job was changed", body = Rescheduled))
 )]
 async fn update_job(
     caller: HttpCaller,
     Path(job): Path<JobPath>,
     Query(query): Query<JobQuery>,
-    Json(body): Json<Reschedule>,
+    Json(body): Json<JobChange>,
 ) -> Result<Response, Failure> {
-    let request = body.into_job_message(job_reference(job.id, query.queue)?)?;
+    let request = body.into_message(job_reference(job.id, query.queue)?)?;
     Ok(ok(&Rescheduled { due: Instant(caller.call(request).await?.due_ms) }))
 }

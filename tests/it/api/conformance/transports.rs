@@ -186,7 +186,12 @@ async fn protobuf(api: &Api, operation: Operation<'_>) -> Outcome {
                     call(api, request).await?.scheduled_time_ms
                 }
                 Kind::Jobs => {
-                    let request = proto::UpdateJobRequest { job_id: id, due_ms, delay_ms };
+                    let request = proto::UpdateJobRequest {
+                        job_id: id,
+                        due_ms,
+                        delay_ms,
+                        ..Default::default()
+                    };
                     call(api, request).await?.due_ms
                 }
                 Kind::Runs => {

@@ -69,6 +69,9 @@ fn rest_value(field: &Field, source: &FieldDescriptor, value: &str) -> String {
             (false, false) => format!("{function}({value})"),
         },
         (Kind::Json, _) => format!("convert::parse_json({value})"),
+        (Kind::Enum(name), _) if source.supports_presence() => {
+            format!("{value}.and_then({name}::from_number)")
+        }
         (Kind::Enum(name), _) if is_optional => format!("{name}::from_number({value})"),
         (Kind::Enum(name), _) => format!("{name}::from_number({value}).unwrap_or_default()"),
         _ if !is_optional || source.supports_presence() => value.to_owned(),

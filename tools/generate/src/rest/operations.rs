@@ -193,7 +193,9 @@ impl Operation<'_> {
         let mut arguments = String::new();
         for input in &inputs {
             arguments += &match input.location {
-                Location::Path => format!(", {}: &str", self.api.fields(input)[0].name),
+                Location::Path => {
+                    self.api.fields(input).iter().map(|it| format!(", {}: &str", it.name)).collect()
+                }
                 _ => format!(", {}: {}", variable(input), input.name()),
             };
         }

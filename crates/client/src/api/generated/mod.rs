@@ -314,8 +314,8 @@ impl Client {
 
     /// Retry a job.
     ///
-    /// Resets the job's attempt count. Fails with `conflict` unless the job has failed or been
-    /// cancelled.
+    /// A failed or cancelled job gets its full number of attempts again, and stops being a dead
+    /// letter. A `retrying` job skips its backoff. Fails with `conflict` in any other state.
     pub async fn retry_job(&self, id: &str) -> Result<JobRetried> {
         let mut request = proto::RetryJobRequest::default();
         request.job_id = id.to_owned();
@@ -376,6 +376,46 @@ impl Client {
         request.name = name.to_owned();
         let response = self.call(request).await?;
         required(response.queue)
+    }
+
+    /// List the concurrency keys with the longest backlogs.
+    pub async fn list_queue_keys(
+        &self,
+        name: &str,
+        queue_key_query: QueueKeyQuery,
+    ) -> Result<Vec<QueueKey>> {
+        let mut request = queue_key_query.into_message()?;
+        request.name = name.to_owned();
+        let response = self.call(request).await?;
+        Ok(convert_all(response.keys))
+    }
+
+    /// Override the limits of a concurrency key.
+    ///
+    /// Replaces any earlier overrides of the key. Running jobs continue.
+    pub async fn put_queue_key(
+        &self,
+        name: &str,
+        key: &str,
+        key_overrides: KeyOverrides,
+    ) -> Result<QueueKey> {
+        let mut request = proto::PutQueueKeyRequest::default();
+        request.name = name.to_owned();
+        request.key = key.to_owned();
+        request.overrides = Some(key_overrides.into_message());
+        let response = self.call(request).await.map_err(|error| error.strip_path("overrides"))?;
+        required(response.key)
+    }
+
+    /// Remove the overrides of a concurrency key.
+    ///
+    /// Also ends a block that a worker has put on the key.
+    pub async fn delete_queue_key(&self, name: &str, key: &str) -> Result<()> {
+        let mut request = proto::PutQueueKeyRequest::default();
+        request.name = name.to_owned();
+        request.key = key.to_owned();
+        self.call(request).await?;
+        Ok(())
     }
 
     /// List workers.

@@ -1,0 +1,275 @@
+//! Explains why jobs wait. Everything here is computed from the store when it is asked for.
+
+use std::collections::{HashMap, HashSet};
+
+use boomerang_core::{Block, GroupId, InstantMs, JobState, Partition, Resources, TaskId};
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::jobs::{Hash, LanePosition};
+use boomerang_schema::rows::jobs::{
+    ApplicationKeyRow, Flow, JobRow, KeyHolderRow, KeyKind, LaneSpec, Order, WaitingRow, WorkerRow,
+};
+use boomerang_schema::{StoreError, table};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::waiting_on::Reason;
+use boomerang_wire::proto::{WaitingOn, worker};
+
+use super::queues::{self, Queue};
+use super::state::is_shard_paused;
+use super::workers;
+use crate::node::Node;
+use crate::problem::Problem;
+
+/// Maximum number of times that one request searches the namespace's workers.
+const WORKER_SEARCHES_MAX: usize = 16;
+const PAGE_ROWS: usize = 64;
+
+pub(crate) fn waiting_on(
+    reason: Reason,
+    until_ms: Option<InstantMs>,
+    message: impl Into<String>,
+) -> WaitingOn {
+    WaitingOn { reason: reason.into(), until_ms: until_ms.unwrap_or(0), message: message.into() }
+}
+
+/// `subject` is the queue or key that is blocked.
+pub(super) fn blocked(block: Block, subject: &str) -> WaitingOn {
+    let (reason, message) = match block {
+        Block::Paused => (Reason::Paused, format!("{subject} is paused")),
+        Block::Concurrency(limit) => {
+            (Reason::Concurrency, format!("{subject} has reached its concurrency of {limit}"))
+        }
+        Block::RateLimit(_) => (Reason::RateLimit, format!("{subject} has reached its rate limit")),
+        Block::Released(_) => (Reason::RateLimit, format!("a worker has blocked {subject}")),
+    };
+    waiting_on(reason, block.until_ms(), message)
+}
+
+/// What keeps the first job of a flow from being claimed, apart from its due time and the workers.
+/// Of several causes, returns the one that lasts longest.
+pub(crate) fn held_back(
+    node: &Node,
+    group: GroupId,
+    partition: Partition,
+    queue: &Queue,
+    flow: Flow,
+) -> Result<Option<WaitingOn>, StoreError> {
+    let store = &node.store;
+    let now_ms = node.clock.now_ms();
+    let mut causes = Vec::new();
+    if flow.order == Order::Queued
+        && let Some(KeyHolderRow(id)) =
+            Key::order_holder(group, partition, flow.order_id()).read(store)?
+    {
+        causes.push(behind(id));
+    }
+    if let Some(hash) = flow.key
+        && let Some(row) = Key::concurrency_key(group, partition, hash).read(store)?
+        && let Some(block) = row.block(queue.settings.key_limits(), now_ms)
+    {
+        causes.push(blocked(block, &format!("key '{}'", row.key)));
+    }
+    if let Some(row) = Key::partition(group, partition).read(store)?
+        && let Some(block) = queue.settings.partition_limits().block(row.usage(), now_ms)
+    {
+        causes.push(blocked(block, &format!("queue '{}'", queue.name)));
+    }
+    Ok(causes.into_iter().max_by_key(|cause| {
+        let is_paused = cause.reason() == Reason::Paused;
+        (is_paused, cause.reason() == Reason::Order, cause.until_ms == 0, cause.until_ms)
+    }))
+}
+
+fn behind(id: TaskId) -> WaitingOn {
+    waiting_on(Reason::Order, None, format!("job {id} must finish first"))
+}
+
+/// Explains the jobs of one request, and remembers what they have in common.
+pub(crate) struct WaitReasons<'a> {
+    node: &'a Node,
+    /// The reason of a job that only needs a worker, by partition, handler and resources.
+    by_needs: HashMap<(Partition, String, Resources), WaitingOn>,
+}
+
+impl<'a> WaitReasons<'a> {
+    pub fn new(node: &'a Node) -> Self {
+        Self { node, by_needs: HashMap::new() }
+    }
+
+    /// `None` if the job is running or has finished.
+    pub fn of_job(
+        &mut self,
+        group: GroupId,
+        id: TaskId,
+        job: &JobRow,
+    ) -> Result<Option<WaitingOn>, Problem> {
+        let node = self.node;
+        if job.state != JobState::Waiting {
+            return Ok(None);
+        }
+        // The shard's time, from which the ID was made, can be slightly ahead of this node's clock.
+        if job.due_ms > node.clock.now_ms().max(id.created_at()) {
+            let (reason, message) = match job.attempt {
+                1 => (Reason::DueTime, "the job is not due yet".to_owned()),
+                next => (Reason::Backoff, format!("attempt {} has failed", next - 1)),
+            };
+            return Ok(Some(waiting_on(reason, Some(job.due_ms), message)));
+        }
+        if is_shard_paused(node, group)? {
+            return Ok(Some(waiting_on(Reason::Paused, None, "the cluster's delivery is paused")));
+        }
+        let queue = match queues::of_partition(node, group, job.partition) {
+            Ok(queue) => queue,
+            // This node has not replicated the new queue yet.
+            Err(problem) if problem.code == Code::NotFound => return Ok(Some(no_free_worker())),
+            Err(problem) => return Err(problem),
+        };
+        if let Some(cause) = held_back(node, group, job.partition, &queue, job.flow())? {
+            return Ok(Some(cause));
+        }
+        if let Some(earlier) = self.predecessor(group, job)?.filter(|earlier| *earlier != id) {
+            return Ok(Some(behind(earlier)));
+        }
+        Ok(Some(self.missing_worker(&queue, job)?))
+    }
+
+    /// The first of the jobs that must run in order with this one.
+    fn predecessor(&self, group: GroupId, job: &JobRow) -> Result<Option<TaskId>, StoreError> {
+        let store = &self.node.store;
+        if job.is_follower {
+            let hash = KeyKind::Application.hash_key(&job.spec.key).unwrap_or_default();
+            let row = Key::job_key(group, job.partition, hash, job.owner.client).read(store)?;
+            return Ok(
+                row.and_then(|ApplicationKeyRow { unfinished, .. }| unfinished.first().copied())
+            );
+        }
+        if job.order != Order::Queued {
+            return Ok(None);
+        }
+        Ok(lane_head(self.node, group, job.partition, job.lane)?.map(|(position, _)| position.id))
+    }
+
+    fn missing_worker(&mut self, queue: &Queue, job: &JobRow) -> Result<WaitingOn, StoreError> {
+        let needs = (job.partition, job.spec.handler.clone(), job.spec.resources.clone());
+        if let Some(known) = self.by_needs.get(&needs) {
+            return Ok(known.clone());
+        }
+        if self.by_needs.len() == WORKER_SEARCHES_MAX {
+            return Ok(no_free_worker());
+        }
+        let (_, handler, resources) = &needs;
+        let mut best = WorkerFit::None;
+        table::Worker::range().namespace(queue.namespace).visit(
+            &self.node.store,
+            |_, worker| {
+                best = best.max(WorkerFit::of(&worker, queue, handler, resources));
+                best < WorkerFit::Suitable
+            },
+        )?;
+        let workers = format!("no registered worker of queue '{}'", queue.name);
+        let (reason, message) = match best {
+            WorkerFit::None => (Reason::NoWorker, format!("{workers} is active")),
+            WorkerFit::LacksHandler if handler.is_empty() => {
+                (Reason::NoHandler, format!("{workers} takes jobs without a handler"))
+            }
+            WorkerFit::LacksHandler => {
+                (Reason::NoHandler, format!("{workers} has the handler '{handler}'"))
+            }
+            WorkerFit::LacksResources => {
+                (Reason::Resources, format!("{workers} has the job's resources"))
+            }
+            WorkerFit::Suitable => (Reason::NoWorker, NO_FREE_WORKER.to_owned()),
+        };
+        Ok(self.by_needs.entry(needs).or_insert(waiting_on(reason, None, message)).clone())
+    }
+}
+
+const NO_FREE_WORKER: &str = "no worker is free to take the job";
+
+fn no_free_worker() -> WaitingOn {
+    waiting_on(Reason::NoWorker, None, NO_FREE_WORKER)
+}
+
+/// How close a worker comes to being able to run a job.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum WorkerFit {
+    None,
+    LacksHandler,
+    LacksResources,
+    Suitable,
+}
+
+impl WorkerFit {
+    fn of(worker: &WorkerRow, queue: &Queue, handler: &String, resources: &Resources) -> Self {
+        let profile = &worker.profile;
+        if workers::state(Some(worker)) != worker::State::Active
+            || !(profile.queues.is_empty() || profile.queues.contains(&queue.name))
+        {
+            Self::None
+        } else if !(profile.handlers.is_empty() || profile.handlers.contains(handler)) {
+            Self::LacksHandler
+        } else if !resources.fit_into(&profile.capacity) {
+            Self::LacksResources
+        } else {
+            Self::Suitable
+        }
+    }
+}
+
+fn lane_head(
+    node: &Node,
+    group: GroupId,
+    partition: Partition,
+    lane: Hash,
+) -> Result<Option<(LanePosition, WaitingRow)>, StoreError> {
+    let first =
+        table::WaitingJob::range(group).partition(partition).lane(lane).first(&node.store)?;
+    Ok(first.map(|(key, job)| (key.position, job)))
+}
+
+/// The first job of a lane.
+pub(crate) struct LaneHead {
+    pub spec: LaneSpec,
+    pub position: LanePosition,
+    pub job: WaitingRow,
+}
+
+/// Calls `visitor` with the first job of each of the partition's lanes, and reads about `rows_max`
+/// rows at most. The visitor returns a time, and lanes whose first job is due from then on may be
+/// skipped.
+pub(crate) fn visit_lane_heads(
+    node: &Node,
+    group: GroupId,
+    partition: Partition,
+    rows_max: usize,
+    mut visitor: impl FnMut(LaneHead) -> Result<InstantMs, StoreError>,
+) -> Result<(), StoreError> {
+    let mut visited = HashSet::new();
+    let mut visit = |lane, spec, until_ms: &mut InstantMs| {
+        if visited.insert(lane)
+            && let Some((position, job)) = lane_head(node, group, partition, lane)?
+        {
+            *until_ms = visitor(LaneHead { spec, position, job })?;
+        }
+        Ok::<_, StoreError>(())
+    };
+    let mut until_ms = InstantMs::MAX;
+    let rows_per_index = rows_max.div_ceil(2);
+    // Lanes are sorted by hash, so these are a random sample if there are more.
+    let mut lanes = table::Lane::range(group).partition(partition);
+    for (key, row) in lanes.scan(&node.store, rows_per_index)? {
+        visit(key.lane, row.spec, &mut until_ms)?;
+    }
+    let mut delayed = table::DelayedJob::range(group).partition(partition);
+    for first in (0..rows_per_index).step_by(PAGE_ROWS) {
+        for (key, row) in delayed.scan(&node.store, PAGE_ROWS.min(rows_per_index - first))? {
+            if key.position.due_ms >= until_ms {
+                return Ok(());
+            }
+            visit(row.lane, row.spec, &mut until_ms)?;
+        }
+        if delayed.is_empty() {
+            break;
+        }
+    }
+    Ok(())
+}
