@@ -79,11 +79,11 @@ pub struct TaskFlags {
     #[arg(default_value = "24h", value_parser = millis("0s", "30d"))]
     // The maximum is 30 days, so that hourly retries stay below the limit of 1,000 attempts.
     pub callback_retry_window: u64,
-    /// Attempts per job in a new queue that has no retry policy
+    /// Attempts per job, unless the job, its queue or its namespace has a retry policy [default: 36
+    /// for a handler, and 3 for a command, container or workflow step]
     #[arg(long, value_name = "N", env = "BOOMERANG_JOB_ATTEMPTS")]
-    #[arg(default_value_t = RetryDefaults::default().job.attempts_max)]
     #[arg(value_parser = range::<u32>(1, 1_000))]
-    pub job_attempts: u32,
+    pub job_attempts: Option<u32>,
     #[arg(long, value_name = "BYTES", env = "BOOMERANG_PAYLOAD_MAX")]
     #[arg(help = format!(
         "Largest payload, in bytes [default: {}, or half of --frame-max if that is less]",
@@ -96,7 +96,7 @@ impl TaskFlags {
     pub fn retry(&self) -> RetryDefaults {
         RetryDefaults {
             callback: Retry::CALLBACK.spanning(self.callback_retry_window),
-            job: Retry { attempts_max: self.job_attempts, ..RetryDefaults::default().job },
+            job: self.job_attempts.map(|attempts_max| Retry { attempts_max, ..Retry::COMMAND }),
         }
     }
 

@@ -15,9 +15,11 @@ use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::destinations::DestinationRow;
 use boomerang_shard::Change;
-use boomerang_wire::convert::merge_policy;
+use boomerang_wire::convert::{dead_letter_from, merge_policy};
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::{GetWorkflowRequest, ListDestinationsRequest, Task, callback_config};
+use boomerang_wire::proto::{
+    DlqPolicy, GetWorkflowRequest, ListDestinationsRequest, Task, callback_config,
+};
 use boomerang_wire::routing::Access;
 
 use crate::auth::caller::Caller;
@@ -198,6 +200,19 @@ pub(crate) async fn check_change(
             Callback::set_dead_letter_administrator(dead_letter);
         }
     }
+    Ok(())
+}
+
+/// Checks the dead-letter destination of a job or queue, and converts it to its stored form.
+pub(crate) async fn prepare_dead_letter(
+    node: &Arc<Node>,
+    caller: &Caller,
+    dlq: &mut DlqPolicy,
+) -> Result<(), Problem> {
+    let mut change = Change { dead_letter: Some(dead_letter_from(dlq)?), ..Change::default() };
+    check_change(node, caller, &mut change).await?;
+    dlq.destination = change.dead_letter.flatten().unwrap_or_default();
+    node.keyring.seal_url(&mut dlq.destination);
     Ok(())
 }
 

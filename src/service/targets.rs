@@ -19,7 +19,7 @@ use boomerang_core::{
 use boomerang_dispatch::propose::limiter::WorkKind;
 use boomerang_dispatch::propose::limiter::WorkKind::{CancelJob, FallbackPoll, Target};
 use boomerang_schema::rows::workflows::Delegation;
-use boomerang_wire::convert::{job_from_payload, optional_retry_to};
+use boomerang_wire::convert::{dead_letter_to, job_from_payload, optional_retry_to};
 use boomerang_wire::operations::Request;
 use boomerang_wire::peer::{PlaceRunRequest, place_run_request};
 use boomerang_wire::problems::Code;
@@ -123,7 +123,10 @@ impl TaskTargets {
         };
         let (queue, job) =
             build_job(&policy.callback, payload, headers.as_deref(), &origin.tags, origin.key)?;
-        let job = NewJob { retry: optional_retry_to(&policy.retry), ..job };
+        // A job that receives the copy of a dead letter gets no copy itself, which could loop.
+        let dlq = delivery.dead_letter.map(|_| "").or(policy.dead_letter.as_deref());
+        let dlq = dlq.map(dead_letter_to);
+        let job = NewJob { retry: optional_retry_to(&policy.retry), dlq, ..job };
         // To cancel by idempotency key, first submit a job with that key that is already marked
         // as cancelled. If a job with the key exists, the submission returns its ID, which is then
         // used to cancel it. Otherwise the cancelled job takes the key, which blocks a late
@@ -894,7 +897,7 @@ mod tests {
     async fn cancellation_task_finishes_if_queue_cannot_be_created() {
         let fixture = TestNode::start().await.with_all_shards().await;
         let node = &fixture.service.node;
-        let settings = proto::QueueSettings::default();
+        let settings = proto::PutQueueRequest::default();
         for number in 0..800 {
             let name: QueueName = format!("q{number}").parse().unwrap();
             queues::store(node, NamespaceId::DEFAULT, &name, &settings).await.unwrap();

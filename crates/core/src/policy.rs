@@ -442,14 +442,23 @@ pub struct Retry {
 }
 
 impl Retry {
-    /// The built-in default for callbacks. The last attempt comes at least 24 hours after the
-    /// first, because jitter can only lengthen the delays.
+    /// The built-in default for callbacks and handler jobs. The last attempt comes at least 24
+    /// hours after the first, because jitter can only lengthen the delays.
     pub const CALLBACK: Self = Self {
         attempts_max: 36,
         backoff: Backoff::Exponential,
         interval_ms: 1_000,
         interval_max_ms: 3_600_000,
         jitter_percent: 20,
+    };
+
+    /// The built-in default for commands, containers and the jobs of workflow steps.
+    pub const COMMAND: Self = Self {
+        attempts_max: 3,
+        backoff: Backoff::Exponential,
+        interval_ms: 1_000,
+        interval_max_ms: 60_000,
+        jitter_percent: 0,
     };
 
     /// Marks a client, session or workflow step without a retry policy. It is replaced by a default
@@ -554,13 +563,14 @@ impl Retry {
 pub struct RetryDefaults {
     /// For deliveries to a receiver.
     pub callback: Retry,
-    /// For new queues.
-    pub job: Retry,
+    /// For jobs whose queue has no policy either. `None` selects [`Retry::CALLBACK`] or
+    /// [`Retry::COMMAND`] by the kind of job.
+    pub job: Option<Retry>,
 }
 
 impl Default for RetryDefaults {
     fn default() -> Self {
-        Self { callback: Retry::CALLBACK, job: Retry { attempts_max: 3, ..Retry::default() } }
+        Self { callback: Retry::CALLBACK, job: None }
     }
 }
 

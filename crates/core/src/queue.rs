@@ -97,7 +97,7 @@ impl Resources {
 }
 
 /// The configuration of a queue. A limit of 0 means unlimited.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueSettings {
     /// Number of partitions, 1 to 64. It never changes, so jobs with the same key always map to the
     /// same partition.
@@ -106,8 +106,8 @@ pub struct QueueSettings {
     pub priorities: u8,
     /// Default job lease duration, in milliseconds.
     pub lease_ms: u64,
-    /// Default retry policy for jobs.
-    pub retry: Retry,
+    /// Default retry policy for jobs. `None` leaves it to [`crate::RetryDefaults::job`].
+    pub retry: Option<Retry>,
     /// Maximum number of jobs that workers may claim per `rate_period_ms`.
     pub rate_limit: u32,
     /// Length of the rate limit period, in milliseconds.
@@ -133,6 +133,8 @@ pub struct QueueSettings {
     pub ordered: bool,
     /// Whether a lease may outlast the three heartbeats after which its worker counts as dead.
     pub waits_for_dead_workers: bool,
+    /// Default for new jobs, in the form of [`crate::Policy::dead_letter`].
+    pub dead_letter: Option<String>,
 }
 
 impl Default for QueueSettings {
@@ -141,7 +143,7 @@ impl Default for QueueSettings {
             partitions: 1,
             priorities: 10,
             lease_ms: 30_000,
-            retry: Retry { attempts_max: 3, ..Retry::default() },
+            retry: None,
             rate_limit: 0,
             rate_period_ms: 1_000,
             concurrency_per_key: 0,
@@ -154,6 +156,7 @@ impl Default for QueueSettings {
             rate_limit_per_key: 0,
             ordered: false,
             waits_for_dead_workers: false,
+            dead_letter: None,
         }
     }
 }
@@ -181,7 +184,7 @@ impl QueueSettings {
                  order",
             ));
         }
-        self.retry.validate()
+        self.retry.as_ref().map_or(Ok(()), Retry::validate)
     }
 
     /// The limits of each partition.

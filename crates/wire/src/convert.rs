@@ -301,9 +301,9 @@ pub fn merge_policy(
 
 /// Builds a task that submits `job` to `queue` when it is due. The caller may add a recurrence.
 ///
-/// The job's name, labels, due time, idempotency key, retry policy, correlation ID and trace
-/// context move to the task. Equal jobs produce equal payloads, so the server can recognize a
-/// repeated create request.
+/// The job's name, labels, due time, idempotency key, retry policy, dead-letter destination,
+/// correlation ID and trace context move to the task. Equal jobs produce equal payloads, so the
+/// server can recognize a repeated create request.
 pub fn task_for_job(queue: &str, job: &proto::NewJob) -> proto::Task {
     use std::mem::take;
 
@@ -321,6 +321,7 @@ pub fn task_for_job(queue: &str, job: &proto::NewJob) -> proto::Task {
         due_ms: take(&mut job.due_ms),
         idempotency_key: take(&mut job.idempotency_key),
         retry: job.retry.take(),
+        dlq: job.dlq.take(),
         ..Default::default()
     };
     set_job_payload(&mut task, job);
@@ -350,6 +351,7 @@ fn check_job_of_task(job: &proto::NewJob) -> Result<(), Invalid> {
         ("delay_ms", job.delay_ms > 0),
         ("due_ms", job.due_ms > 0),
         ("retry", job.retry.is_some()),
+        ("dlq", job.dlq.is_some()),
         ("idempotency_key", !job.idempotency_key.is_empty()),
         ("key", !job.key.is_empty()),
         ("on_conflict", job.on_conflict != 0),

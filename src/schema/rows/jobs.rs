@@ -538,7 +538,7 @@ impl ApplicationKeyRow {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueRow {
     pub settings: QueueSettings,
     /// The version of the [`NamespaceCountersRow`] when the settings were stored.

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn retry_defaults_apply_to_new_tasks_and_queues() {
+    async fn retry_defaults_apply_to_new_tasks_and_jobs() {
         let fixture = TestNode::start().await.with_all_shards().await;
         let attempts = async || {
             let callback = Some(proto::CallbackConfig {
@@ -177,16 +177,30 @@ mod tests {
             task.retry.unwrap().max_attempts
         };
         let policy = |max_attempts| Some(proto::RetryPolicy { max_attempts, ..Default::default() });
-        for (name, retry, callbacks, jobs) in [
-            ("a", proto::RetryDefaults { callbacks: policy(7), jobs: policy(9) }, 7, 9),
-            ("b", proto::RetryDefaults::default(), 36, 3),
+        let job_attempts = async |input| {
+            let jobs = vec![proto::NewJob { input: Some(input), ..Default::default() }];
+            let create = proto::CreateJobsRequest { jobs, ..Default::default() };
+            let job_id =
+                fixture.call(&fixture.client(), create).await.unwrap().jobs.remove(0).job_id;
+            let get = proto::GetJobRequest { job_id, ..Default::default() };
+            fixture.call(&fixture.client(), get).await.unwrap().job.unwrap().attempts_max
+        };
+        let command = Some(proto::JobCommand { shell: "true".into(), ..Default::default() });
+        let command = proto::JobInput { command, ..Default::default() };
+        let handler = proto::JobInput { handler: "send".into(), ..Default::default() };
+        for (retry, expected) in [
+            (proto::RetryDefaults { callbacks: policy(7), jobs: policy(9) }, [7, 9, 9, 9]),
+            (proto::RetryDefaults::default(), [36, 36, 36, 3]),
         ] {
             let request = PutNamespaceRequest { retry: Some(retry), ..put_request("default", "") };
             fixture.call(&fixture.admin(), request).await.unwrap();
-            assert_eq!(attempts().await, callbacks);
-            let put = proto::PutQueueRequest { name: name.into(), ..Default::default() };
-            let queue = fixture.call(&fixture.admin(), put).await.unwrap().queue.unwrap();
-            assert_eq!(queue.settings.unwrap().retry.unwrap().max_attempts, jobs);
+            let found = [
+                attempts().await,
+                job_attempts(handler.clone()).await,
+                job_attempts(proto::JobInput::default()).await,
+                job_attempts(command.clone()).await,
+            ];
+            assert_eq!(found, expected, "a task, a handler, a payload and a command");
         }
     }
 

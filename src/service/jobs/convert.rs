@@ -2,7 +2,8 @@
 //! validated in [`job_from_proto`] and returned in [`job_to_proto`].
 
 use boomerang_core::{
-    Headers, InstantMs, Invalid, JobState, QueueName, QueueSettings, Resources, Tags, TaskId,
+    Callback, Headers, InstantMs, Invalid, JobState, Policy, QueueName, QueueSettings, Resources,
+    Retry, Tags, TaskId,
 };
 use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobRow, JobSpec};
 use boomerang_shard::jobs::NewJob;
@@ -23,7 +24,7 @@ const HANDLER_BYTES_MAX: usize = 512;
 /// Maximum encoded size of a job's input, excluding the payload.
 const COMMAND_BYTES_MAX: usize = 64 * 1024;
 
-/// Validates a job and fills in the queue's defaults.
+/// Validates a job and fills in the queue's defaults. `job.dlq` must be in its stored form.
 pub(crate) fn job_from_proto(
     node: &Node,
     session: &Session,
@@ -82,12 +83,18 @@ pub(crate) fn job_from_proto(
             return Err(Problem::invalid(format!("{field}: must be at most one year")));
         }
     }
+    let is_command = input.command.is_some() || input.container.is_some();
+    let built_in_retry = if is_command { Retry::COMMAND } else { Retry::CALLBACK };
+    let retry = job.retry.as_ref().map_or(Ok(queue.retry.unwrap_or(built_in_retry)), retry_from)?;
+    let dead_letter = job.dlq.map_or_else(|| queue.dead_letter.clone(), stored_dead_letter);
+    let policy = Policy { callback: Callback::client_default(), retry, dead_letter };
+    policy.check_payload(input.payload.len())?;
     let spec = JobSpec {
         tags: Tags::new(&job.name, job.labels)?,
         headers: headers_from(job.headers.as_ref())?,
         priority: priority_from_proto(queue, job.priority)?,
         resources,
-        retry: job.retry.as_ref().map_or(Ok(queue.retry), retry_from)?,
+        retry,
         lease_ms,
         timeout_ms,
         idempotency_key,
@@ -98,7 +105,7 @@ pub(crate) fn job_from_proto(
         run: None,
         handler: input.handler.clone(),
         expires_after_ms,
-        dead_letter: None,
+        dead_letter: policy.dead_letter,
         scheduled_for_ms: 0,
     };
     Ok(NewJob {
@@ -111,6 +118,11 @@ pub(crate) fn job_from_proto(
         on_conflict,
         is_ordered: queue.ordered,
     })
+}
+
+/// Takes the result of [`crate::references::prepare_dead_letter`].
+pub(super) fn stored_dead_letter(dlq: proto::DlqPolicy) -> Option<String> {
+    (!dlq.destination.is_empty()).then_some(dlq.destination)
 }
 
 pub(super) fn priority_from_proto(queue: &QueueSettings, priority: u32) -> Result<u8, Problem> {
@@ -130,7 +142,7 @@ pub(super) fn ordered_conflict(field: &str) -> Problem {
 }
 
 /// Converts a job for a response. Includes only the latest attempt, without its result, stack and
-/// log tail. Leaves `input`, `may_control` and `waiting_on` unset.
+/// log tail. Leaves `input`, `dlq`, `may_control` and `waiting_on` unset.
 pub(crate) fn job_to_proto(
     id: TaskId,
     job: JobRow,
@@ -173,6 +185,7 @@ pub(crate) fn job_to_proto(
         attempts: job.last_attempt.into_iter().map(attempt_to_proto).collect(),
         task_id: spec.task.map(|task| task.to_string()).unwrap_or_default(),
         may_control: false,
+        dlq: None,
         run_id: spec.run.map(|run| run.to_string()).unwrap_or_default(),
         waiting_on: None,
         expires_at_ms: job.expires_ms.unwrap_or(0),

@@ -88,8 +88,8 @@ pub(crate) async fn handle(
     let mut response = PartitionResponse::default();
     let action = request.action.take().ok_or_else(|| Problem::invalid("action: is required"))?;
     match action {
-        Action::Put(settings) => {
-            queues::store(&service.node, namespace, &request.queue.parse()?, &settings).await?;
+        Action::Put(put) => {
+            queues::store(&service.node, namespace, &request.queue.parse()?, &put).await?;
             response.version = queues::version(&service.node, namespace)?;
         }
         Action::Create(_) => {

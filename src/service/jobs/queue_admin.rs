@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use boomerang_core::{GroupId, NamespaceId, QueueName};
+use boomerang_core::{Callback, GroupId, NamespaceId, QueueName};
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::rows::jobs::QueueRow;
 use boomerang_schema::table;
@@ -26,6 +26,7 @@ use crate::audit::caller_entry;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
+use crate::references::prepare_dead_letter;
 
 /// Number of queues whose partitions are queried concurrently.
 const CONCURRENT_QUEUES_MAX: usize = 8;
@@ -34,19 +35,18 @@ const CONCURRENT_QUEUES_MAX: usize = 8;
 pub(crate) async fn put(
     service: &Arc<Service>,
     session: &Arc<Session>,
-    request: PutQueueRequest,
+    mut request: PutQueueRequest,
 ) -> Result<PutQueueResponse, Problem> {
     let name: QueueName = request.name.parse()?;
-    let mut settings = request.settings.unwrap_or_default();
-    if request.replace {
-        let defaults = service.node.retry_defaults(session.caller.owner.namespace)?;
-        settings = queues::with_defaults(defaults, &settings)?;
+    if let Some(dlq) = request.settings.as_mut().and_then(|settings| settings.dlq.as_mut()) {
+        Box::pin(prepare_dead_letter(&service.node, &session.caller, dlq)).await?;
+        // The caller may use the destination, so the queue's producers need no permission for it.
+        Callback::set_dead_letter_administrator(&mut dlq.destination);
     }
     if request.dry_run {
-        let queue = Box::pin(queues::preview(service, session, &name, &settings)).await?;
-        return Ok(PutQueueResponse { queue: Some(queue), ..Default::default() });
+        return Box::pin(queues::preview(service, session, &name, &request)).await;
     }
-    let queue = store(service, session, &name, settings).await?;
+    let queue = store(service, session, &name, request).await?;
     Ok(PutQueueResponse { queue: Some(queue), ..Default::default() })
 }
 
@@ -60,7 +60,8 @@ pub(crate) async fn pause(
     queues::refresh(service, session).await?;
     Queue::existing(&service.node, session.caller.owner.namespace, &name)?;
     let settings = QueueSettings { paused: Some(request.paused), ..Default::default() };
-    let queue = store(service, session, &name, settings).await?;
+    let request = PutQueueRequest { settings: Some(settings), ..Default::default() };
+    let queue = store(service, session, &name, request).await?;
     Ok(PauseQueueResponse { queue: Some(queue), ..Default::default() })
 }
 
@@ -68,9 +69,9 @@ async fn store(
     service: &Arc<Service>,
     session: &Arc<Session>,
     name: &QueueName,
-    settings: QueueSettings,
+    request: PutQueueRequest,
 ) -> Result<proto::Queue, Problem> {
-    let queue = Queue::put(service, session, name, settings).await?;
+    let queue = Queue::put(service, session, name, request).await?;
     queue.describe(service, session).await.map_err(|problem| {
         Problem::maybe_done(format!(
             "the settings were saved, but may not be in effect on all partitions yet: {}",

@@ -7,13 +7,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_core::{
-    GroupId, NamespaceId, Owner, Partition, QueueName, QueueSettings, RetryDefaults,
-};
+use boomerang_core::{GroupId, NamespaceId, Owner, Partition, QueueName, QueueSettings};
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::jobs::QueueRow;
 use boomerang_shard::jobs::{JobReply, JobRequest};
-use boomerang_wire::convert::{retry_from, retry_to};
+use boomerang_wire::convert::{redacted_dead_letter, retry_from, retry_to};
 use boomerang_wire::peer::partition_request::Action;
 use boomerang_wire::peer::{PartitionRequest, PartitionResponse};
 use boomerang_wire::problems::Code;
@@ -21,6 +19,7 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::queue_settings::OnWorkerDead;
 use futures::future::try_join_all;
 
+use super::convert::stored_dead_letter;
 use super::state::{CallKind, call_leader, call_leader_with, propose_and_wait};
 use crate::Service;
 use crate::auth::sessions::Session;
@@ -172,9 +171,7 @@ pub(super) fn total_counts(responses: &[PartitionResponse]) -> proto::QueueCount
 
 /// Handles [`Queue::create`] on the system shard's leader.
 pub(crate) async fn store_new(node: &Node, creator: Owner, name: QueueName) -> Result<(), Problem> {
-    let defaults = node.retry_defaults(creator.namespace)?;
-    let settings = merge_settings(None, defaults, &proto::QueueSettings::default())?;
-    let request = JobRequest::CreateQueue(creator, name, settings);
+    let request = JobRequest::CreateQueue(creator, name, QueueSettings::default());
     propose_and_wait(node, GroupId::SYSTEM, request).await.map(drop)
 }
 
@@ -183,13 +180,13 @@ pub(crate) async fn store(
     node: &Node,
     namespace: NamespaceId,
     name: &QueueName,
-    requested: &proto::QueueSettings,
+    request: &proto::PutQueueRequest,
 ) -> Result<(), Problem> {
     loop {
         let current = Queue::find(node, namespace, name)?;
-        let before = current.as_ref().map(|queue| queue.settings);
-        let settings = merge_settings(before, node.retry_defaults(namespace)?, requested)?;
-        if before == Some(settings) {
+        let before = current.as_ref().map(|queue| &queue.settings);
+        let settings = merge_settings(before, request)?;
+        if before == Some(&settings) {
             return Ok(());
         }
         // Compare-and-swap on the version. If a concurrent change wins, retry on top of it.
@@ -206,11 +203,15 @@ pub(crate) async fn store(
 }
 
 fn merge_settings(
-    before: Option<QueueSettings>,
-    defaults: RetryDefaults,
-    requested: &proto::QueueSettings,
+    before: Option<&QueueSettings>,
+    request: &proto::PutQueueRequest,
 ) -> Result<QueueSettings, Problem> {
-    let old = before.unwrap_or(QueueSettings { retry: defaults.job, ..QueueSettings::default() });
+    let requested = request.settings.clone().unwrap_or_default();
+    let mut old = before.cloned().unwrap_or_default();
+    if request.replace {
+        old =
+            QueueSettings { partitions: old.partitions, paused: old.paused, ..Default::default() };
+    }
     let saturating_u8 = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
     let ordered = requested.ordered.unwrap_or(old.ordered);
     let new = QueueSettings {
@@ -219,7 +220,7 @@ fn merge_settings(
             .priorities
             .map_or(if ordered { 1 } else { old.priorities }, saturating_u8),
         lease_ms: requested.lease_ms.unwrap_or(old.lease_ms),
-        retry: requested.retry.as_ref().map_or(Ok(old.retry), retry_from)?,
+        retry: requested.retry.as_ref().map(retry_from).transpose()?.or(old.retry),
         rate_limit: requested.rate_limit.unwrap_or(old.rate_limit),
         rate_period_ms: requested.rate_period_ms.unwrap_or(old.rate_period_ms),
         concurrency_per_key: requested.concurrency_per_key.unwrap_or(old.concurrency_per_key),
@@ -234,6 +235,7 @@ fn merge_settings(
         waits_for_dead_workers: requested
             .on_worker_dead
             .map_or(old.waits_for_dead_workers, |action| action == OnWorkerDead::Wait as i32),
+        dead_letter: requested.dlq.map_or(old.dead_letter, stored_dead_letter),
     };
     new.validate()?;
     if before.is_some() && new.partitions != old.partitions {
@@ -253,7 +255,7 @@ fn settings_to_proto(settings: &QueueSettings) -> proto::QueueSettings {
         partitions: Some(settings.partitions.into()),
         priorities: Some(settings.priorities.into()),
         lease_ms: Some(settings.lease_ms),
-        retry: Some(retry_to(&settings.retry)),
+        retry: settings.retry.as_ref().map(retry_to),
         rate_limit: Some(settings.rate_limit),
         rate_period_ms: Some(settings.rate_period_ms),
         concurrency_per_key: Some(settings.concurrency_per_key),
@@ -266,19 +268,8 @@ fn settings_to_proto(settings: &QueueSettings) -> proto::QueueSettings {
         rate_limit_per_key: Some(settings.rate_limit_per_key),
         ordered: Some(settings.ordered),
         on_worker_dead: Some(on_worker_dead.into()),
+        dlq: settings.dead_letter.as_deref().map(redacted_dead_letter),
     }
-}
-
-/// Sets the absent settings to their defaults, except `partitions` and `paused`.
-pub(super) fn with_defaults(
-    defaults: RetryDefaults,
-    requested: &proto::QueueSettings,
-) -> Result<proto::QueueSettings, Problem> {
-    Ok(proto::QueueSettings {
-        partitions: requested.partitions,
-        paused: requested.paused,
-        ..settings_to_proto(&merge_settings(None, defaults, requested)?)
-    })
 }
 
 /// Returns the queue as [`Queue::put`] would leave it, without storing anything.
@@ -286,13 +277,13 @@ pub(super) async fn preview(
     service: &Arc<Service>,
     session: &Arc<Session>,
     name: &QueueName,
-    requested: &proto::QueueSettings,
-) -> Result<proto::Queue, Problem> {
+    request: &proto::PutQueueRequest,
+) -> Result<proto::PutQueueResponse, Problem> {
     refresh(service, session).await?;
     let current = Queue::find(&service.node, session.caller.owner.namespace, name)?;
-    let defaults = service.node.retry_defaults(session.caller.owner.namespace)?;
-    let settings =
-        merge_settings(current.as_ref().map(|queue| queue.settings), defaults, requested)?;
+    let before = current.as_ref().map(|queue| &queue.settings);
+    let settings = merge_settings(before, request)?;
+    let would_change = before != Some(&settings);
     let queue = match current {
         Some(queue) => queue.describe(service, session).await?,
         None => proto::Queue {
@@ -301,7 +292,8 @@ pub(super) async fn preview(
             ..Default::default()
         },
     };
-    Ok(proto::Queue { settings: Some(settings_to_proto(&settings)), ..queue })
+    let queue = Some(proto::Queue { settings: Some(settings_to_proto(&settings)), ..queue });
+    Ok(proto::PutQueueResponse { queue, would_change, ..Default::default() })
 }
 
 impl Queue {
@@ -341,9 +333,9 @@ impl Queue {
         service: &Arc<Service>,
         session: &Arc<Session>,
         name: &QueueName,
-        settings: proto::QueueSettings,
+        request: proto::PutQueueRequest,
     ) -> Result<Self, Problem> {
-        call_registry(service, session, name.to_string(), Action::Put(settings)).await?;
+        call_registry(service, session, name.to_string(), Action::Put(request)).await?;
         Self::existing(&service.node, session.caller.owner.namespace, name)
     }
 

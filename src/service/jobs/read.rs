@@ -9,6 +9,7 @@ use boomerang_schema::StoreError;
 use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::jobs::{JobAttemptState, JobInputRow, JobRow};
 use boomerang_shard::jobs::{JobRejection, JobReply, JobRequest, Lease};
+use boomerang_wire::convert::redacted_dead_letter;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{GetJobRequest, GetJobResponse, job};
@@ -87,6 +88,7 @@ fn read_job_details(
     let earlier_claims = job.claims().skip(1).filter(|_| all_attempts);
     let mut job = proto::Job {
         may_control: may_control(session, &job),
+        dlq: job.spec.dead_letter.as_deref().map(redacted_dead_letter),
         waiting_on: WaitReasons::new(node).of_job(group, id, &job)?,
         ..job_to_proto(id, job, &partition.queue, partition.number, node.clock.now_ms())
     };

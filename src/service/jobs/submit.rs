@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use boomerang_base::events::EventType;
-use boomerang_core::{ClientNumber, GroupId, QueueName, QueueSettings, TaskId};
+use boomerang_core::{ClientNumber, GroupId, QueueName, QueueSettings, Retry, TaskId};
 use boomerang_schema::rows::jobs::KeyKind;
 use boomerang_shard::jobs::{
     JobRejection, JobReply, JobRequest, NewJob, Submit, SubmitOutcome, Submitted,
@@ -30,28 +30,27 @@ use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
+use crate::references::prepare_dead_letter;
 
-/// Validates all jobs. In a batch, the error is prefixed with the index of the invalid job.
 fn check_all(
     node: &Node,
     session: &Session,
     queue: &QueueSettings,
     jobs: Vec<proto::NewJob>,
 ) -> Result<Vec<NewJob>, Problem> {
-    let is_batch = jobs.len() > 1;
-    let with_index = |index, problem: Problem| {
-        if is_batch {
-            Problem { text: format!("jobs[{index}].{}", problem.text), ..problem }
-        } else {
-            problem
-        }
+    let count = jobs.len();
+    let check = |(index, job)| {
+        job_from_proto(node, session, queue, job).map_err(|error| with_index(error, index, count))
     };
-    jobs.into_iter()
-        .enumerate()
-        .map(|(index, job)| {
-            job_from_proto(node, session, queue, job).map_err(|problem| with_index(index, problem))
-        })
-        .collect()
+    jobs.into_iter().enumerate().map(check).collect()
+}
+
+/// Prefixes an error with the index of its job, if it is one of several.
+fn with_index(problem: Problem, index: usize, count: usize) -> Problem {
+    match count {
+        1 => problem,
+        _ => Problem { text: format!("jobs[{index}].{}", problem.text), ..problem },
+    }
 }
 
 /// The partition that stores the jobs that `key` places, or `None` if `key` is empty. This mapping
@@ -113,8 +112,15 @@ fn is_task_key(key: &str) -> bool {
 pub(crate) async fn create(
     service: &Arc<Service>,
     session: &Arc<Session>,
-    request: CreateJobsRequest,
+    mut request: CreateJobsRequest,
 ) -> Result<CreateJobsResponse, Problem> {
+    let count = request.jobs.len();
+    for (index, job) in request.jobs.iter_mut().enumerate() {
+        if let Some(dlq) = &mut job.dlq {
+            let prepared = prepare_dead_letter(&service.node, &session.caller, dlq).boxed().await;
+            prepared.map_err(|problem| with_index(problem, index, count))?;
+        }
+    }
     let queue = if request.queue.is_empty() { "default" } else { &request.queue }.parse()?;
     let jobs = submit(service, session, &queue, request.jobs, None).await?;
     Ok(CreateJobsResponse { jobs, ..Default::default() })
@@ -185,7 +191,12 @@ pub(crate) async fn submit(
     }
     // Validate all jobs before sending any. Otherwise one partition could store its jobs while
     // another rejects the request as invalid.
-    check_all(&service.node, session, &validation_settings(queue.settings, task), jobs.clone())?;
+    check_all(
+        &service.node,
+        session,
+        &validation_settings(queue.settings.clone(), task),
+        jobs.clone(),
+    )?;
     let mut by_partition = BTreeMap::<u8, Vec<_>>::new();
     for (partition, job) in placement.iter().zip(jobs) {
         by_partition.entry(*partition).or_default().push(job);
@@ -261,7 +272,11 @@ pub(crate) async fn store(
     let task = parse_id(&submission.task_id)?;
     let run = parse_id(&submission.run_id)?;
     let owner = session.caller.owner;
-    let settings = validation_settings(queue.settings, task);
+    let mut settings = validation_settings(queue.settings, task);
+    if settings.retry.is_none() {
+        let configured = service.node.retry_defaults(owner.namespace)?.job;
+        settings.retry = configured.or(run.map(|_| Retry::COMMAND));
+    }
     let mut jobs = check_all(&service.node, session, &settings, submission.jobs)?;
     let bytes = jobs.iter().map(NewJob::bytes).sum();
     let mut quota = if task.is_some() {

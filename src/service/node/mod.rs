@@ -99,7 +99,7 @@ impl Node {
         let node = self.config.retry;
         Ok(RetryDefaults {
             callback: own.callback.unwrap_or(node.callback),
-            job: own.job.unwrap_or(node.job),
+            job: own.job.or(node.job),
         })
     }
 

@@ -72,7 +72,7 @@ impl Shard<'_, '_> {
     ) -> Result<JobReply, StoreError> {
         let key = Key::queue(namespace, &name);
         let existing = self.rows.get(&key)?;
-        if existing.map_or(0, |queue| queue.version) != version {
+        if existing.as_ref().map_or(0, |queue| queue.version) != version {
             return Ok(JobReply::Changed(0));
         }
         let mut counters = self.namespace_counters(namespace)?;

@@ -125,7 +125,7 @@ impl TestShard {
         let graph =
             Document::from_json(&definition.to_string()).unwrap().compile(&workflow, None).unwrap();
         let once = Retry { attempts_max: 1, ..Retry::CALLBACK };
-        let graph = graph.with_retry_defaults(RetryDefaults { callback: once, job: once });
+        let graph = graph.with_retry_defaults(RetryDefaults { callback: once, job: Some(once) });
         let ChunkedDefinition { head, mut chunks, cleanup_timeout_ms, .. } = graph.into();
         let spec = RunSpec {
             owner: OWNER,

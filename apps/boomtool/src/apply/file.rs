@@ -246,7 +246,11 @@ fn expand_value(field: &str, value: &mut Value) -> Result<(), String> {
 fn references(request: &Request) -> BTreeSet<Id> {
     let mut found = BTreeSet::new();
     match request {
-        Request::Destination(_) | Request::Queue(_) => {}
+        Request::Destination(_) => {}
+        Request::Queue(request) => {
+            let dlq = request.settings.as_ref().and_then(|settings| settings.dlq.as_ref());
+            found.extend(dlq.and_then(|dlq| url_reference(&dlq.destination)));
+        }
         Request::Workflow { definition, .. } => step_references(definition, &mut found),
         Request::Schedule(task) => {
             found.extend(task.callback.as_ref().and_then(|callback| match callback.protocol() {

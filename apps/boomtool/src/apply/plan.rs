@@ -74,11 +74,14 @@ pub(super) async fn compare(
         }
         Request::Queue(request) => {
             let request = proto::PutQueueRequest { dry_run: true, ..(**request).clone() };
-            let desired = Queue::from(client.call(request).await?.queue.unwrap_or_default());
-            let stored = found(client.get_queue(name).await)?;
+            let (is_changed, desired) = match client.call(request).await {
+                Ok(response) => (response.would_change, response.queue.map(Queue::from)),
+                Err(error) => (assume_change(error)?, None),
+            };
             let view = |queue: Queue| to_value(queue.settings, &[]);
-            let differences = stored.map(|stored| changes(&view(stored), &view(desired), true));
-            (differences.as_ref().is_some_and(|differences| !differences.is_empty()), differences)
+            let stored = found(client.get_queue(name).await)?.map(view);
+            let desired = desired.map(view).or_else(|| stored.clone()).unwrap_or_default();
+            (is_changed, stored.map(|stored| changes(&stored, &desired, true)))
         }
         Request::Workflow { request, definition } => {
             let request = proto::PutWorkflowRequest { validate_only: true, ..(**request).clone() };

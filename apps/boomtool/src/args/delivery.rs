@@ -79,9 +79,9 @@ pub struct RetryArgs {
     /// Maximum number of attempts, including the first
     ///
     /// Without any retry flag, the default policy applies: unless configured otherwise, a callback
-    /// is retried for at least 24 hours, and a job gets 3 attempts. The other retry flags require
-    /// --attempts. They default to exponential backoff from 1s to 1h, with 20% jitter for
-    /// callbacks.
+    /// or handler is retried for at least 24 hours, and a command or container gets 3 attempts. The
+    /// other retry flags require --attempts. They default to exponential backoff from 1s to 1h,
+    /// with 20% jitter for callbacks.
     #[arg(long, value_name = "N")]
     pub attempts: Option<u32>,
     /// How the delay between attempts grows

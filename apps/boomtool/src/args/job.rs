@@ -24,8 +24,9 @@ pub enum JobCommand {
                       a program with arguments after '--', a container, or a handler that the \
                       worker provides. The payload is the handler's input or the command's \
                       standard input. The queue is created on first use. If an attempt fails or \
-                      its worker dies, the job is retried until it runs out of attempts (3 by \
-                      default). To repeat a job, use 'schedule create'.\n\n--follow streams the \
+                      its worker dies, the job is retried until it runs out of attempts. By \
+                      default, a handler is retried for at least 24 hours, and other jobs get 3 \
+                      attempts. To repeat a job, use 'schedule create'.\n\n--follow streams the \
                       output like 'job logs --follow'. The exit code is then 0 only if the job \
                       succeeds.",
         after_help = "\
@@ -173,6 +174,11 @@ pub struct Create {
     timeout: Option<Span>,
     #[command(flatten)]
     retry: RetryArgs,
+    /// Receiver of a copy of the job's dead letter, such as a URL or destination://NAME [default:
+    /// the queue's]
+    #[arg(long, value_name = "URL")]
+    #[arg(hide_short_help = true)]
+    dead_letters: Option<String>,
 }
 
 impl Create {
@@ -189,6 +195,7 @@ impl Create {
             correlation_id: self.correlation_id,
             timeout: self.timeout,
             retry: self.retry.policy()?,
+            dead_letters: self.dead_letters,
             ..self.input.into_template(payload).into()
         })
     }

@@ -99,6 +99,10 @@ pub struct QueueSet {
     /// Size limit for the queue's logs on each node [initially: 1GiB]
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     log_bytes: Option<u64>,
+    /// Receiver of a copy of each dead letter, such as a URL or destination://NAME; applies to new
+    /// jobs. '' removes it
+    #[arg(long, value_name = "URL")]
+    dead_letters: Option<String>,
     #[command(flatten, next_help_heading = "Retries (for new jobs; replaced as a whole)")]
     retry: RetryArgs,
 }
@@ -120,6 +124,7 @@ impl QueueSet {
             keep: self.keep,
             keep_bytes: self.keep_bytes,
             log_bytes: self.log_bytes,
+            dead_letters: self.dead_letters.clone(),
             ..Default::default()
         })
     }

@@ -77,7 +77,8 @@ pub struct NewJob {
     /// The resources that a worker must have free to run the job.
     #[serde(default, deserialize_with = "optional_object")]
     pub resources: Option<Resources>,
-    /// Default: the queue's retry policy.
+    /// Default: the queue's retry policy. Without one, a handler is retried for at least 24 hours,
+    /// and a command or container gets three attempts.
     pub retry: Option<RetryPolicy>,
     /// How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the queue's
     /// `lease`.
@@ -108,6 +109,9 @@ pub struct NewJob {
     /// No attempt starts later than this after the job's first due time. The job then fails with
     /// the class `expired`. Default: the job never expires.
     pub expires_after: Option<Span>,
+    /// Where to send a copy of the job's dead letter. Empty sends none. Default: the queue's
+    /// setting.
+    pub dead_letters: Option<String>,
 }
 
 impl NewJob {
@@ -143,6 +147,7 @@ impl NewJob {
             }),
             on_conflict: self.on_conflict.map(|value| value.number()).unwrap_or_default(),
             expires_after_ms: self.expires_after.map(|value| value.0.max(1)).unwrap_or_default(),
+            dlq: convert::dlq_policy("dead_letters", self.dead_letters)?,
         })
     }
 }
@@ -511,6 +516,9 @@ pub struct Job {
     /// If a schedule submitted the job, or started its run: the due time of that occurrence.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scheduled_for: Option<Instant>,
+    /// Where a copy of the job's dead letter goes, without credentials. Absent in lists and leases.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dead_letters: Option<String>,
     /// Most recent progress reported by a heartbeat of any attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Value>)]
@@ -565,6 +573,7 @@ impl Job {
             dead_letter: convert::non_empty(message.dead_letter_id),
             cancelled_by: message.cancelled_by,
             scheduled_for: Instant::unless_zero(message.scheduled_for_ms),
+            dead_letters: convert::dlq_destination(message.dlq),
             progress: Default::default(),
             progress_base64: Default::default(),
             last_attempt: Default::default(),
@@ -1123,8 +1132,10 @@ pub struct QueueSettings {
     /// change affects only jobs submitted afterwards.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease: Option<Span>,
-    /// Retry policy for jobs that do not set one. Default: three attempts, with backoff starting at
-    /// one second. A change affects only jobs submitted afterwards.
+    /// Retry policy for jobs that do not set one. If it is absent, the namespace's or server's
+    /// policy applies. By default, that retries a handler for at least 24 hours, and gives a
+    /// command, container or workflow step three attempts. A change affects only jobs submitted
+    /// afterwards.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry: Option<RetryPolicy>,
     /// Maximum number of claims per `rate_period`. Claims are evenly spaced, and the limit is
@@ -1174,6 +1185,11 @@ pub struct QueueSettings {
     /// Default: `requeue`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_worker_dead: Option<OnWorkerDead>,
+    /// Where to send a copy of each dead letter, for jobs that name no destination. Empty removes
+    /// the setting. Responses omit the credentials. A change affects only jobs submitted
+    /// afterwards.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dead_letters: Option<String>,
 }
 
 impl From<proto::QueueSettings> for QueueSettings {
@@ -1195,6 +1211,7 @@ impl From<proto::QueueSettings> for QueueSettings {
             rate_limit_per_key: message.rate_limit_per_key,
             ordered: message.ordered,
             on_worker_dead: message.on_worker_dead.and_then(OnWorkerDead::from_number),
+            dead_letters: convert::dlq_destination(message.dlq),
         }
     }
 }
@@ -1218,6 +1235,7 @@ impl QueueSettings {
             rate_limit_per_key: self.rate_limit_per_key,
             ordered: self.ordered,
             on_worker_dead: self.on_worker_dead.map(|value| value.number()),
+            dlq: convert::dlq_policy("dead_letters", self.dead_letters)?,
         })
     }
 }

@@ -804,6 +804,7 @@ pub mod partition_request {
     #[allow(clippy::all)]
     #[derive(Clone, PartialEq, ::prost::Message)]
     pub struct Submit {
+        /// The sending node has checked and sealed each `dlq`.
         #[prost(message, repeated, tag = "1")]
         pub jobs: ::prost::alloc::vec::Vec<super::super::NewJob>,
         /// The task that submits the jobs, if any.
@@ -858,7 +859,7 @@ pub mod partition_request {
         Purge(super::super::PurgeQueueRequest),
         /// Sent to the system shard's leader: stores the queue settings.
         #[prost(message, tag = "8")]
-        Put(super::super::QueueSettings),
+        Put(super::super::PutQueueRequest),
         /// Sent to the system shard's leader: returns the current settings version.
         #[prost(bool, tag = "9")]
         LookUp(bool),

@@ -5508,7 +5508,8 @@ pub struct NewJob {
     /// The resources that a worker must have free to run the job.
     #[prost(message, optional, tag = "7")]
     pub resources: ::core::option::Option<Resources>,
-    /// Default: the queue's retry policy.
+    /// Default: the queue's retry policy. Without one, a handler is retried for at least 24 hours, and
+    /// a command or container gets three attempts.
     #[prost(message, optional, tag = "8")]
     pub retry: ::core::option::Option<RetryPolicy>,
     /// How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the queue's
@@ -5544,6 +5545,9 @@ pub struct NewJob {
     /// class `EXPIRED`. Default: the job never expires.
     #[prost(uint64, tag = "16")]
     pub expires_after_ms: u64,
+    /// Where to send a copy of the job's dead letter. Empty sends none. Default: the queue's setting.
+    #[prost(message, optional, tag = "17")]
+    pub dlq: ::core::option::Option<DlqPolicy>,
 }
 /// Adds jobs to a queue.
 #[allow(clippy::all)]
@@ -5693,6 +5697,9 @@ pub struct Job {
     /// If a schedule submitted the job, or started its run: the due time of that occurrence.
     #[prost(uint64, tag = "33")]
     pub scheduled_for_ms: u64,
+    /// Where a copy of the job's dead letter goes, without credentials. Absent in lists and leases.
+    #[prost(message, optional, tag = "34")]
+    pub dlq: ::core::option::Option<DlqPolicy>,
 }
 /// Nested message and enum types in `Job`.
 pub mod job {
@@ -6487,7 +6494,7 @@ pub struct ReadJobLogResponse {
 /// The settings of a queue. In a request, absent fields are left unchanged. In a response, all
 /// fields are set.
 #[allow(clippy::all)]
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueueSettings {
     /// Number of partitions, from 1 to 64. Default: 1. Cannot be changed after the queue is created.
     #[prost(uint32, optional, tag = "1")]
@@ -6499,8 +6506,9 @@ pub struct QueueSettings {
     /// change affects only jobs submitted afterwards.
     #[prost(uint64, optional, tag = "3")]
     pub lease_ms: ::core::option::Option<u64>,
-    /// Retry policy for jobs that do not set one. Default: three attempts, with backoff starting at
-    /// one second. A change affects only jobs submitted afterwards.
+    /// Retry policy for jobs that do not set one. If it is absent, the namespace's or server's policy
+    /// applies. By default, that retries a handler for at least 24 hours, and gives a command,
+    /// container or workflow step three attempts. A change affects only jobs submitted afterwards.
     #[prost(message, optional, tag = "4")]
     pub retry: ::core::option::Option<RetryPolicy>,
     /// Maximum number of claims per `rate_period_ms`. Claims are evenly spaced, and the limit is
@@ -6546,6 +6554,10 @@ pub struct QueueSettings {
     /// Default: `REQUEUE`.
     #[prost(enumeration = "queue_settings::OnWorkerDead", optional, tag = "16")]
     pub on_worker_dead: ::core::option::Option<i32>,
+    /// Where to send a copy of each dead letter, for jobs that name no destination. Empty removes the
+    /// setting. Responses omit the credentials. A change affects only jobs submitted afterwards.
+    #[prost(message, optional, tag = "17")]
+    pub dlq: ::core::option::Option<DlqPolicy>,
 }
 /// Nested message and enum types in `QueueSettings`.
 pub mod queue_settings {
@@ -6648,6 +6660,9 @@ pub struct PutQueueResponse {
     pub detail: ::core::option::Option<Detail>,
     #[prost(message, optional, tag = "3")]
     pub queue: ::core::option::Option<Queue>,
+    /// In a dry run: whether the stored settings differ, including the credentials in `dlq`.
+    #[prost(bool, tag = "4")]
+    pub would_change: bool,
 }
 /// Pauses or resumes a queue. Unlike `PutQueueRequest`, fails with `NOT_FOUND` if the queue does not
 /// exist.

@@ -148,11 +148,11 @@ fn field_can_fail(api: &Api, field: &Field) -> bool {
 
 /// An expression that converts `value`, which is `field`, to the protobuf field `target`.
 pub fn proto_value(api: &Api, field: &Field, target: &FieldDescriptor, value: &str) -> String {
-    if let Some(function) = field.options.text("with") {
-        return format!("convert::{function}({value})");
-    }
     if let Some(function) = field.options.text("try_with") {
         return format!("convert::{function}({:?}, {value})?", field.name);
+    }
+    if let Some(function) = field.options.text("with") {
+        return format!("convert::{function}({value})");
     }
     if field.name == "limit" {
         return format!("convert::page_limit({value})?");
