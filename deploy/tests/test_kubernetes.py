@@ -178,6 +178,9 @@ class ExecutorTest(unittest.TestCase):
 
     def start_worker(self, *queues, kill_timeout="100s"):
         """Uses the chart's settings, except those for connecting to the node."""
+        for queue in queues:
+            # Otherwise the short heartbeat interval would also shorten the leases.
+            run(BIN / "boomtool", "--addr", self.address, "queue", "set", queue, "--on-worker-dead", "wait")
         keys = self.config.keys() - {"server", "ca", "client"}
         return Process(
             self.addCleanup,

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_client::api::ReleaseScope;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{Headers, NamespaceName};
 use boomerang_wire::problems::Code;
@@ -18,6 +19,7 @@ use tracing::{Instrument, info, warn};
 use crate::connection::{Backoff, Connection};
 use crate::job::{Failure, Job, JobInner, Outcome, RESULT_BYTES_MAX, Runner};
 use crate::lease::{self, Lease, StopReason, now};
+use crate::load::{LoadMeter, MachineLoad};
 use crate::log::{self, Log};
 use crate::panics;
 use crate::settings::Settings;
@@ -31,7 +33,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 const LAST_PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before a declined job is available again. Without it, this worker would claim the job
 /// again immediately.
-const DECLINED_DELAY_MS: u64 = 5_000;
+const DECLINED_DELAY: Duration = Duration::from_secs(5);
 /// How long to keep trying to report an outcome after shutdown or lease expiry.
 const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -45,6 +47,17 @@ pub(crate) struct Shared {
     pub logs: Connection,
     /// Cancel this token to stop and release all jobs.
     pub release_jobs: CancellationToken,
+    pub load_meter: Mutex<LoadMeter>,
+}
+
+impl Shared {
+    pub fn machine_load(&self) -> Option<MachineLoad> {
+        self.load_meter.lock().read(&self.settings)
+    }
+
+    pub fn is_overloaded(&self) -> bool {
+        self.machine_load().is_some_and(|load| load.is_overloaded)
+    }
 }
 
 /// Runs a job that was claimed by a poll sent at `polled_at`. Calls `on_work_done` after the work
@@ -175,6 +188,13 @@ impl Attempt<'_> {
         if self.job.is_stopping() {
             return Outcome::Stopped(None);
         }
+        // The machine may have become overloaded during a long poll.
+        if let Some(resources) = &self.job.details().resources
+            && (resources.cpu_millis > 0 || resources.memory_bytes > 0)
+            && self.shared.is_overloaded()
+        {
+            return Outcome::Declined("the worker's machine is overloaded".into());
+        }
         info!("job started");
         let finished = CancellationToken::new();
         let job = self.job.clone();
@@ -265,14 +285,11 @@ impl Attempt<'_> {
         };
         let failure = match outcome {
             Outcome::Unknown => return None,
-            Outcome::Declined(message) => {
-                let error = message.chars().take(ERROR_CHARS_MAX).collect();
-                return Some(proto::FinishJobRequest {
-                    error,
-                    delay_ms: Some(DECLINED_DELAY_MS),
-                    ..base(ReportKind::Release)
-                });
-            }
+            Outcome::Declined(error) => Failure {
+                retry_after: Some(DECLINED_DELAY),
+                release: Some(ReleaseScope::Job),
+                ..Failure::new(error)
+            },
             Outcome::Done(result) | Outcome::Printed(result) if result.len() > RESULT_BYTES_MAX => {
                 Failure {
                     permanent: true,
@@ -304,12 +321,22 @@ impl Attempt<'_> {
             },
             Outcome::Failed(failure) => failure,
         };
+        let error = failure.error.chars().take(ERROR_CHARS_MAX).collect();
+        let delay_ms = failure.retry_after.map(|delay| delay.as_millis() as u64);
+        if let Some(scope) = failure.release {
+            return Some(proto::FinishJobRequest {
+                error,
+                delay_ms: delay_ms.or(Some(0)),
+                scope: scope.number(),
+                ..base(ReportKind::Release)
+            });
+        }
         Some(proto::FinishJobRequest {
-            error: failure.error.chars().take(ERROR_CHARS_MAX).collect(),
+            error,
             stack: failure.stack.chars().take(STACK_CHARS_MAX).collect(),
             exit_code: failure.exit_code,
             permanent: failure.permanent,
-            delay_ms: failure.retry_after.map(|delay| delay.as_millis() as u64),
+            delay_ms,
             ..base(ReportKind::Fail)
         })
     }

@@ -58,7 +58,7 @@ impl Runner for Handlers {
     async fn run(&self, job: Job) -> Outcome {
         let name = job.details().input.as_ref().map_or("", |input| &input.handler);
         let Some(handler) = self.0.get(name) else {
-            return Outcome::Failed(Failure::new(format!("this worker has no handler '{name}'")));
+            return Outcome::Declined(format!("this worker has no handler '{name}'"));
         };
         tokio::select! {
             biased;
@@ -69,5 +69,9 @@ impl Runner for Handlers {
                 Err(failure) => Outcome::Failed(failure),
             },
         }
+    }
+
+    fn handlers(&self) -> Vec<String> {
+        self.0.keys().cloned().collect()
     }
 }

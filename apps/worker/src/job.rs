@@ -26,6 +26,13 @@ pub trait Runner: Send + Sync + 'static {
     /// [`Job::overdue`] does. Must not return until the work has stopped, because another worker
     /// may then receive the job.
     fn run(&self, job: Job) -> impl Future<Output = Outcome> + Send;
+
+    /// The handlers whose jobs this runner takes. The empty name stands for jobs without a handler.
+    /// By default, the list is empty, and the runner gets every job. It must still decline a job
+    /// that it has no handler for, because a node may not know the list.
+    fn handlers(&self) -> Vec<String> {
+        Vec::new()
+    }
 }
 
 /// The outcome of an attempt.
@@ -37,7 +44,7 @@ pub enum Outcome {
     Exited(i32),
     /// The process exited with code 0 and printed a result of at most 64 KiB.
     Printed(Bytes),
-    /// Failed. Counts as an attempt.
+    /// Failed. Counts as an attempt, unless [`Failure::release`] is set.
     Failed(Failure),
     /// Stopped on request. Holds the exit code if the job was a process.
     Stopped(Option<i32>),
@@ -60,6 +67,9 @@ pub struct Failure {
     pub permanent: bool,
     /// Delay before the next attempt. Overrides the retry policy.
     pub retry_after: Option<Duration>,
+    /// If set, the job returns to its queue after `retry_after`, and no attempt is counted. With
+    /// the scope `Key`, all jobs with its concurrency key wait that long, as after a 429 response.
+    pub release: Option<api::ReleaseScope>,
     /// Exit code, if the work was a process.
     pub exit_code: Option<i32>,
 }

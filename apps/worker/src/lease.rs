@@ -52,7 +52,7 @@ pub enum StopReason {
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Lease {
-    /// The job's `lease_ms`.
+    /// The `lease_ms` that came with the claim, which may be shorter than the queue's.
     pub length: Duration,
     /// The lease is guaranteed to be valid until this time.
     pub end: Duration,

@@ -10,6 +10,7 @@
 //! - `connection`: reconnects and retries
 //! - `attempt`: one attempt, from claim to report
 //! - `lease`: the job's deadlines
+//! - `load`: the machine's CPU and memory use
 //! - `log`: job log shipping
 //! - `panics`: stack traces of panics
 //! - `job`: the [`Runner`] interface
@@ -41,6 +42,7 @@ mod connection;
 mod handlers;
 mod job;
 mod lease;
+mod load;
 mod log;
 mod os;
 mod panics;

@@ -1,6 +1,7 @@
 //! Worker settings: identity, queues, capacity and timeouts.
 
 use std::num::NonZeroU32;
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -39,11 +40,18 @@ pub struct Settings {
     pub concurrency: u32,
     /// Total resources available to running jobs. Default: the machine's cores and memory.
     pub capacity: Resources,
+    /// While the machine's CPU or memory use is above this percentage, the worker claims no job
+    /// that declares CPU or memory. From 1 to 100, which turns this off. Default: 90.
+    pub load_max: u8,
+    /// The proc file system in which to measure that use. If it is `None` or unreadable, the worker
+    /// ignores `load_max` and reports the resources that its jobs declare. Default: `/proc`.
+    pub proc_dir: Option<PathBuf>,
     /// Long-poll timeout, from 10 ms to 50 s. A poll returns as soon as a job is ready. Default:
     /// 20 s.
     pub poll_interval: Duration,
     /// Time between heartbeats, from 100 ms to 10 minutes. It bounds how long a cancellation goes
-    /// unnoticed. Short leases are renewed more often. Default: 10 s.
+    /// unnoticed. A lease lasts at most three intervals, unless the queue's `on_worker_dead` is
+    /// `wait`. Shorter leases are renewed more often. Default: 10 s.
     pub heartbeat_interval: Duration,
     /// Time between asking a job to stop and killing it. It is cut short if the job's lease would
     /// expire. Default: 5 s.
@@ -68,6 +76,8 @@ impl Default for Settings {
                 memory_bytes: crate::os::memory_bytes().unwrap_or(0),
                 ..Default::default()
             },
+            load_max: 90,
+            proc_dir: Some("/proc".into()),
             poll_interval: Duration::from_secs(20),
             heartbeat_interval: Duration::from_secs(10),
             grace: Duration::from_secs(5),
@@ -81,6 +91,7 @@ impl Settings {
         let rules = [
             ((1..=32).contains(&self.queues.len()), "queues: must be 1 to 32"),
             (self.concurrency > 0, "concurrency: must be at least 1"),
+            ((1..=100).contains(&self.load_max), "load max: must be from 1 to 100"),
             (
                 (10..=50_000).contains(&self.poll_interval.as_millis()),
                 "poll interval: must be from 10ms to 50s",

@@ -24,8 +24,10 @@ use crate::settings::{self, Settings};
 
 /// Maximum jobs requested in one poll or listed in one heartbeat.
 const JOBS_MAX: usize = 256;
-/// Long-poll timeout while running jobs use some of the worker's CPU or memory. It is short because
-/// a pending poll does not see resources that are freed in the meantime.
+/// The server's limit on the names of a worker's handlers, each with 8 bytes of overhead.
+const HANDLERS_BYTES_MAX: usize = 16 << 10;
+/// Long-poll timeout while the worker offers less than its capacity. It is short because a pending
+/// poll does not see resources that are freed in the meantime.
 const SHORT_WAIT: Duration = Duration::from_millis(500);
 /// How long to wait at shutdown for the response to a pending poll.
 const FINAL_POLL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -74,6 +76,7 @@ impl Worker {
             control: connection(),
             logs: connection(),
             release_jobs: CancellationToken::new(),
+            load_meter: Default::default(),
         });
         let force_stop = CancellationToken::new();
         Ok(Self {
@@ -101,12 +104,17 @@ impl Worker {
     /// drained. Fails only if the initial registration is permanently rejected. All other errors
     /// are retried.
     pub async fn run(&self, runner: impl Runner) -> Result<(), ClientError> {
-        let Some(registered) = self.stopping.run_until_cancelled(self.register()).await else {
+        let mut handlers = runner.handlers();
+        if handlers.iter().map(|name| name.len() + 8).sum::<usize>() > HANDLERS_BYTES_MAX {
+            handlers.clear();
+        }
+        let registration = self.register(&handlers);
+        let Some(registered) = self.stopping.run_until_cancelled(registration).await else {
             return Ok(());
         };
         registered?;
         tokio::select! {
-            never = self.heartbeat_loop() => match never {},
+            never = self.heartbeat_loop(&handlers) => match never {},
             () = Box::pin(self.work(Arc::new(runner))) => {}
         }
         let leave = proto::HeartbeatWorkerRequest { leave: true, ..self.heartbeat_request() };
@@ -116,7 +124,7 @@ impl Worker {
         Ok(())
     }
 
-    async fn register(&self) -> Result<(), ClientError> {
+    async fn register(&self, handlers: &[String]) -> Result<(), ClientError> {
         let settings = &self.shared.settings;
         let profile = proto::WorkerProfile {
             capacity: Some(self.free_resources(&proto::WorkerLoad::default())),
@@ -125,7 +133,8 @@ impl Worker {
             host: settings::host(),
             queues: settings.queues.iter().map(|queue| queue.name.to_string()).collect(),
             heartbeat_interval_ms: settings.heartbeat_interval.as_millis() as u64,
-            ..Default::default()
+            handlers: handlers.to_vec(),
+            full_leases: false,
         };
         let request = proto::HeartbeatWorkerRequest {
             profile: Some(profile.clone()),
@@ -149,13 +158,13 @@ impl Worker {
         Ok(())
     }
 
-    async fn heartbeat_loop(&self) -> Infallible {
+    async fn heartbeat_loop(&self, handlers: &[String]) -> Infallible {
         loop {
             sleep(self.shared.settings.heartbeat_interval).await;
             let terminate = match self.shared.control.retry_request(self.heartbeat_request()).await
             {
                 Err(error) if error.code() == Some(Code::NotFound) => {
-                    self.register().await.map(|()| false)
+                    self.register(handlers).await.map(|()| false)
                 }
                 response => response.map(|response| response.terminate),
             };
@@ -169,10 +178,15 @@ impl Worker {
 
     fn heartbeat_request(&self) -> proto::HeartbeatWorkerRequest {
         let worker_id = self.shared.settings.worker_id.to_string();
-        proto::HeartbeatWorkerRequest { worker_id, load: Some(self.load()), ..Default::default() }
+        let mut load = self.declared_load();
+        if let Some(machine) = self.shared.machine_load() {
+            load.cpu_millis = machine.cpu_millis;
+            load.memory_bytes = machine.memory_bytes;
+        }
+        proto::HeartbeatWorkerRequest { worker_id, load: Some(load), ..Default::default() }
     }
 
-    fn load(&self) -> proto::WorkerLoad {
+    fn declared_load(&self) -> proto::WorkerLoad {
         let active = self.active.borrow();
         proto::WorkerLoad {
             cpu_millis: active
@@ -261,7 +275,11 @@ impl Worker {
         let settings = &self.shared.settings;
         let mut backoff = Backoff::up_to(BACKOFF_MAX);
         while !self.stopping.is_cancelled() {
-            let load = self.load();
+            let mut load = self.declared_load();
+            if self.shared.is_overloaded() {
+                load.cpu_millis = settings.capacity.cpu_millis;
+                load.memory_bytes = settings.capacity.memory_bytes;
+            }
             let holds_resources = load.cpu_millis > 0 || load.memory_bytes > 0;
             let wait = if holds_resources {
                 SHORT_WAIT.min(settings.poll_interval)

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use boomerang_client::api::{OnWorkerDead, QueueSettings};
 use boomerang_client::{Client, Credentials, Options, Tls};
 use boomerang_testkit::{Process, ProcessHandle, Signal, clear_boomerang_env};
 use boomerang_wire::proto::event::Kind as EventKind;
@@ -81,6 +82,10 @@ impl Fixture {
     }
 
     async fn submit(&self, script: &str, max_attempts: u32, job: proto::NewJob) -> String {
+        // Three of the agents' heartbeat intervals are too short a lease on a busy machine.
+        let on_worker_dead = Some(OnWorkerDead::Wait);
+        let settings = QueueSettings { on_worker_dead, ..Default::default() };
+        self.client.put_queue("default", settings).await.unwrap();
         let command = Some(proto::JobCommand { shell: script.into(), ..Default::default() });
         let input = Some(proto::JobInput { command, ..Default::default() });
         let retry =

@@ -77,6 +77,11 @@ pub(super) struct Flags {
     /// Total memory available to jobs, in MiB (default: all memory)
     #[arg(long, env = "BOOMERANG_WORKER_MEMORY_MIB", value_name = "N")]
     pub memory_mib: Option<u32>,
+    /// Claim no job that declares CPU or memory while the machine's use of either is above this;
+    /// 100 turns this off
+    #[arg(long, env = "BOOMERANG_WORKER_LOAD_MAX", value_name = "PERCENT")]
+    #[arg(default_value_t = Settings::default().load_max)]
+    pub load_max: u8,
     /// Labels of this worker, which jobs can require
     #[arg(long, env = "BOOMERANG_WORKER_LABEL", value_name = "KEY=VALUE")]
     #[arg(value_delimiter = ',', value_parser = parse_label)]
@@ -85,7 +90,8 @@ pub(super) struct Flags {
     #[arg(long, env = "BOOMERANG_WORKER_POLL_INTERVAL", value_name = "DURATION")]
     #[arg(default_value_t = Settings::default().poll_interval.into())]
     pub poll_interval: DurationMs,
-    /// Time between heartbeats; short leases are renewed more often
+    /// Time between heartbeats; a lease lasts at most three intervals, unless the queue's
+    /// on_worker_dead is wait
     #[arg(long, env = "BOOMERANG_WORKER_HEARTBEAT_INTERVAL", value_name = "DURATION")]
     #[arg(default_value_t = Settings::default().heartbeat_interval.into())]
     pub heartbeat_interval: DurationMs,
@@ -203,6 +209,10 @@ impl Flags {
 
     pub fn settings(&self) -> Settings {
         let default = Settings::default();
+        let proc_dir = default.proc_dir;
+        // Pods do not run on this machine.
+        #[cfg(feature = "kubernetes")]
+        let proc_dir = proc_dir.filter(|_| self.cluster.kubernetes.is_none());
         Settings {
             worker_id: self.worker_id.clone().unwrap_or(default.worker_id),
             queues: self.queue.clone(),
@@ -214,6 +224,8 @@ impl Flags {
                 labels: self.label.iter().cloned().collect(),
             },
             concurrency: self.concurrency.unwrap_or(default.concurrency),
+            load_max: self.load_max,
+            proc_dir,
             poll_interval: self.poll_interval.into(),
             heartbeat_interval: self.heartbeat_interval.into(),
             grace: self.kill_timeout.into(),

@@ -44,6 +44,10 @@ impl Runner for ProcessRunner {
     async fn run(&self, job: Job) -> Outcome {
         self.try_run(&job).await.unwrap_or_else(|error| Outcome::Failed(Failure::new(error)))
     }
+
+    fn handlers(&self) -> Vec<String> {
+        vec![String::new()]
+    }
 }
 
 impl ProcessRunner {
@@ -81,7 +85,7 @@ impl ProcessRunner {
         let resources = job.details().resources.clone().unwrap_or_default();
         let command = input.command.unwrap_or_default();
         if input.container.is_none() && command.argv.is_empty() && command.shell.is_empty() {
-            return Ok(outcome_without_command(job, &input.handler));
+            return Ok(outcome_without_command(&input.handler));
         }
         let capacity = &self.settings.capacity;
         self.allowlist.check(&command, input.container.as_ref())?;
@@ -276,18 +280,17 @@ impl ProcessRunner {
 }
 
 /// The outcome of a job that has neither a command nor a container.
-fn outcome_without_command(job: &Job, handler: &str) -> Outcome {
+fn outcome_without_command(handler: &str) -> Outcome {
     if handler.is_empty() {
         return Outcome::Failed(Failure::new(
             "the job has no command or container for boomerang-worker to run; add one, or submit \
              the job to another worker's queue",
         ));
     }
-    let error = format!(
+    Outcome::Declined(format!(
         "boomerang-worker runs only commands and containers; start a worker that has the handler \
          '{handler}'"
-    );
-    decline(job, error)
+    ))
 }
 
 /// Declines a job that may never be able to run, so not forever.

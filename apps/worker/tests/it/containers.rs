@@ -38,15 +38,18 @@ async fn unsupported_job_is_released() {
 }
 
 #[tokio::test]
-async fn job_without_command_is_not_released_forever() {
+async fn job_without_command_fails_unless_it_names_a_handler() {
     let fixture = Fixture::new().await;
     let _agent = fixture.agent(&["--allow-image=a"]);
-    for (handler, claim, error) in [("", 1, "no command"), ("mail", 100, "handler 'mail'")] {
-        let attempts = vec![proto::JobAttempt { claim, ..Default::default() }];
+    for (handler, outcome, error) in
+        [("", Outcome::Fail, "no command"), ("mail", Outcome::Release, "handler 'mail'")]
+    {
+        let attempts = vec![proto::JobAttempt { claim: 100, ..Default::default() }];
         let input = proto::JobInput { handler: handler.into(), ..Default::default() };
         let report = fixture.run(proto::Job { attempts, ..job(input) }).await;
-        assert!(report.outcome() == Outcome::Fail && report.error.contains(error), "{report:?}");
+        assert!(report.outcome() == outcome && report.error.contains(error), "{report:?}");
     }
+    assert_eq!(fixture.node.borrow().profile.as_ref().unwrap().handlers, [""]);
 }
 
 #[tokio::test]

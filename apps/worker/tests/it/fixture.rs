@@ -27,6 +27,8 @@ pub struct NodeState {
     pub failing_registrations: u32,
     pub lease_end: Option<Instant>,
     pub poll: proto::PollQueuesRequest,
+    /// The profile of the latest registration.
+    pub profile: Option<proto::WorkerProfile>,
     /// The load reported in each worker heartbeat.
     pub loads: Vec<proto::WorkerLoad>,
     pub heartbeats: Vec<proto::HeartbeatJobRequest>,
@@ -49,6 +51,7 @@ impl NodeState {
                 fake::rejection(Status::Error, "not yet")
             }
             Payload::HeartbeatWorkerRequest(heartbeat) => {
+                self.profile = heartbeat.profile.or(self.profile.take());
                 self.loads.extend(heartbeat.load);
                 Payload::HeartbeatWorkerResponse(Default::default())
             }
@@ -142,7 +145,8 @@ impl Fixture {
     pub fn agent(&self, flags: &[&str]) -> Process {
         let mut command = Command::new(env!("CARGO_BIN_EXE_boomerang-worker"));
         clear_boomerang_env(&mut command);
-        command.args(["--poll-interval=20ms", "--heartbeat-interval=100ms"]).args(flags);
+        command.args(["--poll-interval=20ms", "--heartbeat-interval=100ms", "--load-max=100"]);
+        command.args(flags);
         command.env("AGENTS_SECRET", "hidden");
         command.env("BOOMERANG_WORKER_SERVER", &self.options.addresses[0]);
         Process::start("the agent", &mut command, &self.dir.path().join("log")).unwrap()
@@ -157,6 +161,7 @@ impl Fixture {
         self.node.send_modify(|node| {
             *node = NodeState {
                 pending_job: Some(job),
+                profile: node.profile.take(),
                 failing_registrations: node.failing_registrations,
                 ignore_reports: node.ignore_reports,
                 ..Default::default()

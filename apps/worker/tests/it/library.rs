@@ -24,6 +24,7 @@ async fn handlers_succeed_fail_panic_and_are_dropped() {
         capacity: Resources { cpu_millis: 1_000, ..Default::default() },
         heartbeat_interval: Duration::from_millis(100),
         grace: Duration::ZERO,
+        load_max: 100,
         ..Default::default()
     };
     let worker = Worker::new(fixture.options.clone(), settings).unwrap();
@@ -165,6 +166,64 @@ async fn progress_is_sent_early_and_failure_has_a_stack() {
     };
     tokio::select! {
         result = worker.run(handlers) => panic!("{result:?}"),
+        () = scenario => {}
+    }
+}
+
+#[tokio::test]
+async fn handlers_are_registered_and_other_jobs_are_released() {
+    let long_name = "x".repeat(16 << 10);
+    for (name, registered) in [("echo", &["echo"][..]), (long_name.as_str(), &[])] {
+        let fixture = Fixture::new().await;
+        let handlers = Handlers::default().on(name, async |job: Job| Ok(job.payload()));
+        let worker = Worker::new(fixture.options.clone(), Settings::default()).unwrap();
+        let unknown = job(proto::JobInput { handler: "new".into(), ..Default::default() });
+        let report = tokio::select! {
+            result = worker.run(handlers) => panic!("{result:?}"),
+            report = fixture.run(unknown) => report,
+        };
+        assert_eq!((report.outcome(), report.delay_ms), (Outcome::Release, Some(5_000)));
+        assert_eq!(report.error, "this worker has no handler 'new'");
+        assert_eq!(fixture.node.borrow().profile.as_ref().unwrap().handlers, registered);
+    }
+}
+
+#[tokio::test]
+async fn overloaded_worker_takes_only_jobs_without_resources() {
+    let fixture = Fixture::new().await;
+    let dir = fixture.dir.path();
+    let set_available_kib = |kib: u32| {
+        let meminfo = format!("MemTotal: 1000 kB\nMemAvailable: {kib} kB\n");
+        std::fs::write(dir.join("meminfo"), meminfo).unwrap();
+    };
+    set_available_kib(50);
+    std::fs::write(dir.join("stat"), "cpu  0 0 0 9 0 0 0 0\ncpu0 0\n").unwrap();
+    let settings = Settings {
+        capacity: Resources { cpu_millis: 1_000, memory_bytes: 2_000, ..Default::default() },
+        proc_dir: Some(dir.to_owned()),
+        poll_interval: Duration::from_millis(20),
+        ..Default::default()
+    };
+    let worker = Worker::new(fixture.options.clone(), settings).unwrap();
+    let offers = async |expected: (u32, u64)| {
+        let is_offered = |free: &proto::Resources| (free.cpu_millis, free.memory_bytes) == expected;
+        fixture.wait_until("a poll", |node| node.poll.free.as_ref().is_some_and(is_offered)).await;
+    };
+    let light = job(proto::JobInput::default());
+    let resources = Some(proto::Resources { cpu_millis: 1, ..Default::default() });
+    let heavy = proto::Job { resources, ..light.clone() };
+    let scenario = async {
+        offers((0, 0)).await;
+        assert_eq!(fixture.node.borrow().loads[0].memory_bytes, 950 << 10);
+        assert_eq!(fixture.run(light).await.outcome(), Outcome::Complete);
+        // The fake node ignores the offer, like a poll that began before the load rose.
+        assert_eq!(fixture.run(heavy.clone()).await.outcome(), Outcome::Release);
+        set_available_kib(500);
+        offers((1_000, 2_000)).await;
+        assert_eq!(fixture.run(heavy).await.outcome(), Outcome::Complete);
+    };
+    tokio::select! {
+        result = worker.run(Handlers::default().on("", async |job: Job| Ok(job.payload()))) => panic!("{result:?}"),
         () = scenario => {}
     }
 }
