@@ -20,10 +20,11 @@ get_schedule_next_times get_schedule_history backfill_schedule pause_schedule* r
 trigger_schedule put_destination get_destination list_destinations delete_destination
 pause_destination* resume_destination* list_events list_dead_letters get_dead_letter
 delete_dead_letter get_job list_jobs list_job_attempts update_job cancel_job* retry_job cancel_jobs
-retry_jobs put_queue get_queue list_queues delete_queue pause_queue* resume_queue* drain_worker*
-resume_worker* get_workflow list_workflows delete_workflow create_run publish_workflow_event get_run
-list_runs list_run_steps get_run_history update_run cancel_run* retry_run cancel_runs retry_runs
-pause_run* resume_run* signal_run* approve_step reject_step complete_step
+retry_jobs put_queue get_queue list_queues delete_queue pause_queue* resume_queue* list_queue_keys
+put_queue_key delete_queue_key drain_worker* resume_worker* get_workflow list_workflows
+delete_workflow create_run publish_workflow_event get_run list_runs list_run_steps get_run_history
+update_run cancel_run* retry_run cancel_runs retry_runs pause_run* resume_run* signal_run*
+approve_step reject_step complete_step
 """.split()
 # The schemas that handwritten code sends, receives, and uses without exporting them.
 REQUESTS = "NewTask NewJob TaskUpdate DeadLetterReplay DeadLetterSelection".split()
@@ -33,7 +34,8 @@ LeaseExtended AttemptEnd LogAppend LogChunk JobLog ReplayResult DeadLettersPurge
 # Optional fields whose zero value differs from their absence. So do all nullable booleans.
 POINTERS = """TaskUpdate.delay TaskUpdate.dead_letters Reschedule.delay AttemptEnd.delay RetryPolicy.jitter_percent
 QueueSettings.rate_limit QueueSettings.concurrency_per_key QueueSettings.max_length JobAttempt.exit_code
-Event.occurrence Event.shard""".split()
+QueueSettings.concurrency QueueSettings.rate_limit_per_key QueueSettings.dead_letters KeyOverrides.concurrency
+KeyOverrides.rate_limit JobChange.delay JobChange.priority Event.occurrence Event.shard""".split()
 NO_WAIT = '// Return at once instead of waiting for the change to end. See [Client.GetBulkChange].\nNoWait bool `json:"-"`'
 EXTRA_FIELDS = {
     "TaskUpdate": '// If not 0, fail with [ErrConflict] unless the task has this version.\nExpectedVersion int64 `json:"-"`',

@@ -9,10 +9,12 @@ from api import SCHEMAS, Field, Object, Type, query_object, schema_object, step_
 
 # The schemas that the clients send and return. The schemas that these refer to are included too.
 # `CallbackDetails` counts as an input so that a stored callback can be passed on as a `Callback`.
-INPUT_SCHEMAS = "NewTask TaskUpdate CallbackDetails NewSchedule Timetable NewDestination NewJob QueueSettings NewRun".split()
+INPUT_SCHEMAS = """
+NewTask TaskUpdate CallbackDetails NewSchedule Timetable NewDestination NewJob JobChange QueueSettings KeyOverrides NewRun
+""".split()
 RESULT_SCHEMAS = """
 Task TaskAttempt TaskUpdated PauseResult TriggerResult Occurrence DeadLetter ReplayedDeadLetter Events
-Schedule ScheduleStored NextTimes Destination Job Queue Rescheduled BulkChange
+Schedule ScheduleStored NextTimes Destination Job Queue QueueKey Rescheduled BulkChange
 Workflow WorkflowEventRun RunCreated Run Step RunHistoryEntry RunCancelled
 """.split()
 FILTER_OPERATIONS = {

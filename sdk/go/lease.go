@@ -29,6 +29,8 @@ const (
 	flushTimeout = 5 * time.Second
 	// Minimum time between heartbeats that are sent early to report progress.
 	progressInterval = 500 * time.Millisecond
+	// Without a delay, this worker would claim the job again immediately.
+	unknownHandlerDelay = 5 * time.Second
 )
 
 // The reasons that a handler's context ends, as returned by [context.Cause].
@@ -48,6 +50,7 @@ type jobFailure struct {
 	error
 	permanent bool
 	delay     *time.Duration
+	release   ReleaseScope // Empty if the attempt fails.
 }
 
 func (f *jobFailure) Unwrap() error { return f.error }
@@ -68,6 +71,16 @@ func RetryAfter(err error, delay time.Duration) error {
 		return nil
 	}
 	return &jobFailure{error: err, delay: Ptr(max(delay, 0))}
+}
+
+// Release wraps a handler's error, so that the job returns to its queue after delay without using
+// up an attempt. With [ReleaseScopeKey], all jobs with its concurrency key wait that long, as after
+// a 429 response. It returns nil if err is nil.
+func Release(err error, delay time.Duration, scope ReleaseScope) error {
+	if err == nil {
+		return nil
+	}
+	return &jobFailure{error: err, delay: Ptr(max(delay, 0)), release: cmp.Or(scope, ReleaseScopeJob)}
 }
 
 // Lease is a worker's claim on a running job. Heartbeats extend it automatically. Its methods are
@@ -247,7 +260,7 @@ func (l *Lease) callHandler(job *Job) (Value, error) {
 	}
 	handler := l.worker.config.Handlers[job.Handler]
 	if handler == nil {
-		return Value{}, fmt.Errorf("this worker has no handler '%s'", job.Handler)
+		return Value{}, Release(fmt.Errorf("this worker has no handler '%s'", job.Handler), unknownHandlerDelay, ReleaseScopeJob)
 	}
 	result, err := handler(l.handlerCtx, job, l)
 	if err != nil {
@@ -269,7 +282,10 @@ func (l *Lease) finish(result Value, err error, stack string) {
 		outcome = "fail"
 		var failure *jobFailure
 		switch cause := context.Cause(l.handlerCtx); {
-		case errors.As(err, &failure):
+		case errors.As(err, &failure) && failure.release != "":
+			outcome = "release"
+			end.Error, end.Delay, end.Scope = truncate(err.Error(), errorBytesMax), failure.delay, failure.release
+		case failure != nil:
 			end.Retryable, end.Delay = Ptr(!failure.permanent), failure.delay
 		case cause == ErrShutdown:
 			outcome = "release"

@@ -328,7 +328,7 @@ func invoke(ctx context.Context, client *Client, name string, args object) (resu
 		return nil, fmt.Errorf("the client has no method for %s", name)
 	}
 	in := []reflect.Value{reflect.ValueOf(ctx)}
-	pathParameters := slices.DeleteFunc([]string{"id", "event", "step", "name"}, func(key string) bool { return args[key] == nil })
+	pathParameters := slices.DeleteFunc([]string{"id", "event", "step", "name", "key"}, func(key string) bool { return args[key] == nil })
 	for i := 1; i < method.Type().NumIn(); i++ {
 		if parameter := method.Type().In(i); parameter.Kind() == reflect.String {
 			in = append(in, reflect.ValueOf(pop(args, pathParameters[i-1])))
@@ -465,7 +465,7 @@ func (s *scenario) control(name string, args object) (any, error) {
 		config := s.config
 		config.Password, config.HTTPClient = cmp.Or(pop(args, "password"), config.Password), intercept(s.injectFault)
 		args["queues"] = []any{args["queues"]}
-		args["heartbeat_interval"], args["poll_wait"] = cmp.Or(args["heartbeat_interval"], "200ms"), cmp.Or(args["poll_wait"], "100ms")
+		args["load_max"], args["poll_wait"] = 100, cmp.Or(args["poll_wait"], "100ms")
 		options := decodeArgument(reflect.TypeFor[WorkerConfig](), args).Interface().(WorkerConfig)
 		options.Handlers = map[string]Handler{"act": s.act}
 		s.worker, s.ended = must(NewWorker(newClient(s.t, config), options)), make(chan struct{})
@@ -535,6 +535,8 @@ func (s *scenario) act(ctx context.Context, job *Job, lease *Lease) (result any,
 	var actions []struct {
 		Claim, Times                             int
 		Message, Stderr, Post, Gate, Fail, Throw string
+		Release                                  string
+		Scope                                    ReleaseScope
 		Log, Progress, Result, Delay             any
 		Describe, Permanent                      bool
 		SleepMS                                  time.Duration `json:"sleep_ms"`
@@ -591,6 +593,8 @@ func (s *scenario) act(ctx context.Context, job *Job, lease *Lease) (result any,
 		switch failure := errors.New(action.Fail); {
 		case action.Throw != "":
 			panic("TypeError: " + action.Throw)
+		case action.Release != "":
+			return nil, Release(errors.New(action.Release), parseDuration(action.Delay), action.Scope)
 		case action.Permanent:
 			return nil, Permanent(failure)
 		case action.Delay != nil:

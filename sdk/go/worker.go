@@ -20,6 +20,8 @@ import (
 const (
 	// The node's limit for the slots of one claim, and for the reports of one request.
 	slotsMax = 256
+	// The node's limit on the names of a worker's handlers, each with 8 bytes of overhead.
+	handlersBytesMax = 16 << 10
 	// How long to wait, after the grace period, for handlers to stop and be reported.
 	releaseTimeout = 10 * time.Second
 	// A job that ends sooner than this needs no heartbeat goroutine and no timers.
@@ -28,7 +30,7 @@ const (
 
 // Handler runs one attempt of a job. Its result, which is nil, a []byte or any value that encodes
 // to at most 64 KiB of JSON, becomes the job's result. An error or a panic fails the attempt; see
-// also [Permanent] and [RetryAfter].
+// also [Permanent], [RetryAfter] and [Release].
 //
 // The handler must return soon after ctx ends. [context.Cause] then returns [ErrJobCancelled],
 // [ErrJobTimeout], [ErrLeaseLost] or [ErrShutdown].
@@ -36,7 +38,8 @@ type Handler func(ctx context.Context, job *Job, lease *Lease) (result any, err 
 
 // WorkerConfig configures a [Worker]. Only Handlers is required.
 type WorkerConfig struct {
-	// Handlers by name. The name "" handles jobs that specify no handler.
+	// Handlers by name. The name "" handles jobs that specify no handler. The worker gets no other
+	// jobs.
 	Handlers map[string]Handler
 	// 1 to 32 queue names, in order of preference. Default: "default".
 	Queues []string
@@ -46,10 +49,14 @@ type WorkerConfig struct {
 	ID string
 	// The total resources available to jobs, and the worker's labels.
 	Capacity Resources
+	// While the machine's CPU or memory use is above this percentage, the worker claims no job that
+	// declares CPU or memory. 100 turns this off. Works only on Linux. Default: 90.
+	LoadMax int
 	// Your program's version, displayed in the worker list.
 	Version string
 	// Time between heartbeats, for the worker and for each job. It also bounds how long a
-	// cancellation goes unnoticed. Jobs with short leases use a shorter interval. Default: 10s.
+	// cancellation goes unnoticed. A lease lasts at most three intervals, unless the queue's
+	// OnWorkerDead is "wait". Shorter leases are extended more often. Default: 10s.
 	HeartbeatInterval time.Duration
 	// Long-poll timeout, at most 50s. Shutdown waits for the current poll, because aborting it
 	// could lose a job that was just claimed, which would use up one attempt. Default: 2s.
@@ -75,6 +82,7 @@ type Worker struct {
 	leases map[*Lease]struct{}
 	// The capacity that neither a job nor a claim in flight has taken.
 	free           capacity
+	loadMeter      loadMeter
 	claimsInFlight int
 	sweepScheduled bool
 
@@ -112,6 +120,9 @@ func NewWorker(client *Client, config WorkerConfig) (*Worker, error) {
 	if config.Concurrency < 0 || min(config.HeartbeatInterval, config.PollWait, config.ShutdownGrace) < 0 {
 		return nil, errors.New("boomerang: Concurrency, HeartbeatInterval, PollWait and ShutdownGrace must not be negative")
 	}
+	if config.LoadMax < 0 || config.LoadMax > 100 {
+		return nil, errors.New("boomerang: LoadMax must be a percentage from 1 to 100")
+	}
 	config.Handlers, config.Queues = maps.Clone(config.Handlers), slices.Clone(config.Queues)
 	if len(config.Queues) == 0 {
 		config.Queues = []string{"default"}
@@ -121,6 +132,10 @@ func NewWorker(client *Client, config WorkerConfig) (*Worker, error) {
 	config.HeartbeatInterval = cmp.Or(config.HeartbeatInterval, 10*time.Second)
 	config.PollWait = cmp.Or(config.PollWait, 2*time.Second)
 	config.ShutdownGrace = cmp.Or(config.ShutdownGrace, 20*time.Second)
+	config.LoadMax = cmp.Or(config.LoadMax, 90)
+	if config.Capacity.CPUMillis == 0 && config.Capacity.MemoryBytes == 0 {
+		config.LoadMax = 100
+	}
 	w := &Worker{
 		client:     client,
 		config:     config,
@@ -132,6 +147,7 @@ func NewWorker(client *Client, config WorkerConfig) (*Worker, error) {
 		free:       capacity{config.Concurrency, config.Capacity.CPUMillis, config.Capacity.MemoryBytes},
 	}
 	w.reports = coalescer[struct{}, *report]{itemsMax: slotsMax, send: w.sendReports}
+	w.loadMeter = loadMeter{proc: os.DirFS("/proc"), percentMax: int64(config.LoadMax), logger: w.logger}
 	return w, nil
 }
 
@@ -272,6 +288,10 @@ func (w *Worker) heartbeat() error {
 		load.CPUMillis += lease.needs.cpuMillis
 		load.MemoryBytes += lease.needs.memoryBytes
 	}
+	if machine := w.loadMeter.read(); machine != nil {
+		load.CPUMillis = machine.cpuMillis
+		load.MemoryBytes = machine.memoryBytes
+	}
 	w.mu.Unlock()
 	// Finished jobs stay in leases until they are reported, while their successors already run.
 	load.Jobs = load.Jobs[:min(len(load.Jobs), w.config.Concurrency)]
@@ -284,6 +304,7 @@ func (w *Worker) heartbeat() error {
 			Version:           w.config.Version,
 			Host:              host[:min(len(host), 128)],
 			Queues:            w.config.Queues,
+			Handlers:          w.handlerNames(),
 			HeartbeatInterval: w.config.HeartbeatInterval,
 		})
 		r.method = http.MethodPut
@@ -305,6 +326,15 @@ func (w *Worker) heartbeat() error {
 	}
 	sleep(w.ctx, w.config.HeartbeatInterval-time.Since(sent))
 	return nil
+}
+
+// handlerNames returns nil, which stands for every job, if the node would reject the list.
+func (w *Worker) handlerNames() []string {
+	names := slices.Sorted(maps.Keys(w.config.Handlers))
+	if len(strings.Join(names, ""))+8*len(names) > handlersBytesMax {
+		return nil
+	}
+	return names
 }
 
 // poll claims jobs with one long poll, or waits until there is capacity for one.
@@ -339,6 +369,9 @@ func (w *Worker) reserve(finished []*report) *wireWorkerPoll {
 		return nil
 	}
 	taken := capacity{min(w.free.slots, slotsMax), max(w.free.cpuMillis, 0), max(w.free.memoryBytes, 0)}
+	if machine := w.loadMeter.read(); machine != nil && machine.isOverloaded {
+		taken = capacity{slots: taken.slots}
+	}
 	w.free.add(taken, -1)
 	w.claimsInFlight++
 	free := &Resources{CPUMillis: taken.cpuMillis, MemoryBytes: taken.memoryBytes, Labels: w.config.Capacity.Labels}

@@ -11,6 +11,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/fstest"
 	"time"
 )
 
@@ -118,4 +119,38 @@ func TestLongLogIsStoredInOrder(t *testing.T) {
 	if log.String() != want {
 		t.Fatalf("got %d bytes, want %d", log.Len(), len(want))
 	}
+}
+
+func TestOverloadedWorkerOffersNoResourcesUntilItRecovers(t *testing.T) {
+	config := WorkerConfig{Handlers: map[string]Handler{"": nil}, Capacity: Resources{CPUMillis: 1000}}
+	worker := must(NewWorker(newClient(t, Config{}), config))
+	worker.registered = true
+	// The counters do not advance, so the second measurement finds the CPU idle.
+	worker.loadMeter.proc = fstest.MapFS{
+		"stat":    {Data: []byte("cpu  95 0 0 5 0 0 0 0 0 0\ncpu0 0\ncpu1 0\n")},
+		"meminfo": {Data: []byte("MemTotal: 1000 kB\nMemAvailable: 600 kB\n")},
+	}
+	claim := worker.reserve(nil)
+	equal(t, *worker.loadMeter.load, machineLoad{1900, 400 << 10, true})
+	equal(t, []int{claim.Slots, claim.Free.CPUMillis}, []int{1, 0})
+	worker.startJobs(claim, nil, time.Now())
+	worker.loadMeter.validUntil = time.Time{}
+	equal(t, worker.reserve(nil).Free.CPUMillis, 1000)
+}
+
+func TestJobWithUnknownHandlerIsReleased(t *testing.T) {
+	client := newClient(t, Config{})
+	queue := rand.Text()
+	created := must(client.CreateJob(t.Context(), NewJob{Queue: queue, Handler: "new"}))
+	must(client.CreateJob(t.Context(), NewJob{Queue: queue}))
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
+	defer cancel()
+	stop := func(context.Context, *Job, *Lease) (any, error) { cancel(); return nil, nil }
+	// A worker whose list of handlers is too long registers none, and so gets every job.
+	handlers := map[string]Handler{"": stop, strings.Repeat("x", handlersBytesMax): stop}
+	config := WorkerConfig{Queues: []string{queue}, Handlers: handlers, PollWait: 100 * time.Millisecond}
+	check(must(NewWorker(client, config)).Run(ctx))
+	attempt := must(client.GetJob(t.Context(), created.ID)).LastAttempt
+	equal(t, attempt.State, JobAttemptStateReleased)
+	equal(t, attempt.Error, "this worker has no handler 'new'")
 }

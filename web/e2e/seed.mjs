@@ -78,7 +78,7 @@ async function seedTasks() {
 
 async function seedJobs() {
   for (const queue of ["mail", "reports", "video"]) {
-    await api(`PUT queues/${queue}`, { lease: "6h", log_bytes: 2 ** 28 });
+    await api(`PUT queues/${queue}`, { lease: "6h", on_worker_dead: "wait", log_bytes: 2 ** 28 });
     await api("POST jobs/batch", { queue, jobs: times(20, (n) => ({ name: `${queue}-${n}`, handler: "render" })) });
   }
   for (const id of ["worker-1", "worker-2"]) {

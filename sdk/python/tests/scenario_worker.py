@@ -12,7 +12,7 @@ from typing import Any, Callable, Iterator, Optional
 import httpx
 from mock_http import intercepted
 
-from boomerang_sdk import AsyncBoomerang, AsyncLease, AsyncWorker, Boomerang, Job, JobFailure, Lease, MaybeDone, Worker
+from boomerang_sdk import AsyncBoomerang, AsyncLease, AsyncWorker, Boomerang, Job, JobFailure, JobRelease, Lease, MaybeDone, Worker
 
 TIMEOUT = 20
 
@@ -34,7 +34,7 @@ class ScenarioWorker:
         self.network()
 
     def start(self, password: Optional[str] = None, **options: Any) -> None:
-        options = {"heartbeat_interval": "200ms", "poll_wait": "100ms", **options}
+        options = {"load_max": 100, "poll_wait": "100ms", **options}
         client_class: Any = AsyncBoomerang if self.is_async else Boomerang
         client = client_class(self.urls, client="admin", password=password or self.password)
         if self.is_async:
@@ -169,5 +169,7 @@ class ScenarioWorker:
                 yield action["gate"]
             if "fail" in action:
                 raise JobFailure(action["fail"], permanent=action.get("permanent", False), delay=action.get("delay"))
+            if "release" in action:
+                raise JobRelease(action["release"], delay=action["delay"], scope=action["scope"])
             if "throw" in action:
                 raise TypeError(action["throw"])

@@ -9,6 +9,7 @@ import threading
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any, Callable, Iterator
 
 import httpx
@@ -16,7 +17,7 @@ import pytest
 from mock_http import intercepted
 from node import PASSWORD, wait_until
 
-from boomerang_sdk import AsyncBoomerang, AsyncWorker, Boomerang, Job, MaybeDone, Worker
+from boomerang_sdk import AsyncBoomerang, AsyncWorker, Boomerang, Job, MaybeDone, Worker, _load
 
 PREVIOUS_JOB: contextvars.ContextVar[str] = contextvars.ContextVar("previous_job")
 
@@ -39,7 +40,7 @@ class Harness:
         """Creates a job for each payload, and runs the worker until all have succeeded."""
         jobs: list[Any] = [{"payload": payload, "queue": self.queue, **job} for payload in payloads]
         created: list[Any] = self.client.create_jobs(jobs)
-        options = {"queues": self.queue, "poll_wait": "100ms", **options}
+        options = {"queues": self.queue, "poll_wait": "100ms", "load_max": 100, **options}
         client: Any = (AsyncBoomerang if self.is_async else Boomerang)(self.node, client="admin", password=PASSWORD)
         intercepted(client, self.intercept)
 
@@ -136,3 +137,25 @@ def test_large_reports_are_split(harness: Harness) -> None:
     harness.result = "x" * 60_000
     assert all(job.result == harness.result for job in harness.work([0] * 40, concurrency=40))
     assert not harness.bodies("jobs/complete")
+
+
+def test_overloaded_worker_offers_no_resources_until_it_recovers(harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_load, "PROC_DIR", tmp_path)
+    (tmp_path / "meminfo").write_text("MemTotal: 1000 kB\nMemAvailable: 600 kB\n")
+    # The counters do not advance, so the second measurement finds the CPU idle.
+    (tmp_path / "stat").write_text("cpu  95 0 0 5 0 0 0 0 0 0\ncpu0 0\ncpu1 0\n")
+    harness.work([0], job={"resources": {"cpu_millis": 1}}, capacity={"cpu_millis": 1_000}, load_max=90, heartbeat_interval="900ms")
+    offers = [body["free"]["cpu_millis"] for body in harness.bodies("workers/poll")]
+    assert offers[0] == 0 and 1_000 in offers
+    assert harness.bodies("workers/heartbeat")[0]["memory_bytes"] == 400 << 10
+
+
+def test_job_with_unknown_handler_is_released(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A worker with too many handlers registers none, and so gets every job.
+    monkeypatch.setattr("boomerang_sdk._worker._HANDLERS_BYTES_MAX", 0)
+    monkeypatch.setattr("boomerang_sdk._worker_async._HANDLERS_BYTES_MAX", 0)
+    id = harness.client.create_job(queue=harness.queue, handler="new").id
+    harness.work([0])
+    job = harness.client.get_job(id)
+    assert job.attempt == 1 and job.last_attempt
+    assert (job.last_attempt.state, job.last_attempt.error) == ("released", "this worker has no handler 'new'")

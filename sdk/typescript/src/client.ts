@@ -17,7 +17,9 @@ import type {
   EventRun,
   Job,
   JobAttempt,
+  JobChange,
   JobFilter,
+  KeyOverrides,
   NewJob,
   NewRun,
   NewSchedule,
@@ -26,6 +28,7 @@ import type {
   Paused,
   Preview,
   Queue,
+  QueueKey,
   QueueSettings,
   Replayed,
   Rescheduled,
@@ -58,6 +61,7 @@ import {
   filterToWire,
   isKey,
   pathTo,
+  pathToQueueKey,
   queryString,
   toWire,
   withIdempotencyKey,
@@ -80,6 +84,7 @@ import {
   parsePaused,
   parsePreview,
   parseQueue,
+  parseQueueKey,
   parseReplayed,
   parseRescheduled,
   parseRetried,
@@ -198,7 +203,7 @@ export interface BulkOptions extends CallOptions {
   wait?: boolean;
 }
 
-/** A new due time for a job or run. */
+/** A new due time for a run. */
 export type Reschedule = { delay: Duration } | { due: Instant };
 
 /** Part of a job log. It can end in the middle of a line. */
@@ -618,8 +623,8 @@ export class Boomerang {
     return attempts.map(parseJobAttempt);
   }
 
-  /** Changes a job's due time. Rejects with `TooLate` once the job has started. */
-  async updateJob(id: string, fields: Reschedule, { queue, signal }: JobCallOptions = {}): Promise<Rescheduled> {
+  /** Updates the given fields. Rejects with `TooLate` if the job is running or has finished. */
+  async updateJob(id: string, fields: JobChange, { queue, signal }: JobCallOptions = {}): Promise<Rescheduled> {
     return parseRescheduled(await this.#send("PATCH", pathTo("jobs", id), { signal, query: { queue }, body: toWire(fields) }));
   }
 
@@ -632,8 +637,8 @@ export class Boomerang {
   }
 
   /**
-   * Requeues a failed or cancelled job immediately, with its attempts reset. Rejects with
-   * `Conflict` if the job is in any other state.
+   * Makes a job due now. A failed or cancelled job gets all its attempts again, and a `retrying`
+   * job skips its backoff. Rejects with `Conflict` if the job is in any other state.
    */
   async retryJob(id: string, { queue, signal }: JobCallOptions = {}): Promise<Retried> {
     return parseRetried(await this.#send("POST", `${pathTo("jobs", id)}/retry`, { signal, query: { queue } }));
@@ -686,6 +691,25 @@ export class Boomerang {
   /** Deletes an empty queue. Rejects with `Conflict` if it has jobs, including finished ones. */
   async deleteQueue(name: string, call: CallOptions = {}): Promise<void> {
     await this.#send("DELETE", pathTo("queues", name), call);
+  }
+
+  /**
+   * Returns a queue's concurrency keys, with the longest backlog first. `key` selects one key, and
+   * `overridden` those that have overrides. `limit` is 1 to 1,000. Default: 100.
+   */
+  async listQueueKeys(name: string, options: CallOptions & { key?: string; overridden?: boolean; limit?: number } = {}): Promise<QueueKey[]> {
+    const { signal, ...query } = options;
+    return (await this.#send<Wire["QueueKeys"]>("GET", `${pathTo("queues", name)}/keys`, { signal, query })).keys.map(parseQueueKey);
+  }
+
+  /** Overrides the queue's limits for one concurrency key. Replaces its earlier overrides. */
+  async putQueueKey(name: string, key: string, overrides: KeyOverrides, call: CallOptions = {}): Promise<QueueKey> {
+    return parseQueueKey(await this.#send("PUT", pathToQueueKey(name, key), { ...call, body: toWire(overrides), idempotent: true }));
+  }
+
+  /** Removes a concurrency key's overrides, and ends a block that a worker has put on it. */
+  async deleteQueueKey(name: string, key: string, call: CallOptions = {}): Promise<void> {
+    await this.#send("DELETE", pathToQueueKey(name, key), call);
   }
 
   /**
@@ -846,7 +870,10 @@ export class Boomerang {
     return this.#send(method, path, request);
   }
 
-  async #bulk(path: string, filter: object, { all, dryRun, wait = true, signal }: BulkOptions): Promise<BulkChange> {
+  async #bulk(path: string, filter: object, { all, dryRun, wait = true, signal, ...others }: BulkOptions): Promise<BulkChange> {
+    // Ignoring a misspelled `dryRun` would make the change.
+    const [unknown] = Object.keys(others);
+    if (unknown !== undefined) throw new TypeError(`unknown option "${unknown}"; the options are all, dryRun, wait and signal`);
     const wire = filterToWire(filter);
     if (typeof wire["label"] === "string") wire["label"] = [wire["label"]];
     const [body, headers] = [{ filter: wire, all, dry_run: dryRun }, { "Idempotency-Key": randomKey() }];

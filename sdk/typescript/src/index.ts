@@ -32,7 +32,7 @@ export {
 } from "./errors.js";
 export type { Handler, Lease } from "./lease.js";
 export * from "./models.js";
-export { JobFailure, type StopReason, Stopped } from "./output.js";
+export { JobFailure, JobRelease, type StopReason, Stopped } from "./output.js";
 export { type NodeRequest, type NodeResponse, Receiver, type ReceiverOptions, type ReceiverResponse } from "./receiver.js";
 export { type Claim, MemoryStore, type Store } from "./store.js";
 export { type Duration, type DurationLike, type Instant, toMillis } from "./times.js";

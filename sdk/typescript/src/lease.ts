@@ -4,6 +4,7 @@ import type { Job } from "./models.js";
 import type { components } from "./openapi.js";
 import {
   JobFailure,
+  JobRelease,
   LogBuffer,
   PROGRESS_BYTES_MAX,
   type Report,
@@ -28,6 +29,8 @@ type Wire = components["schemas"];
 const FLUSH_TIMEOUT_MS = 5_000;
 /** Minimum time between heartbeats that are sent early to report progress. */
 const PROGRESS_INTERVAL_MS = 500;
+/** Without a delay, this worker would claim the job again immediately. */
+const UNKNOWN_HANDLER_DELAY = "5s";
 
 /** Executes a job. The return value becomes the job's result; throwing fails the attempt. */
 export type Handler = (job: Job, lease: Lease) => unknown;
@@ -201,7 +204,7 @@ export class ActiveLease implements Lease {
       report = successReport(await this.#callHandler());
     } catch (error) {
       report = failureReport(error, this.stopped);
-      if (!this.stopped && !(error instanceof JobFailure)) this.#context.onError(error, this.job);
+      if (!this.stopped && !(error instanceof JobFailure || error instanceof JobRelease)) this.#context.onError(error, this.job);
     }
     this.#finished = true;
     if (this.#monitor) {
@@ -256,7 +259,7 @@ export class ActiveLease implements Lease {
     this.check();
     const name = this.job.handler ?? "";
     const handler = this.#context.handlers.get(name);
-    if (!handler) throw new JobFailure(`this worker has no handler '${name}'`);
+    if (!handler) throw new JobRelease(`this worker has no handler '${name}'`, { delay: UNKNOWN_HANDLER_DELAY });
     return continueTrace(this.#context.client[OPENTELEMETRY], this.job.traceparent, () => handler(this.job, this));
   }
 

@@ -47,6 +47,21 @@ export class JobFailure extends Error {
   }
 }
 
+/** Thrown by a handler to return the job to its queue without consuming an attempt. */
+export class JobRelease extends Error {
+  override readonly name = "JobRelease";
+  /** Time until the job can be claimed again. */
+  readonly delay: Duration;
+  /** With `key`, all jobs with this job's concurrency key wait, as after a 429 response. */
+  readonly scope: "job" | "key";
+
+  constructor(message: string, { delay, scope = "job" }: { delay: Duration; scope?: "job" | "key" }) {
+    super(message);
+    this.delay = { milliseconds: Math.max(0, toMillis(delay, "delay")) };
+    this.scope = scope;
+  }
+}
+
 const encode = (text: string) => new TextEncoder().encode(text);
 
 /** Replaces unpaired surrogates, which the server rejects. */
@@ -83,6 +98,10 @@ function stackOf(error: unknown): string | undefined {
 }
 
 export function failureReport(error: unknown, stopped: StopReason | undefined): Report {
+  if (error instanceof JobRelease) {
+    const { message, delay, scope } = error;
+    return { outcome: "release", fields: toWire({ error: wellFormed(message.slice(0, ERROR_CHARS_MAX)), delay, scope }) };
+  }
   const fail = (text: string, extra = {}): Report => ({
     outcome: "fail",
     fields: toWire({ error: wellFormed(text.slice(0, ERROR_CHARS_MAX)), stack: stackOf(error), ...extra }),

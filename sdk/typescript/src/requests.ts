@@ -59,10 +59,18 @@ export function authorization({ client, password, key }: Credentials): Record<st
 
 /** Returns the API path of the resource with this name or ID. */
 export function pathTo(collection: Collection, name: string): string {
+  return `/v1/${collection}/${pathSegment(name)}`;
+}
+
+export function pathToQueueKey(queue: string, key: string): string {
+  return `${pathTo("queues", queue)}/keys/${pathSegment(key)}`;
+}
+
+function pathSegment(name: string): string {
   // Reject names that would address another resource. URL normalization resolves "." and ".." even
   // if they are percent-encoded.
   if (["", ".", ".."].includes(name)) throw new TypeError(`invalid name or ID "${name}": it must not be empty, "." or ".."`);
-  return `/v1/${collection}/${encodeURIComponent(name)}`;
+  return encodeURIComponent(name);
 }
 
 /** Whether `id` is a key. A retry by key may find another item than the first attempt did. */

@@ -1,7 +1,9 @@
 import { Batcher, jsonArray } from "./batcher.js";
+import { utf8Length } from "./bytes.js";
 import { type Boomerang, SEND } from "./client.js";
 import { BoomerangError, Conflict, InvalidRequest, MaybeDone, NotFound, Unauthorized, errorFromProblem, isRetryable } from "./errors.js";
 import { ActiveLease, type Handler, type PendingReport, type WorkerContext } from "./lease.js";
+import { LoadMeter } from "./load.js";
 import type { Job, Resources } from "./models.js";
 import type { components } from "./openapi.js";
 import { pathTo, toWire } from "./requests.js";
@@ -13,6 +15,8 @@ type Wire = components["schemas"];
 
 /** The server's limit for the jobs that one request claims, and for those that it reports. */
 const JOBS_PER_REQUEST = 256;
+/** The server's limit on the names of a worker's handlers, each with 8 bytes of overhead. */
+const HANDLERS_BYTES_MAX = 16 << 10;
 /**
  * Longer than the 2 s for which the server lets a slow report delay the jobs that it has claimed.
  * Giving up earlier would lose those jobs. Heartbeats keep the reported leases alive meanwhile.
@@ -35,12 +39,18 @@ export interface WorkerOptions {
   id?: string;
   /** Total resources available to the worker's jobs, and the worker's labels. */
   capacity?: Resources;
+  /**
+   * While the machine's CPU or memory use is above this percentage, the worker claims no job that
+   * declares CPU or memory. 100 turns this off. Works only in Node.js on Linux. Default: 90.
+   */
+  loadMax?: number;
   /** Your program's version. Like `host`, it is only shown in the list of workers. */
   version?: string;
   host?: string;
   /**
    * Interval of worker and job heartbeats, which also bounds how long a cancellation goes
-   * unnoticed. Jobs with short leases send heartbeats more often. Default: 10 s.
+   * unnoticed. A lease lasts at most three intervals, unless the queue's `onWorkerDead` is `wait`.
+   * Shorter leases are extended more often. Default: 10 s.
    */
   heartbeatInterval?: Duration;
   /**
@@ -63,6 +73,7 @@ export class Worker {
   readonly #queues: string[];
   readonly #concurrency: number;
   readonly #capacity: Resources;
+  readonly #loadMeter: LoadMeter;
   readonly #pollWait: number;
   readonly #registration: object;
   readonly #monitor = new Monitor();
@@ -85,9 +96,10 @@ export class Worker {
 
   /**
    * @param handlers Handler functions by name. The one under `""` runs jobs without a `handler`.
+   * The worker gets no other jobs.
    */
   constructor(client: Boomerang, handlers: Record<string, Handler>, options: WorkerOptions = {}) {
-    const { queues = "default", concurrency: slots = 1, capacity = {}, version, host } = options;
+    const { queues = "default", concurrency: slots = 1, capacity = {}, loadMax = 90, version, host } = options;
     const heartbeatInterval = toMillis(options.heartbeatInterval ?? "10s", "heartbeatInterval");
     const warn = (error: unknown, job?: Job) => {
       const subject = job ? `job ${job.id} (${job.correlationId})` : `worker ${this.id}`;
@@ -105,9 +117,13 @@ export class Worker {
     this.#concurrency = slots;
     this.#capacity = capacity;
     this.#pollWait = toMillis(options.pollWait ?? "2s", "pollWait");
-    const profile = { capacity: toWire(capacity), slots, version, host, queues: this.#queues };
+    this.#loadMeter = new LoadMeter(capacity.cpuMillis || capacity.memoryBytes ? loadMax : 100);
+    const names = Object.keys(handlers);
+    const namesFit = names.reduce((bytes, name) => bytes + utf8Length(name) + 8, 0) <= HANDLERS_BYTES_MAX;
+    const profile = { capacity: toWire(capacity), slots, version, host, queues: this.#queues, handlers: namesFit ? names : [] };
     this.#registration = { ...profile, heartbeatInterval: `${Math.ceil(heartbeatInterval)}ms` };
     if (!(slots >= 1 && this.#pollWait > 0)) throw new RangeError("concurrency must be at least 1, and pollWait must be greater than 0");
+    if (!(loadMax >= 1 && loadMax <= 100)) throw new RangeError("loadMax must be a percentage from 1 to 100");
   }
 
   /**
@@ -179,7 +195,8 @@ export class Worker {
   async #heartbeat(): Promise<void> {
     const sentAt = performance.now();
     const jobs = [...this.#leases].map(({ job }) => job.id);
-    const load = { cpuMillis: used(this.#leases, "cpuMillis"), memoryBytes: used(this.#leases, "memoryBytes"), jobs };
+    const declared = { cpuMillis: used(this.#leases, "cpuMillis"), memoryBytes: used(this.#leases, "memoryBytes") };
+    const load = { ...(this.#loadMeter.read()?.usage ?? declared), jobs };
     let response: Wire["WorkerInstructions"];
     try {
       response = this.#registered ? await this.#send("POST", "/heartbeat", load) : await this.#send("PUT", "", this.#registration);
@@ -264,7 +281,8 @@ export class Worker {
   #claim(slots: number, finished: ActiveLease[]): Wire["JobClaim"] {
     const free = (name: Resource) => {
       const capacity = this.#capacity[name];
-      return capacity ? Math.max(0, capacity - used(this.#leases, name) + used(finished, name)) : 0;
+      if (!capacity || this.#loadMeter.read()?.isOverloaded) return 0;
+      return Math.max(0, capacity - used(this.#leases, name) + used(finished, name));
     };
     return { queues: this.#queues, slots, free: { cpu_millis: free("cpuMillis"), memory_bytes: free("memoryBytes"), labels: this.#capacity.labels } };
   }

@@ -244,6 +244,11 @@ test("a bulk change is started once and polled", async () => {
   assert.equal(requests[2]!.url, "http://one/v1/bulk/b");
 });
 
+test("a bulk change rejects an unknown option", async () => {
+  const { client } = mockClient([]);
+  await assert.rejects(client.cancelJobs({ queue: "z" }, { dry_run: true } as any), /^TypeError: unknown option "dry_run"/);
+});
+
 test("a duration without a unit is rejected", async () => {
   const [{ client }, number] = [mockClient([]), 3600 as any];
   for (const call of [

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Boomerang, type Job, JobFailure, type Lease, Worker, type WorkerOptions } from "../src/node/index.js";
+import { Boomerang, type Job, JobFailure, JobRelease, type Lease, Worker, type WorkerOptions } from "../src/node/index.js";
 import { authorization } from "../src/requests.js";
 import { Monitor } from "../src/waiting.js";
 import { PASSWORD } from "./servers.js";
@@ -29,7 +29,7 @@ export class ScenarioWorker {
     // Network faults are injected through `fetch`. A cluster has real faults, so there the worker
     // uses the built-in transport.
     const client = new Boomerang({ url: this.urls, client: "admin", password, fetch: this.urls.length > 1 ? undefined : this.#fetch });
-    this.#worker = new Worker(client, { act: this.#act }, { heartbeatInterval: "200ms", pollWait: "100ms", onError: () => {}, ...options });
+    this.#worker = new Worker(client, { act: this.#act }, { loadMax: 100, pollWait: "100ms", onError: () => {}, ...options });
     this.#running = this.#worker.run();
     this.#running.catch(() => {});
   }
@@ -102,6 +102,7 @@ export class ScenarioWorker {
           if (!this.#openGates.has(action.gate)) lease.signal.throwIfAborted();
         }
         if (action.fail) throw new JobFailure(action.fail, action);
+        if (action.release) throw new JobRelease(action.release, action);
         if (action.throw) throw new TypeError(action.throw);
       }
     } finally {

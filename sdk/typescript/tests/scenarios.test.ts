@@ -98,6 +98,9 @@ const CALLS: Record<string, (client: Boomerang, args: Json) => unknown> = {
   put_queue: (client, { name, ...settings }) => client.putQueue(name, settings),
   get_queue: (client, { name }) => client.getQueue(name),
   delete_queue: (client, { name }) => client.deleteQueue(name),
+  list_queue_keys: (client, { name, ...options }) => client.listQueueKeys(name, options),
+  put_queue_key: (client, { name, key, ...overrides }) => client.putQueueKey(name, key, overrides),
+  delete_queue_key: (client, { name, key }) => client.deleteQueueKey(name, key),
   drain_worker: (client, { id, ...options }) => client.drainWorker(id, options),
   resume_worker: (client, { id }) => client.resumeWorker(id),
   preview_schedule: (client, { from, limit, viewerZone, ...timetable }) => client.previewSchedule(timetable, { from, limit, viewerZone }),
@@ -264,7 +267,7 @@ function toApiJson(value: Json): Json {
   const entries = Object.entries<Json>(value instanceof Delivery ? { ...value, payload: value.payload } : value).map(([name, member]) => {
     if (name === "payload" && member instanceof Uint8Array) return ["payload_base64", Buffer.from(member).toString("base64")];
     if (name === "kind" && "node" in value) return ["event", member];
-    const isNested = ["lastAttempt", "settings", "resources", "timetable", "callback", "lastFailure"].includes(name);
+    const isNested = ["lastAttempt", "settings", "resources", "timetable", "callback", "lastFailure", "overrides"].includes(name);
     const needsConversion = name !== "payload" && (isNested || Array.isArray(member) || member instanceof Date);
     return [name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`), needsConversion ? toApiJson(member) : member];
   });

@@ -4,6 +4,7 @@ import { type TestContext, test } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
 
 import { Boomerang, type BoomerangError, type Job, Worker, type WorkerOptions } from "../src/node/index.js";
+import { platform } from "../src/platform.js";
 import { type MockRequest, MockServer, problem } from "./mock-server.js";
 import { PASSWORD, eventually, startNode } from "./servers.js";
 
@@ -20,7 +21,7 @@ function startWorker(t: TestContext, options: WorkerOptions) {
   server.handle = (request) => (seen.push(request), !isWork(request) && (request.respond({}), true));
   const handler = (job: Job) => new Promise<void>((resolve) => running.set(job.id, resolve));
   const onError = (error: unknown, job?: Job) => errors.push(`${job?.id} ${(error as BoomerangError).code}`);
-  const worker = new Worker(server.client, { "": handler }, { onError, ...options });
+  const worker = new Worker(server.client, { "": handler }, { onError, loadMax: 100, ...options });
   const ended = worker.run();
   const finish = (...ids: string[]) => ids.forEach((id) => running.get(id)!());
   t.after(() => {
@@ -35,7 +36,7 @@ function startWorker(t: TestContext, options: WorkerOptions) {
     (await server.next()).respond({ leases });
     await eventually(() => running.size === leases.length);
   };
-  return { server, worker, running, errors, finish, grant };
+  return { server, worker, running, errors, finish, grant, seen };
 }
 
 test("finished jobs are reported in one request, which claims their replacements", async (t) => {
@@ -49,6 +50,28 @@ test("finished jobs are reported in one request, which claims their replacements
   const poll = await server.next();
   assert(running.has("d"));
   assert.equal(poll.body.slots, 1, "the worker polls for the slot that the report did not fill");
+});
+
+test("handlers are registered, and a job with another handler is released", async (t) => {
+  const { server, seen } = startWorker(t, {});
+  (await server.next()).respond({ leases: [leaseOn("a", { handler: "toString" })] });
+  assert.deepEqual(seen[0]!.body.handlers, [""]);
+  const report = { token: "1.1", error: "this worker has no handler 'toString'", delay: "5s", scope: "job" };
+  assert.deepEqual((await server.next()).body.reports, [{ job_id: "a", outcome: "release", report }]);
+});
+
+test("an overloaded worker offers no resources until it recovers", async (t) => {
+  // The counters do not advance, so the second measurement finds the CPU idle.
+  const files: Record<string, string> = { stat: "cpu  95 0 0 5 0 0 0 0 0 0\ncpu0 0\ncpu1 0\n", meminfo: "MemTotal: 1000 kB\nMemAvailable: 600 kB\n" };
+  t.mock.method(platform as Required<typeof platform>, "readProc", (name: string) => files[name]);
+  const warn = t.mock.method(console, "warn", () => {});
+  const { server, seen } = startWorker(t, { capacity: { cpuMillis: 1_000 }, loadMax: 90, heartbeatInterval: "100ms" });
+  const poll = await server.next();
+  assert.equal(poll.body.free.cpu_millis, 0);
+  await eventually(() => seen.some(({ body }) => body.cpu_millis === 0 && body.memory_bytes === 400 << 10));
+  poll.respond({ leases: [] });
+  assert.equal((await server.next()).body.free.cpu_millis, 1_000);
+  assert.equal(warn.mock.calls.length, 2);
 });
 
 test("the slots of an outstanding poll are reserved", async (t) => {

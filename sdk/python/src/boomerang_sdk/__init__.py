@@ -7,7 +7,7 @@ from ._events import Events as Events
 from ._events_async import AsyncEvents as AsyncEvents
 from ._lease import Lease as Lease
 from ._lease_async import AsyncLease as AsyncLease
-from ._output import JobFailure as JobFailure, LogChunk as LogChunk, Stopped as Stopped, StopReason as StopReason
+from ._output import JobFailure as JobFailure, JobRelease as JobRelease, LogChunk as LogChunk, Stopped as Stopped, StopReason as StopReason
 from ._times import Duration as Duration, Instant as Instant
 from ._worker import Worker as Worker
 from ._worker_async import AsyncWorker as AsyncWorker

@@ -35,14 +35,17 @@ from .models import (
     EventRun,
     Job,
     JobAttempt,
+    JobChange,
     JobFilter,
     JobOptions,
+    KeyOverrides,
     NewJob,
     NewTask,
     Occurrence,
     Paused,
     Preview,
     Queue,
+    QueueKey,
     QueueSettings,
     Replayed,
     Rescheduled,
@@ -440,11 +443,9 @@ class AsyncBoomerang:
         response = await self._request("GET", resource_path("jobs", id, "/attempts"), query={"queue": queue})
         return [JobAttempt.of(item) for item in response["attempts"]]
 
-    async def update_job(
-        self, id: str, *, delay: Optional[Duration] = None, due: Optional[Instant] = None, queue: Optional[str] = None
-    ) -> Rescheduled:
-        """Changes a job's due time. Raises `TooLate` once the job has started."""
-        body = _requests.to_wire({"delay": delay, "due": due})
+    async def update_job(self, id: str, *, queue: Optional[str] = None, **fields: Unpack[JobChange]) -> Rescheduled:
+        """Updates the given fields. Raises `TooLate` if the job is running or has finished."""
+        body = _requests.to_wire(fields)
         return Rescheduled.of(await self._request("PATCH", resource_path("jobs", id), body, query={"queue": queue}))
 
     async def cancel_job(self, id: str, *, queue: Optional[str] = None) -> Cancelled:
@@ -456,9 +457,9 @@ class AsyncBoomerang:
         return Cancelled.of(await self._request("POST", path, query={"queue": queue}, idempotent=not is_key(id)))
 
     async def retry_job(self, id: str, *, queue: Optional[str] = None) -> Retried:
-        """Requeues a failed or cancelled job immediately, with its attempts reset.
+        """Makes a job due now. A failed or cancelled job gets all its attempts again.
 
-        Raises `Conflict` if the job is in any other state.
+        A `retrying` job skips its backoff. Raises `Conflict` if the job is in any other state.
         """
         return Retried.of(await self._request("POST", resource_path("jobs", id, "/retry"), query={"queue": queue}))
 
@@ -504,6 +505,27 @@ class AsyncBoomerang:
     async def delete_queue(self, name: str) -> None:
         """Deletes an empty queue. Raises `Conflict` if it has jobs, including finished ones."""
         await self._request("DELETE", resource_path("queues", name))
+
+    async def list_queue_keys(
+        self, name: str, *, key: Optional[str] = None, overridden: bool = False, limit: Optional[int] = None
+    ) -> list[QueueKey]:
+        """Returns a queue's concurrency keys, with the longest backlog first.
+
+        key: return only this key.
+        overridden: return only keys that have overrides.
+        limit: 1 to 1,000. Default: 100.
+        """
+        query = {"key": key, "overridden": overridden, "limit": limit}
+        response = await self._request("GET", resource_path("queues", name, "/keys"), query=query)
+        return [QueueKey.of(item) for item in response["keys"]]
+
+    async def put_queue_key(self, name: str, key: str, **overrides: Unpack[KeyOverrides]) -> QueueKey:
+        """Overrides the queue's limits for one concurrency key. Replaces its earlier overrides."""
+        return QueueKey.of(await self._request("PUT", _requests.queue_key_path(name, key), _requests.to_wire(overrides), idempotent=True))
+
+    async def delete_queue_key(self, name: str, key: str) -> None:
+        """Removes a concurrency key's overrides, and ends a block that a worker has put on it."""
+        await self._request("DELETE", _requests.queue_key_path(name, key))
 
     async def drain_worker(self, id: str, *, terminate: bool = False) -> None:
         """Lets a worker finish its current jobs and gives it no new ones.

@@ -59,6 +59,19 @@ class JobFailure(Exception):
         self.delay = None if delay is None else timedelta(seconds=max(0.0, to_seconds(delay, "delay")))
 
 
+class JobRelease(Exception):
+    """Raise this in a handler to return the job to its queue without using up an attempt.
+
+    delay: time until the job can be claimed again.
+    scope: with `key`, all jobs with this job's concurrency key wait, as after a 429 response.
+    """
+
+    def __init__(self, message: str, *, delay: Duration, scope: Literal["job", "key"] = "job") -> None:
+        super().__init__(message)
+        self.delay = timedelta(seconds=max(0.0, to_seconds(delay, "delay")))
+        self.scope = scope
+
+
 def encode_field(name: str, value: Any, bytes_max: int) -> dict[str, Any]:
     """Returns a copy of `value` as the JSON field `name`, or as `<name>_base64` for bytes.
 
@@ -81,6 +94,8 @@ def completion(result: Any) -> Report:
 
 
 def failure(error: BaseException, stopped: Optional[StopReason]) -> Report:
+    if isinstance(error, JobRelease):
+        return "release", _requests.to_wire({"error": _error_text(str(error)), "delay": error.delay, "scope": error.scope})
     fields: dict[str, Any] = {}
     if isinstance(error, JobFailure):
         text, fields = str(error), _requests.to_wire({"retryable": not error.permanent, "delay": error.delay})
@@ -90,7 +105,11 @@ def failure(error: BaseException, stopped: Optional[StopReason]) -> Report:
         text = f"stopped: {stopped}" if stopped else f"{type(error).__name__}: {error}"
     # Keep the end of a long traceback, which has the innermost frames and the exception.
     stack = "".join(traceback.format_exception(type(error), error, error.__traceback__)).encode(errors="replace")[-_STACK_BYTES_MAX:]
-    return "fail", {"error": text[:_ERROR_CHARS_MAX].encode(errors="replace").decode(), "stack": stack.decode(errors="ignore"), **fields}
+    return "fail", {"error": _error_text(text), "stack": stack.decode(errors="ignore"), **fields}
+
+
+def _error_text(text: str) -> str:
+    return text[:_ERROR_CHARS_MAX].encode(errors="replace").decode()
 
 
 class LogBuffer:

@@ -40,10 +40,18 @@ def authorization(client: Optional[str], password: Optional[str], key: Optional[
 
 def resource_path(kind: str, name: str, suffix: str = "") -> str:
     """Builds `/v1/<kind>/<name><suffix>`, percent-encoding the name or ID."""
+    return f"/v1/{kind}/{_path_segment(name)}{suffix}"
+
+
+def queue_key_path(queue: str, key: str) -> str:
+    return resource_path("queues", queue, f"/keys/{_path_segment(key)}")
+
+
+def _path_segment(name: str) -> str:
     if name in ("", ".", ".."):
         # URL normalization treats these segments as directories, even when percent-encoded.
         raise ValueError(f"invalid name or ID {name!r}: must not be empty, '.' or '..'")
-    return f"/v1/{kind}/{quote(name, safe='')}{suffix}"
+    return quote(name, safe="")
 
 
 def is_key(id: str) -> bool:

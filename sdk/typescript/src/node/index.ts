@@ -2,11 +2,19 @@
 // directory may use Node.js APIs.
 /// <reference types="node" />
 import { webcrypto } from "node:crypto";
+import { readFileSync } from "node:fs";
 
 import { platform } from "../platform.js";
 import { NodeTransport } from "./transport.js";
 
 platform.crypto = webcrypto as Crypto;
 platform.transport = (tls) => new NodeTransport(tls);
+platform.readProc = (name) => {
+  try {
+    return readFileSync(`/proc/${name}`, "utf8");
+  } catch {
+    return undefined;
+  }
+};
 
 export * from "../index.js";

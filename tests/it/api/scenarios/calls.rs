@@ -243,7 +243,10 @@ calls! {
     },
     "list_jobs" => args.all(client.list_jobs(args.filter())).await?,
     "list_job_attempts" => client.list_job_attempts(&args.id()).await?,
-    "update_job" => client.update_job(&args.id(), args.reschedule()).await?,
+    "update_job" => {
+        let change: api::JobChange = args.body(&["id", "queue"])?;
+        client.update_job(&args.id(), change).await?
+    },
     "cancel_job" => client.cancel_job(&args.id()).await?,
     "retry_job" => client.retry_job(&args.id()).await?,
     "read_job_log" => {
@@ -253,6 +256,11 @@ calls! {
     "put_queue" => client.put_queue(args.name(), args.body(&["name"])?).await?,
     "get_queue" => client.get_queue(args.name()).await?,
     "delete_queue" => client.delete_queue(args.name()).await?,
+    "list_queue_keys" => client.list_queue_keys(args.name(), args.body(&["name"])?).await?,
+    "put_queue_key" => {
+        client.put_queue_key(args.name(), args.text("key"), args.body(&["name", "key"])?).await?
+    },
+    "delete_queue_key" => client.delete_queue_key(args.name(), args.text("key")).await?,
     "drain_worker" => client.drain_worker(&args.id(), args.flag("terminate")).await?,
     "resume_worker" => client.resume_worker(&args.id()).await?,
 

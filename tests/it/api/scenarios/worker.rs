@@ -95,7 +95,8 @@ impl ScenarioWorker {
             poll_interval: Duration::from_millis(100),
             heartbeat_interval: args
                 .duration("heartbeat_interval")
-                .unwrap_or(Duration::from_millis(200)),
+                .unwrap_or(Settings::default().heartbeat_interval),
+            load_max: 100,
             // A `stop` step has its own timer.
             shutdown_timeout: Duration::from_secs(3_600),
             ..Settings::default()
@@ -204,6 +205,11 @@ async fn act(shared: Shared, job: Job, actions: Vec<Value>) -> Result<Value, Fai
             let permanent = action.flag("permanent");
             let retry_after = action.duration("delay");
             return Err(Failure { permanent, retry_after, ..Failure::new(message) });
+        }
+        if let Some(message) = text("release") {
+            let release = Some(action.get("scope"));
+            let retry_after = action.duration("delay");
+            return Err(Failure { release, retry_after, ..Failure::new(message) });
         }
         if let Some(message) = text("throw") {
             return Err(format!("TypeError: {message}").into());

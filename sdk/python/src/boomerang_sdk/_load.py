@@ -1,0 +1,60 @@
+"""Measures the machine's CPU and memory use. Shared by the sync and async workers."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+from time import monotonic
+
+from ._retries import log
+
+PROC_DIR = Path("/proc")
+# Minimum seconds between measurements. CPU use is the average since the previous one.
+_INTERVAL = 1.0
+
+
+class LoadMeter:
+    """Not thread-safe."""
+
+    def __init__(self, percent_max: int) -> None:
+        self._percent_max = percent_max
+        self._valid_until = -math.inf
+        self._total_ticks = 0
+        self._idle_ticks = 0
+        self._usage: dict[str, int] = {}
+        self._is_overloaded = False
+
+    def usage(self) -> dict[str, int]:
+        """Returns `cpu_millis` and `memory_bytes`, or nothing if the system does not tell."""
+        if monotonic() >= self._valid_until:
+            self._valid_until = monotonic() + _INTERVAL
+            try:
+                self._measure()
+            except (OSError, LookupError, ValueError):
+                self._usage = {}
+        return self._usage
+
+    def is_overloaded(self) -> bool:
+        return bool(self.usage()) and self._is_overloaded
+
+    def _measure(self) -> None:
+        stat = (PROC_DIR / "stat").read_text()
+        meminfo = (PROC_DIR / "meminfo").read_text().split()
+        total_kib = int(meminfo[meminfo.index("MemTotal:") + 1])
+        used_kib = max(0, total_kib - int(meminfo[meminfo.index("MemAvailable:") + 1]))
+        # User, nice, system, idle, iowait, irq, softirq and steal.
+        ticks = [int(word) for word in stat.split()[1:9]]
+        idle_ticks = ticks[3] + ticks[4]
+        elapsed = sum(ticks) - self._total_ticks
+        busy = max(0, elapsed - max(0, idle_ticks - self._idle_ticks))
+        self._total_ticks = sum(ticks)
+        self._idle_ticks = idle_ticks
+
+        cpu_percent = busy * 100 // max(1, elapsed)
+        memory_percent = used_kib * 100 // max(1, total_kib)
+        is_overloaded = max(cpu_percent, memory_percent) > self._percent_max
+        if is_overloaded != self._is_overloaded:
+            change = "overloaded; pausing" if is_overloaded else "recovered; resuming"
+            log.info("machine %s jobs with resources (CPU %d%%, memory %d%%)", change, cpu_percent, memory_percent)
+        self._is_overloaded = is_overloaded
+        self._usage = {"cpu_millis": stat.count("\ncpu") * 10 * cpu_percent, "memory_bytes": used_kib << 10}
