@@ -115,7 +115,8 @@ async fn validate_update(
     if change == JobChange::default() && priority.is_none() {
         return Err(Problem::invalid("due_ms, delay_ms, payload, priority: set at least one"));
     }
-    let access_scope = session.caller.access_scope(Permission::Change);
+    let permission = session.caller.permission_to_change(change.payload.is_some())?;
+    let access_scope = session.caller.access_scope(permission);
     let mut reservation = QuotaReservation::unlimited();
     if let Some(job) = find(node, id, access_scope)? {
         if let Some(priority) = priority {

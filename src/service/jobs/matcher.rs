@@ -356,7 +356,7 @@ impl Matcher {
         let first = self.next_turn.0.clone();
         let now_ms = self.context.node.clock.now_ms();
         self.ready = ReadyJobs::default();
-        self.ready.next_delayed_ms = now_ms + 1;
+        self.ready.next_delayed_ms = self.context.next_delayed_ms(now_ms)?;
         self.polls.first_unchecked = 0;
         let PartitionContext { group, partition, .. } = self.context;
         let lanes = table::Lane::range(group).partition(partition);
@@ -399,7 +399,7 @@ impl Matcher {
     fn add_delayed(&mut self) -> Result<(), StoreError> {
         let PartitionContext { group, partition, .. } = self.context;
         let delayed = table::DelayedJob::range(group).partition(partition);
-        let mut due = delayed.clone().at_least(self.ready.next_delayed_ms).below(self.now_ms + 1);
+        let mut due = delayed.at_least(self.ready.next_delayed_ms).below(self.now_ms + 1);
         let mut add_page = |matcher: &mut Self| {
             for (key, row) in due.scan(&matcher.context.node.store, LANES_PER_READ)? {
                 matcher.ready.add_delayed(key.position, row, &matcher.context)?;
@@ -411,10 +411,7 @@ impl Matcher {
         while has_more {
             has_more = blocking::in_place(|| add_page(self))?;
         }
-        let until_ms = self.now_ms + DELAYED_LOOK_AHEAD_MS;
-        let next =
-            delayed.at_least(self.now_ms + 1).below(until_ms).first(&self.context.node.store)?;
-        self.ready.next_delayed_ms = next.map_or(until_ms, |(key, _)| key.position.due_ms);
+        self.ready.next_delayed_ms = self.context.next_delayed_ms(self.now_ms)?;
         Ok(())
     }
 
@@ -630,6 +627,14 @@ impl Matcher {
 type UnmatchedOffers = HashSet<(Resources, Resources, Handlers)>;
 
 impl PartitionContext {
+    /// A lower bound on the due times of the delayed jobs that are not due at `now_ms`.
+    fn next_delayed_ms(&self, now_ms: InstantMs) -> Result<InstantMs, StoreError> {
+        let until_ms = now_ms + DELAYED_LOOK_AHEAD_MS;
+        let delayed = table::DelayedJob::range(self.group).partition(self.partition);
+        let next = delayed.at_least(now_ms + 1).below(until_ms).first(&self.node.store)?;
+        Ok(next.map_or(until_ms, |(key, _)| key.position.due_ms))
+    }
+
     /// Claims jobs and responds to the poll. After an error, the matcher must exit, because it no
     /// longer knows which of these jobs are still waiting.
     async fn claim(
@@ -734,7 +739,14 @@ impl PartitionStore for PartitionContext {
         let range = table::WaitingJob::range(self.group).partition(self.partition).lane(lane);
         let from = Key::waiting_job(self.group, self.partition, lane, from);
         let rows = range.start_at(from).scan(&self.node.store, limit)?;
-        let now_ms = self.node.clock.now_ms();
+        let mut now_ms = self.node.clock.now_ms();
+        // Omitting a job ends the lane, so only delayed jobs may follow it. That holds for the jobs
+        // due after the shard's time, which can be ahead of this node's clock.
+        if rows.last().is_some_and(|(key, _)| key.position.due_ms > now_ms)
+            && let Some(meta) = Key::shard_meta(self.group).read(&self.node.store)?
+        {
+            now_ms = now_ms.max(meta.now_ms);
+        }
         let jobs = rows.into_iter().map(|(key, job)| (key.position, job));
         Ok(jobs.filter(|(position, job)| !job.is_delayed || position.due_ms <= now_ms).collect())
     }

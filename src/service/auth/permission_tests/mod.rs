@@ -152,6 +152,8 @@ fn table() -> Vec<Row> {
         "VOP-AG VOP-AG ------" Shows EmptyQueue: ListQueuesRequest { name: x.name() };
         "-O--AG -O--AG ------" Changes EmptyQueue: PutQueueRequest { name: x.name(), settings: paused() };
         "-O--AG -O--AG ------" Changes EmptyQueue: PauseQueueRequest { name: x.name(), paused: true };
+        "-O--AG -O--AG ------" Succeeds EmptyQueue: PutQueueKeyRequest { name: x.name(), key: "k".into() };
+        "VO--AG VO--AG ------" Succeeds EmptyQueue: ListQueueKeysRequest { name: x.name() };
         "-O--AG -O--AG ------" Changes Job: PurgeQueueRequest { name: x.name() };
         "-O--AG -O--AG ------" Changes EmptyQueue: DeleteQueueRequest { name: x.name() };
         "VOP-AG VOP-AG ------" Shows Worker: ListWorkersRequest {};
@@ -170,6 +172,7 @@ fn table() -> Vec<Row> {
         "-OP-AG -O--AG ------" Changes CancelledJob: RetryJobRequest { job_id: x.id() };
         "-OP-AG -O--AG ------" Changes Job:
             UpdateJobRequest { job_id: x.id(), delay_ms: Some(86_400_000) };
+        "--P-AG ----AG ------" Changes Job: UpdateJobRequest { job_id: x.id(), payload: Some("new".into()) };
         "---WAG ---WAG ------" Changes Job: PollQueuesRequest { queues: vec![x.name()], worker_id: x.name(), wait_ms: 200 };
         "---WAG ------ ------" Changes Lease:
             HeartbeatJobRequest { job_id: x.id(), token: x.token(), progress: Some("half".into()) };
