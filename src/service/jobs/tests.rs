@@ -1,6 +1,8 @@
 //! Tests queues through the client and worker APIs, on a node without sockets. Time is simulated,
 //! so `sleep` only advances the clock.
 
+mod flow_control;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -401,7 +403,8 @@ fn stored_job_keys(fixture: &Fixture) -> Vec<StateKey> {
     let until = Key::group_range(GroupId(9)).1;
     let rows = fixture.test_node.node.store.scan_state(&from, &until, usize::MAX).unwrap();
     // The tags of the rows of queues and jobs.
-    let job_rows = rows.iter().filter(|(key, _)| matches!(key[2], 28..=42 | 71..=73 | 90 | 91));
+    let job_rows =
+        rows.iter().filter(|(key, _)| matches!(key[2], 28..=42 | 71..=73 | 90..=94 | 97 | 98));
     job_rows.map(|(key, _)| StateKey::parse(key).unwrap().1).collect()
 }
 
@@ -605,7 +608,8 @@ async fn poll_waits_on_all_partitions_and_claims_nothing_once_cancelled() {
 
 #[tokio::test(start_paused = true)]
 async fn dead_or_draining_worker_keeps_leases_but_gets_no_new_jobs() {
-    let fixture = Fixture::start(QueueSettings::default()).await;
+    let on_worker_dead = Some(queue_settings::OnWorkerDead::Wait.into());
+    let fixture = Fixture::start(QueueSettings { on_worker_dead, ..Default::default() }).await;
     fixture.register(1_000).await;
     fixture.submit([named("a"), NewJob { delay_ms: 4_500, ..named("b") }]).await;
     let lease = fixture.claim_one().await;

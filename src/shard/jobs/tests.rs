@@ -1,6 +1,8 @@
 //! Randomized tests of the job state machine. They check the lease invariants on every reply, and
 //! check all indexes and counters against the job rows.
 
+pub(crate) mod flow_control;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use boomerang_core::{ClientNumber, GroupId, Headers, Resources, Retry, Tags};
@@ -21,6 +23,12 @@ use crate::{Batch, Reply, Request};
 
 pub(super) const OWNER: Owner = Owner { client: ClientNumber(2), namespace: NamespaceId(3) };
 const CONCURRENCY_PER_KEY: u32 = 2;
+const KEY_LIMITS: ClaimLimits = ClaimLimits {
+    concurrency: CONCURRENCY_PER_KEY,
+    rate_limit: 2,
+    rate_period_ms: 8_000,
+    paused: false,
+};
 
 fn partition() -> Partition {
     Partition::new(OWNER.namespace, &"q".parse().unwrap(), 0)
@@ -66,17 +74,23 @@ pub(crate) struct TestShard {
     /// Each job's latest lease token and the expiry reported to the worker. The expiry is 0 after
     /// the worker finishes the job.
     granted: BTreeMap<TaskId, (Fence, InstantMs)>,
+    /// The time of each concurrency key's latest claim under a rate limit.
+    key_claims: BTreeMap<Hash, InstantMs>,
 }
 
 impl TestShard {
-    /// Applies `steps` random requests. Returns an error at the first violation of a lease
-    /// invariant.
+    /// Applies `steps` random requests. Returns an error at the first violation of an invariant
+    /// that an injected fault can cause.
     pub fn simulate(steps: usize, rng: &mut StdRng) -> Result<Self, String> {
         let mut shard = Self::default();
         for _ in 0..steps {
             let request = shard.random_request(rng);
             shard.apply_and_check(rng.random_range(1..3_000), request)?;
+            if let Some(request) = shard.random_dead_letter_request(rng) {
+                shard.apply(1, request);
+            }
             shard.check_indexes();
+            shard.check_derived_rows()?;
         }
         Ok(shard)
     }
@@ -111,7 +125,7 @@ impl TestShard {
             worker: "w".parse().unwrap(),
             lease_ms_max: None,
             partition_limits: ClaimLimits::default(),
-            key_limits: ClaimLimits { concurrency: CONCURRENCY_PER_KEY, ..ClaimLimits::default() },
+            key_limits: KEY_LIMITS,
             numbers: ids.iter().map(|id| jobs[id].number).collect(),
             jobs: ids,
         }
@@ -128,7 +142,7 @@ impl TestShard {
         let ids = self.jobs().into_keys().sample(rng, 3);
         let access_scope = AccessScope::Own(OWNER);
         let lease = self.leases.iter().rev().take(5).choose(rng).copied();
-        match (rng.random_range(0..21), ids.first().copied(), lease) {
+        match (rng.random_range(0..26), ids.first().copied(), lease) {
             (0..3, Some(_), _) => JobRequest::Claim(self.claim(ids)),
             (3..6, _, Some(lease)) => {
                 JobRequest::Heartbeat(lease, rng.random_bool(0.5).then(|| "half".into()))
@@ -144,8 +158,8 @@ impl TestShard {
                     lease,
                     Finish {
                         report,
-                        delay_ms: rng.random_bool(0.3).then_some(9),
-                        blocks_key: false,
+                        delay_ms: *[None, None, Some(9), Some(9_000)].choose(rng).unwrap(),
+                        blocks_key: report == Report::Release && rng.random_bool(0.5),
                         exit_code: Some(-1),
                         error: "why".into(),
                         output,
@@ -163,24 +177,25 @@ impl TestShard {
                 JobRequest::Purge(partition(), *JobState::ALL.choose(rng).unwrap(), ids, client())
             }
             (16, ..) => random_registry_request(rng),
-            (17, Some(id), _) => JobRequest::Update(
-                id,
-                access_scope,
-                JobChange { due: Some(Due::In(2_000)), ..JobChange::default() },
-            ),
+            (17, Some(id), _) => {
+                JobRequest::Update(id, access_scope, flow_control::random_change(rng))
+            }
+            (18..21, ..) => JobRequest::Claim(self.random_claim(rng)),
+            (21, ..) => flow_control::random_key_request(rng),
             _ => submission(random_job(rng), 8),
         }
     }
 
     pub(super) fn request(&mut self, elapsed_ms: u64, request: JobRequest) -> JobReply {
+        let reply = self.apply(elapsed_ms, Request::Job(Box::new(request)));
+        let Reply::Job(reply) = reply else { panic!("{reply:?}") };
+        reply
+    }
+
+    fn apply(&mut self, elapsed_ms: u64, request: Request) -> Reply {
         let now_ms = self.meta.now_ms + elapsed_ms;
         let entry = Applied { term: 1 + self.elections, index: self.log.len() as u64 };
-        let batch = Batch {
-            entry,
-            now_ms,
-            requests: vec![Request::Job(Box::new(request))],
-            ..Batch::default()
-        };
+        let batch = Batch { entry, now_ms, requests: vec![request], ..Batch::default() };
         self.log.push(batch.encode(0));
         let mut overlay = Overlay::new(&self.rows);
         let reply = crate::apply(GroupId(1), &mut overlay, &mut self.meta, batch)
@@ -188,7 +203,6 @@ impl TestShard {
             .replies
             .remove(0);
         self.rows.store(overlay.into_writes());
-        let Reply::Job(reply) = reply else { panic!("{reply:?}") };
         reply
     }
 
@@ -196,8 +210,9 @@ impl TestShard {
         let reply = self.request(elapsed_ms, request.clone());
         let now_ms = self.meta.now_ms;
         match (request, reply) {
-            (_, JobReply::Claimed(claimed)) => {
-                for (id, job) in claimed {
+            (JobRequest::Claim(claim), JobReply::Claimed(claimed)) => {
+                for (id, job) in claimed.into_iter().filter(|(_, job)| !job.is_expired) {
+                    self.check_claim(&claim, id, &job)?;
                     let run = job.running().unwrap();
                     let previous = self.granted.insert(id, (run.token, run.lease_until_ms));
                     if job.due_ms > now_ms
@@ -246,7 +261,6 @@ impl TestShard {
         };
         let mut waiting = 0;
         let mut deadlines = 0;
-        let mut by_key = 0;
         let mut key_row = ApplicationKeyRow::default();
         for (key, value) in self.rows() {
             let id = match &key {
@@ -271,12 +285,12 @@ impl TestShard {
                     decode::<LaneRow>(value).unwrap().waiting,
                     count(&|job| job.lane == lane
                         && job.state == JobState::Waiting
-                        && !job.is_follower)
+                        && !job.is_follower
+                        && !job.is_delayed)
                 ),
                 StateKey::JobByState(table::JobByState { state, .. }) => {
                     assert_eq!(job.unwrap().state, state)
                 }
-                StateKey::JobByKey(_) => by_key += 1,
                 StateKey::JobKey(_) => key_row = decode(value).unwrap(),
                 StateKey::WaitingJob(table::WaitingJob { position, .. }) => {
                     waiting += u64::from(position.due_ms == job.unwrap().due_ms)
@@ -297,7 +311,6 @@ impl TestShard {
             count(&|job| job.running().is_some() && job.spec.concurrency_key == "a")
                 <= CONCURRENCY_PER_KEY.into()
         );
-        assert_eq!(by_key, count(&|job| !job.spec.key.is_empty()));
         assert_eq!(
             key_row.unfinished.len() as u64,
             count(&|job| !job.spec.key.is_empty() && !job.state.has_ended())
@@ -341,23 +354,31 @@ fn random_job(rng: &mut StdRng) -> NewJob {
     let task = rng.random_bool(0.1).then(|| TaskId::new(1, Slot(1), 1));
     let idempotency_key =
         if rng.random_bool(0.3) { rng.random_range(0..9u8).to_string() } else { String::new() };
-    let [key, concurrency_key] = [if task.is_some() { 0.0 } else { 0.4 }, 0.6]
-        .map(|probability| if rng.random_bool(probability) { "a" } else { "" }.to_owned());
+    let key = if task.is_none() && rng.random_bool(0.4) { "a" } else { "" };
+    let is_ordered = rng.random_bool(0.3);
+    let levels: u8 = if is_ordered { 1 } else { 2 };
+    let labels = ["x", "y"].map(|key| (key.to_owned(), rng.random_range(0..2u8).to_string()));
     let spec = JobSpec {
-        tags: Tags::new("n", []).unwrap(),
+        tags: Tags::new("n", labels.into_iter().take(rng.random_range(0..3))).unwrap(),
         headers: Headers::new("", "c", "").unwrap(),
-        priority: rng.random_range(0..2),
-        resources: Resources { cpu_millis: rng.random_range(0..2), ..Resources::default() },
+        priority: rng.random_range(0..levels),
+        resources: Resources {
+            cpu_millis: rng.random_range(0..levels).into(),
+            ..Resources::default()
+        },
         retry: Retry { attempts_max: 3, ..Retry::default() },
         lease_ms: 20_000,
         timeout_ms: rng.random_range(0..2) * 25_000,
         idempotency_key,
-        key,
-        concurrency_key,
+        key: key.to_owned(),
+        concurrency_key: ["", "", "a", "a", "b"].choose(rng).unwrap().to_string(),
         task,
         author: Some(OWNER.client),
         run: task.filter(|_| rng.random_bool(0.5)),
-        ..JobSpec::default()
+        handler: ["", "h"].choose(rng).unwrap().to_string(),
+        expires_after_ms: *[0, 0, 10_000, 60_000].choose(rng).unwrap(),
+        dead_letter: rng.random_bool(0.3).then(|| "http://dead/".to_owned()),
+        scheduled_for_ms: task.map_or(0, |_| 1),
     };
     let on_conflict =
         *[OnConflict::Keep, OnConflict::Replace, OnConflict::Replace, OnConflict::Reject]
@@ -366,8 +387,9 @@ fn random_job(rng: &mut StdRng) -> NewJob {
     NewJob {
         spec,
         on_conflict,
-        input: "work".into(),
-        delay_ms: rng.random_range(0..5_000),
+        is_ordered,
+        input: flow_control::input("work"),
+        delay_ms: rng.random_range(0..2) * rng.random_range(0..5_000u64),
         ..NewJob::default()
     }
 }
@@ -392,7 +414,12 @@ fn random_registry_request(rng: &mut StdRng) -> JobRequest {
         7 => WorkerAction::Prune,
         _ => WorkerAction::Register(
             "c".parse().unwrap(),
-            WorkerProfile { slots: 3, host: "h".into(), ..WorkerProfile::default() },
+            WorkerProfile {
+                slots: 3,
+                host: "h".into(),
+                handlers: vec!["h".into()],
+                ..WorkerProfile::default()
+            },
             load,
         ),
     };
@@ -413,6 +440,7 @@ fn random_logs_keep_invariants_replay_identically_and_leak_no_rows() {
                 shard.apply_and_check(100_000_000, request).unwrap();
             }
         }
+        shard.remove_dead_letters_and_keys();
         shard
             .apply_and_check(
                 1,
@@ -424,14 +452,21 @@ fn random_logs_keep_invariants_replay_identically_and_leak_no_rows() {
             panic!("unexpected rows remain: {remaining:?}")
         };
         let row: PartitionRow = decode(row).unwrap();
-        assert_eq!((row.counts, row.ended_bytes), ([0; 5], 0));
+        assert_eq!((row.counts, row.ended_bytes, row.overridden_keys), ([0; 5], 0, 0));
         assert_eq!(shard.rows().count(), shard.rows.0.len(), "usage rows should be removed");
     }
 }
 
 #[test]
-fn injected_lease_faults_are_detected() {
-    for fault in [Fault::LoseLeaseExtension, Fault::IgnoreTokens] {
+fn injected_faults_are_detected() {
+    for fault in [
+        Fault::LoseLeaseExtension,
+        Fault::IgnoreTokens,
+        Fault::DropJobDeadLetter,
+        Fault::ForgetOrder,
+        Fault::ForgetKeyRate,
+        Fault::IgnoreExpiry,
+    ] {
         boomerang_faults::on_this_thread(&[fault]);
         let is_detected = rounds(30).any(|seed| TestShard::simulate(300, &mut seed.rng()).is_err());
         boomerang_faults::on_this_thread(&[]);

@@ -212,6 +212,60 @@ pub async fn queue_is_filled_paged_paused_and_purged(nodes: &Nodes<'_>) {
     }
 }
 
+pub async fn concurrency_key_is_paused_listed_and_blocked(nodes: &Nodes<'_>) {
+    let key = "/v1/queues/default/keys/shop%2F17";
+    nodes.call(Method::PUT, key, json!({"paused": true}), 404).await;
+    let settings = json!({"partitions": 4, "rate_limit_per_key": 1_000});
+    nodes.call(Method::PUT, "/v1/queues/default", settings, 200).await;
+    let overrides = json!({"concurrency": 1, "paused": true});
+    assert_eq!(nodes.call(Method::PUT, key, overrides.clone(), 200).await["overrides"], overrides);
+    let job = submit(nodes, json!({"handler": "send", "concurrency_key": "shop/17"})).await;
+    assert_eq!(nodes.get(&job).await["waiting_on"]["reason"], "paused");
+    let listed = &nodes.get("/v1/queues/default/keys?overridden=true").await["keys"][0];
+    assert_eq!((text(&listed["key"]), &listed["pending"]), ("shop/17", &json!(1)), "{listed}");
+
+    nodes.call(Method::DELETE, key, json!({}), 204).await;
+    let release = json!({"token": claim(nodes).await["token"], "delay": "1h", "scope": "key"});
+    nodes.post(&format!("{job}/release"), release, 200).await;
+    let waiting_on = &nodes.get("/v1/queues/default/keys").await["keys"][0]["waiting_on"];
+    assert!(
+        waiting_on["reason"] == "rate_limit" && waiting_on["until"].is_string(),
+        "{waiting_on}"
+    );
+    nodes.call(Method::DELETE, key, json!({}), 204).await;
+    assert_eq!(claim(nodes).await["job"]["attempt"], 1, "a release should use no attempt");
+}
+
+pub async fn ordered_job_is_changed_retried_and_expires(nodes: &Nodes<'_>) {
+    let queue = "/v1/queues/default";
+    let invalid = json!({"ordered": true, "priorities": 3});
+    assert_eq!(nodes.call(Method::PUT, queue, invalid, 400).await["field"], "priorities");
+    let settings = json!({"ordered": true, "concurrency": 5, "on_worker_dead": "wait"});
+    let stored = nodes.call(Method::PUT, queue, settings.clone(), 200).await;
+    for (field, value) in settings.as_object().unwrap() {
+        assert_eq!(&stored["settings"][field], value, "{stored}");
+    }
+    let first = submit(nodes, json!({"handler": "charge", "payload": "old"})).await;
+    let second = submit(nodes, json!({"handler": "send"})).await;
+    let fail = json!({"token": claim(nodes).await["token"], "error": "declined", "delay": "1h"});
+    nodes.post(&format!("{first}/fail"), fail, 200).await;
+    assert_eq!(nodes.get(&first).await["waiting_on"]["reason"], "backoff");
+    assert_eq!(nodes.get(&second).await["waiting_on"]["reason"], "order");
+    assert_eq!(list(&nodes.get("/v1/jobs?handler=charge&error=declined").await["jobs"]).len(), 1);
+
+    let expiring = submit(nodes, json!({"handler": "send", "expires_after": "10ms"})).await;
+    let expired = nodes.get_until(&expiring, |job| job["state"] == "failed").await;
+    assert_eq!(expired["failure"]["class"], "expired", "{expired}");
+    nodes.get(&format!("/v1/dead-letters/{}", text(&expired["dead_letter"]))).await;
+
+    nodes.call(Method::PATCH, &first, json!({"payload": "new"}), 200).await;
+    nodes.post(&format!("{first}/retry"), json!({}), 200).await;
+    let job = &claim(nodes).await["job"];
+    assert_eq!((text(&job["payload"]), &job["attempt"]), ("new", &json!(2)), "{job}");
+    nodes.post(&format!("{second}/cancel"), json!({}), 200).await;
+    assert_eq!(nodes.get(&second).await["cancelled_by"], "admin");
+}
+
 pub async fn worker_registers_drains_and_leaves(nodes: &Nodes<'_>) {
     let gpu = json!({"labels": {"gpu": "a100"}});
     nodes.post("/v1/workers/w/heartbeat", json!({}), 404).await;

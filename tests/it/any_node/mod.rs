@@ -134,6 +134,8 @@ async fn run_job_and_workflow_checks(all: &[NodeProcess]) -> Vec<&'static str> {
         jobs::reports_succeed_separately_and_claim_next_job,
         jobs::job_log_is_read_followed_and_resumed,
         jobs::queue_is_filled_paged_paused_and_purged,
+        jobs::concurrency_key_is_paused_listed_and_blocked,
+        jobs::ordered_job_is_changed_retried_and_expires,
         jobs::worker_registers_drains_and_leaves,
         jobs::schedule_submits_job_per_occurrence,
         jobs::invalid_job_request_reports_field,

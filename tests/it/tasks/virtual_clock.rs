@@ -255,6 +255,29 @@ async fn rate_limits_follow_the_clock() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rate_limits_and_blocks_of_keys_follow_the_clock() {
+    let (_node, api) = start(&["--virtual-clock"]);
+    let queue = json!({"rate_limit_per_key": 1, "rate_period": "1h"});
+    api.ok(Method::PUT, "/v1/queues/mail", queue).await;
+    let job = json!({"queue": "mail", "payload": "x", "concurrency_key": "blocked"});
+    let blocked = api.create("/v1/jobs", job).await;
+    let poll = json!({"worker_id": "w", "wait": "30s"});
+    let polled = api.ok(Method::POST, "/v1/queues/mail/poll", poll).await;
+    let release = json!({"token": polled["leases"][0]["token"], "delay": "90m", "scope": "key"});
+    api.ok(Method::POST, &format!("{blocked}/release"), release).await;
+    for _ in 0..4 {
+        let job = json!({"queue": "mail", "payload": "x", "concurrency_key": "a", "delay": "1m"});
+        api.create("/v1/jobs", job).await;
+    }
+    let unblocked_ms = millis(&api.get(&blocked).await["waiting_on"]["until"]);
+    let starts = api.start_worker(0).await;
+    api.advance("2h30m").await;
+    let starts = starts.lock().unwrap().clone();
+    assert_eq!(starts[1..], [starts[0] + HOUR_MS, unblocked_ms, starts[0] + 2 * HOUR_MS]);
+    assert_eq!(api.get(&blocked).await["state"], "succeeded");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn parked_tasks_that_are_due_at_the_target_are_delivered() {
     let (_node, api) = start(&["--virtual-clock"]);
     let hook = Webhook::start(None, true).await;
