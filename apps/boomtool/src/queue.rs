@@ -1,14 +1,19 @@
-//! `boomtool queue`: list, set, pause, resume, purge, delete, depth.
+//! `boomtool queue`: the commands for queues and their concurrency keys.
 
-use super::args::queue::QueueCommand;
-use super::display::{optional, row};
+use super::args::queue::{QueueCommand, QueueKeyArg};
+use super::display::{join, name_of, optional, row};
 use super::output::progress;
 use super::{Context, ToolError};
-use boomerang_client::api::{Queue, QueueCounts};
+use boomerang_client::Client;
+use boomerang_client::api::{
+    KeyOverrides, Queue, QueueCounts, QueueKey, QueueKeyQuery, QueueSettings,
+};
+use boomerang_core::Invalid;
 use boomerang_model::QueuePurged;
 
 const TITLES: &[&str] =
     &["QUEUE", "STATE", "PARTITIONS", "PENDING", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED"];
+const KEY_TITLES: &[&str] = &["KEY", "PENDING", "RUNNING", "WAITING ON", "OVERRIDES"];
 
 pub(super) async fn run(command: QueueCommand, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
@@ -17,8 +22,15 @@ pub(super) async fn run(command: QueueCommand, context: &Context) -> Result<(), 
         |queue: Queue| output.print(format!("{}  {}", queue.name, state(&queue)), queue);
     match command {
         QueueCommand::List => output.rows(TITLES, &client.list_queues().await?, queue_row),
+        QueueCommand::Get(queue) => output.details(&client.get_queue(&queue.name).await?),
         QueueCommand::Set(args) => {
-            output.details(&client.put_queue(&args.queue.name, args.settings()?).await?)
+            let settings = args.settings()?;
+            if settings.rate_period.is_some()
+                && let Ok(queue) = client.get_queue(&args.queue.name).await
+            {
+                check_rate_period(&queue.settings, &settings)?;
+            }
+            output.details(&client.put_queue(&args.queue.name, settings).await?)
         }
         QueueCommand::Pause(queue) => print_state(client.pause_queue(&queue.name).await?),
         QueueCommand::Resume(queue) => print_state(client.resume_queue(&queue.name).await?),
@@ -42,7 +54,78 @@ pub(super) async fn run(command: QueueCommand, context: &Context) -> Result<(), 
             let queue = client.get_queue(&queue.name).await?;
             output.print(queue.counts.pending.to_string(), queue)
         }
+        QueueCommand::Keys { queue, key, overridden, limit } => {
+            let query = QueueKeyQuery { key, overridden, limit };
+            output.rows(KEY_TITLES, &client.list_queue_keys(&queue.name, query).await?, key_row)
+        }
+        QueueCommand::SetKey { key, concurrency, rate_limit } => {
+            let change = |old: KeyOverrides| KeyOverrides {
+                concurrency: concurrency.or(old.concurrency),
+                rate_limit: rate_limit.or(old.rate_limit),
+                ..old
+            };
+            change_key(&client, &key, change).await?;
+            output.done("key", &key.key, "updated")
+        }
+        QueueCommand::PauseKey(key) => {
+            change_key(&client, &key, |old| KeyOverrides { paused: true, ..old }).await?;
+            output.done("key", &key.key, "paused")
+        }
+        QueueCommand::ResumeKey(key) => {
+            change_key(&client, &key, |old| KeyOverrides { paused: false, ..old }).await?;
+            output.done("key", &key.key, "resumed")
+        }
+        QueueCommand::ResetKey(QueueKeyArg { queue, key }) => {
+            client.delete_queue_key(&queue.name, &key).await?;
+            output.done("key", &key, "reset")
+        }
     }
+}
+
+/// Rejects a new period for one rate limit if it would also change the other.
+fn check_rate_period(stored: &QueueSettings, given: &QueueSettings) -> Result<(), Invalid> {
+    let (flag, other_limit) = match (given.rate_limit, given.rate_limit_per_key) {
+        (Some(_), None) => ("--rate-limit-per-key", stored.rate_limit_per_key),
+        (None, Some(_)) => ("--rate-limit", stored.rate_limit),
+        _ => return Ok(()),
+    };
+    if other_limit.unwrap_or(0) == 0 || given.rate_period == stored.rate_period {
+        return Ok(());
+    }
+    let period = optional(stored.rate_period);
+    Err(Invalid::new(format!(
+        "the queue's rate limits share the period {period}; keep it, or also set {flag}"
+    )))
+}
+
+/// Reads the overrides first, because the API replaces them as a whole. Removes them if `change`
+/// leaves none.
+async fn change_key(
+    client: &Client,
+    QueueKeyArg { queue, key }: &QueueKeyArg,
+    change: impl FnOnce(KeyOverrides) -> KeyOverrides,
+) -> Result<(), ToolError> {
+    let query = QueueKeyQuery { key: Some(key.clone()), overridden: true, limit: None };
+    let stored = client.list_queue_keys(&queue.name, query).await?.pop();
+    match change(stored.and_then(|stored| stored.overrides).unwrap_or_default()) {
+        KeyOverrides { concurrency: None, rate_limit: None, paused: false } => {
+            client.delete_queue_key(&queue.name, key).await?
+        }
+        overrides => drop(client.put_queue_key(&queue.name, key, overrides).await?),
+    }
+    Ok(())
+}
+
+fn key_row(key: &QueueKey) -> Vec<String> {
+    let overrides = key.overrides.iter().flat_map(|overrides| {
+        [
+            overrides.concurrency.map(|limit| format!("concurrency {limit}")),
+            overrides.rate_limit.map(|limit| format!("rate limit {limit}")),
+            overrides.paused.then(|| "paused".to_owned()),
+        ]
+    });
+    let reason = key.waiting_on.as_ref().map(|waiting_on| name_of(waiting_on.reason));
+    row![key.key, key.pending, key.running, optional(reason), join(overrides, ", ")]
 }
 
 pub(super) fn is_paused(queue: &Queue) -> bool {

@@ -8,8 +8,18 @@ use super::job::display::cores;
 use super::{Context, ToolError};
 use boomerang_client::api::Worker;
 
-const TITLES: &[&str] =
-    &["WORKER", "STATE", "QUEUES", "SLOTS", "CPU", "MEMORY", "LAST HEARTBEAT", "LAST POLL", "JOBS"];
+const TITLES: &[&str] = &[
+    "WORKER",
+    "STATE",
+    "VERSION",
+    "QUEUES",
+    "SLOTS",
+    "CPU",
+    "MEMORY",
+    "LAST HEARTBEAT",
+    "LAST POLL",
+    "JOBS",
+];
 
 /// Width of the `JOBS` column, which fits two job IDs.
 const JOBS_WIDTH: usize = 74;
@@ -36,6 +46,7 @@ fn worker_row(worker: &Worker) -> Vec<String> {
     row![
         worker.id,
         name_of(worker.state),
+        profile.version,
         profile.queues.join(","),
         format!("{} of {}", load.jobs.len(), profile.slots),
         format!("{} of {}", cores(load.cpu_millis), cores(capacity.cpu_millis)),

@@ -122,9 +122,14 @@ impl Items<'_> {
         if self.change.spec.action != BulkAction::Retry {
             return job.may_control && job.ended_ms == 0 && !job.cancelling;
         }
-        job.may_control
-            && matches!(job.state(), job::State::Failed | job::State::Cancelled)
-            && self.ended_before_change(job.ended_ms)
+        let ended_ms = match job.state() {
+            job::State::Failed | job::State::Cancelled => Some(job.ended_ms),
+            job::State::Retrying if job.due_ms > self.node.clock.now_ms() => {
+                job.attempts.first().map(|attempt| attempt.ended_ms)
+            }
+            _ => None,
+        };
+        job.may_control && ended_ms.is_some_and(|ended_ms| self.ended_before_change(ended_ms))
     }
 
     fn selects_run(&self, run: &Run) -> bool {

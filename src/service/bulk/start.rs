@@ -183,7 +183,7 @@ impl FilterBuilder<'_> {
     fn check_finished(&self, finished: Option<bool>) -> Result<(), Problem> {
         match (self.action == BulkAction::Retry, finished) {
             (true, Some(false)) => Err(Problem::invalid(
-                "filter.finished: only finished items can be retried; omit it",
+                "filter.finished: a retry without 'state' applies only to failed items; omit it",
             )),
             (false, Some(true)) => Err(Problem::invalid(
                 "filter.finished: this action applies only to unfinished items; omit it",

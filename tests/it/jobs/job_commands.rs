@@ -204,6 +204,7 @@ fn boomtool_manages_queues_jobs_and_workers() {
 
     let profile = Some(proto::WorkerProfile {
         slots: 4,
+        version: "v1.7".into(),
         heartbeat_interval_ms: 600_000,
         ..Default::default()
     });
@@ -213,7 +214,7 @@ fn boomtool_manages_queues_jobs_and_workers() {
         ..Default::default()
     });
     fixture.assert_prints("worker drain ann", &["ann  draining"]);
-    fixture.assert_prints("worker list", &["LAST POLL", "draining", "0 of 4"]);
+    fixture.assert_prints("worker list", &["LAST POLL", "draining", "v1.7", "0 of 4"]);
     fixture.assert_prints("worker drain ann --resume", &["ann  resumed"]);
     assert_eq!(fixture.json("worker list")[0]["state"], "active");
 }
@@ -246,6 +247,52 @@ fn job_is_created_with_json_and_changed_by_key() {
     assert!(output.stderr.contains("this is an HTTP port"), "{}", output.stderr);
 }
 
+#[test]
+fn flow_control_is_set_per_queue_and_per_key() {
+    let fixture = Fixture::start();
+    let flags = "--concurrency 3 --rate-limit-per-key 5/m --on-worker-dead wait --ordered";
+    fixture.assert_exit_code(0, &format!("queue set q {flags}"));
+    fixture.assert_exit_code(2, "queue set q --rate-limit 9/s");
+    let settings = &fixture.json("queue get q")[0]["settings"];
+    let names = ["concurrency", "rate_limit_per_key", "rate_period", "on_worker_dead", "ordered"];
+    assert_eq!(json!(names.map(|name| &settings[name])), json!([3, 5, "1m", "wait", true]));
+
+    fixture.assert_prints("queue set-key q ann --rate-limit 7", &["ann  updated"]);
+    fixture.assert_prints("queue pause-key q ann", &["ann  paused"]);
+    let id = fixture.submit("--queue q --handler h --concurrency-key ann");
+    fixture.assert_prints(&format!("job get {id}"), &["paused: key 'ann' is paused"]);
+    fixture.assert_prints("queue keys q", &["rate limit 7, paused"]);
+    fixture.assert_prints("queue resume-key q ann", &["ann  resumed"]);
+    let overrides = &fixture.json("queue keys q")[0]["overrides"];
+    assert!(overrides["rate_limit"] == 7 && overrides["paused"] != true, "{overrides}");
+    fixture.assert_prints("queue reset-key q ann", &["ann  reset"]);
+    assert!(fixture.json("queue keys q --overridden").is_empty());
+}
+
+#[test]
+fn retrying_job_is_found_changed_and_retried_by_filter() {
+    let fixture = Fixture::start();
+    fixture.submit("--handler other --delay 1h");
+    let flags = "--key order-17 --attempts 5 --retry-interval 1h --expires-after 1d";
+    let id = fixture.submit(&format!("--handler send {flags}"));
+    let (_, token) = fixture.claim("ann");
+    fixture.call(proto::FinishJobRequest {
+        job_id: id.clone(),
+        token,
+        outcome: Outcome::Fail.into(),
+        error: "SMTP is down".into(),
+        ..Default::default()
+    });
+    fixture.assert_prints("job list --handler send", &["order-17", "backoff", "SMTP is down"]);
+    assert!(fixture.json("job list --created-before 2000-01-01T00:00:00Z").is_empty());
+    fixture.assert_prints(&format!(r#"job update {id} --payload {{"n":2}} --priority 5"#), &[]);
+    fixture.assert_prints(&format!("job get {id}"), &[r#"{"n":2}"#, "expires_at", "backoff until"]);
+    fixture.assert_prints("job retry --state retrying --error SMTP --yes", &["1 of 1 jobs"]);
+    let (job, _) = fixture.claim("ann");
+    assert_eq!((job.job_id, job.attempt, job.priority), (id, 2, 5));
+    fixture.assert_prints("job cancel --handler other --yes", &["1 of 1 jobs cancelled"]);
+}
+
 /// `docs/guides/apply.md` covers the text output and the field-level differences.
 #[test]
 fn apply_is_validated_first_and_idempotent() {
@@ -262,7 +309,7 @@ fn apply_is_validated_first_and_idempotent() {
     };
     let text = "
 destinations: {crm: {url: 'http://127.0.0.1:9/', secrets: [hunter1]}}
-queues: {mail: {lease: 1m}}
+queues: {mail: {ordered: true, rate_limit_per_key: 5, on_worker_dead: wait, lease: 1m}}
 workflows: {sync: {steps: [{id: nap, sleep: 1s}]}}
 schedules:
   call: {cron: '@yearly', callback: 'destination://crm/x'}

@@ -10,7 +10,7 @@ use super::item::{
 use super::{choice, parse_bytes, parse_nonzero, valid};
 use boomerang_client::api::{
     self, Container, JobAttemptState, JobState, JobTemplate, NewJob, Payload, PullPolicy,
-    Resources, Span,
+    Resources, Span, Timestamp,
 };
 use boomerang_core::{Invalid, QueueName, TaskId};
 use boomerang_model::convert::job_reference;
@@ -37,7 +37,7 @@ Examples:
   boomtool job create --handler send-mail --payload '{\"order\": 17}' --delay 10m --key order-17"
     )]
     Create(Box<Create>),
-    /// Show a job with its latest attempt and result
+    /// Show a job, why it waits, and its latest attempt and result
     #[command(
         visible_alias = "status",
         after_help = "\
@@ -50,6 +50,7 @@ Examples:
     #[command(after_help = "\
 Examples:
   boomtool job list --queue video --state failed
+  boomtool job list --handler send-mail --error SMTP --created-after 2030-01-31T08:00:00Z
   boomtool job list --worker-id build-1 --all --json | jq -r .id")]
     List {
         #[command(flatten)]
@@ -97,15 +98,24 @@ Examples:
         #[arg(long, short)]
         follow: bool,
     },
-    /// Reschedule a job that has not started
-    #[command(after_help = "\
+    /// Change the due time, payload or priority of a job that is not running or finished
+    #[command(
+        group = ArgGroup::new("change").args(["delay", "due", "payload", "file", "priority"]).required(true).multiple(true),
+        after_help = "\
 Examples:
-  boomtool job update key:order-17 --queue mail --delay 1h")]
+  boomtool job update key:order-17 --queue mail --delay 1h
+  boomtool job update 0190b2c4-... --payload '{\"order\": 18}' --priority 5"
+    )]
     Update {
         #[command(flatten)]
         job: JobId,
         #[command(flatten)]
         time: DueArgs,
+        #[command(flatten)]
+        body: PayloadArgs,
+        /// New priority; higher priorities run first
+        #[arg(long, value_name = "N")]
+        priority: Option<u32>,
     },
     /// Cancel jobs; a running job stops at its next heartbeat
     #[command(after_help = "\
@@ -113,11 +123,15 @@ Examples:
   boomtool job cancel 0190b2c4-...
   boomtool job cancel --queue mail --label campaign=spring --dry-run")]
     Cancel(Box<JobSelection>),
-    /// Retry failed or cancelled jobs now, with a full set of attempts
+    /// Retry failed, cancelled or retrying jobs now
+    ///
+    /// A failed or cancelled job gets a full set of attempts. A retrying job skips its backoff.
+    /// Without --state, filters select failed jobs.
     #[command(after_help = "\
 Examples:
   boomtool job retry key:order-17 --queue mail
-  boomtool job retry --queue mail --state failed --yes")]
+  boomtool job retry --queue mail --error SMTP --yes
+  boomtool job retry --state retrying --concurrency-key customer-17 --yes")]
     Retry(Box<JobSelection>),
 }
 
@@ -172,6 +186,10 @@ pub struct Create {
     #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
     #[arg(hide_short_help = true)]
     timeout: Option<Span>,
+    /// Start no attempt later than this after the due time; the job then fails [default: never]
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
+    #[arg(hide_short_help = true)]
+    expires_after: Option<Span>,
     #[command(flatten)]
     retry: RetryArgs,
     /// Receiver of a copy of the job's dead letter, such as a URL or destination://NAME [default:
@@ -194,6 +212,7 @@ impl Create {
             on_conflict: item.on_conflict,
             correlation_id: self.correlation_id,
             timeout: self.timeout,
+            expires_after: self.expires_after,
             retry: self.retry.policy()?,
             dead_letters: self.dead_letters,
             ..self.input.into_template(payload).into()
@@ -241,8 +260,8 @@ pub struct JobInputArgs {
     #[arg(long, value_name = "N")]
     #[arg(hide_short_help = true)]
     priority: Option<u32>,
-    /// Key that groups jobs; the queue serves the groups round-robin. To limit the running jobs per
-    /// key, see 'queue set --concurrency-per-key'
+    /// Key that groups jobs; the queue serves the groups round-robin. To limit or order the jobs of
+    /// each key, see 'queue set'
     #[arg(long, value_name = "KEY")]
     #[arg(hide_short_help = true)]
     concurrency_key: Option<String>,
@@ -322,6 +341,31 @@ pub struct JobFilter {
     state: Option<JobState>,
     #[command(flatten)]
     common: ItemFilter,
+    /// Only jobs with this handler
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    handler: Option<String>,
+    /// Only jobs whose latest error contains this text
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    error: Option<String>,
+    /// Only jobs with this concurrency key
+    #[arg(long, value_name = "KEY", value_parser = NonEmptyStringValueParser::new())]
+    concurrency_key: Option<String>,
+    /// Only jobs created at or after this time: RFC 3339 or Unix milliseconds
+    #[arg(long, value_name = "TIME")]
+    #[arg(hide_short_help = true)]
+    created_after: Option<Timestamp>,
+    /// Only jobs created before this time
+    #[arg(long, value_name = "TIME")]
+    #[arg(hide_short_help = true)]
+    created_before: Option<Timestamp>,
+    /// Only jobs that finished at or after this time
+    #[arg(long, value_name = "TIME")]
+    #[arg(hide_short_help = true)]
+    ended_after: Option<Timestamp>,
+    /// Only jobs that finished before this time
+    #[arg(long, value_name = "TIME")]
+    #[arg(hide_short_help = true)]
+    ended_before: Option<Timestamp>,
     /// Only jobs whose latest attempt was on this worker
     #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     worker_id: Option<String>,
@@ -354,7 +398,13 @@ impl JobFilter {
             idempotency_key: self.idempotency_key,
             correlation_id: self.correlation_id,
             task: self.task,
-            ..Default::default()
+            handler: self.handler,
+            error: self.error,
+            concurrency_key: self.concurrency_key,
+            created_after: self.created_after,
+            created_before: self.created_before,
+            ended_after: self.ended_after,
+            ended_before: self.ended_before,
         }
     }
 }

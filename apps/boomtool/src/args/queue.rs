@@ -1,10 +1,11 @@
 //! Arguments of `boomtool queue`.
 
-use clap::{Args, Subcommand};
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, Subcommand, value_parser};
 
 use super::delivery::RetryArgs;
-use super::{parse_bytes, parse_nonzero, valid};
-use boomerang_client::api::{QueueSettings, Span};
+use super::{choice, described, parse_bytes, parse_nonzero, valid};
+use boomerang_client::api::{OnWorkerDead, QueueSettings, Span};
 use boomerang_core::{Invalid, QueueName};
 
 #[derive(Debug, Subcommand)]
@@ -15,10 +16,16 @@ Examples:
   boomtool queue list
   boomtool queue list --output yaml    # with all their settings")]
     List,
+    /// Show a queue's settings and job counts
+    #[command(after_help = "\
+Examples:
+  boomtool queue get mail")]
+    Get(QueueNameArg),
     /// Create or update a queue and show its settings; omitted settings are unchanged
     #[command(after_help = "\
 Examples:
   boomtool queue set mail --rate-limit 100/m --attempts 10
+  boomtool queue set sync --concurrency-per-key 2 --rate-limit-per-key 5/s
   boomtool queue set video --partitions 4 --lease 2m --keep 7d")]
     Set(Box<QueueSet>),
     /// Stop leasing jobs to workers; running jobs continue and new jobs are accepted
@@ -58,6 +65,53 @@ Examples:
   boomtool queue depth mail
   boomtool queue depth mail --json | jq '.counts.pending + .counts.running'")]
     Depth(QueueNameArg),
+    /// List a queue's concurrency keys, longest backlog first
+    #[command(after_help = "\
+Examples:
+  boomtool queue keys sync
+  boomtool queue keys sync --key customer-17")]
+    Keys {
+        #[command(flatten)]
+        queue: QueueNameArg,
+        /// Only this key
+        #[arg(long, value_name = "KEY", value_parser = NonEmptyStringValueParser::new())]
+        key: Option<String>,
+        /// Only keys that are paused or have their own limits
+        #[arg(long)]
+        overridden: bool,
+        /// Maximum number of keys to show, up to 1000 [default: 100]
+        #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=1_000))]
+        limit: Option<u32>,
+    },
+    /// Give one concurrency key its own limits; omitted limits are unchanged
+    #[command(after_help = "\
+Examples:
+  boomtool queue set-key sync customer-17 --concurrency 10 --rate-limit 50")]
+    SetKey {
+        #[command(flatten)]
+        key: QueueKeyArg,
+        /// Maximum running jobs with this key; 0 means no limit
+        #[arg(long, value_name = "N", required_unless_present = "rate_limit")]
+        concurrency: Option<u32>,
+        /// Maximum attempts with this key per rate period of the queue; 0 means no limit
+        #[arg(long, value_name = "N")]
+        rate_limit: Option<u32>,
+    },
+    /// Stop leasing the jobs of one concurrency key
+    #[command(after_help = "\
+Examples:
+  boomtool queue pause-key sync customer-17")]
+    PauseKey(QueueKeyArg),
+    /// Resume a paused concurrency key
+    #[command(after_help = "\
+Examples:
+  boomtool queue resume-key sync customer-17")]
+    ResumeKey(QueueKeyArg),
+    /// Remove a concurrency key's own limits, its pause, and any block that a worker has put on it
+    #[command(after_help = "\
+Examples:
+  boomtool queue reset-key sync customer-17")]
+    ResetKey(QueueKeyArg),
 }
 
 #[derive(Debug, Args)]
@@ -67,13 +121,28 @@ pub struct QueueNameArg {
     pub name: String,
 }
 
+#[derive(Debug, Args)]
+pub struct QueueKeyArg {
+    #[command(flatten)]
+    pub queue: QueueNameArg,
+    /// Concurrency key
+    #[arg(value_name = "KEY", value_parser = NonEmptyStringValueParser::new())]
+    pub key: String,
+}
+
+/// The values of `--on-worker-dead`.
+const ON_WORKER_DEAD: &[(&str, &str)] = &[
+    ("requeue", "Requeue them after three of the worker's heartbeat intervals"),
+    ("wait", "Wait for their full lease"),
+];
+
 /// Arguments of `queue set`.
 #[derive(Debug, Args)]
 pub struct QueueSet {
     #[command(flatten)]
     pub queue: QueueNameArg,
-    /// Number of partitions, up to 64; fixed at creation. 1 keeps strict order, and more spread the
-    /// queue over shards [initially: 1]
+    /// Number of partitions, up to 64, which spread the queue over shards; fixed at creation
+    /// [initially: 1]
     #[arg(long, value_name = "N")]
     partitions: Option<u32>,
     /// Number of priority levels, up to 100 [initially: 10]
@@ -82,11 +151,24 @@ pub struct QueueSet {
     /// Time without a heartbeat before a job is reassigned; applies to new jobs [initially: 30s]
     #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
     lease: Option<Span>,
+    /// What happens to the jobs of a dead worker [initially: requeue]
+    #[arg(long, value_name = "ACTION", value_parser = choice::<OnWorkerDead>(described(ON_WORKER_DEAD)))]
+    #[arg(hide_short_help = true)]
+    on_worker_dead: Option<OnWorkerDead>,
     #[command(flatten)]
     rate: RateArgs,
+    /// Like --rate-limit, for each concurrency key; same period
+    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
+    rate_limit_per_key: Option<(u32, Option<Span>)>,
+    /// Maximum running jobs, with one partition; 0 means no limit
+    #[arg(long, value_name = "N")]
+    concurrency: Option<u32>,
     /// Maximum running jobs per concurrency key; 0 means no limit
     #[arg(long, value_name = "N")]
     concurrency_per_key: Option<u32>,
+    /// Run each concurrency key's new jobs one at a time, in order
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", hide_possible_values = true)]
+    ordered: Option<bool>,
     /// Maximum pending jobs; further jobs are rejected. 0 means no limit
     #[arg(long, value_name = "N")]
     max_length: Option<u64>,
@@ -111,13 +193,19 @@ impl QueueSet {
     /// The settings given on the command line. Omitted ones are `None`.
     pub fn settings(&self) -> Result<QueueSettings, Invalid> {
         let (rate_limit, rate_period) = self.rate.fields()?;
+        let key_period = self.rate_limit_per_key.and_then(|(_, period)| period);
+        if rate_period.zip(key_period).is_some_and(|(period, key_period)| period != key_period) {
+            return Err(Invalid::new(
+                "--rate-limit-per-key: a queue has one rate period; use the same for both limits",
+            ));
+        }
         Ok(QueueSettings {
             partitions: self.partitions,
             priorities: self.priorities,
             lease: self.lease,
             retry: self.retry.policy()?,
             rate_limit,
-            rate_period,
+            rate_period: rate_period.or(key_period),
             concurrency_per_key: self.concurrency_per_key,
             max_length: self.max_length,
             paused: None,
@@ -125,7 +213,10 @@ impl QueueSet {
             keep_bytes: self.keep_bytes,
             log_bytes: self.log_bytes,
             dead_letters: self.dead_letters.clone(),
-            ..Default::default()
+            concurrency: self.concurrency,
+            rate_limit_per_key: self.rate_limit_per_key.map(|(limit, _)| limit),
+            ordered: self.ordered,
+            on_worker_dead: self.on_worker_dead,
         })
     }
 }

@@ -15,7 +15,7 @@ pub enum WorkerCommand {
         after_help = "\
 Examples:
   boomtool worker list
-  boomtool worker list --output yaml    # with labels, host and version"
+  boomtool worker list --output yaml    # with labels, host and handlers"
     )]
     List,
     /// Stop giving a worker new jobs, and let it finish its current ones

@@ -7,23 +7,38 @@ use crate::display::{
 };
 use boomerang_client::api::{Container, Job, JobAttempt, JobAttemptState, JobCommand, Resources};
 
-pub const JOB_TITLES: &[&str] =
-    &["JOB", "QUEUE", "NAME", "STATE", "DUE", "ATTEMPT", "WORKER", "EXIT", "WORK"];
+pub const JOB_TITLES: &[&str] = &[
+    "JOB",
+    "QUEUE",
+    "NAME",
+    "KEY",
+    "STATE",
+    "WAITING ON",
+    "DUE",
+    "ATTEMPT",
+    "WORKER",
+    "WORK",
+    "ERROR",
+];
 pub const ATTEMPT_TITLES: &[&str] =
     &["ATTEMPT", "CLAIM", "STATE", "WORKER", "STARTED", "TOOK", "EXIT", "ERROR"];
 
 pub fn job_row(job: &Job) -> Vec<String> {
     let latest = job.last_attempt.as_ref();
+    let failure = job.failure.as_ref().map(|failure| &failure.error);
+    let error = failure.or(latest.map(|attempt| &attempt.report.error));
     row![
         job.id,
         job.queue,
         job.name,
+        job.key,
         if job.cancelling { "cancelling".into() } else { name_of(job.state) },
+        optional(job.waiting_on.as_ref().map(|waiting_on| name_of(waiting_on.reason))),
         optional(job.due),
         format!("{} of {}", job.attempt, job.attempts_max),
         optional(latest.map(|attempt| &attempt.worker_id)),
-        optional(latest.and_then(|attempt| attempt.report.exit_code)),
         truncate(&work_text(&job.handler, &job.container, &job.command), CELL_WIDTH),
+        truncate(&optional(error), CELL_WIDTH),
     ]
 }
 

@@ -11,7 +11,7 @@ use crate::display::{name_of, non_empty, optional, printable};
 use crate::output::{Output, merged, note};
 use crate::watch::with_retries;
 use crate::{ToolError, now_ms, queue};
-use boomerang_client::api::{self, Job, JobAttempt, JobAttemptState, JobState};
+use boomerang_client::api::{self, Job, JobAttempt, JobAttemptState, JobState, WaitingReason};
 use boomerang_client::{Client, ClientError};
 use boomerang_wire::proto::{GetJobRequest, LogChunk, ReadJobLogRequest};
 
@@ -115,6 +115,10 @@ async fn await_claim(client: &Client, job: &Job, claim: u32) -> Result<(), Clien
             format!("the job is due at {due}")
         } else if client.get_queue(name).await.is_ok_and(|queue| queue::is_paused(&queue)) {
             format!("the queue is paused; resume it with 'boomtool queue resume {name}'")
+        } else if let Some(waiting_on) = &job.waiting_on
+            && !matches!(waiting_on.reason, WaitingReason::NoWorker | WaitingReason::Resources)
+        {
+            printable(&waiting_on.message)
         } else {
             let needs = printable(&optional(job.resources.as_ref().map(resources_text)));
             let resources = optional(non_empty(&needs).map(|needs| format!(" (it needs {needs})")));

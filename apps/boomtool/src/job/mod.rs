@@ -12,6 +12,7 @@ use super::display::{created_text, text_block};
 use super::output::note;
 use super::{Context, ToolError, payload};
 use boomerang_client::Client;
+use boomerang_client::api::{JobChange, Payload};
 use boomerang_model::convert::job_reference;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::start_bulk_change_request::Filter;
@@ -45,8 +46,10 @@ pub(super) async fn run(command: JobCommand, context: &Context) -> Result<(), To
             let id = client.get_job(&job.reference()?).await?.id;
             logs::print(client, &id, claim.unwrap_or(0), false, output).await
         }
-        JobCommand::Update { job, time } => {
-            let rescheduled = client.update_job(&job.reference()?, time).await?;
+        JobCommand::Update { job, time, body, priority } => {
+            let Payload { payload_base64, content_type, .. } = payload::read(&body, context)?;
+            let change = JobChange { payload_base64, content_type, priority, ..time.into() };
+            let rescheduled = client.update_job(&job.reference()?, change).await?;
             ItemResult::rescheduled(rescheduled).print(&job.id, context)
         }
         JobCommand::Cancel(selection) => change(client, *selection, Action::Cancel, context).await,
