@@ -311,6 +311,13 @@ groups:
         annotations:
           summary: A job has waited over 15 minutes in {{ $labels.namespace }}/{{ $labels.queue }}.
           runbook_url: docs/operations/runbooks.md#waiting-jobs
+      - alert: BoomerangHandlerMissing
+        expr: max by (job, namespace, queue) (boomerang_queue_missing_handlers) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: No worker has the handler of jobs in {{ $labels.namespace }}/{{ $labels.queue }}.
+          runbook_url: docs/operations/runbooks.md#waiting-jobs
       # Workers need not register, so the rule also checks that no job was claimed.
       - alert: BoomerangNoWorkers
         expr: >-

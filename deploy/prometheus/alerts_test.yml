@@ -816,6 +816,23 @@ tests:
               summary: A job has waited over 15 minutes in shop/mail.
               runbook_url: docs/operations/runbooks.md#waiting-jobs
 
+  - name: BoomerangHandlerMissing
+    interval: 1m
+    input_series:
+      - series: boomerang_queue_missing_handlers{job="boomerang", namespace="shop", queue="mail"}
+        values: 1x70
+      - series: boomerang_queue_missing_handlers{job="boomerang-ok", namespace="shop", queue="mail"}
+        values: 0x70
+    alert_rule_test:
+      - {alertname: BoomerangHandlerMissing, eval_time: 4m, exp_alerts: []}
+      - alertname: BoomerangHandlerMissing
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: boomerang, namespace: shop, queue: mail}
+            exp_annotations:
+              summary: No worker has the handler of jobs in shop/mail.
+              runbook_url: docs/operations/runbooks.md#waiting-jobs
+
   - name: BoomerangNoWorkers
     interval: 1m
     input_series:

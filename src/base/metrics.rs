@@ -214,6 +214,9 @@ metrics! {
     /// Time since the oldest waiting job became due, or 0, by namespace and queue. Use max() across
     /// nodes
     pub queue_oldest_ready_job_age_seconds: LabeledGauge<f64>,
+    /// Handlers that jobs have waited more than a minute for and that no active worker has, by
+    /// namespace and queue. Use max() across nodes
+    pub queue_missing_handlers: LabeledGauge,
     /// Registered workers; 0 unless this node leads the system shard
     pub workers: LabeledGauge,
     /// Jobs that the active workers can run at once; 0 unless this node leads the system shard

@@ -315,8 +315,8 @@ impl Service {
     }
 
     /// The alarms that the caller is permitted to see, critical ones first.
-    pub async fn alarms(&self, session: &Arc<Session>) -> Result<Vec<Alarm>, Problem> {
-        admin::alarms::list(&self.node, &self.control, session).await
+    pub async fn alarms(self: &Arc<Self>, session: &Arc<Session>) -> Result<Vec<Alarm>, Problem> {
+        admin::alarms::list(self, session).await
     }
 
     /// Reads a job from its shard's leader, on behalf of a worker. Requires only

@@ -122,7 +122,7 @@ pub struct Alarm {
     pub text: String,
     /// Recommended action
     pub advice: &'static str,
-    /// Affected node ID or quota name
+    /// Affected node ID, queue name or quota name
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
 }

@@ -32,8 +32,8 @@ async fn get_cluster(caller: HttpCaller) -> Result<Response, Failure> {
 
 /// List active alarms
 ///
-/// Every client gets alarms about missing leaders and paused delivery. Task and quota alarms are
-/// limited to what the caller may read. Node alarms are returned only to administrators of all
+/// Every client gets alarms about missing leaders and paused delivery. Task, job and quota alarms
+/// are limited to what the caller may read. Node alarms are returned only to administrators of all
 /// namespaces.
 #[endpoint(
     get, path = "/v1/alarms", tag = "overview",

@@ -20,16 +20,20 @@ use tokio::time::timeout;
 
 use super::cluster::LIVENESS_TIMEOUT;
 use super::quotas::quota_from_proto;
+use crate::Service;
 use crate::auth::sessions::Session;
+use crate::jobs::queue_admin::missing_handlers;
 use crate::metrics::budgets::{ADMINISTRATORS, ANONYMOUS};
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::erased::call;
 
-/// Timeout for the task and quota checks, which query every shard.
+/// Timeout for the task, job and quota checks, which query every shard.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(2);
 const OVERDUE_MS: u64 = 60_000;
 const CLOCK_SKEW_MS: u64 = 500;
+/// Maximum number of handlers that one alarm names.
+const HANDLER_NAMES_MAX: usize = 5;
 
 #[derive(Debug)]
 pub struct Alarm {
@@ -37,18 +41,18 @@ pub struct Alarm {
     pub severity: AlarmSeverity,
     pub text: String,
     pub advice: &'static str,
-    /// The node ID or quota name, if the alarm concerns one.
+    /// The node ID, queue name or quota name, if the alarm concerns one.
     pub subject: Option<String>,
 }
 
 /// Returns the alarms that the caller may see. Every caller sees the alarms for shards that are
 /// paused or have no leader. Node and replica alarms require [`Permission::ManageCluster`] (cluster
-/// administration), and task, quota and budget alarms require [`Permission::Read`].
+/// administration), and task, job, quota and budget alarms require [`Permission::Read`].
 pub(crate) async fn list(
-    node: &Node,
-    control: &PlacementControl,
+    service: &Arc<Service>,
     session: &Arc<Session>,
 ) -> Result<Vec<Alarm>, Problem> {
+    let node: &Node = &service.node;
     let mut collector = AlarmCollector::default();
     let leaderless_count = leaderless_shards(node);
     if leaderless_count > 0 {
@@ -81,7 +85,7 @@ pub(crate) async fn list(
     if session.caller.check(Permission::ManageCluster).is_ok() {
         collector.check_cluster(node, session).await?;
         collector.check_differences(&node.cluster.comparisons().differences());
-        if let PlacementControl::Etcd(etcd) = control {
+        if let PlacementControl::Etcd(etcd) = &service.control {
             collector.check_placement(etcd);
         }
         if node.metrics.backup_failing.get() != 0 {
@@ -91,7 +95,11 @@ pub(crate) async fn list(
     }
     if session.caller.check(Permission::Read).is_ok() {
         collector.check_budgets(node, session);
-        let result = timeout(SHARD_TIMEOUT, Box::pin(collector.check_tasks(node, session))).await;
+        let checks = async {
+            collector.check_tasks(node, session).await?;
+            collector.check_handlers(service, session).await
+        };
+        let result = timeout(SHARD_TIMEOUT, Box::pin(checks)).await;
         if !matches!(result, Ok(Ok(()))) {
             collector.raise(
                 AlarmKind::Incomplete,
@@ -202,6 +210,9 @@ impl AlarmCollector {
             }
             AlarmKind::NoController => (Warning, "Check etcd's health, and the nodes' logs."),
             AlarmKind::Overdue => (Warning, "Check whether their receivers are slow or down."),
+            AlarmKind::NoHandler => {
+                (Warning, "Deploy a worker that has the handler, or cancel the jobs.")
+            }
             AlarmKind::DeadLetters => (Warning, "Fix the cause, then replay or purge them."),
             AlarmKind::BudgetExhausted => (
                 Warning,
@@ -364,6 +375,26 @@ impl AlarmCollector {
                 );
                 self.raise(AlarmKind::UnderReplicated, None, text);
             }
+        }
+        Ok(())
+    }
+
+    async fn check_handlers(
+        &mut self,
+        service: &Arc<Service>,
+        session: &Arc<Session>,
+    ) -> Result<(), Problem> {
+        for (queue, handlers) in missing_handlers(service, session, HANDLER_NAMES_MAX).await? {
+            let describe = |handler: &String| match handler.as_str() {
+                "" => "for commands".to_owned(),
+                name => format!("'{name}'"),
+            };
+            let text = format!(
+                "Jobs in queue '{queue}' have waited more than a minute. No active worker has \
+                 the {}.",
+                name_all("handler", &Vec::from_iter(handlers.iter().map(describe)))
+            );
+            self.raise(AlarmKind::NoHandler, Some(queue.to_string()), text);
         }
         Ok(())
     }

@@ -19,7 +19,9 @@ use tokio::time::Instant;
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::queues::Queue;
+use crate::jobs::read::is_visible;
 use crate::jobs::state::propose_and_wait;
+use crate::jobs::waiting::{LANE_SAMPLE_ROWS, WaitReasons, first_ready_ms};
 use crate::jobs::{concurrency_keys, matcher, queues, submit};
 use crate::node::Node;
 use crate::problem::Problem;
@@ -146,14 +148,26 @@ pub(crate) async fn handle(
                 row.map_or([0; 5], |row| row.counts);
             response.counts = Some(QueueCounts { pending, running, succeeded, failed, cancelled });
             if pending > 0 {
-                let mut waiting = table::JobByState::range(group)
-                    .partition(queue.partition(number))
-                    .state(JobState::Waiting);
-                // The index is sorted newest first, so the last row is the oldest job.
-                let read = || waiting.scan_back(&service.node.store, 1);
-                let last = service.node.read_record(session.caller.holder(), read).await?;
-                response.oldest_ms = last.first().map(|(key, ())| key.id.created_at());
+                let node = &service.node;
+                let partition = queue.partition(number);
+                let now_ms = node.clock.now_ms();
+                let read = || first_ready_ms(node, group, partition, LANE_SAMPLE_ROWS, now_ms);
+                response.oldest_ms = node.read_record(session.caller.holder(), read).await?;
             }
+        }
+        Action::FindMissingHandlers(_) => {
+            let (queue, group, number) = find(service, session, &request).await?;
+            let read = || {
+                WaitReasons::new(&service.node).missing_handlers(
+                    group,
+                    queue.partition(number),
+                    &queue.name,
+                    LANE_SAMPLE_ROWS,
+                    |job| is_visible(session, job),
+                )
+            };
+            let handlers = service.node.read_record(session.caller.holder(), read).await?;
+            response.missing_handlers = Vec::from_iter(handlers);
         }
         Action::Purge(purge_request) => {
             let (queue, group, number) = find(service, session, &request).await?;

@@ -1,5 +1,6 @@
 //! Creates, updates, lists, purges and deletes queues.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use boomerang_core::{Callback, GroupId, NamespaceId, QueueName};
@@ -102,6 +103,34 @@ pub(crate) async fn list(
         }
     }
     Ok(ListQueuesResponse { queues, ..Default::default() })
+}
+
+/// The queues in which the caller's jobs wait for handlers that no active worker has, with the
+/// first `names_max` of those handlers. Needs no leader of the system shard.
+pub(crate) async fn missing_handlers(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    names_max: usize,
+) -> Result<Vec<(QueueName, Vec<String>)>, Problem> {
+    let queues = matching_queues(&service.node, session.caller.owner.namespace, "")?;
+    let mut found = Vec::new();
+    for batch in queues.chunks(CONCURRENT_QUEUES_MAX) {
+        let action = Action::FindMissingHandlers(true);
+        let calls = batch.iter().map(|queue| queue.call_all(service, session, action.clone()));
+        let results = join_all(calls).await;
+        for (queue, result) in batch.iter().zip(results) {
+            let responses = match result {
+                Err(problem) if problem.code == Code::NotFound => continue,
+                result => result?,
+            };
+            let handlers: BTreeSet<String> =
+                responses.into_iter().flat_map(|response| response.missing_handlers).collect();
+            if !handlers.is_empty() {
+                found.push((queue.name.clone(), handlers.into_iter().take(names_max).collect()));
+            }
+        }
+    }
+    Ok(found)
 }
 
 fn matching_queues(node: &Node, namespace: NamespaceId, name: &str) -> Result<Vec<Queue>, Problem> {

@@ -1,8 +1,10 @@
 //! Explains why jobs wait. Everything here is computed from the store when it is asked for.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
-use boomerang_core::{Block, GroupId, InstantMs, JobState, Partition, Resources, TaskId};
+use boomerang_core::{
+    Block, GroupId, InstantMs, JobState, Partition, QueueName, Resources, TaskId,
+};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{Hash, LanePosition};
 use boomerang_schema::rows::jobs::{
@@ -19,8 +21,12 @@ use super::workers;
 use crate::node::Node;
 use crate::problem::Problem;
 
-/// Maximum number of times that one request searches the namespace's workers.
-const WORKER_SEARCHES_MAX: usize = 16;
+/// One request starts no further search of the namespace's workers once it has read this many.
+const WORKERS_READ_MAX: usize = 10_000;
+/// Number of rows that are read to sample the lanes of one partition.
+pub(crate) const LANE_SAMPLE_ROWS: usize = 64;
+/// A handler counts as missing once a job has waited this long for it.
+const MISSING_HANDLER_MS: u64 = 60_000;
 const PAGE_ROWS: usize = 64;
 
 pub(crate) fn waiting_on(
@@ -88,11 +94,12 @@ pub(crate) struct WaitReasons<'a> {
     node: &'a Node,
     /// The reason of a job that only needs a worker, by partition, handler and resources.
     by_needs: HashMap<(Partition, String, Resources), WaitingOn>,
+    workers_read: usize,
 }
 
 impl<'a> WaitReasons<'a> {
     pub fn new(node: &'a Node) -> Self {
-        Self { node, by_needs: HashMap::new() }
+        Self { node, by_needs: HashMap::new(), workers_read: 0 }
     }
 
     /// `None` if the job is running or has finished.
@@ -129,7 +136,33 @@ impl<'a> WaitReasons<'a> {
         if let Some(earlier) = self.predecessor(group, job)?.filter(|earlier| *earlier != id) {
             return Ok(Some(behind(earlier)));
         }
-        Ok(Some(self.missing_worker(&queue, job)?))
+        Ok(Some(self.missing_worker(&queue.name, job)?))
+    }
+
+    /// The handlers that jobs have waited more than a minute for, and that the queue's active
+    /// workers all lack. Examines only the first job of each sampled lane, if `includes` selects it.
+    pub fn missing_handlers(
+        &mut self,
+        group: GroupId,
+        partition: Partition,
+        queue: &QueueName,
+        rows_max: usize,
+        includes: impl Fn(&JobRow) -> bool,
+    ) -> Result<BTreeSet<String>, StoreError> {
+        let node = self.node;
+        let before_ms = node.clock.now_ms().saturating_sub(MISSING_HANDLER_MS);
+        let mut handlers = BTreeSet::new();
+        visit_lane_heads(node, group, partition, rows_max, |head| {
+            if head.ready_ms() < before_ms
+                && let Some(job) = Key::job(group, head.position.id).read(&node.store)?
+                && includes(&job)
+                && self.missing_worker(queue, &job)?.reason() == Reason::NoHandler
+            {
+                handlers.insert(job.spec.handler);
+            }
+            Ok(before_ms)
+        })?;
+        Ok(handlers)
     }
 
     /// The first of the jobs that must run in order with this one.
@@ -148,24 +181,25 @@ impl<'a> WaitReasons<'a> {
         Ok(lane_head(self.node, group, job.partition, job.lane)?.map(|(position, _)| position.id))
     }
 
-    fn missing_worker(&mut self, queue: &Queue, job: &JobRow) -> Result<WaitingOn, StoreError> {
+    fn missing_worker(&mut self, queue: &QueueName, job: &JobRow) -> Result<WaitingOn, StoreError> {
         let needs = (job.partition, job.spec.handler.clone(), job.spec.resources.clone());
         if let Some(known) = self.by_needs.get(&needs) {
             return Ok(known.clone());
         }
-        if self.by_needs.len() == WORKER_SEARCHES_MAX {
+        if self.workers_read >= WORKERS_READ_MAX {
             return Ok(no_free_worker());
         }
         let (_, handler, resources) = &needs;
         let mut best = WorkerFit::None;
-        table::Worker::range().namespace(queue.namespace).visit(
+        table::Worker::range().namespace(job.partition.namespace).visit(
             &self.node.store,
             |_, worker| {
+                self.workers_read += 1;
                 best = best.max(WorkerFit::of(&worker, queue, handler, resources));
                 best < WorkerFit::Suitable
             },
         )?;
-        let workers = format!("no registered worker of queue '{}'", queue.name);
+        let workers = format!("no registered worker of queue '{queue}'");
         let (reason, message) = match best {
             WorkerFit::None => (Reason::NoWorker, format!("{workers} is active")),
             WorkerFit::LacksHandler if handler.is_empty() => {
@@ -199,10 +233,10 @@ enum WorkerFit {
 }
 
 impl WorkerFit {
-    fn of(worker: &WorkerRow, queue: &Queue, handler: &String, resources: &Resources) -> Self {
+    fn of(worker: &WorkerRow, queue: &QueueName, handler: &String, resources: &Resources) -> Self {
         let profile = &worker.profile;
         if workers::state(Some(worker)) != worker::State::Active
-            || !(profile.queues.is_empty() || profile.queues.contains(&queue.name))
+            || !(profile.queues.is_empty() || profile.queues.contains(queue))
         {
             Self::None
         } else if !(profile.handlers.is_empty() || profile.handlers.contains(handler)) {
@@ -231,6 +265,34 @@ pub(crate) struct LaneHead {
     pub spec: LaneSpec,
     pub position: LanePosition,
     pub job: WaitingRow,
+}
+
+impl LaneHead {
+    /// When the job started to wait for a worker, or will. A job can be submitted with a due time in
+    /// the past.
+    fn ready_ms(&self) -> InstantMs {
+        self.position.due_ms.max(self.position.id.created_at())
+    }
+}
+
+/// When the first of the partition's sampled jobs became ready. Ignores jobs that are not due at
+/// `at_ms`.
+pub(crate) fn first_ready_ms(
+    node: &Node,
+    group: GroupId,
+    partition: Partition,
+    rows_max: usize,
+    at_ms: InstantMs,
+) -> Result<Option<InstantMs>, StoreError> {
+    let mut earliest: Option<InstantMs> = None;
+    visit_lane_heads(node, group, partition, rows_max, |head| {
+        // The shard's time, from which the ID was made, can be slightly ahead of this node's clock.
+        if head.position.due_ms <= at_ms.max(head.position.id.created_at()) {
+            earliest = Some(earliest.unwrap_or(InstantMs::MAX).min(head.ready_ms()));
+        }
+        Ok(earliest.unwrap_or(at_ms.saturating_add(1)))
+    })?;
+    Ok(earliest)
 }
 
 /// Calls `visitor` with the first job of each of the partition's lanes, and reads about `rows_max`

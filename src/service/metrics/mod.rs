@@ -240,6 +240,7 @@ fn set_namespace_gauges(node: &Node, survey: &Survey, shards: &[&ShardSurvey], n
 struct QueueTotals {
     jobs: [u64; 5],
     oldest_ready_seconds: f64,
+    missing_handlers: usize,
     /// 1 for the queue with the most unfinished jobs in its namespace.
     position: u64,
 }
@@ -250,6 +251,7 @@ impl QueueTotals {
             *total += count;
         }
         self.oldest_ready_seconds = self.oldest_ready_seconds.max(more.oldest_ready_seconds);
+        self.missing_handlers = self.missing_handlers.max(more.missing_handlers);
     }
 }
 
@@ -269,7 +271,12 @@ fn set_queue_gauges(
         let oldest_ready_seconds =
             seconds_between(partition.first_ready_ms.unwrap_or(at_ms), at_ms);
         let totals = queues.entry((namespace, partition.queue.as_str())).or_default();
-        totals.merge(&QueueTotals { jobs: partition.jobs, oldest_ready_seconds, position: 0 });
+        totals.merge(&QueueTotals {
+            jobs: partition.jobs,
+            oldest_ready_seconds,
+            missing_handlers: partition.missing_handlers,
+            position: 0,
+        });
     }
     let mut queues: Vec<((&str, &str), QueueTotals)> = queues.into_iter().collect();
     queues.sort_by_key(|(_, totals)| Reverse(totals.jobs[0] + totals.jobs[1]));
@@ -282,15 +289,18 @@ fn set_queue_gauges(
     let queues = limit_names(queues, names_max, (OTHER, OTHER), rank, QueueTotals::merge);
     let mut jobs = Vec::new();
     let mut ages = Vec::new();
+    let mut missing_handlers = Vec::new();
     for ((namespace, queue), totals) in queues {
         let labels: Labels = vec![("namespace", namespace.to_owned()), ("queue", queue.to_owned())];
         for (state, count) in JOB_STATES.into_iter().zip(totals.jobs) {
             jobs.push(([labels.clone(), label("state", state)].concat(), to_gauge(count)));
         }
+        missing_handlers.push((labels.clone(), to_gauge(totals.missing_handlers)));
         ages.push((labels, totals.oldest_ready_seconds));
     }
     node.metrics.queue_jobs.replace(jobs);
     node.metrics.queue_oldest_ready_job_age_seconds.replace(ages);
+    node.metrics.queue_missing_handlers.replace(missing_handlers);
 }
 
 /// Sets this node's view of the shards, its peers and etcd.

@@ -1,7 +1,9 @@
 //! Reads the metric values that are in the store. Every scan has a row limit, so the cost of a
 //! survey does not grow with the backlog. Tasks in flight are read in addition to that limit.
 
-use boomerang_core::{GroupId, InstantMs, JobState, NamespaceId, Owner, Partition, QueueName};
+use std::collections::HashMap;
+
+use boomerang_core::{GroupId, InstantMs, JobState, NamespaceId, Owner, QueueName};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::UsageRow;
@@ -10,7 +12,7 @@ use boomerang_schema::table;
 use boomerang_wire::proto::worker::State;
 
 use super::reported_shards;
-use crate::jobs::waiting::{LaneHead, visit_lane_heads};
+use crate::jobs::waiting::{LANE_SAMPLE_ROWS, WaitReasons, first_ready_ms};
 use crate::jobs::workers;
 use crate::node::Node;
 use crate::quotas::{Quotas, usage};
@@ -20,7 +22,6 @@ const DUE_TASKS_MAX: usize = 200_000;
 const PARTITIONS_MAX: usize = 50_000;
 const LANES_MAX: usize = 10_000;
 const WORKERS_MAX: u64 = 50_000;
-const LANES_PER_PARTITION_MAX: usize = 64;
 /// How many tasks that are not due yet are read per shard, and how far ahead. If the node stalls,
 /// they become overdue without another read.
 const UPCOMING_TASKS_MAX: usize = 1_000;
@@ -52,6 +53,7 @@ pub(super) struct PartitionSurvey {
     pub jobs: [u64; 5],
     /// When the first waiting job became ready, or will.
     pub first_ready_ms: Option<InstantMs>,
+    pub missing_handlers: usize,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -154,36 +156,27 @@ fn read_partitions(
     let owned = node.proposer.slots().owned(group)?;
     let has_lanes = |row: &PartitionRow| row.counts[JobState::Waiting as usize] > 0;
     let with_lanes = rows.iter().filter(|(_, row)| has_lanes(row)).count();
-    let lanes_max = (lanes_max / with_lanes.max(1)).clamp(1, LANES_PER_PARTITION_MAX);
+    let lanes_max = (lanes_max / with_lanes.max(1)).clamp(1, LANE_SAMPLE_ROWS);
+    // Each namespace has its own limit on reading workers, so that it cannot use up another's.
+    let mut reasons = HashMap::new();
     let mut partitions = Vec::new();
     for (table::QueuePartition { partition }, row) in rows {
         if owned.contains(partition.slot) {
             let lanes = if has_lanes(&row) { lanes_max } else { 0 };
+            let reasons =
+                reasons.entry(partition.namespace).or_insert_with(|| WaitReasons::new(node));
+            let missing =
+                reasons.missing_handlers(group, partition, &row.queue, lanes, |_| true)?;
             partitions.push(PartitionSurvey {
                 namespace: partition.namespace,
                 queue: row.queue,
                 jobs: row.counts,
-                first_ready_ms: first_ready_ms(node, group, partition, lanes)?,
+                first_ready_ms: first_ready_ms(node, group, partition, lanes, InstantMs::MAX)?,
+                missing_handlers: missing.len(),
             });
         }
     }
     Ok(partitions)
-}
-
-/// Reads the first job of about `lanes` lanes of the partition.
-fn first_ready_ms(
-    node: &Node,
-    group: GroupId,
-    partition: Partition,
-    lanes: usize,
-) -> Result<Option<InstantMs>, StoreError> {
-    let mut earliest: Option<InstantMs> = None;
-    visit_lane_heads(node, group, partition, lanes, |LaneHead { position, .. }| {
-        // A job can be submitted with a due time in the past.
-        let ready_ms = position.due_ms.max(position.id.created_at());
-        Ok(*earliest.insert(earliest.map_or(ready_ms, |earliest| earliest.min(ready_ms))))
-    })?;
-    Ok(earliest)
 }
 
 fn read_workers(node: &Node) -> Result<SystemSurvey, StoreError> {

@@ -182,6 +182,69 @@ async fn namespace_with_many_queues_leaves_names_for_others() {
     page.assert(&waiting("(other)", "(other)"), Some(4.0));
 }
 
+#[tokio::test(start_paused = true)]
+async fn queue_reports_when_its_oldest_due_job_became_ready() {
+    let fixture = TestNode::start().await.with_all_shards().await;
+    let created_ms = fixture.service.now_ms();
+    submit(&fixture, "a", &[10_000, 3_600_000]).await;
+    let oldest_ms = async || {
+        let request = proto::ListQueuesRequest::default();
+        fixture.call(&fixture.admin(), request).await.unwrap().queues[0].oldest_ms
+    };
+    assert_eq!(oldest_ms().await, None, "no job is due");
+    sleep(30 * SECOND).await;
+    let ready_after_ms = oldest_ms().await.unwrap() - created_ms;
+    assert!((10_000..12_000).contains(&ready_after_ms), "{ready_after_ms}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_handler_is_an_alarm_after_a_minute_until_a_worker_has_it() {
+    let fixture = TestNode::start().await.with_all_shards().await;
+    let register = async |handlers: &[&str]| {
+        let profile = proto::WorkerProfile {
+            handlers: handlers.iter().map(|name| (*name).to_owned()).collect(),
+            heartbeat_interval_ms: 600_000,
+            ..Default::default()
+        };
+        let request = proto::HeartbeatWorkerRequest {
+            worker_id: format!("w{}", handlers.len()),
+            profile: Some(profile),
+            ..Default::default()
+        };
+        fixture.call(&fixture.admin(), request).await.unwrap();
+    };
+    let alarms = async |session: Arc<Session>| -> Vec<String> {
+        let alarms = fixture.service.alarms(&session).await.unwrap().into_iter();
+        let alarms = alarms.filter(|alarm| alarm.kind == proto::AlarmKind::NoHandler);
+        alarms.map(|alarm| alarm.text).collect()
+    };
+    register(&["old"]).await;
+    let job = |(handler, delay_ms): (&str, u64)| proto::NewJob {
+        input: Some(proto::JobInput { handler: handler.into(), ..Default::default() }),
+        delay_ms,
+        ..Default::default()
+    };
+    let jobs = [("old", 0), ("new", 0), ("later", 3_600_000)].map(job).to_vec();
+    let request = proto::CreateJobsRequest { queue: "mail".into(), jobs };
+    fixture.call(&fixture.client(), request).await.unwrap();
+    sleep(50 * SECOND).await;
+    assert!(alarms(fixture.admin()).await.is_empty(), "a short wait");
+
+    sleep(20 * SECOND).await;
+    let text = "Jobs in queue 'mail' have waited more than a minute. No active worker has the \
+                handler 'new'.";
+    assert_eq!(alarms(fixture.admin()).await, [text]);
+    assert_eq!(alarms(fixture.client()).await, [text]);
+    assert!(alarms(fixture.other_client()).await.is_empty(), "the jobs are another client's");
+    let series = r#"queue_missing_handlers{namespace="default",queue="mail"}"#;
+    Page::scrape(&fixture, 100).await.assert(series, Some(1.0));
+
+    register(&["old", "new"]).await;
+    sleep(2 * SURVEY_PAUSE_MIN).await;
+    assert!(alarms(fixture.admin()).await.is_empty(), "the alarm should end");
+    Page::scrape(&fixture, 100).await.assert(series, Some(0.0));
+}
+
 async fn budget_alarms(fixture: &TestNode, session: &Arc<Session>) -> Vec<String> {
     let alarms = fixture.service.alarms(session).await.unwrap().into_iter();
     let alarms = alarms.filter(|alarm| alarm.kind == proto::AlarmKind::BudgetExhausted);

@@ -449,6 +449,8 @@ impl From<proto::ActivitySecond> for ActivitySecond {
 /// - `incomplete`: Some shards did not respond, so other alarms may be missing from the list.
 /// - `budget_exhausted`: A node's budget for a shared resource has rejected a namespace's work, or
 ///   has kept it waiting.
+/// - `no_handler`: Jobs have been due for more than a minute, and their queue's active workers lack
+///   their handler.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum AlarmKind {
@@ -473,6 +475,7 @@ pub enum AlarmKind {
     Quota,
     Incomplete,
     BudgetExhausted,
+    NoHandler,
 }
 
 impl AlarmKind {
@@ -499,6 +502,7 @@ impl AlarmKind {
             17 => Some(Self::Quota),
             18 => Some(Self::Incomplete),
             20 => Some(Self::BudgetExhausted),
+            21 => Some(Self::NoHandler),
             _ => None,
         }
     }
@@ -526,6 +530,7 @@ impl AlarmKind {
             Self::Quota => 17,
             Self::Incomplete => 18,
             Self::BudgetExhausted => 20,
+            Self::NoHandler => 21,
         }
     }
 }

@@ -1403,7 +1403,8 @@ pub struct Queue {
     pub name: String,
     pub settings: QueueSettings,
     pub counts: QueueCounts,
-    /// When the oldest pending job was submitted. Absent if no job is pending.
+    /// When the job that has waited longest became due. Absent if no pending job is due. Comes from
+    /// a sample if the jobs have many different concurrency keys or handlers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest: Option<Instant>,
 }

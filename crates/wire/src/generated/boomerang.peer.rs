@@ -794,7 +794,7 @@ pub struct PartitionRequest {
     /// The operation to perform.
     #[prost(
         oneof = "partition_request::Action",
-        tags = "4, 5, 6, 7, 8, 9, 11, 12, 14, 15, 16, 17"
+        tags = "4, 5, 6, 7, 8, 9, 11, 12, 14, 15, 16, 17, 20"
     )]
     pub action: ::core::option::Option<partition_request::Action>,
 }
@@ -882,6 +882,9 @@ pub mod partition_request {
         PutKey(super::super::PutQueueKeyRequest),
         #[prost(message, tag = "17")]
         ListKeys(super::super::ListQueueKeysRequest),
+        /// Finds the handlers that the caller's jobs wait for, and that no active worker has.
+        #[prost(bool, tag = "20")]
+        FindMissingHandlers(bool),
     }
 }
 /// The result of a `PartitionRequest`. Which fields are set depends on the operation.
@@ -914,6 +917,8 @@ pub struct PartitionResponse {
     pub job_id: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "10")]
     pub keys: ::prost::alloc::vec::Vec<super::QueueKey>,
+    #[prost(string, repeated, tag = "20")]
+    pub missing_handlers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The part of starting a workflow run that one shard's leader executes.
 #[allow(clippy::all)]

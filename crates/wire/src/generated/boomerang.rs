@@ -6628,7 +6628,8 @@ pub struct Queue {
     pub settings: ::core::option::Option<QueueSettings>,
     #[prost(message, optional, tag = "3")]
     pub counts: ::core::option::Option<QueueCounts>,
-    /// When the oldest pending job was submitted. Absent if no job is pending.
+    /// When the job that has waited longest became due. Absent if no pending job is due. Comes from a
+    /// sample if the jobs have many different concurrency keys or handlers.
     #[prost(uint64, optional, tag = "4")]
     pub oldest_ms: ::core::option::Option<u64>,
 }
@@ -8460,6 +8461,8 @@ pub enum AlarmKind {
     NoController = 13,
     /// Tasks are more than a minute past their due time and have no attempt in flight.
     Overdue = 14,
+    /// Jobs have been due for more than a minute, and their queue's active workers lack their handler.
+    NoHandler = 21,
     /// Dead letters are waiting to be replayed or purged.
     DeadLetters = 15,
     /// The scheduled backup has failed or is an hour overdue.
@@ -8493,6 +8496,7 @@ impl AlarmKind {
             Self::ReplicasDiverged => "ALARM_KIND_REPLICAS_DIVERGED",
             Self::NoController => "ALARM_KIND_NO_CONTROLLER",
             Self::Overdue => "ALARM_KIND_OVERDUE",
+            Self::NoHandler => "ALARM_KIND_NO_HANDLER",
             Self::DeadLetters => "ALARM_KIND_DEAD_LETTERS",
             Self::BackupFailing => "ALARM_KIND_BACKUP_FAILING",
             Self::BudgetExhausted => "ALARM_KIND_BUDGET_EXHAUSTED",
@@ -8518,6 +8522,7 @@ impl AlarmKind {
             "ALARM_KIND_REPLICAS_DIVERGED" => Some(Self::ReplicasDiverged),
             "ALARM_KIND_NO_CONTROLLER" => Some(Self::NoController),
             "ALARM_KIND_OVERDUE" => Some(Self::Overdue),
+            "ALARM_KIND_NO_HANDLER" => Some(Self::NoHandler),
             "ALARM_KIND_DEAD_LETTERS" => Some(Self::DeadLetters),
             "ALARM_KIND_BACKUP_FAILING" => Some(Self::BackupFailing),
             "ALARM_KIND_BUDGET_EXHAUSTED" => Some(Self::BudgetExhausted),
