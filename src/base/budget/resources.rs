@@ -175,9 +175,9 @@ resources! {
         /// Job log text that is being written. Further appends fail with `overloaded`.
         job_log_appends: bytes(1, 64 * MIB),
 
-        /// The first waiting jobs of the queue partitions that workers poll. A partition whose
-        /// concurrency keys do not all fit serves them in turns. If a partition does not fit at
-        /// all, polls of it fail with `overloaded`.
+        /// The first due jobs of each concurrency key, in the queue partitions that workers poll.
+        /// Delayed jobs do not count. A partition whose keys do not all fit serves them in turns.
+        /// If a partition does not fit at all, polls of it fail with `overloaded`.
         ready_jobs: bytes(2, 512 * MIB),
 
         /// Timers, and due tasks that wait for a receiver (`--timers-max`). If too many are due
