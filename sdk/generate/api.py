@@ -121,10 +121,11 @@ def query_object(name: str, description: str, operation: str) -> Object:
 
 def step_job() -> Object:
     """Returns the fields that the workflow builders take from `JobTemplate`."""
-    not_in_steps = ["name", "labels", "content_type", "correlation_id", "lease", "concurrency_key"]
+    not_in_steps = ["name", "content_type", "correlation_id", "lease"]
     declared_by_builders = ["handler", "payload", "timeout"]
-    template = schema_object("JobTemplate").without(not_in_steps + declared_by_builders)
-    return Object("StepJob", "The job that a workflow step submits, apart from its handler, payload and timeout", template.fields)
+    template = schema_object("JobTemplate").without(not_in_steps + declared_by_builders + ["expires_after"])
+    expiry = [field for field in schema_object("NewJob").fields if field.name == "expires_after"]
+    return Object("StepJob", "The job that a workflow step submits, apart from its handler, payload and timeout", template.fields + expiry)
 
 
 def wrap(text: str, width: int) -> str:

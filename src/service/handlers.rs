@@ -259,7 +259,7 @@ handlers! {
         waiting: workflows::read::get, response: workflows::read::response_bytes;
     ListRunsRequest: spawned(workflows::list_runs::list),
         parts: workflows::list_runs::read_part, response: large;
-    ListRunStepsRequest: pooled(workflows::read::steps), response: large;
+    ListRunStepsRequest: spawned(workflows::read::steps), response: large;
     GetRunHistoryRequest: pooled(workflows::read::history), response: large;
     CancelRunRequest: in_order(workflows::control::cancel), response: large;
     UpdateRunRequest: in_order(workflows::control::reschedule);

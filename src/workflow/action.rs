@@ -264,6 +264,11 @@ impl Work {
         if let Action::Signal(name) = &self.action { Some(name) } else { None }
     }
 
+    /// The handler of a job step. Empty if the job has none.
+    pub fn handler(&self) -> Option<&str> {
+        if let Action::Job(job) = &self.action { Some(&job.handler) } else { None }
+    }
+
     /// The callback of a callback step, with its URL truncated at the first reference.
     pub fn callback(&self) -> Option<&Callback> {
         if let Action::Callback(template) = &self.action { Some(&template.fixed) } else { None }

@@ -154,6 +154,7 @@ impl Document {
             timeout_ms: top.read("timeout", |timeout| timeout.duration(1..=DURATION_MS_MAX))?,
             concurrency: top.read("concurrency", |reader| read_concurrency(reader, resolver()))?,
             reads: output_resolver.reads(),
+            child_reads: output_resolver.child_reads.clone(),
             input,
             output,
         };
@@ -308,6 +309,7 @@ fn read_step(
             .read("on_failure", |rule| rule.one_of(&ON_FAILURE))?
             .unwrap_or(OnFailure::FailRun),
         reads: resolver.reads(),
+        child_reads: resolver.child_reads.clone(),
         tokens: resolver.tokens(),
         fan_out,
         work,

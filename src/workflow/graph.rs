@@ -13,10 +13,10 @@ use crate::json::{Json, Kind};
 use crate::reader::Reader;
 use crate::rules::{OnFailure, When};
 use crate::schema::Schema;
-use crate::template::{Scope, Template, Text};
+use crate::template::{Scope, Source, Template, Text};
 use crate::{CHILDREN_MAX, StepNumber};
 
-const KEY_BYTES_MAX: usize = 256;
+pub(crate) const KEY_BYTES_MAX: usize = 256;
 pub(crate) const COMPENSATION_SUFFIX: &str = ".compensate";
 
 /// A validated workflow definition.
@@ -113,6 +113,8 @@ pub struct Head {
     /// The steps that the run's output references. Their results must be in the [`Scope`] passed to
     /// [`Head::output`].
     pub reads: Vec<StepNumber>,
+    /// See [`Step::child_reads`].
+    pub child_reads: BTreeSet<(StepNumber, u32)>,
     pub(crate) input: Schema,
     pub(crate) output: Option<Template>,
 }
@@ -163,6 +165,8 @@ pub struct Step {
     /// The steps whose results this step references, at most 32. The caller must put the results in
     /// [`Scope::steps`]. All these steps finish before this step starts.
     pub reads: Vec<StepNumber>,
+    /// The steps in `reads` whose output is referenced by an index, each with that index.
+    pub child_reads: BTreeSet<(StepNumber, u32)>,
     /// The steps whose step tokens this step references. The caller must put the tokens in
     /// [`Scope::tokens`].
     pub tokens: Vec<StepNumber>,
@@ -261,6 +265,15 @@ impl Items {
 }
 
 impl FanOutSpec {
+    /// If `for_each` is the combined output of another fan-out, and that output is too large for
+    /// one value, returns that step. Each item is then the output of one of its children.
+    pub fn oversized_source(&self, scope: &Scope) -> Option<StepNumber> {
+        let reference = self.list.sole_placeholder()?.sole_placeholder()?;
+        let Source::Output(step) = reference.source else { return None };
+        let is_oversized = scope.steps.get(&step)?.child_outputs.is_some();
+        (is_oversized && reference.path.is_empty() && self.templates.is_empty()).then_some(step)
+    }
+
     /// Returns the complete list of child steps: at most 10,000, with less than 128 KiB of items in
     /// total.
     pub fn children(&self, scope: &Scope) -> Result<Vec<Child>, Invalid> {

@@ -15,13 +15,23 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::VALUE_BYTES_MAX;
+use crate::graph::KEY_BYTES_MAX;
 use crate::json::{Kind, check_size};
-use crate::reader::{Fields, Reader, excerpt};
+use crate::reader::{DAY_MS, Fields, Reader, excerpt};
 use crate::resolver::Resolver;
 use crate::template::{Scope, Text};
 
 /// The keys that every step with a job allows.
-pub(crate) const JOB_KEYS: &[&str] = &["queue", "payload", "retry", "priority", "resources"];
+pub(crate) const JOB_KEYS: &[&str] = &[
+    "queue",
+    "payload",
+    "retry",
+    "priority",
+    "resources",
+    "concurrency_key",
+    "labels",
+    "expires_after",
+];
 /// The additional keys of a step that runs a command or a container.
 pub(crate) const PROCESS_KEYS: &[&str] = &["env", "working_dir", "user"];
 
@@ -34,12 +44,16 @@ pub(crate) struct JobTemplate {
     pub queue: QueueName,
     /// `container`, `command` or `queue`.
     pub kind: String,
-    /// The encoded [`NewJob`], without the environment and payload. It is never decoded here, so a
+    /// Empty if the job has none.
+    pub handler: String,
+    /// The encoded [`NewJob`], without the templated fields. It is never decoded here, so a
     /// replica also preserves the fields that its release does not know.
     fixed: Bytes,
     /// The total size of the command's arguments.
     argv_bytes: usize,
     env: BTreeMap<String, Text>,
+    concurrency_key: Text,
+    labels: BTreeMap<String, Text>,
 }
 
 impl JobTemplate {
@@ -58,6 +72,11 @@ impl JobTemplate {
                 .require("env")?
                 .invalid(format!("'{}' is not a valid environment variable name", excerpt(name))));
         }
+        let concurrency_key = step.or_default("concurrency_key", |key| resolver.text(key))?;
+        let labels = step.or_default("labels", |all| all.map(|value| resolver.text(value)))?;
+        Tags::new("", labels.iter().map(|(key, text)| (key.clone(), text.start.clone())))
+            .map_err(|error| step.object.invalid(error))?;
+        let handler = step.or_default("handler", Reader::literal)?;
         let queue = step.read("queue", Reader::name)?.as_deref().unwrap_or("default").parse()?;
         let argv_bytes = command.argv.iter().map(String::len).sum();
         let command = JobCommand {
@@ -66,7 +85,7 @@ impl JobTemplate {
             ..command
         };
         let input = JobInput {
-            handler: step.or_default("handler", Reader::literal)?,
+            handler: handler.clone(),
             command: (command != JobCommand::default()).then_some(command),
             container: step.read("container", read_container)?,
             ..JobInput::default()
@@ -76,11 +95,22 @@ impl JobTemplate {
             priority: step.or_default("priority", |priority| priority.number(0..=99))?,
             resources: Some(step.or_default("resources", read_resources)?),
             timeout_ms: timeout_ms.unwrap_or(0),
+            expires_after_ms: step
+                .or_default("expires_after", |limit| limit.duration(1..=366 * DAY_MS))?,
             ..NewJob::default()
         };
         let kind = ["container", "command"].into_iter().find(|key| step.has(key));
         let kind = kind.unwrap_or("queue").to_owned();
-        Ok(Self { queue, kind, fixed: encode_job(job), argv_bytes, env })
+        Ok(Self {
+            queue,
+            kind,
+            handler,
+            fixed: encode_job(job),
+            argv_bytes,
+            env,
+            concurrency_key,
+            labels,
+        })
     }
 
     /// Returns the encoded [`NewJob`]. `payload` is JSON, or empty.
@@ -98,13 +128,27 @@ impl JobTemplate {
         }
         let command = (!self.env.is_empty()).then_some(command);
         let content_type = if payload.is_empty() { "" } else { "application/json" }.to_owned();
+        let concurrency_key = self.concurrency_key.render(scope)?;
+        check_size("concurrency_key", concurrency_key.len(), KEY_BYTES_MAX)?;
         let values = NewJob {
+            concurrency_key,
+            labels: self.render_labels(scope)?.labels().iter().cloned().collect(),
             input: Some(JobInput { payload, command, ..JobInput::default() }),
             headers: Some(Headers { content_type, ..Headers::default() }),
             ..NewJob::default()
         };
         // Protobuf merges concatenated messages when decoding.
         Ok([&self.fixed[..], &encode_job(values)].concat().into())
+    }
+
+    /// The step's labels, and as many of the run's other labels as the limit allows.
+    fn render_labels(&self, scope: &Scope) -> Result<Tags, Invalid> {
+        let mut labels = Vec::new();
+        for (key, text) in &self.labels {
+            labels.push((key.clone(), text.render(scope)?));
+        }
+        let inherited = scope.run_labels.iter().filter(|(key, _)| !self.labels.contains_key(key));
+        Tags::new("", labels.into_iter().chain(inherited.cloned()).take(Tags::LABELS_MAX))
     }
 }
 

@@ -34,6 +34,8 @@ pub(crate) struct Resolver<'a> {
     pub is_cleanup: bool,
     /// The source of each reference parsed so far.
     pub used: Vec<Source>,
+    /// The step and index of each reference such as `steps.a.output.3`.
+    pub child_reads: BTreeSet<(StepNumber, u32)>,
     /// The shape of the most recently parsed reference.
     last_shape: Shape<'a>,
 }
@@ -46,6 +48,7 @@ impl<'a> Resolver<'a> {
             item: None,
             is_cleanup: false,
             used: Vec::new(),
+            child_reads: BTreeSet::new(),
             last_shape: Shape::default(),
         }
     }
@@ -171,6 +174,11 @@ impl<'a> Resolver<'a> {
         let path = &segments[consumed..];
         self.last_shape = path.iter().try_fold(shape, |shape, key| shape.get(key))?;
         self.used.push(source);
+        if let Source::Output(step) = source
+            && let Some(Ok(index)) = path.first().map(|key| key.parse::<u32>())
+        {
+            self.child_reads.insert((step, index));
+        }
         if self.used.len() > REFERENCES_MAX
             || (self.used.len() > READS_MAX && self.reads().len() > READS_MAX)
         {

@@ -12,12 +12,17 @@ use crate::rules::StepState;
 use crate::{StepNumber, VALUE_BYTES_MAX};
 
 const RENDERED_LABEL: &str = "rendered template";
+const OVERSIZED: &str = "the children's outputs do not fit in one value; use for_each over them, \
+                         refer to one by its index, or pass {{run.id}} and list the run's steps \
+                         with their outputs";
 
 /// The values of a run that a step can reference.
 #[derive(Debug, Clone, Default)]
 pub struct Scope {
     /// The ID of the run.
     pub run_id: String,
+    /// The run's labels, sorted by key. The jobs of its steps inherit them.
+    pub run_labels: Vec<(String, String)>,
     /// The run's input.
     pub input: Json,
     /// The results of the referenced steps.
@@ -50,6 +55,9 @@ pub struct StepResult {
     pub reason: String,
     /// `null` unless the step succeeded.
     pub output: Json,
+    /// Replaces `output` for a fan-out whose combined output is too large. Has the outputs of the
+    /// children that are referenced by index.
+    pub child_outputs: Option<BTreeMap<u32, Json>>,
 }
 
 /// The root value of a reference. Stored by position: add variants only at the end.
@@ -88,16 +96,25 @@ impl Reference {
     }
 
     fn find(&self, scope: &Scope) -> Option<Result<Json, String>> {
-        let lookup = |root: &Json| {
+        let lookup = |root: &Json, path: &[String]| {
             scope.add_scanned(root.as_str().len());
             let mut found = None;
-            root.node().follow(&self.path, &mut found).map(|_| found.map(Node::to_json)).transpose()
+            root.node().follow(path, &mut found).map(|_| found.map(Node::to_json)).transpose()
         };
         Some(Ok(match self.source {
-            Source::Input => return lookup(&scope.input),
-            Source::Item => return lookup(&scope.item.as_ref()?.1),
+            Source::Input => return lookup(&scope.input, &self.path),
+            Source::Item => return lookup(&scope.item.as_ref()?.1, &self.path),
             Source::Index => Json::number(scope.item.as_ref()?.0.into()),
-            Source::Output(step) => return lookup(&scope.steps.get(&step)?.output),
+            Source::Output(step) => {
+                let result = scope.steps.get(&step)?;
+                return match (&result.child_outputs, self.path.split_first()) {
+                    (None, _) => lookup(&result.output, &self.path),
+                    (Some(outputs), Some((index, path))) => {
+                        lookup(outputs.get(&index.parse::<u32>().ok()?)?, path)
+                    }
+                    (Some(_), None) => Some(Err(OVERSIZED.to_owned())),
+                };
+            }
             Source::State(step) => Json::string(scope.steps.get(&step)?.state.name()),
             Source::Reason(step) => Json::string(&scope.steps.get(&step)?.reason),
             Source::Token(step) => Json::string(scope.tokens.get(&step)?),

@@ -77,8 +77,12 @@ fn steps_are_numbered_in_dependency_order() {
         [0, 1].map(|step| steps[step].fan_out.as_ref().unwrap().collects_outputs),
         [true, false]
     );
-    let left =
-        StepResult { state: StepState::Failed, reason: "no".into(), output: Json::default() };
+    let left = StepResult {
+        state: StepState::Failed,
+        reason: "no".into(),
+        output: Json::default(),
+        child_outputs: None,
+    };
     let scope = Scope { steps: [(1, left)].into(), run_state: "cancelled", ..Scope::default() };
     let Ok(ResolvedWork::Job { job, .. }) = steps[4].work[0].resolve(&scope, 0) else {
         panic!("expected finally to be a job")

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 use super::{IdempotencyHash, Invalid, Owner, check_limit};
 
 const TEXT_BYTES_MAX: usize = 128;
-const LABELS_MAX: usize = 16;
 const KEY_BYTES_MAX: usize = 256;
 
 /// A validated name, labels and key. The labels are sorted by key.
@@ -18,6 +17,9 @@ pub struct Tags {
 }
 
 impl Tags {
+    /// Maximum number of labels.
+    pub const LABELS_MAX: usize = 16;
+
     /// An empty `name` means that the task has no name.
     pub fn new(
         name: &str,
@@ -25,7 +27,7 @@ impl Tags {
     ) -> Result<Self, Invalid> {
         let mut labels: Vec<(String, String)> = labels.into_iter().collect();
         labels.sort();
-        check_limit("labels", labels.len(), LABELS_MAX, "entries")?;
+        check_limit("labels", labels.len(), Self::LABELS_MAX, "entries")?;
         if labels.windows(2).any(|pair| pair[0].0 == pair[1].0) {
             return Err(Invalid::new("labels: duplicate key; use each key once"));
         }

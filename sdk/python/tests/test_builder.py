@@ -1,5 +1,7 @@
 from datetime import timedelta
 
+import pytest
+
 from boomerang_sdk import Workflow
 
 
@@ -32,3 +34,12 @@ def test_compensation_registers_its_handler() -> None:
     flow.step("charge", handler="charge", compensate={"handler": print, "timeout": timedelta(minutes=1), "include_failed": True})
     assert flow.handlers == {"ship.charge.compensate": print}
     assert flow.definition["steps"][0]["compensate"] == {"handler": "ship.charge.compensate", "timeout": "1m", "include_failed": True}
+
+
+def test_renamed_step_keeps_its_handler_names() -> None:
+    flow = Workflow("trial")
+    flow.step("nudge", original_id="remind", handler=print, compensate={"handler": repr})
+    assert flow.handlers == {"trial.remind": print, "trial.remind.compensate": repr}
+    assert flow.definition["steps"] == [{"id": "nudge", "handler": "trial.remind", "compensate": {"handler": "trial.remind.compensate"}}]
+    with pytest.raises(ValueError, match="trial.remind"):
+        flow.step("remind", handler=repr)

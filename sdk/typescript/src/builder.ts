@@ -101,6 +101,8 @@ export interface StepOptions extends FanOutOptions {
   when?: "all_succeeded" | "all_done" | "any_succeeded" | "any_failed" | "none_failed";
   /** Undoes the step if the run later fails or is cancelled. */
   compensate?: Compensation;
+  /** The first ID of a renamed step. Its handlers keep their names, which older runs still call. */
+  originalId?: string;
 }
 
 export interface WorkflowOptions {
@@ -169,9 +171,12 @@ export class Workflow {
     this.definition.output = value;
   }
 
-  #serializeStep(id: string, { after, templates, handler, compensate, ...options }: StepOptions): object {
+  #serializeStep(stepId: string, { originalId, after, templates, handler, compensate, ...options }: StepOptions): object {
+    const id = originalId ?? stepId;
     const name = `${this.name}.${id}`;
-    if (typeof handler === "function") this.handlers[name] = handler;
+    if (typeof handler === "function" && (this.handlers[name] ??= handler) !== handler) {
+      throw new TypeError(`two steps have the handler name '${name}'; give one another id or originalId`);
+    }
     const serializedTemplates = Object.entries(templates ?? {}).map(([key, action]) => [key, this.#serializeStep(`${id}.${key}`, action)]);
     return toWire({
       ...options,

@@ -26,3 +26,12 @@ test("a compensation registers its handler", () => {
   const compensate = { handler: "ship.charge.compensate", include_failed: true };
   assert.deepEqual(flow.definition.steps, [{ id: "charge", handler: "charge", compensate }]);
 });
+
+test("a renamed step keeps its handler names", () => {
+  const flow = new Workflow("trial");
+  const handler = () => 1;
+  flow.step("nudge", { originalId: "remind", handler, compensate: { handler } });
+  assert.deepEqual(flow.handlers, { "trial.remind": handler, "trial.remind.compensate": handler });
+  assert.deepEqual(flow.definition.steps, [{ id: "nudge", handler: "trial.remind", compensate: { handler: "trial.remind.compensate" } }]);
+  assert.throws(() => flow.step("remind", { handler: () => 2 }), /trial\.remind/);
+});

@@ -447,6 +447,8 @@ pub struct FanOut {
     pub stopped: u32,
     /// Children whose output has been collected into the step's output.
     pub gathered: u32,
+    /// The children's outputs do not fit in one value, so the step has no output row.
+    pub is_oversized: bool,
     /// The released children that have ended.
     pub ended: Tally,
 }

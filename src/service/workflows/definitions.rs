@@ -5,7 +5,7 @@
 //! it may not start another client's workflow that has a secret or uses a destination. A producer
 //! may replace or delete only its own workflows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use boomerang_core::{
@@ -19,8 +19,9 @@ use boomerang_schema::{StoreError, table};
 use boomerang_shard::workflows::{ChunkedDefinition, RunRejection, RunReply, RunRequest};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
-use boomerang_workflow::{Document, Graph, Head, nodes};
+use boomerang_workflow::{Document, Graph, Head, Step, Work, nodes};
 
+use super::list_runs;
 use super::parse::parse;
 use super::state::propose;
 use crate::audit::caller_entry;
@@ -203,6 +204,46 @@ fn check_callbacks(
     Ok(uses_destination.then(|| references::destination_user(&session.caller)))
 }
 
+/// The handlers named `WORKFLOW.*`. The SDKs' builders derive such names from step IDs.
+fn derived_handlers<'a>(
+    name: &WorkflowName,
+    steps: impl Iterator<Item = &'a Step>,
+) -> BTreeSet<String> {
+    let prefix = format!("{name}.");
+    let handlers = steps.flat_map(|step| &step.work).filter_map(Work::handler);
+    handlers.filter(|handler| handler.starts_with(&prefix)).map(str::to_owned).collect()
+}
+
+/// Rejects a version that replaces a derived handler, as renaming a step does, while the workflow
+/// may have unfinished runs. Workers built with that version could not execute their jobs.
+async fn check_renames(
+    service: &Service,
+    session: &Arc<Session>,
+    name: &WorkflowName,
+    handlers: &BTreeSet<String>,
+) -> Result<(), Problem> {
+    let (latest, _) = load_definition(service, session, name, 0).await?;
+    let previous = derived_handlers(name, latest.chunks.iter().flatten().map(|row| &row.step));
+    let Some(old) = previous.difference(handlers).next() else { return Ok(()) };
+    let Some(new) = handlers.difference(&previous).next() else { return Ok(()) };
+    let unfinished = proto::ListRunsRequest {
+        workflow: name.to_string(),
+        finished: Some(false),
+        limit: 1,
+        ..Default::default()
+    };
+    let page = list_runs::list(service, session, unfinished).await?;
+    if page.runs.is_empty() && page.next_token.is_empty() {
+        return Ok(());
+    }
+    let text = format!(
+        "steps: this version replaces the handler '{old}' with '{new}', but unfinished runs may \
+         still call '{old}'; give a renamed step `handler: {old}` (in an SDK's builder, set its \
+         original ID), or keep the old step with `if: false`"
+    );
+    Err(Problem::new(Code::Conflict, text))
+}
+
 /// Builds the audit entry for a change. Also rate-limits the client's changes, because each one
 /// leaves an audit entry that is retained for a long time.
 fn audit_entry(
@@ -243,6 +284,7 @@ pub(crate) async fn put(
         let nodes = if validate_only { nodes(&graph) } else { Vec::new() };
         let approvers = resolve_approvers(&login, session.caller.owner.namespace, &graph)?;
         let destination_user = check_callbacks(node, session, &graph)?;
+        let handlers = derived_handlers(&owned_name, graph.steps.iter());
         let Head { description, step_count, events, .. } = graph.head;
         let client = session.caller.client.clone();
         let created_ms = node.clock.now_ms();
@@ -256,9 +298,10 @@ pub(crate) async fn put(
                 destination_user,
             },
             nodes,
+            handlers,
         ))
     };
-    let (mut row, graph) = service.node.compile(session.caller.holder(), compile).await?;
+    let (mut row, graph, handlers) = service.node.compile(session.caller.holder(), compile).await?;
     let response = |summary: Summary, created| {
         let latest = summary.version;
         proto::PutWorkflowResponse {
@@ -287,6 +330,9 @@ pub(crate) async fn put(
                     .and_then(|secret| service.node.keyring.open(secret).ok())
                     == plain_secret
         });
+        if latest > 0 && identical.is_none() && !handlers.is_empty() {
+            Box::pin(check_renames(service, session, &name, &handlers)).await?;
+        }
         if validate_only {
             let created = identical.is_none();
             return Ok(proto::PutWorkflowResponse { graph, ..response(row.summary, created) });

@@ -13,3 +13,4 @@ pub(crate) mod start;
 mod state;
 #[cfg(test)]
 mod tests;
+mod waiting;

@@ -3,13 +3,15 @@
 use std::collections::hash_map::{Entry, HashMap};
 use std::sync::Arc;
 
-use boomerang_core::{RunRef, TaskId};
+use boomerang_core::{Retry, RunRef, TaskId};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::workflows::StepRef;
+use boomerang_schema::rows::CursorRow;
 use boomerang_schema::rows::workflows::{
     Phase, RunHistoryRow, RunRow, StepDefinitionRow, StepRow, Wait,
 };
 use boomerang_schema::table;
+use boomerang_shard::read_task;
 use boomerang_shard::workflows::{RunRejection, run_state};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
@@ -18,14 +20,15 @@ use boomerang_wire::proto::{GetRunRequest, GetRunResponse, step};
 use boomerang_workflow::{StarterAction, StepNumber, StepState, VALUE_BYTES_MAX};
 use tokio::time::Instant;
 
-use super::access;
 use super::access::RunAccess;
 use super::state::{Run, resolve_run_id};
+use super::{access, waiting};
 use crate::Service;
 use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
 use crate::jobs::state::read_from_leader;
 use crate::jobs::{WAIT_SLICE, millis, wait_duration};
+use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::page_budget;
 use crate::scan::invalid_page_token;
@@ -107,6 +110,7 @@ pub(super) fn run_summary(handle: &Run<'_>, caller: &Caller) -> Result<proto::Ru
         key: spec.key.map(|key| key.text).unwrap_or_default(),
         due_ms: run.due_ms,
         waiting_for: waiting_steps(handle, caller, WAITING_STEPS_MAX)?,
+        waiting_on: waiting::of_run(handle)?,
         ..Default::default()
     })
 }
@@ -255,13 +259,15 @@ fn step_to_proto(
     definition: &StepDefinitionRow,
     mut row: StepRow,
 ) -> Result<proto::Step, Problem> {
-    if let Some(task) = row.task.filter(|_| row.state == StepState::Running)
-        && let Some((_, cursor)) = boomerang_shard::read_task(&run.node.store, run.group, task)?
-    {
-        row.attempts = cursor.attempt;
-        if let Some(failure) = cursor.last_failure().filter(|_| row.reason.is_empty()) {
-            row.reason = format!("the previous attempt failed: {failure}");
-        }
+    let cursor = match row.task.or(row.timer_task).filter(|_| row.state == StepState::Running) {
+        Some(task) => read_task(&run.node.store, run.group, task)?.map(|(_, cursor)| cursor),
+        None => None,
+    };
+    let waiting_on = waiting::of_step(run, &row, cursor.as_ref())?;
+    let delivery = cursor.filter(|_| row.task.is_some());
+    let last_error = delivery.as_ref().and_then(CursorRow::last_failure).map(ToString::to_string);
+    if let Some(error) = last_error.as_ref().filter(|_| row.reason.is_empty()) {
+        row.reason = format!("the previous attempt failed: {error}");
     }
     let work = run.work(step_ref, &definition.step)?;
     let kind = if step_ref.child.is_some() { work.kind() } else { definition.step.kind() };
@@ -284,7 +290,11 @@ fn step_to_proto(
         reason: row.reason,
         started_ms: row.started_ms,
         ended_ms: row.ended_ms,
-        attempts: row.attempts,
+        attempts: delivery.as_ref().map_or(row.attempts, |cursor| cursor.attempt),
+        attempts_max: (delivery.is_some() && work.retry != Retry::UNSET)
+            .then_some(work.retry.attempts_max),
+        last_error: last_error.unwrap_or_default(),
+        waiting_on,
         output: String::new(),
         task_id: text(row.task),
         job_id: text(row.link.filter(|_| kind != "workflow")),
@@ -295,12 +305,23 @@ fn step_to_proto(
     })
 }
 
-pub(crate) fn steps(
-    service: &Service,
+pub(crate) async fn steps(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    request: proto::ListRunStepsRequest,
+) -> Result<proto::ListRunStepsResponse, Problem> {
+    let read = move |node: &Node, session: &Session| read_steps(node, session, &request);
+    let (mut page, may_read_jobs) = service.node.read_page(session.clone(), read).await?;
+    waiting::add_jobs(service, &session.caller, may_read_jobs, &mut page.steps).await;
+    Ok(page)
+}
+
+/// Reads a page of steps from the run's shard. Also returns whether the caller may read their jobs.
+fn read_steps(
+    node: &Node,
     session: &Session,
     request: &proto::ListRunStepsRequest,
-) -> Result<proto::ListRunStepsResponse, Problem> {
-    let node = &service.node;
+) -> Result<(proto::ListRunStepsResponse, bool), Problem> {
     let state_filter = step::State::try_from(request.state)
         .map_err(|_| Problem::invalid("state: unknown enum value"))?;
     let (step, child) = parse_page_token(&request.next_token)?;
@@ -310,14 +331,14 @@ pub(crate) fn steps(
     if !access::allows(&session.caller, &run.row.spec, RunAccess::Read) {
         let mut steps = vec![step_for_approver(&run, &session.caller, &request.step)?];
         steps.retain(|step| [step::State::Any, step.state()].contains(&state_filter));
-        return Ok(proto::ListRunStepsResponse { steps, ..Default::default() });
+        return Ok((proto::ListRunStepsResponse { steps, ..Default::default() }, false));
     }
     let target_step = (!request.step.is_empty())
         .then(|| run.step_by_name(&request.step))
         .transpose()?
         .map(|(step_ref, _)| step_ref);
-    let with_outputs = request.with_outputs
-        && access::allows(&session.caller, &run.row.spec, RunAccess::ReadStepOutputs);
+    let may_read_jobs = access::allows(&session.caller, &run.row.spec, RunAccess::ReadStepOutputs);
+    let with_outputs = request.with_outputs && may_read_jobs;
     let mut scan_budget = 0..if target_step.is_some() { 1 } else { SCANNED_STEPS_MAX };
     let mut budget = page_budget(node, request.limit);
     let mut steps = Vec::new();
@@ -338,6 +359,9 @@ pub(crate) fn steps(
                 output,
                 ..step_to_proto(&run, &session.caller, &mut names, step_ref, definition, row)?
             };
+            if waiting::has_active_job(&step) {
+                budget.bytes = budget.bytes.saturating_sub(waiting::JOB_BYTES_MAX);
+            }
             let fits = budget.admit(steps.len(), &step);
             steps.extend(fits.then_some(step));
             Ok(fits)
@@ -348,7 +372,7 @@ pub(crate) fn steps(
         format!("{}-{}", step_ref.step, step_ref.child.map_or(0, |index| index + 1))
     };
     let next_token = next.filter(|_| target_step.is_none()).map(token).unwrap_or_default();
-    Ok(proto::ListRunStepsResponse { steps, next_token, ..Default::default() })
+    Ok((proto::ListRunStepsResponse { steps, next_token, ..Default::default() }, may_read_jobs))
 }
 
 pub(crate) fn history(

@@ -1,6 +1,7 @@
 //! Tests of the workflow operations on an in-process node without networking.
 
 mod common_rules;
+mod jobs_and_waits;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -6,7 +6,7 @@
 //! advances a run. Replicas with different budgets would diverge, so the budgets are part of the
 //! storage format.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use boomerang_core::{ClientId, InstantMs, Invalid, TaskId};
@@ -219,11 +219,13 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
     pub fn scope(
         &mut self,
         reads: &[StepNumber],
+        child_reads: &BTreeSet<(StepNumber, u32)>,
         tokens: &[StepNumber],
     ) -> Result<Scope, StepError> {
         self.spend(reads.len() + tokens.len());
         let mut scope = Scope {
             run_id: self.id.to_string(),
+            run_labels: self.spec.tags.labels().to_vec(),
             input: Json::value("input", &self.value(Key::run_input, 0)?)?,
             tokens: tokens.iter().map(|step| (*step, self.spec.token(self.id, *step))).collect(),
             run_state: self.run.verdict.map_or("", StepState::name),
@@ -231,13 +233,26 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
             ..Scope::default()
         };
         for &step in reads {
-            let StepRow { state, reason, .. } = self.step(step)?;
+            let StepRow { state, reason, fan_out, .. } = self.step(step)?;
             let output_step =
                 if Fault::WrongOutput.is_on() { step.saturating_sub(1) } else { step };
-            let output = Json::value("output", &self.value(Key::step_output, output_step)?)?;
-            scope.steps.insert(step, StepResult { state, reason, output });
+            let output = self.output(output_step.into())?;
+            let mut child_outputs = None;
+            if let Some(fan_out) = fan_out.filter(|fan_out| fan_out.is_oversized) {
+                let outputs = child_outputs.insert(BTreeMap::new());
+                for &(_, index) in child_reads.range((step, 0)..(step, fan_out.count)) {
+                    self.spend(1);
+                    outputs.insert(index, self.output(StepRef::child(step, index))?);
+                }
+            }
+            scope.steps.insert(step, StepResult { state, reason, output, child_outputs });
         }
         Ok(scope)
+    }
+
+    /// The output of a step that has ended. `null` unless it succeeded.
+    pub fn output(&mut self, step_ref: StepRef) -> Result<Json, StepError> {
+        Ok(Json::value("output", &self.value(Key::step_output, step_ref)?)?)
     }
 
     /// Calls `render`, and charges the work budget for the bytes that `render` scanned in `scope`.

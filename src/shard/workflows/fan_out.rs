@@ -1,6 +1,6 @@
 //! Fan-out steps, which run one child step per item. All child steps are created at once, but only
-//! a limited number run at a time. Their outputs are gathered into a list. Rows used: step, items,
-//! output.
+//! a limited number run at a time. Their outputs are gathered into a list, if it fits in one
+//! value. Rows used: step, items, output.
 
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -34,9 +34,16 @@ impl Driver<'_, '_, '_> {
     ) -> Result<(), StepError> {
         // After a retry, the child steps may already exist.
         if row.fan_out.is_none() {
-            let children = self
-                .render(scope, |scope| fan_out.children(scope))
-                .inspect_err(|_| self.spend_bytes(VALUE_BYTES_MAX))?;
+            let children = match fan_out.oversized_source(scope) {
+                // Each child reads its item when it starts.
+                Some(source) => {
+                    let count = self.step(source)?.children() as usize;
+                    vec![Child { work: 0, item: Json::default() }; count]
+                }
+                None => self
+                    .render(scope, |scope| fan_out.children(scope))
+                    .inspect_err(|_| self.spend_bytes(VALUE_BYTES_MAX))?,
+            };
             self.spend(children.len() / CHILDREN_PER_UNIT);
             let limit = self.spec.budget.steps;
             if u64::from(self.run.counts.iter().sum::<u32>()) + children.len() as u64 > limit {
@@ -79,20 +86,11 @@ impl Driver<'_, '_, '_> {
             if cancel.is_some() {
                 self.stop_children(step_ref, fan_out);
             } else if !self.run.is_paused {
-                self.start_children(step_ref, step, spec.limit, fan_out)?;
+                self.start_children(step_ref, step, spec, fan_out)?;
             }
             return Ok(());
         }
         let state = outcome_of(&fan_out.ended);
-        let reason = match state {
-            StepState::Failed => {
-                format!("{} of {} children failed", fan_out.ended.failed, fan_out.count)
-            }
-            StepState::Cancelled => {
-                cancel.unwrap_or_else(|| "some child steps were cancelled".to_owned())
-            }
-            _ => String::new(),
-        };
         if state == StepState::Succeeded
             && spec.collects_outputs
             && !self.gather(step_ref, fan_out)?
@@ -100,6 +98,16 @@ impl Driver<'_, '_, '_> {
             self.worklist.push_back(step_ref);
             return Ok(());
         }
+        let reason = match state {
+            StepState::Failed => {
+                format!("{} of {} children failed", fan_out.ended.failed, fan_out.count)
+            }
+            StepState::Cancelled => {
+                cancel.unwrap_or_else(|| "some child steps were cancelled".to_owned())
+            }
+            _ if fan_out.is_oversized => "the outputs are too large to combine".to_owned(),
+            _ => String::new(),
+        };
         Ok(self.end_step(step_ref, step, row, state, reason)?)
     }
 
@@ -120,10 +128,10 @@ impl Driver<'_, '_, '_> {
         &mut self,
         step_ref: StepRef,
         step: &Step,
-        limit: u32,
+        spec: &FanOutSpec,
         fan_out: &mut FanOut,
     ) -> Result<(), StepError> {
-        let until = fan_out.count.min(fan_out.ended.ended().saturating_add(limit));
+        let until = fan_out.count.min(fan_out.ended.ended().saturating_add(spec.limit));
         if fan_out.released >= until {
             return Ok(());
         }
@@ -131,7 +139,8 @@ impl Driver<'_, '_, '_> {
             self.defer_for_quota(step_ref.step);
             return Ok(());
         }
-        let mut scope = self.scope(&step.reads, &step.tokens)?;
+        let mut scope = self.scope(&step.reads, &step.child_reads, &step.tokens)?;
+        let source = spec.oversized_source(&scope);
         let definition_bytes = self.step_definition(step_ref.step)?.bytes;
         let ItemsRow(items) = self.must_get(
             Key::step_items,
@@ -148,6 +157,10 @@ impl Driver<'_, '_, '_> {
                 // The step's templates are copied for each child, so charge for them each time.
                 self.spend_bytes(definition_bytes);
                 row.work = work;
+                let item = match source {
+                    Some(source) => self.output(StepRef::child(source, fan_out.released))?,
+                    None => item,
+                };
                 scope.item = Some((fan_out.released, item));
                 if let Some(reason) =
                     failure_reason(self.start_step(child, step, &mut row, &scope))?
@@ -176,7 +189,7 @@ impl Driver<'_, '_, '_> {
     }
 
     /// Appends a batch of child outputs to the parent step's output list. Returns true when the
-    /// list is complete.
+    /// list is complete, or was discarded because it does not fit in one value.
     fn gather(&mut self, step_ref: StepRef, fan_out: &mut FanOut) -> Result<bool, StepError> {
         let mut list = if fan_out.gathered == 0 {
             b"[".to_vec()
@@ -189,18 +202,19 @@ impl Driver<'_, '_, '_> {
             list.extend((index > 0).then_some(b','));
             list.extend_from_slice(if output.is_empty() { &b"null"[..] } else { &output[..] });
             if list.len() >= VALUE_BYTES_MAX {
-                return Err(StepError::Failed(format!(
-                    "output: the combined outputs of the child steps exceed {VALUE_BYTES_MAX} \
-                     bytes"
-                )));
+                break;
             }
             fan_out.gathered = index + 1;
         }
         let is_complete = fan_out.gathered == fan_out.count;
-        if is_complete {
+        if is_complete || list.len() >= VALUE_BYTES_MAX {
             list.push(b']');
-            // Validate again, because the list is nested one level deeper than its items.
-            Json::value("output", &list)?;
+            // This also checks the depth: the list is nested one level deeper than its items.
+            if Json::value("output", &list).is_err() {
+                fan_out.is_oversized = true;
+                self.delete(Key::step_output, step_ref);
+                return Ok(true);
+            }
             self.add_stored_bytes(list.len());
         }
         self.put(Key::step_output, step_ref, &ValueRow(list.into()));

@@ -158,7 +158,7 @@ impl Driver<'_, '_, '_> {
 
     fn store_result(&mut self) -> Result<(), StepError> {
         let HeadRow { head, bytes } = self.must_get(Key::run_head, 0)?;
-        let scope = self.scope(&head.reads, &[])?;
+        let scope = self.scope(&head.reads, &head.child_reads, &[])?;
         let output = self.render(&scope, |scope| head.output(scope))?;
         self.spend_bytes(bytes + output.as_str().len());
         self.add_stored_bytes(output.as_str().len());

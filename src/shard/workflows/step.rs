@@ -101,7 +101,7 @@ impl Driver<'_, '_, '_> {
                 self.set_state(step_ref, row, StepState::Ready, "waiting for quota".to_owned());
             }
             Some(true) => {
-                let scope = self.scope(&step.reads, &step.tokens)?;
+                let scope = self.scope(&step.reads, &step.child_reads, &step.tokens)?;
                 if !self.render(&scope, |scope| step.condition_holds(scope))? {
                     self.end_step(
                         step_ref,
@@ -178,7 +178,7 @@ impl Driver<'_, '_, '_> {
             let mut scratch_row = row.clone();
             let counts = self.run.counts;
             failure_reason(
-                self.scope(&step.reads, &step.tokens)
+                self.scope(&step.reads, &step.child_reads, &step.tokens)
                     .and_then(|scope| self.start_step(step_ref, step, &mut scratch_row, &scope)),
             )?;
             self.run.counts = counts;

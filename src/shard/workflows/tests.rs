@@ -626,6 +626,37 @@ fn wide_fan_out_is_cancelled_retried_and_gathered_incrementally() {
 }
 
 #[test]
+fn oversized_fan_out_fails_only_a_step_that_reads_its_whole_output() {
+    let mut shard = TestShard::default();
+    let id = shard.start(&json!({
+        "steps": [
+            {"id": "e", "for_each": 3, "callback": URL},
+            {"id": "map", "after": ["e"], "for_each": "{{steps.e.output}}", "callback": URL,
+             "payload": "{{item.n}}"},
+            {"id": "all", "after": ["e"], "callback": URL, "payload": "{{steps.e.output}}",
+             "on_failure": "continue"},
+        ],
+        "output": ["{{steps.e.output.2.n}}", "{{steps.e.output.3?}}"],
+    }));
+    for call in shard.due().1 {
+        let Request::Settle(settle) = call.settle(true) else { unreachable!() };
+        let output = json!({"n": call.name, "padding": "x".repeat(30_000)}).to_string();
+        let outcome = Outcome::AcknowledgedWithOutput(output.into());
+        shard.apply(vec![Request::Settle(Settle { outcome, ..settle })]);
+    }
+    let payloads: BTreeMap<_, _> =
+        shard.due().1.into_iter().map(|call| (call.name, call.payload)).collect();
+    assert_eq!(payloads.len(), 3);
+    assert_eq!(payloads["map[1]"], r#""e[1]""#);
+    shard.run_until_idle(&[]);
+    assert_eq!(shard.states(id), [Succeeded, Succeeded, Failed]);
+    assert!(shard.steps(id)[2].reason.contains("use for_each"));
+    let ValueRow(output) = shard.row(Key::run_output, id, StepRef::default()).unwrap();
+    assert_eq!(output, r#"["e[2]",null]"#);
+    shard.assert_pruned_after_retention(&[id]);
+}
+
+#[test]
 fn runs_in_one_entry_share_its_budget_and_all_finish() {
     let mut shard = TestShard::default();
     let mut starts = Vec::new();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::details::details;
-use crate::display::{elapsed, join, name_of, optional, or_dash, printable, row};
+use crate::display::{elapsed, join, name_of, non_empty, optional, or_dash, printable, row};
 use crate::output::{Output, merged};
 use crate::watch::{LiveView, Row, with_retries};
 use crate::{ToolError, interrupted};
@@ -52,14 +52,26 @@ fn counts_text(counts: &StepCounts) -> String {
 
 fn step_row(step: &Step) -> Vec<String> {
     let output = optional(step.output.as_ref().map(|output| format!("  output {output}")));
+    let limit = optional(step.attempts_max.map(|max| format!(" / {max}")));
     row![
         step.id,
         step.kind,
         name_of(step.state),
-        step.attempts,
+        format!("{}{limit}", step.attempts),
         elapsed(step.started, step.ended),
-        or_dash(&step.reason) + &output,
+        or_dash(&reason_text(step)) + &output,
     ]
+}
+
+/// Why the step waits and its last error, or else the reason for its state.
+fn reason_text(step: &Step) -> String {
+    let waiting = step.waiting_on.as_ref().map(|waiting| {
+        let until = optional(waiting.until.map(|until| format!(" until {until}")));
+        let message = optional(non_empty(&waiting.message).map(|text| format!(": {text}")));
+        format!("{}{until}{message}", name_of(waiting.reason))
+    });
+    let error = non_empty(&step.last_error).map(|error| format!("last error: {error}"));
+    non_empty(&join([waiting, error], "; ")).unwrap_or(&step.reason).to_owned()
 }
 
 /// Waits up to `wait` for the run to end, then returns it with all its steps.

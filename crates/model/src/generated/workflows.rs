@@ -380,6 +380,9 @@ pub struct Run {
     pub may_control: bool,
     /// The first 16 steps that are waiting for a signal, a step token or an approval.
     pub waiting_for: Vec<WaitingStep>,
+    /// Why the run is scheduled, queued or paused. Absent in any other state.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiting_on: Option<WaitingOn>,
 }
 
 impl Run {
@@ -407,6 +410,7 @@ impl Run {
             may_signal: message.may_signal,
             may_control: message.may_control,
             waiting_for: message.waiting_for.into_iter().map(WaitingStep::from).collect(),
+            waiting_on: message.waiting_on.map(WaitingOn::from),
         }
     }
 }
@@ -629,6 +633,7 @@ pub struct Step {
     pub started: Option<Instant>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ended: Option<Instant>,
+    /// Number of attempts. While the step is running, this includes the current or upcoming one.
     pub attempts: u32,
     /// Present only with `outputs=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -653,6 +658,16 @@ pub struct Step {
     /// If this step is a compensation: the ID of the step that it undoes.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub compensates: String,
+    /// Why the step is not executing. Absent if its callback or job is executing, or if it has
+    /// finished. During a backoff, it includes the time of the next attempt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiting_on: Option<WaitingOn>,
+    /// The limit on attempts of a running callback, job or child run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attempts_max: Option<u32>,
+    /// The error of a running step's latest failed attempt.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub last_error: String,
 }
 
 impl From<proto::Step> for Step {
@@ -675,6 +690,9 @@ impl From<proto::Step> for Step {
             finally: message.is_finally,
             may_decide: message.may_decide,
             compensates: message.compensates,
+            waiting_on: message.waiting_on.map(WaitingOn::from),
+            attempts_max: message.attempts_max,
+            last_error: message.last_error,
         }
     }
 }

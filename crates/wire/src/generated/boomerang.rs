@@ -7397,6 +7397,9 @@ pub struct Run {
     /// The first 16 steps that are waiting for a signal, a step token or an approval.
     #[prost(message, repeated, tag = "22")]
     pub waiting_for: ::prost::alloc::vec::Vec<WaitingStep>,
+    /// Why the run is scheduled, queued or paused. Absent in any other state.
+    #[prost(message, optional, tag = "24")]
+    pub waiting_on: ::core::option::Option<WaitingOn>,
 }
 /// Nested message and enum types in `Run`.
 pub mod run {
@@ -7527,6 +7530,7 @@ pub struct Step {
     pub started_ms: u64,
     #[prost(uint64, tag = "8")]
     pub ended_ms: u64,
+    /// Number of attempts. While the step is running, this includes the current or upcoming one.
     #[prost(uint32, tag = "9")]
     pub attempts: u32,
     /// The step's output as JSON. Set only if `with_outputs` was requested.
@@ -7554,6 +7558,16 @@ pub struct Step {
     /// If this step is a compensation: the ID of the step that it undoes.
     #[prost(string, tag = "17")]
     pub compensates: ::prost::alloc::string::String,
+    /// Why the step is not executing. Absent if its callback or job is executing, or if it has
+    /// finished. During a backoff, it includes the time of the next attempt.
+    #[prost(message, optional, tag = "20")]
+    pub waiting_on: ::core::option::Option<WaitingOn>,
+    /// The limit on attempts of a running callback, job or child run.
+    #[prost(uint32, optional, tag = "21")]
+    pub attempts_max: ::core::option::Option<u32>,
+    /// The error of a running step's latest failed attempt.
+    #[prost(string, tag = "22")]
+    pub last_error: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `Step`.
 pub mod step {

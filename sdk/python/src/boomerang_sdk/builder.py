@@ -85,6 +85,8 @@ class StepOptions(_FanOutOptions, total=False):
     """The required outcome of the steps in `after`. If it is not met, this step is `omitted`."""
     compensate: Compensation
     """Undoes the step if the run later fails or is cancelled."""
+    original_id: str
+    """The first ID of a renamed step. Its handlers keep their names, which older runs still call."""
 
 
 class WorkflowOptions(TypedDict, total=False):
@@ -145,6 +147,7 @@ class Workflow:
 
     def _step_to_wire(self, id: str, options: Mapping[str, Any]) -> dict[str, Any]:
         wire = to_wire({name.rstrip("_"): value for name, value in options.items()})
+        id = wire.pop("original_id", id)
         if "after" in wire:
             wire["after"] = [step.id if isinstance(step, Step) else step for step in wire["after"]]
         if "templates" in wire:
@@ -153,5 +156,7 @@ class Workflow:
             wire["compensate"] = self._step_to_wire(f"{id}.compensate", wire["compensate"])
         if callable(wire.get("handler")):
             name = f"{self.name}.{id}"
-            self.handlers[name], wire["handler"] = wire["handler"], name
+            if self.handlers.setdefault(name, wire["handler"]) != wire["handler"]:
+                raise ValueError(f"two steps have the handler name {name!r}; give one another id or original_id")
+            wire["handler"] = name
         return wire

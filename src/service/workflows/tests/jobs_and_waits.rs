@@ -1,0 +1,134 @@
+//! Tests of the jobs of steps, and of the reasons why runs and steps wait.
+
+use boomerang_wire::proto::WaitingOn;
+use boomerang_wire::proto::waiting_on::Reason;
+
+use super::*;
+use crate::test_util::HOUR_MS;
+
+fn reason(waiting_on: &Option<WaitingOn>) -> Option<Reason> {
+    waiting_on.as_ref().map(WaitingOn::reason)
+}
+
+async fn claim(fixture: &TestNode) -> proto::Lease {
+    let poll = proto::PollQueuesRequest {
+        queues: vec!["q".into()],
+        worker_id: "w".into(),
+        slots: 1,
+        wait_ms: 5_000,
+        ..Default::default()
+    };
+    fixture.call(&fixture.admin(), poll).await.unwrap().leases.remove(0)
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_gets_key_expiry_and_labels_within_the_limit() {
+    let fixture = start_node().await;
+    let step = json!({
+        "id": "a", "for_each": ["acme"], "queue": "q", "expires_after": "1h",
+        "concurrency_key": "customer-{{item}}", "labels": {"a": "step", "z": "{{item}}"},
+    });
+    put(&fixture, "w", json!({"steps": [step]})).await;
+    let labels = ('a'..='p').map(|key| (key.to_string(), "run".to_owned())).collect();
+    let start = CreateRunRequest { labels, ..start_request("w") };
+    fixture.call(&fixture.client(), start).await.unwrap();
+    let job = claim(&fixture).await.job.unwrap();
+    assert_eq!(job.concurrency_key, "customer-acme");
+    assert_eq!(job.expires_at_ms, job.due_ms + HOUR_MS);
+    let labels = ["a", "o", "p", "z"].map(|key| job.labels.get(key).map(String::as_str));
+    assert_eq!(labels, [Some("step"), Some("run"), None, Some("acme")]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn step_shows_its_jobs_attempt_error_and_next_retry() {
+    let fixture = start_node().await;
+    let step = json!({"id": "a", "queue": "q", "retry": {"attempts": 5, "interval": "1h"}});
+    let run_id = start_admin_workflow(&fixture, json!({"steps": [step]})).await;
+    let step = first_step_when(&fixture, &run_id, |step| !step.job_id.is_empty()).await;
+    assert_eq!(reason(&step.waiting_on), Some(Reason::NoWorker));
+
+    let fail = proto::FinishJobRequest {
+        job_id: step.job_id.clone(),
+        token: claim(&fixture).await.token,
+        outcome: proto::finish_job_request::Outcome::Fail.into(),
+        error: "declined".into(),
+        ..Default::default()
+    };
+    fixture.call(&fixture.admin(), fail).await.unwrap();
+    let get = proto::GetJobRequest { job_id: step.job_id.clone(), ..Default::default() };
+    let job = fixture.call(&fixture.admin(), get).await.unwrap().job.unwrap();
+    let list = proto::ListRunStepsRequest { run_id: run_id.clone(), ..Default::default() };
+    let step = fixture.call(&fixture.admin(), list).await.unwrap().steps.remove(0);
+    assert_eq!((step.attempts, step.attempts_max, &*step.last_error), (2, Some(5), "declined"));
+    assert_eq!(reason(&step.waiting_on), Some(Reason::Backoff));
+    assert_eq!(step.waiting_on, job.waiting_on);
+    let for_starter = steps(&fixture, &run_id).await.remove(0).waiting_on.unwrap();
+    assert_eq!((for_starter.until_ms, &*for_starter.message), (job.due_ms, ""));
+
+    let retry = proto::RetryJobRequest { job_id: step.job_id };
+    fixture.call(&fixture.admin(), retry).await.unwrap();
+    claim(&fixture).await;
+    let step = steps(&fixture, &run_id).await.remove(0);
+    assert_eq!((step.waiting_on, &*step.last_error), (None, "declined"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_steps_say_why_they_wait() {
+    let fixture = start_node().await;
+    fixture.set_receiver_behavior(ReceiverBehavior::Reject);
+    let definition = json!({"steps": [
+        {"id": "call", "callback": URL, "retry": {"attempts": 3, "interval": "1h"}},
+        {"id": "signal", "signal": "go", "timeout": "1h"},
+        {"id": "each", "for_each": 2, "limit": 1, "sleep": "1h"},
+        {"id": "last", "after": ["signal"], "sleep": "0s"},
+    ]});
+    let run_id = put_and_start(&fixture, definition).await;
+    let call = first_step_when(&fixture, &run_id, |step| step.attempts == 2).await;
+    assert!(call.attempts_max == Some(3) && !call.last_error.is_empty(), "{call:?}");
+    let steps = steps(&fixture, &run_id).await;
+    let reasons: Vec<_> = steps.iter().filter_map(|step| reason(&step.waiting_on)).collect();
+    let expected = [
+        Reason::Backoff,
+        Reason::Signal,
+        Reason::Child,
+        Reason::DueTime,
+        Reason::Concurrency,
+        Reason::Order,
+    ];
+    assert_eq!(reasons, expected);
+    for step in [&steps[1], &steps[3]] {
+        assert_eq!(step.waiting_on.as_ref().unwrap().until_ms, step.started_ms + HOUR_MS);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unstarted_run_and_its_steps_say_why_they_wait() {
+    let fixture = start_node().await;
+    let definition = json!({"concurrency": {"limit": 1}, "steps": [{"id": "a", "signal": "go"}]});
+    put_and_start(&fixture, definition).await;
+    for (delay_ms, expected) in [(0, Reason::Concurrency), (HOUR_MS, Reason::DueTime)] {
+        let start = CreateRunRequest { delay_ms, ..start_request("w") };
+        let run_id = fixture.call(&fixture.client(), start).await.unwrap().run_id;
+        let get = proto::GetRunRequest { run_id: run_id.clone(), wait_ms: 0 };
+        let run = fixture.call(&fixture.client(), get).await.unwrap().run.unwrap();
+        assert_eq!(reason(&run.waiting_on), Some(expected));
+        assert_eq!(steps(&fixture, &run_id).await[0].waiting_on, run.waiting_on);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn renamed_step_must_keep_the_handler_of_unfinished_runs() {
+    let fixture = start_node().await;
+    let version = |id: &str, handler: &str| json!({"steps": [{"id": "a", "signal": "go"}, {"id": id, "after": ["a"], "handler": handler}]});
+    put(&fixture, "w", version("draft", "w.draft")).await;
+    put_and_start(&fixture, version("remind", "w.remind")).await;
+    let renamed = put_request("w", &version("nudge", "w.nudge"));
+    let problem = fixture.expect_rejection(&fixture.client(), renamed).await;
+    assert_problem("a rename", &problem, Code::Conflict, "handler: w.remind");
+    assert_eq!(put(&fixture, "w", version("nudge", "w.remind")).await, 3);
+    let retired = json!({"steps": [
+        {"id": "nudge", "handler": "w.remind", "if": false},
+        {"id": "call", "handler": "w.call"},
+    ]});
+    assert_eq!(put(&fixture, "w", retired).await, 4);
+}
