@@ -350,6 +350,7 @@ impl TestShard {
     }
 }
 
+#[allow(clippy::needless_update)]
 fn random_job(rng: &mut StdRng) -> NewJob {
     let task = rng.random_bool(0.1).then(|| TaskId::new(1, Slot(1), 1));
     let idempotency_key =
@@ -379,6 +380,7 @@ fn random_job(rng: &mut StdRng) -> NewJob {
         expires_after_ms: *[0, 0, 10_000, 60_000].choose(rng).unwrap(),
         dead_letter: rng.random_bool(0.3).then(|| "http://dead/".to_owned()),
         scheduled_for_ms: task.map_or(0, |_| 1),
+        ..JobSpec::default()
     };
     let on_conflict =
         *[OnConflict::Keep, OnConflict::Replace, OnConflict::Replace, OnConflict::Reject]
