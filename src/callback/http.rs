@@ -452,6 +452,10 @@ pub(crate) fn metadata_headers(delivery: &Delivery) -> HeaderMap {
         put("x-boomerang-dead-letter", &dead_letter.id.to_string());
         put("x-boomerang-dead-attempts", &dead_letter.attempts.to_string());
         put("x-boomerang-dead-error", &dead_letter.failure.to_string());
+        if let Some(handler) = &dead_letter.handler {
+            put("x-boomerang-dead-job", &dead_letter.id.task.to_string());
+            put("x-boomerang-dead-handler", handler);
+        }
     }
     let task_headers = delivery.headers.as_deref();
     if let Some(id) = task_headers.and_then(Headers::correlation_id) {

@@ -57,7 +57,7 @@ struct RelayedDelivery {
     /// As stored, so sealed secrets and header values stay sealed.
     callback: Callback,
     /// The fields of [`DeadLetterNotice`].
-    dead_letter: Option<(DeadLetterId, u32, Failure)>,
+    dead_letter: Option<(DeadLetterId, u32, Failure, Option<String>)>,
     id: DeliveryId,
 }
 
@@ -89,7 +89,8 @@ fn to_request(format: Format, attempt: &Attempt, start_by_us: u64) -> RelayReque
         due_ms,
         fence,
         callback: policy.callback.clone(),
-        dead_letter: dead_letter.map(|notice| (notice.id, notice.attempts, notice.failure)),
+        dead_letter: dead_letter
+            .map(|notice| (notice.id, notice.attempts, notice.failure, notice.handler)),
         id,
     };
     RelayRequest {
@@ -105,7 +106,8 @@ fn to_request(format: Format, attempt: &Attempt, start_by_us: u64) -> RelayReque
 fn from_request(request: RelayRequest) -> Result<Attempt, StoreError> {
     let relayed: RelayedDelivery = codec::decode(&request.delivery)?;
     let policy = Policy { callback: relayed.callback, retry: Retry::default(), dead_letter: None };
-    let to_notice = |(id, attempts, failure)| DeadLetterNotice { id, attempts, failure };
+    let to_notice =
+        |(id, attempts, failure, handler)| DeadLetterNotice { id, attempts, failure, handler };
     let delivery = Delivery {
         id: relayed.id,
         task: relayed.task,
@@ -362,6 +364,7 @@ mod tests {
                 id: DeadLetterId { died_ms: 9, task },
                 attempts: 10,
                 failure: Failure::new(FailureClass::Timeout, "t"),
+                handler: Some("h".into()),
             }),
         };
         let time_limit = Duration::from_secs(3_600);

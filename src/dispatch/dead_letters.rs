@@ -1,4 +1,4 @@
-//! Removes old dead letters, which are occurrences that exhausted their attempts. A dead letter is
+//! Removes old dead letters, which are occurrences and jobs that have failed. A dead letter is
 //! removed when it is older than the retention period. Each namespace also has a per-shard limit,
 //! which keeps it from filling the disk. Beyond it, the clients that have the most lose their
 //! oldest dead letters.
@@ -40,6 +40,8 @@ const EXPIRY_START_DELAY: Duration = Duration::from_secs(3600);
 const RESCAN_INTERVAL: Duration = Duration::from_secs(3600);
 /// Maximum number of dead letters examined per removal request.
 const REMOVE_BATCH_MAX: usize = 1_000;
+/// Maximum number of jobs that one log entry deletes as dead letters. A job has up to 200 rows.
+pub(crate) const REMOVED_JOBS_MAX: usize = 128;
 /// Approximate limit on the bytes of dead letter rows read to build one removal request.
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Warning threshold, in percent of a namespace's limit or of the retention period.
@@ -411,16 +413,20 @@ fn find_old(
     let mut found = Candidates::default();
     let mut rows = 0;
     let mut bytes = 0;
+    let mut jobs = 0;
     let range = table::DeadLetter::range(group).below(before_ms).start_at(from.clone());
     range.visit_encoded(store, |key, value| {
-        match codec::decode::<DeadLetterRow>(value)?.has_pending_copy() {
+        let row: DeadLetterRow = codec::decode(value)?;
+        match row.has_pending_copy() {
             true => found.has_skipped = true,
             false => found.dead_letters.push(key.id),
         }
         rows += 1;
         bytes += value.len();
+        jobs += usize::from(row.is_job);
         found.next = Some(Key::dead_letter(group, key.id).join(&[0]));
-        found.more = rows == REMOVE_BATCH_MAX || bytes >= READ_BYTES_MAX;
+        found.more =
+            rows == REMOVE_BATCH_MAX || bytes >= READ_BYTES_MAX || jobs == REMOVED_JOBS_MAX;
         Ok(!found.more)
     })?;
     Ok(found)
@@ -482,9 +488,10 @@ fn oldest_excess(
     let entries =
         range.start_at(from.cloned().unwrap_or_default()).scan(store, REMOVE_BATCH_MAX)?;
     let mut found = Candidates { more: entries.len() == REMOVE_BATCH_MAX, ..Candidates::default() };
+    let mut jobs = 0;
     for (table::ClientDeadLetter { id: dead_letter, .. }, ()) in entries {
-        if limits.allows(&usage) {
-            found.more = false;
+        if limits.allows(&usage) || jobs == REMOVED_JOBS_MAX {
+            found.more = !limits.allows(&usage);
             break;
         }
         // The dead letter may have been replayed or purged since the index was scanned.
@@ -493,6 +500,7 @@ fn oldest_excess(
             Some(row) if row.has_pending_copy() => found.has_skipped = true,
             Some(row) => {
                 usage = usage.without_dead_letter(row.counted_bytes);
+                jobs += usize::from(row.is_job);
                 found.dead_letters.push(dead_letter);
             }
             None => {}
@@ -570,6 +578,27 @@ mod tests {
             assert!(first.dead_letters.is_empty() && first.has_skipped && first.more, "{first:?}");
             let second = find(first.next.as_ref()).unwrap();
             assert_eq!((second.dead_letters, second.more), (vec![dead_letter(last)], false));
+        }
+    }
+
+    #[test]
+    fn one_request_removes_a_limited_number_of_jobs() {
+        let store = MemoryDisk::default().open();
+        let group = GroupId(1);
+        let count = REMOVED_JOBS_MAX as u64 + 1;
+        for died_ms in 0..count {
+            put_dead_letter(&store, died_ms, 0, CopyState::None);
+            let key = Key::dead_letter(group, dead_letter(died_ms));
+            let row = DeadLetterRow { is_job: true, ..key.read(&store).unwrap().unwrap() };
+            store.write_state([key.put(Format::NEWEST, &row)]).unwrap();
+        }
+        let limits = DeadLetterLimits { dead_letters: 0, bytes: 0 };
+        for found in [
+            find_old(group, &store, &table::DeadLetter::range(group).from, count),
+            oldest_excess(group, &store, Owner::default(), usage_row(count, 0), limits, None),
+        ] {
+            let found = found.unwrap();
+            assert_eq!((found.dead_letters.len(), found.more), (REMOVED_JOBS_MAX, true));
         }
     }
 

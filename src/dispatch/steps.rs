@@ -760,6 +760,7 @@ impl Dispatcher {
                 id: copy.dead_letter_id,
                 attempts: copy.attempts,
                 failure: copy.failure.clone(),
+                handler: copy.handler.clone(),
             }),
             TaskKind::Created
             | TaskKind::ChildTask { .. }

@@ -69,7 +69,7 @@ impl Shard<'_, '_> {
             ended_task,
             is_job: false,
         };
-        self.put_dead_letter(dead_letter_id, &row, task.payload.clone())?;
+        self.put_dead_letter(dead_letter_id, &row, task.payload.clone(), None)?;
         self.feed_dead_letter(id, task, cursor, &row.failure, dead_letter_id.died_ms);
         let DeadLetterRow { attempts, failure, headers, .. } = row;
         let dead_letter = DeadLetterInfo { attempts, failure, headers };
@@ -115,7 +115,9 @@ impl Shard<'_, '_> {
             ended_task: None,
             is_job: true,
         };
-        self.put_dead_letter(dead_letter_id, &row, copy_payload).map(|()| dead_letter_id)
+        self.put_dead_letter(dead_letter_id, &row, copy_payload, Some(&job.spec.handler))?;
+        self.feed_job_dead_letter(dead_letter_id, job, &row.failure);
+        Ok(dead_letter_id)
     }
 
     /// The ID consists of the time and the task ID, so it collides if several occurrences of a task
@@ -145,6 +147,7 @@ impl Shard<'_, '_> {
         dead_letter_id: DeadLetterId,
         row: &DeadLetterRow,
         copy_payload: Payload,
+        handler: Option<&str>,
     ) -> Result<(), StoreError> {
         self.use_payload(&row.payload, 1);
         self.count_dead_letter(row, 1)?;
@@ -157,7 +160,8 @@ impl Shard<'_, '_> {
         };
         let DeadLetterRow { occurrence, due_ms, attempts, .. } = *row;
         let failure = row.failure.clone();
-        let copy_of = CopyOf { dead_letter_id, occurrence, due_ms, attempts, failure };
+        let handler = handler.map(str::to_owned);
+        let copy_of = CopyOf { dead_letter_id, occurrence, due_ms, attempts, failure, handler };
         let task = TaskRow {
             owner: row.owner,
             client: row.client.clone(),

@@ -355,7 +355,7 @@ fn read_retry(reader: &Reader<'_>, is_callback: bool) -> Result<Retry, Invalid> 
         backoff,
         interval_ms,
         interval_max_ms: delay("interval_max", interval_ms)?
-            .unwrap_or(interval_ms.max(NO_RETRY.interval_max_ms)),
+            .unwrap_or(Retry::default_interval_max_ms(interval_ms)),
         jitter_percent: fields
             .read("jitter_percent", |jitter| jitter.number(0..=100))?
             .unwrap_or(default_jitter),

@@ -292,7 +292,7 @@ def create(archive, directory):
         assert node.process.wait(TIMEOUT_SECONDS) == 0, "the node did not shut down cleanly"
     with Node(data) as node:
         logged_paths, sets["logged"] = populate(node, "logged")
-        node.wait_for("dead-letters", {"dead_letters": [{}] * len(sets)})
+        node.wait_for("dead-letters", {"dead_letters": [{}] * 3 * len(sets)})
         node.boomtool("backup", "create", "--to", directory / "backups")
         paths = [*flushed_paths, *logged_paths, "dead-letters", "schedules", "runs", "clients", "keys", "namespaces"]
         expected = {"responses": {path: node.call("GET", path) for path in paths}, "feed": node.feed(), "sets": sets, "time": node.now()}

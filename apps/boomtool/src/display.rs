@@ -178,6 +178,7 @@ pub const DEAD_LETTER_TITLES: &[&str] = &[
 ];
 
 pub fn dead_letter_row(dead_letter: &DeadLetter) -> Vec<String> {
+    let target = target_text(&dead_letter.callback, &dead_letter.job_template);
     row![
         dead_letter.id,
         dead_letter.client,
@@ -185,7 +186,7 @@ pub fn dead_letter_row(dead_letter: &DeadLetter) -> Vec<String> {
         dead_letter.failed,
         dead_letter.occurrence,
         dead_letter.attempts,
-        target_text(&dead_letter.callback, &dead_letter.job),
+        format!("{target} {}", truncate(&dead_letter.handler, PAYLOAD_WIDTH)).trim_end(),
         truncate(&dead_letter.copy, CELL_WIDTH),
         failure_cell(&dead_letter.failure),
     ]

@@ -36,6 +36,7 @@ async fn replay(client: &Client, args: Replay, context: &Context) -> Result<(), 
     let verb = if dry_run { "would be replayed" } else { "replayed" };
     let bar = progress("replaying", id_count(&selection));
     let mut count = 0;
+    let mut rejected = 0;
     for DeadLetterSelection { ids, filter, all } in selection.batches()? {
         let mut listing = client.replay_dead_letters_lazily(DeadLetterReplay {
             ids,
@@ -46,12 +47,15 @@ async fn replay(client: &Client, args: Replay, context: &Context) -> Result<(), 
             payload_base64: payload.as_ref().map(|payload| BASE64.encode(payload)),
         })?;
         while let Some(replayed) = listing.next().await? {
-            let (result, text) = match &replayed.task {
-                Some(task) => ("replayed", format!("replayed as {task}")),
-                None if dry_run => ("found", verb.to_owned()),
-                None => ("not_found", "not found".to_owned()),
+            let item = replayed.task.as_ref().or(replayed.job.as_ref());
+            let (result, text) = match (item, &replayed.error) {
+                (Some(item), _) => ("replayed", format!("replayed as {item}")),
+                (None, Some(error)) => ("rejected", format!("not replayed: {error}")),
+                (None, None) if dry_run => ("found", verb.to_owned()),
+                (None, None) => ("not_found", "not found".to_owned()),
             };
-            count += u64::from(replayed.task.is_some() || dry_run);
+            count += u64::from(item.is_some() || dry_run);
+            rejected += u64::from(replayed.error.is_some());
             let text = format!("{}  {text}", replayed.id);
             let object = merged(replayed, json!({ "result": result }));
             bar.suspend(|| context.output.print(text, object))?;
@@ -60,6 +64,9 @@ async fn replay(client: &Client, args: Replay, context: &Context) -> Result<(), 
     }
     bar.finish_and_clear();
     note(&format!("{count} dead letters {verb}"));
+    if rejected > 0 {
+        return Err(ToolError::Failed(format!("{rejected} dead letters could not be replayed")));
+    }
     check_all_found(&selection, count)
 }
 
@@ -167,6 +174,7 @@ mod tests {
                         } else {
                             fake::task_id(n + 100).to_string()
                         },
+                        ..Default::default()
                     });
                     Payload::ReplayDeadLettersResponse(proto::ReplayDeadLettersResponse {
                         replayed: replayed.collect(),

@@ -53,8 +53,9 @@ CREATE TABLE boomerang.history_dead_letters (
     namespace text NOT NULL,
     id text NOT NULL,
     dead_letter_id text NOT NULL,
-    task_id uuid NOT NULL,
-    occurrence bigint NOT NULL,
+    task_id uuid,
+    job_id uuid,
+    occurrence bigint,
     client text NOT NULL,
     name text,
     key text,
@@ -72,6 +73,7 @@ CREATE TABLE boomerang.history_dead_letters (
 );
 CREATE INDEX ON boomerang.history_dead_letters (finished);
 CREATE INDEX ON boomerang.history_dead_letters (task_id);
+CREATE INDEX ON boomerang.history_dead_letters (job_id);
 
 CREATE TABLE boomerang.history_jobs (
     namespace text NOT NULL,

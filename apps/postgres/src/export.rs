@@ -39,7 +39,7 @@ const TABLES: [(&str, &str, &str); 6] = [
     (
         "dead_letter",
         "history_dead_letters",
-        "dead_letter_id, task_id, occurrence, error_class, http_status",
+        "dead_letter_id, task_id, job_id, occurrence, error_class, http_status",
     ),
     ("job", "history_jobs", JOB_COLUMNS),
     ("job_attempt", "history_job_attempts", JOB_COLUMNS),

@@ -100,6 +100,8 @@ pub struct DeadLetterNotice {
     pub attempts: u32,
     /// Why the last attempt failed.
     pub failure: Failure,
+    /// Set if a job failed, whose ID is `id.task`. Empty if that job has no handler.
+    pub handler: Option<String>,
 }
 
 /// The result of an attempt. Stored by position: add variants only at the end.

@@ -474,6 +474,13 @@ impl Retry {
         jitter_percent: 0,
     };
 
+    /// The cap on exponential backoff for a policy that specifies none: one hour, or 7 days if the
+    /// first delay is longer than that, so that the delays still grow.
+    pub fn default_interval_max_ms(interval_ms: u64) -> u64 {
+        let hour_ms = Self::CALLBACK.interval_max_ms;
+        if interval_ms > hour_ms { RETRY_INTERVAL_MS_MAX } else { hour_ms }
+    }
+
     /// The jitter to use if a callback's retry policy specifies none. Fixed delays get no jitter.
     pub fn callback_jitter_percent(backoff: Backoff) -> u8 {
         match backoff {

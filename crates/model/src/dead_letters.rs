@@ -1,4 +1,4 @@
-//! Dead letters: occurrences whose attempts have all failed.
+//! Dead letters: occurrences and jobs whose attempts have all failed.
 
 use boomerang_core::Invalid;
 use boomerang_wire::proto;
@@ -12,8 +12,11 @@ impl From<proto::DeadLetter> for DeadLetter {
     fn from(mut letter: proto::DeadLetter) -> Self {
         let payload = Payload::from_bytes(&letter.payload, letter.headers.take());
         Self {
-            payload: payload.omit_if(letter.job.is_some()),
-            job: JobTemplate::of_task(letter.job.take(), letter.callback.as_ref()),
+            payload: payload.omit_if(letter.job_template.is_some()),
+            job_template: JobTemplate::of_task(
+                letter.job_template.take(),
+                letter.callback.as_ref(),
+            ),
             ..Self::copy_from(letter)
         }
     }

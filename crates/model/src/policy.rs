@@ -191,8 +191,8 @@ impl From<CallbackConfig> for CallbackDetails {
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct RetryPolicy {
-    /// Maximum number of attempts, including the first. If the last one fails, the occurrence
-    /// becomes a dead letter
+    /// Maximum number of attempts, including the first. If the last one fails, the occurrence or
+    /// job becomes a dead letter
     #[schema(minimum = 1, maximum = 1000)]
     pub attempts: u32,
     #[serde(default)]
@@ -200,7 +200,7 @@ pub struct RetryPolicy {
     /// Delay before the first retry. Default: 1s
     #[serde(default = "one_second")]
     pub interval: Span,
-    /// Maximum delay between attempts. Default: 1h
+    /// Maximum delay between attempts. Default: 1h, or 7d if `interval` is longer than 1h
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interval_max: Option<Span>,
     /// Maximum random increase of each delay, in percent. Default: 20 for a callback with

@@ -22,8 +22,6 @@ pub use timetable::{preview_count, preview_to, task_timetable, timetable_from, t
 
 /// Content type of a task whose payload is an encoded [`proto::NewJob`].
 pub const JOB_CONTENT_TYPE: &str = "application/vnd.boomerang.job+protobuf";
-/// Default maximum retry interval for exponential backoff.
-const INTERVAL_MAX_MS_DEFAULT: u64 = 3_600_000;
 /// Maximum length of a dead-letter destination, the same as for a callback endpoint. It is limited
 /// because every Raft log entry that contains a policy includes the destination.
 const DESTINATION_BYTES_MAX: usize = 2048;
@@ -125,7 +123,7 @@ pub fn retry_from(message: &proto::RetryPolicy) -> Result<Retry, Invalid> {
     let backoff = Backoff::parse("retry.strategy", message.strategy)?;
     let interval_max_ms = match (backoff, message.max_interval_ms) {
         (Backoff::Fixed, 0) => message.interval_ms,
-        (Backoff::Exponential, 0) => message.interval_ms.max(INTERVAL_MAX_MS_DEFAULT),
+        (Backoff::Exponential, 0) => Retry::default_interval_max_ms(message.interval_ms),
         // A fixed interval needs no cap, so ignore one that is too small instead of failing.
         (Backoff::Fixed, cap) => cap.max(message.interval_ms),
         (Backoff::Exponential, cap) => cap,
@@ -253,6 +251,8 @@ pub fn callback_request(delivery: &Delivery) -> proto::CallbackRequest {
             failure_class: notice.failure.class.to_number(),
             error: notice.failure.text.clone(),
             died_ms: notice.id.died_ms,
+            job_id: notice.handler.as_ref().map(|_| notice.id.task.to_string()).unwrap_or_default(),
+            handler: notice.handler.clone().unwrap_or_default(),
         }),
         headers: delivery.headers.as_deref().map(headers_to),
     }
@@ -473,7 +473,12 @@ mod tests {
             strategy: 1,
             ..Default::default()
         };
-        assert_eq!(retry_from(&message).unwrap().interval_max_ms, INTERVAL_MAX_MS_DEFAULT);
+        assert_eq!(retry_from(&message).unwrap().interval_max_ms, 3_600_000);
+        let day_ms = 86_400_000;
+        let daily = proto::RetryPolicy { max_attempts: 5, interval_ms: day_ms, ..message };
+        let daily = retry_from(&daily).unwrap();
+        let delays = [1, 2, 3, 4].map(|attempt| daily.next_due(attempt, 0, None, 0).unwrap());
+        assert_eq!(delays.map(|delay_ms| delay_ms / day_ms), [1, 2, 4, 7]);
         assert!(retry_from(&proto::RetryPolicy { strategy: 9, ..message }).is_err());
         assert!(retry_from(&proto::RetryPolicy { max_interval_ms: 1, ..message }).is_err());
     }

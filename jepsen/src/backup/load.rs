@@ -307,7 +307,7 @@ impl Load {
         }
         let dead_letters = self.client.list_dead_letters(Default::default());
         for dead_letter in dead_letters.page_size(PAGE_SIZE).all().await? {
-            listing.items.insert(dead_letter.task, State::Failed);
+            listing.items.extend(dead_letter.task.map(|task| (task, State::Failed)));
         }
         let mut next = Some(String::new());
         while let Some(next_token) = next {

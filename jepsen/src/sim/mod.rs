@@ -428,6 +428,9 @@ fn final_task(
         }
         StateKey::DeadLetter(table::DeadLetter { id: dead_letter_id }) => {
             let row: DeadLetterRow = codec::decode(value).expect("stored row is valid");
+            if row.is_job {
+                return None;
+            }
             let reload = || Key::dead_letter(group, dead_letter_id).read(&incarnation.store);
             let loaded = boomerang_shard::with_payload(
                 &incarnation.store,

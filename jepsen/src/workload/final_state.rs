@@ -40,6 +40,9 @@ pub(super) async fn record(
         |page| (page.dead_letters, page.next_token),
     );
     for dead_letter in dead_letters.page_size(PAGE_SIZE).all().await? {
+        if !dead_letter.job_id.is_empty() {
+            continue;
+        }
         let token = Payload::parse(&dead_letter.payload).map(|payload| payload.token);
         let state = FinalState::DeadLetter {
             occurrence: dead_letter.occurrence,

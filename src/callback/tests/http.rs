@@ -174,11 +174,15 @@ async fn dead_letter_delivery_has_dead_letter_headers() {
     let id = DeadLetterId { died_ms: 9_000, task: sent.task };
     let failure =
         Failure::new(FailureClass::BadStatus, "h:1: the receiver returned ERROR: leider\nübel");
-    sent.dead_letter = Some(DeadLetterNotice { id, attempts: 4, failure: failure.clone() });
+    let handler = Some("send".to_owned());
+    sent.dead_letter =
+        Some(DeadLetterNotice { id, attempts: 4, failure: failure.clone(), handler });
     attempt(&callbacks, sent).await.unwrap();
     let recorded = recorded.recv().await.unwrap();
     assert_eq!(recorded.header("x-boomerang-dead-letter"), id.to_string());
     assert_eq!(recorded.header("x-boomerang-dead-attempts"), "4");
+    assert_eq!(recorded.header("x-boomerang-dead-job"), id.task.to_string());
+    assert_eq!(recorded.header("x-boomerang-dead-handler"), "send");
     assert_eq!(percent_decode(recorded.header("x-boomerang-dead-error")), failure.to_string());
 }
 

@@ -239,6 +239,10 @@ impl Proposal {
             }) => output.len(),
             Proposal::Settle(Settle { outcome: Outcome::Failed(failure), .. }) => failure.bytes(),
             Proposal::Replay { payload_bytes, .. } => *payload_bytes,
+            // Any dead letter could be a job.
+            Proposal::Plain(Request::Purge(_)) => {
+                BYTES_PER_ENTRY_MAX / crate::dead_letters::REMOVED_JOBS_MAX
+            }
             // The IDs of the child tasks, plus the data needed to create them.
             Proposal::Backfill { timetable, .. } => {
                 CHILD_TASKS_MAX * BACKFILLED_BYTES

@@ -112,7 +112,7 @@ pub struct FeedRecord {
     /// 0 if unknown, or if it never started.
     pub started_ms: InstantMs,
     pub error: String,
-    /// Set if `error` describes an attempt of a task.
+    /// Set if `error` describes an attempt of a task, or a dead letter.
     pub error_class: Option<FailureClass>,
     /// 0 unless an HTTP receiver responded with an error.
     pub http_status: u16,
@@ -138,6 +138,9 @@ pub enum FeedSubject {
     Run {
         workflow: WorkflowName,
         version: u64,
+    },
+    JobDeadLetter {
+        died_ms: InstantMs,
     },
 }
 
@@ -178,7 +181,8 @@ impl FeedEntryRow {
             FeedSubject::Run { workflow, .. } => workflow.as_str().len(),
             FeedSubject::Task { .. }
             | FeedSubject::TaskAttempt { .. }
-            | FeedSubject::DeadLetter { .. } => 0,
+            | FeedSubject::DeadLetter { .. }
+            | FeedSubject::JobDeadLetter { .. } => 0,
         };
         let strings = record.client.as_str().len() + record.tags.bytes() + record.error.len();
         (ENTRY_BYTES + names + strings) as u64

@@ -253,6 +253,8 @@ pub struct CopyOf {
     pub due_ms: InstantMs,
     pub attempts: u32,
     pub failure: Failure,
+    /// See [`boomerang_core::DeadLetterNotice::handler`].
+    pub handler: Option<String>,
 }
 
 /// One pending attempt. The same value is stored in the shard's due-time index, in the client's

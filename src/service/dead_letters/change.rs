@@ -6,6 +6,7 @@ use boomerang_core::{AccessScope, DeadLetterId, Permission};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::DeadLetterRow;
+use boomerang_shard::jobs::JobRejection;
 use boomerang_shard::{Purge, Reply, Request};
 use boomerang_wire::convert::has_job_payload;
 use boomerang_wire::proto::{
@@ -14,19 +15,22 @@ use boomerang_wire::proto::{
     ReplayedDeadLetter,
 };
 use bytes::Bytes;
+use futures::future::{OptionFuture, join_all};
 
 use super::{Selector, not_found, propose_each, select, send_each};
 use crate::auth::sessions::Session;
+use crate::jobs::control::{reserve_new_payload, reserve_retry};
+use crate::jobs::state::rejection_to_problem;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::references::check_edited_content;
 use crate::{Service, quotas};
 
-/// Replays dead letters as tasks, either by ID or one page of filter matches at a time.
+/// Replays dead letters, either by ID or one page of filter matches at a time.
 ///
-/// Quotas do not apply: a replay stores no new data, and it is how a client gets back under its
-/// dead letter quota. The exception is an edited payload, which needs quota for the bytes that it
-/// adds.
+/// Quotas do not apply to tasks: a replay stores no new data, and it is how a client gets back
+/// under its dead letter quota. A job needs the same quota as for a retry, and an edited payload
+/// needs quota for the bytes that it adds.
 pub(crate) async fn replay(
     service: &Service,
     session: &Arc<Session>,
@@ -36,14 +40,16 @@ pub(crate) async fn replay(
     let permission = session.caller.permission_to_change(request.payload.is_some())?;
     let access_scope = session.caller.access_scope(permission);
     let (ids, next_token) = select(node, session, selector(&request)).await?;
-    let entry =
-        |id: DeadLetterId, task_id| ReplayedDeadLetter { dead_letter_id: id.to_string(), task_id };
+    let entry = |id: DeadLetterId| ReplayedDeadLetter {
+        dead_letter_id: id.to_string(),
+        ..Default::default()
+    };
     let holder = session.caller.holder();
     let mut replayed = Vec::new();
     if request.dry_run {
         for id in ids {
             let row = node.read_record(holder, || read_in_scope(node, access_scope, id)).await?;
-            replayed.extend(row.map(|_| entry(id, String::new())));
+            replayed.extend(row.map(|_| entry(id)));
         }
         return Ok(ReplayDeadLettersResponse { replayed, next_token, ..Default::default() });
     }
@@ -53,17 +59,40 @@ pub(crate) async fn replay(
         }
         _ => None,
     };
+    let read_job_owners = || -> Result<Vec<_>, Problem> {
+        let rows = ids.iter().map(|id| read_in_scope(node, access_scope, *id));
+        rows.map(|row| Ok(row?.filter(|row| row.is_job).map(|row| row.owner))).collect()
+    };
+    let mut reservations = Vec::new();
+    for owner in node.read_record(holder, read_job_owners).await? {
+        let reservation = owner.map(|owner| reserve_retry(service, owner, true));
+        reservations.push(OptionFuture::from(reservation));
+    }
+    // `None` for the dead letter of a task.
+    let reservations = join_all(reservations).await;
     let read_proposals = || -> Result<Vec<_>, Problem> {
         let proposal = |id| proposal(node, id, access_scope, request.payload.clone());
-        ids.iter().map(|id| Ok((*id, proposal(*id)?))).collect()
+        let admitted =
+            ids.iter().zip(&reservations).filter(|(_, job)| !matches!(job, Some(Err(_))));
+        admitted.map(|(id, _)| Ok((*id, proposal(*id)?))).collect()
     };
     let proposals = node.read_record(holder, read_proposals).await?;
-    let replies = propose_each(node, holder, proposals).await?;
-    for (id, reply) in ids.into_iter().zip(replies) {
-        replayed.push(match reply {
-            Reply::Replayed { id: task } => entry(id, task.to_string()),
-            _ => entry(id, String::new()),
-        });
+    let mut replies = propose_each(node, holder, proposals).await?.into_iter();
+    for (id, reservation) in ids.into_iter().zip(reservations) {
+        let mut entry = entry(id);
+        match reservation {
+            Some(Err(problem)) => entry.error = problem.text,
+            job => match replies.next() {
+                Some(Reply::Replayed { id }) if job.is_some() => entry.job_id = id.to_string(),
+                Some(Reply::Replayed { id }) => entry.task_id = id.to_string(),
+                Some(Reply::KeyHeld { id: other }) => {
+                    let group = node.slots().group_of(other.slot());
+                    entry.error = rejection_to_problem(JobRejection::KeyHeld(other), group).text;
+                }
+                _ => {}
+            },
+        }
+        replayed.push(entry);
     }
     Ok(ReplayDeadLettersResponse { replayed, next_token, ..Default::default() })
 }
@@ -145,12 +174,19 @@ async fn reserve_quota_for_edit(
     let Some(row) = service.node.read_record(session.caller.holder(), read).await? else {
         return Ok(None);
     };
+    row.policy.check_payload(payload.len())?;
+    if row.is_job {
+        let group = service.node.slots().group_of(id.task.slot());
+        let Some(job) = Key::job(group, id.task).read(&service.node.store)? else {
+            return Ok(None);
+        };
+        return reserve_new_payload(service, session, &job, payload.len()).await.map(Some);
+    }
     if has_job_payload(row.headers.as_deref()) {
         return Err(Problem::invalid(
             "payload: the dead letter holds a job, which cannot be edited; submit a new job",
         ));
     }
-    row.policy.check_payload(payload.len())?;
     let callback = Some(&row.policy.callback);
     let dead_letter = row.policy.dead_letter.as_deref();
     check_edited_content(&service.node, &session.caller, callback, dead_letter)?;

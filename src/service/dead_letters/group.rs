@@ -50,7 +50,7 @@ pub(crate) fn read_part(
     let resume_after = scan(node, &filter, "", groups, usize::MAX, |_, _, id, row| {
         count += 1;
         counts.add(DeadLetterGroup {
-            callback: redacted_url(&row.policy.callback),
+            callback: without_path(&redacted_url(&row.policy.callback)).to_owned(),
             count: 1,
             first_died_ms: id.died_ms,
             last_died_ms: id.died_ms,
@@ -60,6 +60,12 @@ pub(crate) fn read_part(
         Ok(counts.0.len() < COUNTED_GROUPS_MAX)
     })?;
     Ok(aggregate_part(groups, counts.largest(node, count, resume_after.is_none())))
+}
+
+/// Removes the path and the query, which often differ for each task of one receiver.
+pub(super) fn without_path(url: &str) -> &str {
+    let host = url.find("://").map_or(0, |scheme| scheme + "://".len());
+    url[host..].find(['/', '?']).map_or(url, |path| &url[..host + path])
 }
 
 /// Replaces each word that contains a digit with `#`, so that errors that differ only in an ID, a
@@ -124,6 +130,19 @@ mod tests {
     use boomerang_wire::proto::AttemptFailure;
 
     use super::*;
+
+    #[test]
+    fn urls_of_one_receiver_share_a_group() {
+        for (url, expected) in [
+            ("destination://crm/orders/17", "destination://crm"),
+            ("destination://crm?next=http://a/b", "destination://crm"),
+            ("https://shop.example:8443/orders/17", "https://shop.example:8443"),
+            ("queue://mail", "queue://mail"),
+            ("", ""),
+        ] {
+            assert_eq!(without_path(url), expected);
+        }
+    }
 
     #[test]
     fn errors_share_a_group_only_if_they_differ_in_ids() {

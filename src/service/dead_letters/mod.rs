@@ -5,6 +5,8 @@
 
 pub(crate) mod change;
 pub(crate) mod group;
+#[cfg(test)]
+mod job_tests;
 pub(crate) mod read;
 
 use std::sync::Arc;
@@ -20,7 +22,7 @@ use boomerang_schema::rows::{CopyState, CursorRow, DeadLetterRow};
 use boomerang_schema::{StoreError, table};
 use boomerang_shard::{Reply, with_payload};
 use boomerang_wire::convert::{
-    content_to, failure_class_from, failure_to, optional_retry_to, redacted_callback,
+    content_to, failure_class_from, failure_to, headers_to, optional_retry_to, redacted_callback,
     redacted_dead_letter, redacted_url,
 };
 use boomerang_wire::operations::Request;
@@ -32,6 +34,7 @@ use futures::future::join_all;
 use tokio::sync::Semaphore;
 
 use crate::auth::sessions::Session;
+use crate::jobs::read::{job_id, read_inputs};
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::leader::send_to_leader;
@@ -228,6 +231,7 @@ pub(crate) struct Filter {
     from_ms: InstantMs,
     until_ms: InstantMs,
     task: Option<TaskId>,
+    job: Option<TaskId>,
     class: Option<FailureClass>,
     name: String,
     name_prefix: String,
@@ -255,6 +259,7 @@ impl Filter {
                 message.died_before_ms
             },
             task: (!message.task_id.is_empty()).then(|| message.task_id.parse()).transpose()?,
+            job: (!message.job_id.is_empty()).then(|| job_id(&message.job_id)).transpose()?,
             class: failure_class_from(message.failure_class)?,
             name: message.name.clone(),
             error_pattern: (!message.error.is_empty())
@@ -266,9 +271,12 @@ impl Filter {
 
     fn matches(&self, id: DeadLetterId, row: &DeadLetterRow) -> bool {
         let name = || row.tags.as_ref().and_then(|tags| tags.name()).unwrap_or_default();
+        let has_callback =
+            |url: &str| url == self.callback || group::without_path(url) == self.callback;
         self.access_scope.contains(row.owner)
-            && self.task.is_none_or(|task| task == id.task)
-            && (self.callback.is_empty() || redacted_url(&row.policy.callback) == self.callback)
+            && self.task.is_none_or(|task| !row.is_job && task == id.task)
+            && self.job.is_none_or(|job| row.is_job && job == id.task)
+            && (self.callback.is_empty() || has_callback(&redacted_url(&row.policy.callback)))
             && self.class.is_none_or(|class| class == row.failure.class)
             && (self.name.is_empty() || name() == self.name)
             && self
@@ -302,16 +310,30 @@ pub(crate) fn to_proto(
         attempts,
         failure,
         copy,
+        is_job,
         ..
     } = row;
-    let (payload, headers, job) = content_to(payload, headers.as_deref());
+    let subject = if is_job {
+        let Some(input) = read_inputs(node, group, [id.task])?.pop().flatten() else {
+            return Ok(None);
+        };
+        DeadLetter {
+            job_id: id.task.to_string(),
+            handler: input.handler,
+            payload: input.payload,
+            headers: headers.as_deref().map(headers_to),
+            ..Default::default()
+        }
+    } else {
+        let (payload, headers, job_template) = content_to(payload, headers.as_deref());
+        let task_id = id.task.to_string();
+        DeadLetter { task_id, payload, headers, job_template, ..Default::default() }
+    };
     let tags = tags.unwrap_or_default();
     Ok(Some(DeadLetter {
         dead_letter_id: id.to_string(),
-        task_id: id.task.to_string(),
         client_id: client.to_string(),
         client_number: owner.client.0,
-        payload,
         occurrence,
         due_ms,
         died_ms: id.died_ms,
@@ -341,8 +363,7 @@ pub(crate) fn to_proto(
         },
         name: tags.name().unwrap_or_default().to_owned(),
         labels: tags.labels().iter().cloned().collect(),
-        headers,
-        job,
+        ..subject
     }))
 }
 

@@ -157,6 +157,11 @@ fn record_to(id: String, finished_ms: InstantMs, record: FeedRecord) -> proto::F
             message.dead_letter_id = DeadLetterId { died_ms, task: record.id }.to_string();
             Kind::DeadLetter
         }
+        FeedSubject::JobDeadLetter { died_ms } => {
+            message.job_id = subject_id;
+            message.dead_letter_id = DeadLetterId { died_ms, task: record.id }.to_string();
+            Kind::DeadLetter
+        }
         FeedSubject::Job(job) => {
             set_job_fields(&mut message, subject_id, job);
             Kind::Job

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use boomerang_core::{AccessScope, Due, Headers, JobState, Permission, TaskId};
+use boomerang_core::{
+    AccessScope, Due, Headers, JobState, Owner, Permission, QuotaResource, TaskId,
+};
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::jobs::JobRow;
 use boomerang_shard::jobs::{JobChange, JobRequest};
@@ -20,6 +22,7 @@ use crate::node::Node;
 use crate::operation::Respond;
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
+use crate::references::check_edited_content;
 
 /// Cancels a job. If it is running, its worker is notified to stop.
 pub(crate) async fn cancel(
@@ -57,6 +60,20 @@ pub(crate) async fn retry(
 
 /// A finished job counts as one of its owner's tasks again. No bytes are reserved, because the
 /// job's bytes kept counting against the quota.
+pub(crate) async fn reserve_retry(
+    service: &Service,
+    owner: Owner,
+    is_dead_letter: bool,
+) -> Result<QuotaReservation, Problem> {
+    match service.quotas.reserve_capacity(&service.node, owner, 1, 0).await.require_full() {
+        // The retry is how the client gets back under this quota.
+        Err(shortfall) if is_dead_letter && shortfall.resource == QuotaResource::DeadLetters => {
+            Ok(QuotaReservation::unlimited())
+        }
+        reservation => Ok(reservation?),
+    }
+}
+
 async fn validate_retry(
     service: &Service,
     session: &Session,
@@ -66,7 +83,7 @@ async fn validate_retry(
     let access_scope = session.caller.access_scope(Permission::Change);
     let reservation = match find(&service.node, id, access_scope)? {
         Some(job) if job.state.has_ended() => {
-            service.quotas.reserve_capacity(&service.node, job.owner, 1, 0).await.require_full()?
+            reserve_retry(service, job.owner, job.dead_letter_id.is_some()).await?
         }
         _ => QuotaReservation::unlimited(),
     };
@@ -124,13 +141,30 @@ async fn validate_update(
             let queue = queues::of_partition(node, group, job.partition)?;
             change.priority = Some(priority_from_proto(&queue.settings, priority)?);
         }
-        let growth = payload_bytes.saturating_sub(job.input_bytes as usize);
-        if growth > 0 && job.state == JobState::Waiting {
-            reservation =
-                service.quotas.reserve_capacity(node, job.owner, 0, growth).await.require_full()?;
+        if change.payload.is_some() && job.state == JobState::Waiting {
+            reservation = reserve_new_payload(service, session, &job, payload_bytes).await?;
         }
     }
     Ok((JobRequest::Update(id, access_scope, change), reservation))
+}
+
+/// Checks that the caller may send a new payload to the job's dead-letter destination, and reserves
+/// the bytes that the payload adds.
+pub(crate) async fn reserve_new_payload(
+    service: &Service,
+    session: &Session,
+    job: &JobRow,
+    payload_bytes: usize,
+) -> Result<QuotaReservation, Problem> {
+    let node = &service.node;
+    let queue =
+        queues::of_partition(node, node.slots().group_of(job.partition.slot), job.partition)?;
+    // Every producer may use the queue's destination.
+    if job.spec.dead_letter != queue.settings.dead_letter {
+        check_edited_content(node, &session.caller, None, job.spec.dead_letter.as_deref())?;
+    }
+    let growth = payload_bytes.saturating_sub(job.input_bytes as usize);
+    Ok(service.quotas.reserve_capacity(node, job.owner, 0, growth).await.require_full()?)
 }
 
 fn find(node: &Node, id: TaskId, access_scope: AccessScope) -> Result<Option<JobRow>, Problem> {

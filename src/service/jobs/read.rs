@@ -234,6 +234,7 @@ fn log_failure(node: &Node, id: TaskId, job: &JobRow) {
         client = job.client.as_str(),
         queue = queue(),
         name = job.spec.tags.name(),
+        dead_letter_id = job.dead_letter_id.map(tracing::field::display),
         task_id = job.spec.task.map(tracing::field::display),
         attempts = attempt.map_or(0, |attempt| attempt.attempt),
         worker = attempt.map(|attempt| attempt.worker.as_str()),

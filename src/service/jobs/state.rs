@@ -59,7 +59,7 @@ pub(super) fn is_shard_paused(node: &Node, group: GroupId) -> Result<bool, Store
 }
 
 /// Converts a state machine rejection to an API error.
-pub(super) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> Problem {
+pub(crate) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> Problem {
     let is_worker_request = group == GroupId::SYSTEM;
     match rejection {
         JobRejection::NotFound if is_worker_request => {

@@ -653,8 +653,9 @@ async fn dead_or_draining_worker_keeps_leases_but_gets_no_new_jobs() {
 #[tokio::test(start_paused = true)]
 async fn job_is_cancelled_retried_timed_out_and_removed() {
     let fixture = Fixture::start(QueueSettings { keep_bytes: Some(1), ..Default::default() }).await;
-    let job_id =
-        fixture.submit([NewJob { timeout_ms: 1_000, ..named("a") }]).await.remove(0).job_id;
+    let retry = Some(RetryPolicy { max_attempts: 3, ..Default::default() });
+    let new_job = NewJob { timeout_ms: 1_000, retry, ..named("a") };
+    let job_id = fixture.submit([new_job]).await.remove(0).job_id;
     let cancel = async || {
         fixture
             .test_node
@@ -679,8 +680,16 @@ async fn job_is_cancelled_retried_timed_out_and_removed() {
         assert_eq!(fixture.finish(&lease, Outcome::Fail).await.unwrap().state(), state);
     }
     assert_eq!(cancel().await.unwrap_err().code, Code::TooLate);
+    // A failed job is a dead letter, which the queue's retention does not remove.
+    sleep(70 * SECOND).await;
+    let failed_job = fixture.get(&job_id, 0).await.unwrap();
+    assert_eq!(failed_job.attempts[0].state(), job_attempt::State::TimedOut);
+    fixture.test_node.set_disk_ok();
+    let retry = RetryJobRequest { job_id: job_id.clone() };
+    fixture.test_node.call(&fixture.test_node.client(), retry).await.unwrap();
+    cancel().await.unwrap();
+    fixture.test_node.set_disk_low();
     let finished_job = fixture.get(&job_id, 0).await.unwrap();
-    assert_eq!(finished_job.attempts[0].state(), job_attempt::State::TimedOut);
     let error = fixture
         .test_node
         .wait_until("the job is removed", async || fixture.get(&job_id, 0).await.err())

@@ -145,8 +145,9 @@ pub(crate) async fn retry(
             }),
             Reply::NotFound => Err(not_retryable(
                 target.id,
-                "it has no dead letter of its own; for a recurring task, replay the dead letters \
-                 of its occurrences, and otherwise create the task again",
+                "it has no dead letter of its own; if its job failed, retry that job; for a \
+                 recurring task, replay the dead letters of its occurrences; otherwise create the \
+                 task again",
             )),
             Reply::KeyHeld { id } => {
                 Err(not_retryable(target.id, &format!("task {id} now holds its key")))

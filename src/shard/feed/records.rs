@@ -1,6 +1,8 @@
 //! Builds the records of the history feed. No record is built for a namespace without a feed.
 
-use boomerang_core::{Failure, InstantMs, JobState, Outcome, Owner, TaskId, truncate_utf8};
+use boomerang_core::{
+    DeadLetterId, Failure, InstantMs, JobState, Outcome, Owner, TaskId, truncate_utf8,
+};
 use boomerang_schema::StoreError;
 use boomerang_schema::rows::feed::{FeedJob, FeedOutcome, FeedRecord, FeedSubject};
 use boomerang_schema::rows::jobs::{JobAttemptState, JobRow};
@@ -37,6 +39,25 @@ fn sanitized(error: &str) -> String {
         }
     }
     truncate_utf8(text, ERROR_BYTES_MAX)
+}
+
+fn job_record(subject: FeedSubject, id: TaskId, job: &JobRow, outcome: FeedOutcome) -> FeedRecord {
+    let attempt = job.last_attempt.as_ref();
+    let mut tags = job.spec.tags.clone();
+    tags.key = (!job.spec.key.is_empty()).then(|| job.spec.key.clone());
+    FeedRecord {
+        subject,
+        id,
+        client: job.client.clone(),
+        tags,
+        outcome,
+        attempt: attempt.map_or(0, |attempt| attempt.attempt),
+        due_ms: job.due_ms,
+        started_ms: attempt.map_or(0, |attempt| attempt.started_ms),
+        error: attempt.map_or_else(String::new, |attempt| sanitized(&attempt.error)),
+        error_class: None,
+        http_status: 0,
+    }
 }
 
 /// A record of a task, without the attempt and the times.
@@ -142,6 +163,21 @@ impl Shard<'_, '_> {
         });
     }
 
+    pub(crate) fn feed_job_dead_letter(
+        &mut self,
+        id: DeadLetterId,
+        job: &JobRow,
+        failure: &Failure,
+    ) {
+        let Some(feed) = self.feed_of(job.owner) else { return };
+        let subject = FeedSubject::JobDeadLetter { died_ms: id.died_ms };
+        feed.push(FeedRecord {
+            error: sanitized(&failure.text),
+            error_class: Some(failure.class),
+            ..job_record(subject, id.task, job, FeedOutcome::Failed)
+        });
+    }
+
     /// Records a job that has finished, or that is being purged before it has finished.
     pub(crate) fn feed_job(&mut self, id: TaskId, job: &JobRow) -> Result<(), StoreError> {
         let outcome = match job.state {
@@ -184,31 +220,17 @@ impl Shard<'_, '_> {
         }
         let spec = &job.spec;
         let attempt = job.last_attempt.as_ref();
-        let mut tags = spec.tags.clone();
-        tags.key = (!spec.key.is_empty()).then(|| spec.key.clone());
-        let record = FeedRecord {
-            subject: subject(FeedJob {
-                queue: self.partition_mut(job.partition)?.queue.clone(),
-                priority: spec.priority,
-                worker: attempt.map(|attempt| attempt.worker.clone()),
-                exit_code: attempt.and_then(|attempt| attempt.exit_code),
-                // The task of a workflow step is internal.
-                task: spec.task.filter(|_| spec.run.is_none()),
-                run: spec.run,
-            }),
-            id,
-            client: job.client.clone(),
-            tags,
-            outcome,
-            attempt: attempt.map_or(0, |attempt| attempt.attempt),
-            due_ms: job.due_ms,
-            started_ms: attempt.map_or(0, |attempt| attempt.started_ms),
-            error: attempt.map_or_else(String::new, |attempt| sanitized(&attempt.error)),
-            error_class: None,
-            http_status: 0,
-        };
+        let subject = subject(FeedJob {
+            queue: self.partition_mut(job.partition)?.queue.clone(),
+            priority: spec.priority,
+            worker: attempt.map(|attempt| attempt.worker.clone()),
+            exit_code: attempt.and_then(|attempt| attempt.exit_code),
+            // The task of a workflow step is internal.
+            task: spec.task.filter(|_| spec.run.is_none()),
+            run: spec.run,
+        });
         if let Some(feed) = self.feed_of(job.owner) {
-            feed.push(record);
+            feed.push(job_record(subject, id, job, outcome));
         }
         Ok(())
     }

@@ -53,7 +53,7 @@ pub(crate) fn kind(record: &FeedRecord) -> &'static str {
     match record.subject {
         FeedSubject::Task { .. } => "task",
         FeedSubject::TaskAttempt { .. } => "attempt",
-        FeedSubject::DeadLetter { .. } => "dead letter",
+        FeedSubject::DeadLetter { .. } | FeedSubject::JobDeadLetter { .. } => "dead letter",
         FeedSubject::Job(_) => "job",
         FeedSubject::JobAttempt(_) => "job attempt",
         FeedSubject::Run { .. } => "run",

@@ -197,6 +197,27 @@ pub async fn compat_job_of_lost_worker_is_reassigned(nodes: &Nodes<'_>) {
     assert!(list(&failed).iter().any(|run| run["worker_id"] == "silent"), "{failed}");
 }
 
+pub async fn compat_failed_job_is_retried_up_to_max_retries(nodes: &Nodes<'_>) {
+    nodes.call(Method::PUT, "/v1/queues/compat-jobs", json!({"lease": "1h"}), 200).await;
+    nodes.post("/workers/register", json!({"worker_id": "w"}), 200).await;
+    let job = json!({"name": "flaky", "command": "exit 1", "max_retries": 1});
+    let id = nodes.post("/jobs", job, 201).await["id"].as_u64().unwrap();
+    for status in ["pending", "failed"] {
+        claim(nodes, "w", id).await;
+        let report = json!({"worker_id": "w", "status": "failed", "exit_code": 1});
+        nodes.post(&format!("/jobs/{id}/log"), report, 200).await;
+        assert_eq!(nodes.get(&format!("/jobs/{id}")).await["status"], status);
+    }
+    let dead_letter = nodes.get("/v1/dead-letters").await["dead_letters"][0].clone();
+    assert!(dead_letter["attempts"] == 2 && dead_letter.get("task").is_none(), "{dead_letter}");
+    let replay = json!({"ids": [dead_letter["id"]]});
+    let replayed = nodes.post("/v1/dead-letters/replay", replay, 200).await;
+    assert_eq!(replayed["replayed"][0]["job"], dead_letter["job"]);
+    claim(nodes, "w", id).await;
+    let job = nodes.get(&format!("/v1/jobs/{}", text(&dead_letter["job"]))).await;
+    assert_eq!(job["lease"], "30s", "three missed heartbeats should end the lease: {job}");
+}
+
 pub async fn compat_errors_use_compat_format(nodes: &Nodes<'_>) {
     let mut mismatches = Vec::new();
     for (method, path, body, expected, prefix) in [

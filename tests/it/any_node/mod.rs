@@ -142,6 +142,7 @@ async fn run_job_and_workflow_checks(all: &[NodeProcess]) -> Vec<&'static str> {
         compat_jobs::compat_worker_runs_job,
         compat_jobs::compat_scheduled_job_recurs,
         compat_jobs::compat_job_of_lost_worker_is_reassigned,
+        compat_jobs::compat_failed_job_is_retried_up_to_max_retries,
         compat_jobs::compat_errors_use_compat_format,
         workflows::run_keeps_its_workflow_version,
         workflows::outputs_pass_through_callbacks_children_and_workflows,

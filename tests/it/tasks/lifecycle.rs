@@ -158,7 +158,7 @@ async fn attempt_count_and_last_failure_survive_restart() {
     });
     let dead_letter = all.await.remove(0);
     assert_eq!(
-        (dead_letter.task, dead_letter.attempts),
+        (dead_letter.task.unwrap(), dead_letter.attempts),
         (registered.task_id.to_string(), 4),
         "attempts before the restart should count"
     );
@@ -244,7 +244,7 @@ async fn dead_letters_are_listed_replayed_and_purged() {
         list_dead_letters(&client, filter)
             .await
             .into_iter()
-            .map(|dead_letter| dead_letter.task.parse().unwrap())
+            .map(|dead_letter| dead_letter.task.as_ref().unwrap().parse().unwrap())
             .collect()
     };
     let even =
@@ -294,10 +294,10 @@ async fn dead_letters_are_listed_replayed_and_purged() {
     let actual = (delivery.task_id.to_string(), delivery.occurrence, delivery.due_ms);
     assert_eq!(
         actual,
-        (chosen.task.clone(), 0, chosen.due.0),
+        (chosen.task.clone().unwrap(), 0, chosen.due.0),
         "a replay should be delivered under the original task's ID"
     );
-    assert_eq!(replayed[0].task, Some(chosen.task), "a one-time task should keep its ID");
+    assert_eq!(replayed[0].task, chosen.task, "a one-time task should keep its ID");
     let class = Some("bad_status".into());
     let filter = Some(DeadLetterFilter { class, limit: Some(2), ..Default::default() });
     let replay = DeadLetterReplay { filter, ..Default::default() };

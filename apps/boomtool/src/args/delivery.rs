@@ -92,7 +92,7 @@ pub struct RetryArgs {
     #[arg(long, value_name = "DURATION")]
     #[arg(hide_short_help = true)]
     pub retry_interval: Option<Span>,
-    /// Maximum delay with exponential backoff
+    /// Maximum delay with exponential backoff [default: 1h, or 7d if --retry-interval is longer]
     #[arg(long, value_name = "DURATION")]
     #[arg(hide_short_help = true)]
     pub retry_interval_max: Option<Span>,

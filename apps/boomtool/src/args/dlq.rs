@@ -31,16 +31,16 @@ Examples:
 Examples:
   boomtool dlq get 0190b2c4-...@1896076800000")]
     Get {
-        /// Dead letter ID, as printed by 'dlq list': TASK@MILLISECONDS
+        /// Dead letter ID, as printed by 'dlq list': TASK_OR_JOB@MILLISECONDS
         #[arg(value_name = "ID", value_parser = valid::<DeadLetterId>)]
         id: String,
     },
     /// Deliver dead letters again now, with a full set of attempts
     #[command(
-        long_about = "Deliver dead letters again now, with a full set of attempts.\n\nEach dead \
-                      letter is atomically replaced by a new task, whose deliveries carry the \
-                      original task ID and occurrence. The exit code is 0 only if every given ID \
-                      was found.",
+        long_about = "Deliver dead letters again now, with a full set of attempts.\n\nThe dead \
+                      letter of a task is atomically replaced by a new task, whose deliveries \
+                      carry the original task ID and occurrence. A failed job is queued again \
+                      under its own ID. The exit code is 0 only if every dead letter was replayed.",
         after_help = "\
 Examples:
   boomtool dlq replay 0190b2c4-...@1896076800000
@@ -83,7 +83,7 @@ pub struct Replay {
 /// Dead letters selected by ID or by filter.
 #[derive(Debug, Args)]
 pub struct DlqSelection {
-    /// Dead letter IDs, as printed by 'dlq list': TASK@MILLISECONDS
+    /// Dead letter IDs, as printed by 'dlq list': TASK_OR_JOB@MILLISECONDS
     #[arg(value_name = "ID", value_parser = valid::<DeadLetterId>)]
     pub ids: Vec<String>,
     /// Select every dead letter if there is no filter
@@ -124,13 +124,16 @@ pub struct FilterArgs {
     /// Only dead letters of this task
     #[arg(long, value_name = "ID", value_parser = valid::<TaskId>)]
     pub task: Option<String>,
+    /// Only the dead letter of this job
+    #[arg(long, value_name = "ID", value_parser = valid::<TaskId>)]
+    pub job: Option<String>,
     /// Only dead letters whose last attempt failed in this way
     #[arg(long, value_name = "CLASS", value_parser = choice::<String>(described(CLASSES)))]
     pub class: Option<String>,
-    /// Only dead letters whose task has exactly this name
+    /// Only dead letters whose task or job has exactly this name
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     pub name: Option<String>,
-    /// Only dead letters whose task name starts with this text
+    /// Only dead letters whose task or job name starts with this text
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     pub name_prefix: Option<String>,
 }
@@ -142,6 +145,7 @@ impl FilterArgs {
             failed_after: self.failed_after,
             failed_before: self.failed_before,
             task: self.task,
+            job: self.job,
             class: self.class,
             name: self.name,
             name_prefix: self.name_prefix,
@@ -162,4 +166,5 @@ const CLASSES: &[(&str, &str)] = &[
     ("circuit-open", "Not sent: the origin's circuit breaker was open"),
     ("forbidden", "Not sent: callbacks to this address are not allowed"),
     ("overdue", "Not sent: overdue when delivery resumed after a restore"),
+    ("expired", "Not started before its expiry time"),
 ];

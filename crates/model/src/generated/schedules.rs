@@ -795,7 +795,8 @@ impl NewDestination {
 pub struct BrokerCredentials {
     pub username: Option<String>,
     pub password: Option<String>,
-    /// `plain` (the default), or for Kafka `scram-sha-256` or `scram-sha-512`.
+    /// `plain`, or for Kafka `scram-sha-256` or `scram-sha-512`. Default: the destination's current
+    /// mechanism, or else `plain`.
     pub mechanism: Option<String>,
     /// NATS only.
     pub token: Option<String>,

@@ -1273,8 +1273,15 @@ pub struct DeadLetterPath {
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct DeadLetter {
     pub id: String,
-    /// ID of the task that the occurrence belongs to.
-    pub task: String,
+    /// ID of the task that the occurrence belongs to. Unset for a failed job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub task: Option<String>,
+    /// ID of the failed job. Its queue is the `callback`. Unset for the dead letter of a task.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job: Option<String>,
+    /// The failed job's handler, if it has one.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub handler: String,
     pub client: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
@@ -1293,7 +1300,7 @@ pub struct DeadLetter {
     pub callback: Option<CallbackDetails>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry: Option<RetryPolicy>,
-    /// The task's destination for a copy of the dead letter.
+    /// The task's or job's destination for a copy of the dead letter.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub destination: String,
     /// Status of the copy sent to `destination`: unset if there is no copy, `in progress` (followed
@@ -1301,9 +1308,9 @@ pub struct DeadLetter {
     /// up.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub copy: String,
-    /// The job that the task submits, instead of a payload.
+    /// The job that the task could not submit, instead of a payload.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub job: Option<JobTemplate>,
+    pub job_template: Option<JobTemplate>,
     #[serde(flatten)]
     pub payload: Payload,
 }
@@ -1312,7 +1319,9 @@ impl DeadLetter {
     pub(crate) fn copy_from(message: proto::DeadLetter) -> Self {
         Self {
             id: message.dead_letter_id,
-            task: message.task_id,
+            task: convert::non_empty(message.task_id),
+            job: convert::non_empty(message.job_id),
+            handler: message.handler,
             client: message.client_id,
             name: message.name,
             labels: message.labels.into_iter().collect(),
@@ -1325,7 +1334,7 @@ impl DeadLetter {
             retry: message.retry.map(RetryPolicy::from),
             destination: message.destination,
             copy: message.copy,
-            job: Default::default(),
+            job_template: Default::default(),
             payload: Default::default(),
         }
     }
@@ -1347,16 +1356,19 @@ pub struct DeadLetterFilter {
     pub task: Option<String>,
     /// Filter by the failure class of the last attempt, such as `refused` or `timeout`.
     pub class: Option<String>,
-    /// Matches dead letters whose task name starts with this text.
+    /// Matches dead letters whose task or job name starts with this text.
     pub name_prefix: Option<String>,
-    /// Matches dead letters with exactly this callback URL, as returned in
-    /// `DeadLetterGroup.callback`.
+    /// Matches dead letters with exactly this callback URL. A URL without a path, as in
+    /// `DeadLetterGroup.callback`, matches every path. `queue://NAME` matches a queue's failed
+    /// jobs.
     pub callback: Option<String>,
-    /// Matches dead letters whose task has exactly this name.
+    /// Matches dead letters whose task or job has exactly this name.
     pub name: Option<String>,
     /// Matches dead letters with this error text, ignoring the IDs and numbers in it, as
     /// `DeadLetterGroup` does.
     pub error: Option<String>,
+    /// Matches the dead letter of this job.
+    pub job: Option<String>,
     /// Maximum number of dead letters per page or request.
     #[param(minimum = 1, maximum = 1000)]
     #[schema(minimum = 1, maximum = 1000)]
@@ -1377,6 +1389,7 @@ impl DeadLetterFilter {
             callback: self.callback.unwrap_or_default(),
             name: self.name.unwrap_or_default(),
             error: self.error.unwrap_or_default(),
+            job_id: self.job.unwrap_or_default(),
         })
     }
 
@@ -1390,6 +1403,7 @@ impl DeadLetterFilter {
             ("callback", &self.callback),
             ("name", &self.name),
             ("error", &self.error),
+            ("job", &self.job),
         ])
     }
 }
@@ -1405,6 +1419,7 @@ impl QueryParams for DeadLetterFilter {
         "callback",
         "name",
         "error",
+        "job",
         "limit",
         "cursor",
     ];
@@ -1454,7 +1469,7 @@ impl From<proto::GroupDeadLettersResponse> for DeadLetterGroups {
 /// The dead letters that share a `class` and `callback`. Filter by both to list them.
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct DeadLetterGroup {
-    /// The callback URL, without credentials.
+    /// The callback URL, without its credentials, path and query.
     pub callback: String,
     pub count: u64,
     pub first_failed: Instant,
@@ -1514,11 +1529,22 @@ pub struct ReplayedDeadLetter {
     /// Deliveries always carry the original task ID and occurrence number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub task: Option<String>,
+    /// Instead of `task`: the ID of the failed job, which is queued again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job: Option<String>,
+    /// Why a job's dead letter was kept: another job holds its key, or a quota is reached.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
 }
 
 impl From<proto::ReplayedDeadLetter> for ReplayedDeadLetter {
     fn from(message: proto::ReplayedDeadLetter) -> Self {
-        Self { id: message.dead_letter_id, task: convert::non_empty(message.task_id) }
+        Self {
+            id: message.dead_letter_id,
+            task: convert::non_empty(message.task_id),
+            job: convert::non_empty(message.job_id),
+            error: convert::non_empty(message.error),
+        }
     }
 }
 

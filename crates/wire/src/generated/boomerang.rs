@@ -72,6 +72,12 @@ pub struct DeadLetterNotice {
     /// When the occurrence was dead-lettered, in Unix milliseconds.
     #[prost(uint64, tag = "5")]
     pub died_ms: u64,
+    /// Set if a job failed: its ID, which is also the request's `task_id`.
+    #[prost(string, tag = "6")]
+    pub job_id: ::prost::alloc::string::String,
+    /// That job's handler, if it has one.
+    #[prost(string, tag = "7")]
+    pub handler: ::prost::alloc::string::String,
 }
 /// The receiver's response to a delivery attempt.
 #[allow(clippy::all)]
@@ -3293,7 +3299,8 @@ pub mod put_destination_request {
         pub username: ::prost::alloc::string::String,
         #[prost(string, tag = "2")]
         pub password: ::prost::alloc::string::String,
-        /// `plain` (the default), or for Kafka `scram-sha-256` or `scram-sha-512`.
+        /// `plain`, or for Kafka `scram-sha-256` or `scram-sha-512`. Default: the destination's current
+        /// mechanism, or else `plain`.
         #[prost(string, tag = "3")]
         pub mechanism: ::prost::alloc::string::String,
         /// NATS only.
@@ -3415,7 +3422,8 @@ pub struct RetryPolicy {
     /// Backoff before the first retry.
     #[prost(uint64, tag = "3")]
     pub interval_ms: u64,
-    /// Upper bound for exponential backoff. 0 means one hour, or `interval_ms` if that is longer.
+    /// Upper bound for exponential backoff. 0 means one hour, or 7 days if `interval_ms` is longer
+    /// than an hour.
     #[prost(uint64, tag = "4")]
     pub max_interval_ms: u64,
     /// Lengthens each backoff by a random amount of up to this percentage. At most 100.
@@ -3785,7 +3793,7 @@ pub struct GroupDeadLettersResponse {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeadLetterGroup {
-    /// The callback URL, without credentials.
+    /// The callback URL, without its credentials, path and query.
     #[prost(string, tag = "1")]
     pub callback: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
@@ -4358,7 +4366,7 @@ pub struct TaskDetails {
 pub struct DeadLetter {
     #[prost(string, tag = "1")]
     pub dead_letter_id: ::prost::alloc::string::String,
-    /// ID of the task that the occurrence belongs to.
+    /// ID of the task that the occurrence belongs to. Unset for a failed job.
     #[prost(string, tag = "2")]
     pub task_id: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
@@ -4383,7 +4391,7 @@ pub struct DeadLetter {
     pub callback: ::core::option::Option<CallbackConfig>,
     #[prost(message, optional, tag = "11")]
     pub retry: ::core::option::Option<RetryPolicy>,
-    /// The task's destination for a copy of the dead letter.
+    /// The task's or job's destination for a copy of the dead letter.
     ///
     /// See `DLQPolicy.destination`.
     #[prost(string, tag = "12")]
@@ -4404,9 +4412,15 @@ pub struct DeadLetter {
     pub client_number: u64,
     #[prost(message, optional, tag = "17")]
     pub headers: ::core::option::Option<Headers>,
-    /// See `Task.job`. If it is set, `payload` is empty.
+    /// The job that the task could not submit (see `Task.job`). If it is set, `payload` is empty.
     #[prost(message, optional, tag = "18")]
-    pub job: ::core::option::Option<NewJob>,
+    pub job_template: ::core::option::Option<NewJob>,
+    /// ID of the failed job. Its queue is the `callback`. Unset for the dead letter of a task.
+    #[prost(string, tag = "20")]
+    pub job_id: ::prost::alloc::string::String,
+    /// The failed job's handler, if it has one.
+    #[prost(string, tag = "21")]
+    pub handler: ::prost::alloc::string::String,
 }
 /// Selects dead letters. Empty fields match everything that the caller may access.
 #[allow(clippy::all)]
@@ -4428,19 +4442,23 @@ pub struct DeadLetterFilter {
     /// `UNKNOWN_FAILURE` matches any class.
     #[prost(enumeration = "FailureClass", tag = "5")]
     pub failure_class: i32,
-    /// Matches dead letters whose task name starts with this text.
+    /// Matches dead letters whose task or job name starts with this text.
     #[prost(string, tag = "6")]
     pub name_prefix: ::prost::alloc::string::String,
-    /// Matches dead letters with exactly this callback URL, as returned in `DeadLetterGroup.callback`.
+    /// Matches dead letters with exactly this callback URL. A URL without a path, as in
+    /// `DeadLetterGroup.callback`, matches every path. `queue://NAME` matches a queue's failed jobs.
     #[prost(string, tag = "7")]
     pub callback: ::prost::alloc::string::String,
-    /// Matches dead letters whose task has exactly this name.
+    /// Matches dead letters whose task or job has exactly this name.
     #[prost(string, tag = "8")]
     pub name: ::prost::alloc::string::String,
     /// Matches dead letters with this error text, ignoring the IDs and numbers in it, as
     /// `DeadLetterGroup` does.
     #[prost(string, tag = "9")]
     pub error: ::prost::alloc::string::String,
+    /// Matches the dead letter of this job.
+    #[prost(string, tag = "10")]
+    pub job_id: ::prost::alloc::string::String,
 }
 /// Lists dead letters, oldest first.
 #[allow(clippy::all)]
@@ -4564,6 +4582,12 @@ pub struct ReplayedDeadLetter {
     /// always carry the original task ID and occurrence number.
     #[prost(string, tag = "2")]
     pub task_id: ::prost::alloc::string::String,
+    /// Instead of `task_id`: the ID of the failed job, which is queued again.
+    #[prost(string, tag = "3")]
+    pub job_id: ::prost::alloc::string::String,
+    /// Why a job's dead letter was kept: another job holds its key, or a quota is reached.
+    #[prost(string, tag = "4")]
+    pub error: ::prost::alloc::string::String,
 }
 /// Deletes dead letters.
 #[allow(clippy::all)]

@@ -4,14 +4,16 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
+use boomerang_core::Retry;
 use boomerang_service::auth::authenticator::random_hex;
 use boomerang_service::problem::Problem;
+use boomerang_wire::convert::retry_to;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{GetJobRequest, ListJobsRequest};
 use serde::{Deserialize, Serialize};
 
-use super::model::{Job, Run, SCHEDULE_LABEL, last_run, parse_status};
+use super::model::{Job, RETRIES_LABEL, Run, SCHEDULE_LABEL, last_run, parse_status};
 use super::recurring;
 use super::requests::{Body, Caller, CompatError, Id, PAGE_MAX, QUEUE, not_found, required};
 use crate::rest::Rest;
@@ -32,6 +34,7 @@ const ID_ATTEMPTS_MAX: usize = 8;
 /// exist. If its label matches, it is this same submission, which a node forwarded twice. Otherwise
 /// it is a different job, and another ID is tried.
 const SUBMISSION_LABEL: &str = "submission";
+const RETRIES_MAX: u32 = 999;
 const LIMIT_DEFAULT: usize = 100;
 /// Maximum `offset` in a listing. It is limited because the node must also read the skipped jobs.
 const OFFSET_MAX: usize = 100_000;
@@ -53,6 +56,8 @@ pub(super) struct NewJob {
     command: Option<String>,
     #[serde(alias = "Schedule")]
     schedule: Option<String>,
+    #[serde(alias = "MaxRetries")]
+    max_retries: Option<u32>,
 }
 
 /// Generates a job ID in `1..2^53`, so that a double can represent it exactly.
@@ -100,6 +105,11 @@ pub(super) async fn create(
         }),
         ..Default::default()
     };
+    if let Some(retries @ 1..) = request.max_retries {
+        let retries = retries.min(RETRIES_MAX);
+        job.retry = Some(retry_to(&Retry { attempts_max: retries + 1, ..Retry::COMMAND }));
+        job.labels.insert(RETRIES_LABEL.to_owned(), retries.to_string());
+    }
     for _ in 0..ID_ATTEMPTS_MAX {
         job.idempotency_key = generate_id(rest.service.now_ms()).to_string();
         let cron = job.labels.get(SCHEDULE_LABEL);

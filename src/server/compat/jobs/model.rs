@@ -9,6 +9,8 @@ use serde::Serialize;
 
 /// The label that holds a job's `schedule`.
 pub(super) const SCHEDULE_LABEL: &str = "schedule";
+/// Label that holds a job's `max_retries`, unless that is 0.
+pub(super) const RETRIES_LABEL: &str = "max_retries";
 /// The label that holds a recurring job's ID. Set on the task that implements the recurring job,
 /// and on every job that this task submits.
 pub(super) const RECURRING_ID_LABEL: &str = "compat-job";

@@ -27,10 +27,10 @@ pub(super) async fn create(
             proto::Timetable { cron: vec![cron.to_owned()], ..Default::default() }.into(),
         ),
         idempotency_key: format!("{RECURRING_ID_LABEL}-{}", job.idempotency_key),
-        // Clients of this API do not expect a failed command to run again before its next due time.
-        retry: Some(proto::RetryPolicy { max_attempts: 1, ..Default::default() }),
         ..task_for_job(QUEUE, job)
     };
+    // Without `max_retries`, a failed command does not run again before its next due time.
+    task.retry.get_or_insert(proto::RetryPolicy { max_attempts: 1, ..Default::default() });
     task.labels.insert(RECURRING_ID_LABEL.to_owned(), job.idempotency_key.clone());
     Ok(caller.retry_request(task).await?.task_id)
 }

@@ -25,7 +25,8 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::model::{
-    Job, RECURRING_ID_LABEL, Run, integer_id, last_run, pack, parse_status, tail, was_delivered,
+    Job, RECURRING_ID_LABEL, RETRIES_LABEL, Run, integer_id, last_run, pack, parse_status, tail,
+    was_delivered,
 };
 use super::recurring;
 use super::requests::{Body, Caller, CompatError, Id, QUEUE, parse_body, required};
@@ -379,9 +380,8 @@ pub(super) async fn report(
         result: result.clone(),
         exit_code,
         log_tail: tail(&logs, TAIL_BYTES_MAX).to_owned().into(),
-        // Retry a job only if its worker is lost. Clients of this API do not expect a failed
-        // command to run again.
-        permanent: outcome == Outcome::Fail,
+        // Without `max_retries`, a job is retried only if its worker is lost.
+        permanent: outcome == Outcome::Fail && !job.labels.contains_key(RETRIES_LABEL),
         ..Default::default()
     };
     // Respond with the stored state rather than the reported one. If the job was cancelled or timed

@@ -265,6 +265,14 @@ fn keep_credentials(
     };
     let BrokerOptions { credentials, tls, .. } = broker_options(old);
     let old = &old.options;
+    // New credentials do not change the mechanism, which no response shows.
+    if new.protocol == Protocol::Kafka
+        && request.credentials.as_ref().is_some_and(|given| given.mechanism.is_empty())
+        && let Some(broker) = &mut new.options.broker
+        && broker.credentials.password.is_some()
+    {
+        broker.credentials.mechanism = credentials.mechanism;
+    }
     let new = &mut new.options;
     if request.secrets.is_none() && old.secret.is_some() {
         check_origin("secrets")?;

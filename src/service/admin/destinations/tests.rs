@@ -333,6 +333,16 @@ async fn broker_credentials_are_kept_only_for_the_same_servers() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_credentials_keep_the_sasl_mechanism() {
+    let fixture = TestNode::start().await;
+    store(&fixture, put_broker("kafka://h/t", login("scram-sha-512"))).await;
+    for (mechanism, changes) in [("", 0), ("plain", 1)] {
+        let stored = store(&fixture, put_broker("kafka://h/t", login(mechanism))).await;
+        assert_eq!(stored.changed_fields.len(), changes, "mechanism '{mechanism}'");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn invalid_broker_settings_are_rejected() {
     let fixture = TestNode::start().await;
     let token =
