@@ -21,8 +21,8 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_base::blocking;
 use boomerang_base::budget::{Holder, Permit, Tenant};
+use boomerang_base::{blocking, random};
 use boomerang_core::{
     Block, ClaimUsage, GroupId, InstantMs, JobState, Owner, Partition, Resources,
 };
@@ -40,6 +40,7 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::worker;
 use boomerang_wire::routing::Access;
 use futures::future::join_all;
+use rand::RngExt;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -278,8 +279,8 @@ async fn serve(
     let mut changes = context.tracker.registry_changes(context.partition.namespace);
     changes.mark_changed();
     // Random, so that matchers that each serve only one turn still reach all lanes.
-    let first_turn = match rand::random() {
-        true => Key::lane(group, context.partition, rand::random()).into(),
+    let first_turn = match random::new_rng().random() {
+        true => Key::lane(group, context.partition, random::new_rng().random()).into(),
         false => table::DelayedJob::range(group).partition(context.partition).from,
     };
     let mut matcher = Matcher {

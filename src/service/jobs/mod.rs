@@ -35,7 +35,7 @@ mod tests;
 pub(crate) mod waiting;
 pub(crate) mod workers;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
@@ -67,7 +67,8 @@ pub struct JobTracker {
     /// The runtime on which matchers are spawned.
     runtime: Handle,
     /// The channel to each running matcher. Removing an entry stops its matcher.
-    matchers: Mutex<HashMap<(GroupId, Partition), mpsc::UnboundedSender<matcher::Message>>>,
+    /// Sorted, so that a simulation stops matchers in a reproducible order.
+    matchers: Mutex<BTreeMap<(GroupId, Partition), mpsc::UnboundedSender<matcher::Message>>>,
     /// For each shard, a lower bound on the earliest deadline of each kind. There is no entry if no
     /// bound is known.
     deadlines: Mutex<HashMap<(GroupId, DeadlineKind), InstantMs>>,

@@ -13,6 +13,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::random;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, Owner, Partition, QueueName, Resources, WorkerId};
 use boomerang_wire::peer::PartitionResponse;
@@ -25,6 +26,7 @@ use boomerang_wire::proto::{
 use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
+use rand::RngExt;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -264,8 +266,8 @@ impl ActivePoll {
                 continue;
             };
             let count = queue.settings.partitions;
-            let numbers =
-                (0..count).cycle().skip(rand::random_range(0..count).into()).take(count.into());
+            let first = random::new_rng().random_range(0..count);
+            let numbers = (0..count).cycle().skip(first.into()).take(count.into());
             targets.extend(numbers.map(|number| PollTarget {
                 queue: queue.clone(),
                 number,
