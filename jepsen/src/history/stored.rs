@@ -1,7 +1,7 @@
 //! The file format of a history: JSON Lines, with a header followed by one line per event.
 //!
 //! ```json
-//! {"version":1,"began_ms":1700000000000,"seed":7,"settings":{"nodes":"5"},"events":3}
+//! {"version":2,"began_ms":1700000000000,"seed":7,"settings":{"nodes":"5"},"events":3}
 //! {"index":0,"at_us":1200,"what":{"call":[3,{"cancel":{"token":9,"task":"0190..."}}]}}
 //! {"index":1,"at_us":1900,"what":{"end":[3,{"ok":"cancelled"}]}}
 //! {"index":2,"at_us":2100,"what":{"fault":{"fault":"kill","stage":"begin","detail":"node 2"}}}
@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use super::{Event, EventType, History, Meta};
 
 /// Version of the file format. Files with any other version are rejected.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 
 #[derive(Debug, thiserror::Error)]
 pub enum StoredError {

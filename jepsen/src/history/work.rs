@@ -14,10 +14,10 @@ pub type JobId = String;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JobCall {
-    PutQueue {
+    PutQueue(Queue),
+    /// Stores a workflow that runs a child workflow, which submits one job to the queue.
+    PutWorkflows {
         queue: String,
-        partitions: u32,
-        concurrency_per_key: u32,
     },
     /// Submits one job. The workload reuses a `token` only if the submissions share a deduplication
     /// key, so each token should create at most one job.
@@ -27,6 +27,8 @@ pub enum JobCall {
         due: Due,
         priority: u32,
         key: Option<Key>,
+        /// 0 if the job does not expire. Otherwise `due` is an absolute time.
+        expires_after_ms: u64,
     },
     /// Registers a task with this number of `occurrences`. Each occurrence submits one job to the
     /// queue. The task never skips a missed occurrence.
@@ -34,6 +36,12 @@ pub enum JobCall {
         token: Token,
         queue: String,
         occurrences: u64,
+        /// The task has one occurrence, which starts the workflow of `PutWorkflows`.
+        via_workflow: bool,
+    },
+    /// Reads the outcomes that a task has recorded, at the end of the test run.
+    GetTask {
+        task: TaskId,
     },
     /// Reports that the worker is alive. Unlike `Heartbeat`, it names no job lease.
     WorkerHeartbeat {
@@ -60,23 +68,43 @@ pub enum JobCall {
     /// Lists all jobs at the end of the test run, after they have had time to finish. The workload
     /// then reads each one.
     ListJobs,
+    /// Lists all dead letters, after the final reads of tasks and jobs.
+    ListDeadLetters,
 }
 
 impl JobCall {
     /// Name of the operation in reports.
     pub fn name(&self) -> &'static str {
         match self {
-            JobCall::PutQueue { .. } => "put-queue",
+            JobCall::PutQueue(_) => "put-queue",
+            JobCall::PutWorkflows { .. } => "put-workflows",
             JobCall::Submit { .. } => "submit",
             JobCall::HandOver { .. } => "hand-over",
+            JobCall::GetTask { .. } => "get-outcomes",
             JobCall::WorkerHeartbeat { .. } => "worker-beat",
             JobCall::Poll { .. } => "poll",
             JobCall::Heartbeat { .. } => "heartbeat",
             JobCall::Finish { .. } => "finish",
             JobCall::GetJob { .. } => "get-job",
             JobCall::ListJobs => "list-jobs",
+            JobCall::ListDeadLetters => "list-dead-letters",
         }
     }
+}
+
+/// A queue's settings, which the workload stores before it submits jobs and never changes. A limit
+/// of 0 means unlimited.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Queue {
+    pub name: String,
+    pub partitions: u32,
+    pub lease_ms: u64,
+    pub ordered: bool,
+    pub concurrency: u32,
+    pub concurrency_per_key: u32,
+    pub rate_limit_per_key: u32,
+    pub rate_period_ms: u64,
 }
 
 /// The key that a job is submitted with.
@@ -135,6 +163,11 @@ pub enum JobCallResult {
     Listed {
         jobs: Vec<JobId>,
     },
+    Task(TaskView),
+    /// The job or task ID of each dead letter.
+    DeadLetters {
+        ids: Vec<String>,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -146,15 +179,35 @@ pub struct Lease {
     pub valid_for_ms: u64,
 }
 
-/// A job as returned by a poll or a read.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+/// A task as returned by a read.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TaskView {
+    pub is_finished: bool,
+    /// The number and outcome of each occurrence that has succeeded or failed.
+    pub outcomes: Vec<(u64, State)>,
+}
+
+/// A job as returned by a poll or a read. Its times are on the shard's clock, which never goes
+/// backward, even across a failover or a slot migration.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JobView {
     pub id: JobId,
     /// The token in the job's payload. `None` if the payload did not come from a workload.
     pub token: Option<Token>,
+    pub queue: String,
     pub partition: u32,
+    pub concurrency_key: String,
     pub state: State,
+    /// Duration of the current lease if the job is running, and otherwise of a full lease.
+    pub lease_ms: u64,
+    /// 0 if the job has not ended.
+    pub ended_ms: u64,
+    /// Whether the job has failed with the class `expired`.
+    pub is_expired: bool,
+    /// Whether a workflow step submitted the job.
+    pub is_step: bool,
     /// Whether the job fails permanently if the current attempt fails.
     pub last_attempt: bool,
     /// `None` for a job that was submitted directly.
@@ -164,9 +217,10 @@ pub struct JobView {
     pub runs: Vec<JobRun>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
+    #[default]
     Waiting,
     Running,
     Succeeded,
@@ -174,7 +228,7 @@ pub enum State {
     Cancelled,
 }
 
-/// The task occurrence that submitted a job.
+/// The task occurrence that submitted a job. For a workflow step, the task is an internal one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Origin {
@@ -190,4 +244,10 @@ pub struct JobRun {
     pub number: u32,
     pub lease: Fence,
     pub result: String,
+    pub worker: String,
+    pub started_ms: u64,
+    /// 0 if the job run has not ended.
+    pub ended_ms: u64,
+    /// Whether the job run ended because its lease expired.
+    pub lost_lease: bool,
 }

@@ -11,9 +11,9 @@
 //! schema, destination limiters and wait queues, placement planning, membership changes, and the
 //! peer protocol over HTTP/2. The layers below are simulated: the disk
 //! ([`boomerang_store::memory`]), the network ([`net`]), clocks, etcd ([`placement`]) and
-//! receivers. There are no client listeners. Only simulations with timetables and workflows include
-//! the system shard and the service layer ([`service`], [`transport`]). One kind of these
-//! simulations covers a whole [`year`].
+//! receivers. There are no client listeners. Only simulations with a [`FlowPlan`] include the
+//! system shard and the service layer ([`service`], [`transport`]). One kind of these simulations
+//! covers a whole [`year`].
 //!
 //! A simulation has two phases:
 //!
@@ -110,6 +110,12 @@ pub const FLOWS_SEED: u64 = 128;
 /// The first seed with task keys. They replace timetables and workflows in the last quarter of each
 /// of those blocks.
 pub const KEYS_SEED: u64 = 2 * FLOWS_SEED - FLOWS_SEED / 4;
+/// The first seed with jobs. They run in the first half of each block that follows a block with
+/// timetables and workflows.
+pub const JOBS_SEED: u64 = 2 * FLOWS_SEED;
+pub const JOBS_SEED_END: u64 = JOBS_SEED + FLOWS_SEED / 2;
+/// How long the job workload runs before the first fault: long enough for a lease to expire.
+const JOBS_WARM_UP: Duration = Duration::from_millis(1_500);
 /// The first seed with mixed failover timeouts. From here on, every fifth seed has them.
 pub const MIXED_FAILOVER_SEED: u64 = 385;
 /// In ascending order. The longest is shorter than many partitions, so that those still cause
@@ -117,13 +123,15 @@ pub const MIXED_FAILOVER_SEED: u64 = 385;
 const MIXED_FAILOVER_TIMEOUTS: [Duration; 3] =
     [LEASE_MIN, Duration::from_millis(800), Duration::from_millis(1_500)];
 
-/// The timetables and workflows that a simulation runs.
+/// The workload that a simulation sends through the service layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlowPlan {
     /// The same timetable and workflow workloads as in a real test run.
     Mixed,
     /// The same key workload as in a real test run.
     Keys,
+    /// The same job workload as in a real test run.
+    Jobs,
     /// Cron expressions on the days around one zone's daylight saving time transitions.
     ClockChanges,
     /// Cron expressions on every day of a year, in three zones.
@@ -177,8 +185,13 @@ impl Plan {
     /// Derives the plan from a seed.
     pub fn from_seed(seed: u64) -> Self {
         let moves = matches!(seed % 8, 1 | 4);
-        let flows = seed / FLOWS_SEED % 3 == 1;
-        let keys = seed % FLOWS_SEED >= KEYS_SEED % FLOWS_SEED;
+        let flow_plan = match seed % (3 * FLOWS_SEED) {
+            FLOWS_SEED..KEYS_SEED => Some(FlowPlan::Mixed),
+            KEYS_SEED..JOBS_SEED => Some(FlowPlan::Keys),
+            JOBS_SEED..JOBS_SEED_END => Some(FlowPlan::Jobs),
+            _ => None,
+        };
+        let flows = flow_plan.is_some();
         let five_replicas = seed % 8 == 7;
         let clock_jumps = matches!(seed % 16, 10 | 11 | 15);
         Self {
@@ -188,7 +201,7 @@ impl Plan {
             moves,
             upgrades: seed % 4 == 2,
             slots: matches!(seed % 8, 0 | 3 | 4 | 7),
-            flows: flows.then_some(if keys { FlowPlan::Keys } else { FlowPlan::Mixed }),
+            flows: flow_plan,
             clients: if flows { 1 } else { 4 },
             // A running node follows a clock jump only gradually. It takes five seconds until its
             // time is far enough off for other nodes to notice.
@@ -324,8 +337,18 @@ async fn simulate(seed: u64, plan: &Plan) -> (History, Vec<String>, Vec<String>)
         }
         flows
     });
+    let mut jobs = None;
+    if plan.flows == Some(FlowPlan::Jobs) {
+        match Box::pin(transport::start_jobs(&world, stop.clone())).await {
+            Ok(workload) => jobs = Some(workload),
+            Err(error) => world.record_failure(format!("cannot start the job workload: {error}")),
+        }
+        sleep(JOBS_WARM_UP).await;
+    }
     match plan.flows {
-        None | Some(FlowPlan::Mixed | FlowPlan::Keys) => faults::run(&world, 0).await,
+        None | Some(FlowPlan::Mixed | FlowPlan::Keys | FlowPlan::Jobs) => {
+            faults::run(&world, 0).await
+        }
         Some(flow_plan) => Box::pin(year::run(&world, flow_plan == FlowPlan::WholeYear)).await,
     }
     stop_migrations.cancel();
@@ -348,6 +371,11 @@ async fn simulate(seed: u64, plan: &Plan) -> (History, Vec<String>, Vec<String>)
     if let Some(flows) = flows {
         flows.finish(FLOWS_TIMEOUT).await;
     }
+    if let Some(jobs) = jobs
+        && let Err(error) = Box::pin(jobs.finish(FLOWS_TIMEOUT)).await
+    {
+        world.record_failure(format!("cannot read the final state of jobs: {error}"));
+    }
     wait_for_tasks(&world).await;
     let mut placement_errors = placement::wait_for_convergence(&world, CONVERGENCE_TIMEOUT).await;
     placement_errors.extend(migration_stuck.then(|| "a slot migration did not finish".to_owned()));
@@ -368,7 +396,7 @@ async fn simulate(seed: u64, plan: &Plan) -> (History, Vec<String>, Vec<String>)
 }
 
 /// Waits until all tasks registered by [`clients`] have finished, or the timeout expires. Ignores
-/// the tasks of the timetable and workflow workloads.
+/// the tasks of the timetable, workflow and job workloads.
 async fn wait_for_tasks(world: &World) {
     let deadline = Instant::now() + TASKS_TIMEOUT;
     let is_idle = |group| {

@@ -134,6 +134,8 @@ pub struct Machine {
     pub shards: u16,
     /// Whether the node runs a [`Service`].
     pub has_service: bool,
+    /// Whether the service runs its background loops, which expire leases, jobs and workers.
+    pub has_background_tasks: bool,
     /// The placement table in the simulated etcd.
     pub etcd: Arc<SimEtcd>,
     /// The copy of the placement table that this node last stored.
@@ -292,6 +294,12 @@ impl Machine {
         let service = builder.map(|builder| {
             builder.start(&components, dyn_clock, &callbacks, dispatch_settings().history_ms)
         });
+        if let Some(service) = service.as_ref().filter(|_| self.has_background_tasks) {
+            let removals = mpsc::unbounded_channel().1;
+            for task in service.background_tasks(boomerang_base::flags::defaults(), removals) {
+                tasks.spawn(task);
+            }
+        }
         let Assembled {
             groups,
             cluster,

@@ -1,5 +1,5 @@
-//! The simulated transport for the timetable and workflow workloads. It sends each request to a
-//! random node, which forwards it to the leader.
+//! The simulated transport for the timetable, workflow and job workloads. It sends each request to
+//! a random node, which forwards it to the leader.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -17,10 +17,14 @@ use futures::future::BoxFuture;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::receivers::FLOWS_URL;
 use super::world::{World, derive_rng};
+use crate::workload::WorkloadError;
 use crate::workload::flows::requests::{Caller, Transport};
+use crate::workload::jobs::{Connector, JobWorkload};
+use crate::workload::requester::Requester;
 
 /// The client number and process IDs start at 100 so that they do not collide with those of the
 /// simulated clients that register tasks.
@@ -31,26 +35,50 @@ const LATENCY: Duration = Duration::from_millis(2);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Probability that a response is lost during the fault phase.
 const RESPONSE_LOSS_RATE: f64 = 0.1;
+/// The `--rate` of the job workload, which gives about ten jobs per second.
+const JOBS_RATE: u32 = 160;
 
+#[derive(Clone)]
 pub struct SimTransport {
     world: Arc<World>,
     session: Arc<Session>,
-    rng: Mutex<SmallRng>,
+    rng: Arc<Mutex<SmallRng>>,
+}
+
+impl SimTransport {
+    fn new(world: &Arc<World>, role: Role) -> Self {
+        let name = "flows".parse().expect("a valid name");
+        let grants = Grants::one(role, OWNER.namespace);
+        let identity = auth::caller::Caller::new(name, OWNER, &grants, [127, 0, 0, 1].into());
+        let session = Arc::new(Session::internal(identity, None, ClientLimits::default()));
+        Self { world: world.clone(), session, rng: Arc::new(Mutex::new(derive_rng(world.seed, 8))) }
+    }
 }
 
 pub fn caller(world: &Arc<World>) -> Caller<SimTransport> {
-    let name = "flows".parse().expect("a valid name");
-    let grants = Grants::one(Role::Producer, OWNER.namespace);
-    let identity = auth::caller::Caller::new(name, OWNER, &grants, [127, 0, 0, 1].into());
-    let session = Arc::new(Session::internal(identity, None, ClientLimits::default()));
-    let transport =
-        SimTransport { world: world.clone(), session, rng: Mutex::new(derive_rng(world.seed, 8)) };
     Caller::new(
-        transport,
+        SimTransport::new(world, Role::Producer),
         FLOWS_URL.to_owned(),
         world.recorder.clone(),
         Arc::new(AtomicU32::new(FIRST_PROCESS)),
     )
+}
+
+/// Starts the job workload. One client acts as its administrator, producers and workers.
+pub async fn start_jobs(
+    world: &Arc<World>,
+    stop: CancellationToken,
+) -> Result<JobWorkload<SimTransport>, WorkloadError> {
+    let transport = SimTransport::new(world, Role::Admin);
+    let admin = Requester::new(
+        Arc::new(AtomicU32::new(FIRST_PROCESS)),
+        transport.clone(),
+        transport.session.caller.client.clone(),
+        world.recorder.clone(),
+    );
+    let connector: Connector<SimTransport> =
+        Box::new(move |_, _| Box::pin(std::future::ready(Ok(transport.clone()))));
+    JobWorkload::start(admin, connector, world.seed, JOBS_RATE, stop).await
 }
 
 impl Transport for SimTransport {

@@ -23,7 +23,7 @@ use super::net::{IncarnationId, Net, NodeId};
 use super::node::{DiskLatency, Incarnation, Machine, NodeClock, Release};
 use super::placement::Placement;
 use super::receivers::Receivers;
-use super::{MIXED_FAILOVER_TIMEOUTS, Plan, START_MS};
+use super::{FlowPlan, MIXED_FAILOVER_TIMEOUTS, Plan, START_MS};
 use crate::history::{EventType, FaultEvent, FaultStage, HistoryClock, Recorder};
 
 /// How often the nodes are polled for leader changes.
@@ -99,6 +99,7 @@ impl World {
             nodes: plan.nodes,
             shards: plan.shards,
             has_service: plan.flows.is_some(),
+            has_background_tasks: plan.flows == Some(FlowPlan::Jobs),
             etcd: placement.etcd.clone(),
             stored_table: Arc::new(Mutex::new(placement.etcd.table())),
             disk: MemoryDisk::default(),

@@ -25,12 +25,12 @@ mod fenced;
 mod final_state;
 pub(crate) mod flows;
 mod idempotency;
-mod jobs;
+pub(crate) mod jobs;
 mod one_shot;
 mod races;
 mod receiver;
 mod recurring;
-mod requester;
+pub(crate) mod requester;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -141,7 +141,7 @@ impl Shared {
     }
 }
 
-/// One process of a task workload, or one job producer.
+/// One process of a task workload.
 struct WorkloadProcess {
     shared: Arc<Shared>,
     requester: Requester,
@@ -195,8 +195,7 @@ impl WorkloadProcess {
 
     /// The current Unix time according to the history's clock.
     fn now_ms(&self) -> u64 {
-        self.shared.recorder.with_history(|history| history.start_ms)
-            + self.shared.recorder.now_us() / 1000
+        self.requester.now_ms()
     }
 
     /// Returns the history record of a registration, with defaults for the caller to override.
@@ -246,7 +245,7 @@ pub struct Workloads {
     shared: Arc<Shared>,
     admin: Client,
     processes: JoinSet<()>,
-    jobs: Option<JobWorkload>,
+    jobs: Option<JobWorkload<Client>>,
     flows: Option<FlowWorkloads<Client>>,
 }
 
@@ -322,20 +321,13 @@ impl Workloads {
             flows =
                 Some(FlowWorkloads::new(caller, rng.random(), FLOWS_PAUSE, shared.stop.clone()));
         }
-        let jobs = match is_enabled(WORKERS) {
-            true => Some(
-                Box::pin(JobWorkload::start(
-                    target,
-                    settings,
-                    &admin,
-                    &shared,
-                    &next_process,
-                    &mut processes,
-                ))
-                .await?,
-            ),
-            false => None,
-        };
+        let mut jobs = None;
+        if is_enabled(WORKERS) {
+            let client_id = ClientId::ADMIN.parse()?;
+            let admin =
+                Requester::new(next_process, admin.clone(), client_id, shared.recorder.clone());
+            jobs = Some(Box::pin(start_jobs(target, settings, admin, shared.stop.clone())).await?);
+        }
         for process in task_processes {
             processes.spawn(process.run());
         }
@@ -359,6 +351,9 @@ impl Workloads {
         while let Some(result) = self.processes.join_next().await {
             result.expect("workload process panicked");
         }
+        if let Some(jobs) = &mut self.jobs {
+            jobs.wait_for_producers().await;
+        }
     }
 
     /// Waits for the remaining work to finish, then records the final state. Call after
@@ -375,6 +370,25 @@ impl Workloads {
         }
         tasks
     }
+}
+
+async fn start_jobs(
+    target: &Target,
+    settings: &WorkloadSettings,
+    admin: Requester,
+    stop: CancellationToken,
+) -> Result<JobWorkload<Client>, WorkloadError> {
+    let client_id: ClientId = format!("jepsen-{WORKERS}").parse()?;
+    put_client(admin.client(), &client_id, &["producer", "worker"]).await?;
+    let target = target.clone();
+    let connector: jobs::Connector<Client> = Box::new(move |first_node, retry| {
+        let mut target = target.clone();
+        let client_id = client_id.clone();
+        let first_node = first_node % target.addresses.len();
+        target.addresses.rotate_left(first_node);
+        Box::pin(async move { connect(&target, &client_id, PASSWORD, retry).await })
+    });
+    JobWorkload::start(admin, connector, settings.seed, settings.rate, stop).await
 }
 
 /// A registration can take a second, so each workload runs several processes concurrently.

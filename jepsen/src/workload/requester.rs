@@ -34,21 +34,21 @@ pub enum EditOutcome {
     Rejected,
 }
 
-pub struct Requester {
+pub struct Requester<C = Client> {
     process: AtomicU32,
     /// The next unused process ID, shared by all requesters. As in Jepsen, a requester takes a new
     /// process ID after an unknown outcome, because the old process's request may still take
     /// effect.
     next_process: Arc<AtomicU32>,
-    client: Client,
+    client: C,
     client_id: ClientId,
     recorder: Recorder,
 }
 
-impl Requester {
+impl<C> Requester<C> {
     pub fn new(
         next_process: Arc<AtomicU32>,
-        client: Client,
+        client: C,
         client_id: ClientId,
         recorder: Recorder,
     ) -> Self {
@@ -57,18 +57,48 @@ impl Requester {
     }
 
     /// Creates a new process with the same client ID that sends its requests through `client`.
-    pub fn fork(&self, client: Client) -> Self {
+    pub fn fork(&self, client: C) -> Self {
         Self::new(self.next_process.clone(), client, self.client_id.clone(), self.recorder.clone())
     }
 
-    pub fn client(&self) -> &Client {
+    pub fn client(&self) -> &C {
         &self.client
+    }
+
+    /// The current Unix time according to the history's clock.
+    pub fn now_ms(&self) -> u64 {
+        self.recorder.with_history(|history| history.start_ms) + self.recorder.now_us() / 1000
     }
 
     pub fn client_id(&self) -> String {
         self.client_id.to_string()
     }
 
+    /// Records `call`, awaits `response`, and records the outcome.
+    pub async fn record<T>(
+        &self,
+        call: Call,
+        response: impl Future<Output = Result<T, ClientError>>,
+        to_result: impl FnOnce(&T) -> CallResult,
+    ) -> Result<T, ClientError> {
+        let process: Process = self.process.load(Ordering::Relaxed);
+        self.recorder.record(EventType::Call(process, call));
+        let result = response.await;
+        let end = match &result {
+            Ok(value) => Completion::Ok(to_result(value)),
+            Err(error) if error.is_unknown() => Completion::Unknown(error.to_string()),
+            Err(error) => Completion::Fail(error.to_string()),
+        };
+        if matches!(end, Completion::Unknown(_)) {
+            self.process
+                .store(self.next_process.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
+        }
+        self.recorder.record(EventType::End(process, end));
+        result
+    }
+}
+
+impl Requester {
     /// Registers a task. The due time and idempotency key come from `registration`, and all other
     /// settings from `request`.
     pub async fn register(
@@ -217,29 +247,6 @@ impl Requester {
         to_result: impl FnOnce(&T) -> CallResult,
     ) -> impl Future<Output = Option<T>> {
         self.record(call, response, to_result).map(Result::ok)
-    }
-
-    /// Records `call`, awaits `response`, and records the outcome.
-    pub async fn record<T>(
-        &self,
-        call: Call,
-        response: impl Future<Output = Result<T, ClientError>>,
-        to_result: impl FnOnce(&T) -> CallResult,
-    ) -> Result<T, ClientError> {
-        let process: Process = self.process.load(Ordering::Relaxed);
-        self.recorder.record(EventType::Call(process, call));
-        let result = response.await;
-        let end = match &result {
-            Ok(value) => Completion::Ok(to_result(value)),
-            Err(error) if error.is_unknown() => Completion::Unknown(error.to_string()),
-            Err(error) => Completion::Fail(error.to_string()),
-        };
-        if matches!(end, Completion::Unknown(_)) {
-            self.process
-                .store(self.next_process.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
-        }
-        self.recorder.record(EventType::End(process, end));
-        result
     }
 }
 

@@ -165,7 +165,7 @@ fn check(file: &Path, extra_args: &[&str]) -> Output {
         .unwrap()
 }
 
-const STORED_HISTORY: &str = r#"{"version":1,"began_ms":1000000,"seed":7,"settings":{"lateness-max":"2s"},"events":2}
+const STORED_HISTORY: &str = r#"{"version":2,"began_ms":1000000,"seed":7,"settings":{"lateness-max":"2s"},"events":2}
 {"index":0,"at_us":1000,"what":{"call":[1,{"get":{"token":1,"task":"t1"}}]}}
 {"index":1,"at_us":2000,"what":{"end":[1,{"ok":"not_found"}]}}
 "#;

@@ -5,11 +5,12 @@ use std::ops::Range;
 
 use boomerang_faults::Fault;
 use jepsen::sim::{
-    BatchSettings, FLOWS_SEED, FlowPlan, KEYS_SEED, MIXED_FAILOVER_SEED, Outcome, Plan, StateLoss,
-    run, run_batch,
+    BatchSettings, FLOWS_SEED, FlowPlan, JOBS_SEED, JOBS_SEED_END, KEYS_SEED, MIXED_FAILOVER_SEED,
+    Outcome, Plan, StateLoss, run, run_batch,
 };
 
 const WORKFLOW_SEEDS: Range<u64> = FLOWS_SEED..FLOWS_SEED + 60;
+const JOB_SEEDS: Range<u64> = JOBS_SEED..JOBS_SEED_END;
 
 /// Defines a test per injected fault. Columns: the fault, the checkers that must detect it, a seed
 /// on which they did, and the seeds to search.
@@ -58,6 +59,13 @@ injected_faults! {
     deliver_cancelled_step: DeliverCancelledStep, ["cancels"], FLOWS_SEED, WORKFLOW_SEEDS;
     lose_in_flight_in_workflow: LoseInFlight, ["once"], FLOWS_SEED, WORKFLOW_SEEDS;
     replace_started: ReplaceStarted, ["keys"], KEYS_SEED, KEYS_SEED..2 * FLOWS_SEED;
+    submit_job_twice: SkipIdempotency, ["hand_over"], JOBS_SEED, JOB_SEEDS;
+    drop_job_dead_letter: DropJobDeadLetter, ["dead_letters"], JOBS_SEED, JOB_SEEDS;
+    forget_order: ForgetOrder, ["ordered"], JOBS_SEED, JOB_SEEDS;
+    forget_key_rate: ForgetKeyRate, ["limits"], JOBS_SEED, JOB_SEEDS;
+    hide_short_lease: HideShortLease, ["leases"], JOBS_SEED, JOB_SEEDS;
+    ignore_expiry: IgnoreExpiry, ["expiry"], JOBS_SEED, JOB_SEEDS;
+    drop_notification: DropNotification, ["waiters"], JOBS_SEED, JOB_SEEDS;
 }
 
 #[test]
@@ -194,6 +202,15 @@ fn simulated_keys_keep_invariants() {
 
 #[test]
 #[ignore = "ci: slow"]
+fn simulated_jobs_keep_invariants() {
+    // This seed migrates slots. Each job checker fails by itself if it had nothing to check.
+    let outcome = run_and_assert_holds(JOBS_SEED, &Plan::from_seed(JOBS_SEED));
+    assert!(count(&outcome, "jobs", "acknowledged") > 0, "the seed should run jobs");
+    assert_reproducible(&outcome);
+}
+
+#[test]
+#[ignore = "ci: slow"]
 fn simulated_daylight_saving_loses_no_occurrence() {
     let outcome = run_and_assert_holds(0, &Plan::year(FlowPlan::ClockChanges));
     // Seed 0 selects New York. In March, the daily timetable that shifts a time in the DST gap
@@ -230,15 +247,15 @@ fn count(outcome: &Outcome, checker: &str, name: &str) -> u64 {
         .map_or(0, |verdict| verdict.count(name))
 }
 
-/// The first seed on which one of `checkers` reports a violation. Other checkers and the server's
-/// own assertions do not count.
+/// The first seed on which one of `checkers` reports a violation. Other checkers, the server's own
+/// assertions and a lack of activity do not count.
 fn first_detection(fault: Fault, checkers: &[&str], mut seeds: impl Iterator<Item = u64>) {
     let is_detected = |seed: &u64| {
         let outcome = run(*seed, &Plan { inject: vec![fault], ..Plan::from_seed(*seed) });
         outcome
             .verdicts
             .iter()
-            .any(|verdict| !verdict.holds() && checkers.contains(&verdict.checker))
+            .any(|verdict| verdict.count("violations") > 0 && checkers.contains(&verdict.checker))
     };
     let seed = seeds
         .find(is_detected)

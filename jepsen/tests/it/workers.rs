@@ -1,5 +1,5 @@
 //! Runs the `workers` workload against one real node. A correct node must pass, and each injected
-//! bug must be detected by its checker.
+//! bug must be detected by its checker. The simulation detects the other bugs of jobs.
 
 use boomerang_faults::Fault;
 use jepsen::check::{self, Limits, Verdict};
@@ -99,6 +99,9 @@ async fn correct_node_passes_despite_restart() {
         ("leases", "extended"),
         ("order", "pairs"),
         ("results", "results_read"),
+        ("ordered", "behind_a_retry"),
+        ("limits", "contended"),
+        ("dead_workers", "requeued"),
     ] {
         fixture.wait_for_verdict(checker, count, |verdict| verdict.count(count) > 0).await;
     }
@@ -118,19 +121,4 @@ async fn injected_bugs_are_detected() {
     for (fault, checker) in FAULT_CHECKERS {
         start(Some(fault)).await.wait_for_verdict(checker, fault.name(), has_event_violation).await;
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "ci: injected fault"]
-async fn duplicate_job_submission_after_restart_is_detected() {
-    let mut fixture = start(Some(Fault::SkipIdempotency)).await;
-    let duplicate_found = async {
-        loop {
-            fixture.restart_during_job_submission().await;
-            if has_event_violation(&fixture.next_verdict("hand_over").await) {
-                return;
-            }
-        }
-    };
-    timeout(TIMEOUT, duplicate_found).await.expect("the hand_over checker found no duplicate job");
 }

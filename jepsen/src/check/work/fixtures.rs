@@ -8,7 +8,8 @@ use boomerang_core::Fence;
 
 pub use crate::check::fixtures::{HistoryBuilder, LIMITS, due, failed, id, unknown};
 use crate::history::work::{
-    JobCall, JobCallResult, JobId, JobRun, JobView, Key, Lease, Origin, Outcome, State,
+    JobCall, JobCallResult, JobId, JobRun, JobView, Key, Lease, Origin, Outcome, Queue, State,
+    TaskView,
 };
 use crate::history::{Call, CallResult, Completion, Due, History, Token};
 
@@ -28,7 +29,14 @@ pub fn ok(result: JobCallResult) -> Completion {
 }
 
 pub fn submit(token: Token, due_at: u64, key: Option<Key>) -> JobCall {
-    JobCall::Submit { token, queue: "q".into(), due: Due::At(due(due_at)), priority: 0, key }
+    JobCall::Submit {
+        token,
+        queue: "q".into(),
+        due: Due::At(due(due_at)),
+        priority: 0,
+        key,
+        expires_after_ms: 0,
+    }
 }
 
 pub fn stored(job: u64, due_at: u64, duplicate: bool) -> JobCallResult {
@@ -36,7 +44,19 @@ pub fn stored(job: u64, due_at: u64, duplicate: bool) -> JobCallResult {
 }
 
 pub fn submitting_task(occurrences: u64) -> JobCall {
-    JobCall::HandOver { token: TASK, queue: "q".into(), occurrences }
+    JobCall::HandOver { token: TASK, queue: "q".into(), occurrences, via_workflow: false }
+}
+
+/// A history that has registered [`TASK`].
+pub fn task(occurrences: u64) -> HistoryBuilder {
+    let created = JobCallResult::Created { task: id(TASK) };
+    HistoryBuilder::new().job_call_ok(0, submitting_task(occurrences), created)
+}
+
+/// A history that has created the queue of all jobs, with these settings.
+pub fn with_queue(settings: Queue) -> HistoryBuilder {
+    let put = JobCall::PutQueue(Queue { name: "q".into(), ..settings });
+    HistoryBuilder::new().job_call_ok(0, put, JobCallResult::Done)
 }
 
 pub fn heartbeat(job: u64, lease: u64) -> JobCall {
@@ -55,17 +75,24 @@ pub fn complete(job: u64, lease: u64) -> JobCall {
 pub fn view(job: u64, leases: &[u64]) -> JobView {
     let mut runs: Vec<JobRun> = (1..)
         .zip(leases)
-        .map(|(number, seq)| JobRun { number, lease: fence(*seq), result: String::new() })
+        .map(|(number, seq)| JobRun {
+            number,
+            lease: fence(*seq),
+            result: String::new(),
+            worker: "w".into(),
+            started_ms: 0,
+            ended_ms: 0,
+            lost_lease: false,
+        })
         .collect();
     runs.reverse();
     JobView {
         id: job_id(job),
         token: Some(job),
-        partition: 0,
+        queue: "q".into(),
         state: State::Running,
-        last_attempt: false,
-        origin: None,
         runs,
+        ..JobView::default()
     }
 }
 
@@ -73,6 +100,18 @@ pub fn succeeded(job: u64, leases: &[u64]) -> JobView {
     let mut view = JobView { state: State::Succeeded, ..view(job, leases) };
     view.runs[0].result = view.runs[0].lease.to_string();
     view
+}
+
+/// A job that succeeded after runs with these start and end times, oldest first. Each run's lease
+/// is its start time.
+pub fn ran(job: u64, times: &[(u64, u64)]) -> JobView {
+    let leases: Vec<u64> = times.iter().map(|(start, _)| *start).collect();
+    let mut view = succeeded(job, &leases);
+    for (run, (start, end)) in view.runs.iter_mut().rev().zip(times) {
+        run.started_ms = due(*start);
+        run.ended_ms = due(*end);
+    }
+    JobView { ended_ms: view.runs[0].ended_ms, ..view }
 }
 
 /// A job submitted by [`TASK`] that succeeded under lease 1.
@@ -84,7 +123,7 @@ pub fn task_job(job: u64, occurrence: u64) -> JobView {
     }
 }
 
-/// A valid history that exercises every job checker.
+/// A valid history that exercises the checkers of plain queues.
 pub fn example() -> History {
     HistoryBuilder::new()
         .submitted(0, 1, 100)
@@ -122,9 +161,13 @@ impl HistoryBuilder {
         self.polled(at, view(job, leases))
     }
 
-    fn polled(self, at: u64, mut job: JobView) -> Self {
+    fn polled(self, at: u64, job: JobView) -> Self {
+        self.leased(at, job, 1_000)
+    }
+
+    pub fn leased(self, at: u64, mut job: JobView, valid_for_ms: u64) -> Self {
         job.runs.truncate(1);
-        let leases = vec![Lease { lease: job.runs[0].lease, job, valid_for_ms: 1_000 }];
+        let leases = vec![Lease { lease: job.runs[0].lease, job, valid_for_ms }];
         self.job_call_ok(
             at,
             JobCall::Poll { worker: "w".into() },
@@ -142,6 +185,15 @@ impl HistoryBuilder {
             JobCall::GetJob { job: view.id.clone() },
             JobCallResult::Found(Box::new(view)),
         )
+    }
+
+    /// Adds a read of [`TASK`], which has finished with these outcomes, or is unfinished without any.
+    pub fn task_read(self, at: u64, outcomes: &[State]) -> Self {
+        let view = TaskView {
+            is_finished: !outcomes.is_empty(),
+            outcomes: (0..).zip(outcomes.iter().copied()).collect(),
+        };
+        self.job_call_ok(at, JobCall::GetTask { task: id(TASK) }, JobCallResult::Task(view))
     }
 
     /// Adds the final list of jobs, followed by a read of each one.

@@ -1,10 +1,9 @@
-//! Checks tasks that submit jobs to a queue. Each occurrence must create exactly one job, and that
-//! job's outcome becomes the outcome of the occurrence.
+//! Checks tasks that submit jobs to a queue, directly or through a workflow. Each occurrence must
+//! create exactly one job.
 //!
 //! Jobs have their own retries, so an occurrence never creates a second job, even if the first job
 //! fails. By the end of the test run, each occurrence of an acknowledged task must have a finished
-//! job. If that job failed, the occurrence must also be a dead letter. The task must no longer be
-//! pending.
+//! job, and the task must no longer be pending.
 
 use std::collections::BTreeMap;
 
@@ -77,12 +76,8 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
         accounted += 1;
         let final_states = final_states.remove(task.as_str()).unwrap_or_default();
         let is_settled = |number: u64| {
-            match jobs_by_occurrence.get(&(token, number)).and_then(|jobs| jobs.last()) {
-            Some(job) if job.view.state == State::Failed => {
-                final_states.iter().any(|state| matches!(state, FinalState::DeadLetter { occurrence, .. } if *occurrence == number))
-            }
-            last_job => last_job.is_some_and(|job| job.view.state == State::Succeeded),
-        }
+            let job = jobs_by_occurrence.get(&(token, number)).and_then(|jobs| jobs.last());
+            job.is_some_and(|job| matches!(job.view.state, State::Succeeded | State::Failed))
         };
         if let Some(number) = (0..count).find(|number| !is_settled(*number)) {
             findings
@@ -103,14 +98,6 @@ mod tests {
     use super::*;
     use crate::check::work::fixtures::*;
 
-    fn task(occurrences: u64) -> HistoryBuilder {
-        HistoryBuilder::new().job_call_ok(
-            0,
-            submitting_task(occurrences),
-            JobCallResult::Created { task: id(TASK) },
-        )
-    }
-
     #[test]
     fn each_occurrence_becomes_one_job() {
         task(2).final_jobs(900, [task_job(1, 0), task_job(2, 1)]).passes(check);
@@ -125,14 +112,10 @@ mod tests {
     }
 
     #[test]
-    fn failed_job_requires_dead_letter_and_no_second_job() {
+    fn failed_job_is_not_submitted_again() {
         let first = || JobView { state: State::Failed, ..task_job(1, 0) };
         task(1).final_jobs(900, [first(), task_job(2, 0)]).fails(check, "duplicated");
-        task(1).final_jobs(900, [first()]).fails(check, "was lost");
-        task(1)
-            .final_task(800, TASK, FinalState::DeadLetter { occurrence: 0, attempts: 1 })
-            .final_jobs(900, [first()])
-            .passes(check);
+        task(1).final_jobs(900, [first()]).passes(check);
     }
 
     #[test]

@@ -87,13 +87,15 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
 }
 
 /// Describes the problem with the job's last observed state, if any. Successful jobs are left to
-/// the `results` checker.
+/// the `results` checker, and expired ones to `expiry`.
 fn final_state_problem(job: &Job<'_>) -> Option<&'static str> {
     let Some((_, view)) = job.views.last() else { return Some("could never be read") };
     match view.state {
         State::Succeeded => None,
         State::Failed
-            if view.last_attempt || job.reported_outcomes(view).contains(&&Outcome::GiveUp) =>
+            if view.last_attempt
+                || view.is_expired
+                || job.reported_outcomes(view).contains(&&Outcome::GiveUp) =>
         {
             None
         }

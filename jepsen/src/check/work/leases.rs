@@ -18,7 +18,7 @@ use crate::check::clocks::ClockSkew;
 use crate::check::early::ROUNDING_US;
 use crate::check::{Findings, Limits, Verdict};
 use crate::history::History;
-use crate::history::work::{JobCall, Key};
+use crate::history::work::Key;
 
 pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
     let observed = JobIndex::from_history(history);
@@ -83,7 +83,11 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
         }
     }
     for ((queue, key), mut key_leases) in by_key {
-        let Some(limit) = concurrency_limit(&observed, queue) else { continue };
+        let limit =
+            observed.queues.get(queue).map_or(0, |queue| queue.concurrency_per_key as usize);
+        if limit == 0 {
+            continue;
+        }
         key_leases.sort_by_key(|held_lease| held_lease.poll.ended_us);
         let mut active_leases: Vec<&HeldLease<'_>> = Vec::new();
         for held_lease in key_leases {
@@ -108,24 +112,11 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
     ])
 }
 
-/// The queue's concurrency limit per key. The workload sets it before submitting jobs and never
-/// changes it.
-fn concurrency_limit(observed: &JobIndex<'_>, name: &str) -> Option<usize> {
-    observed.operations.iter().find_map(|op| match op.call {
-        JobCall::PutQueue { queue, concurrency_per_key: limit, .. }
-            if queue == name && *limit > 0 =>
-        {
-            Some(*limit as usize)
-        }
-        _ => None,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::check::work::fixtures::*;
-    use crate::history::work::{JobCallResult, Outcome};
+    use crate::history::work::{JobCallResult, Outcome, Queue};
     use crate::history::{Call, FaultStage};
 
     fn leased() -> HistoryBuilder {
@@ -148,6 +139,15 @@ mod tests {
             .job_call_ok(1_100, heartbeat(1, 5), JobCallResult::Stale)
             .fails(check, "rejected as stale");
         extended().job_call_ok(1_500, heartbeat(1, 5), JobCallResult::Stale).passes(check);
+    }
+
+    #[test]
+    fn silent_worker_keeps_the_lease_that_it_was_promised() {
+        let promised = |valid_for_ms| {
+            HistoryBuilder::new().leased(0, view(1, &[5]), valid_for_ms).claimed(650, 1, &[5, 6])
+        };
+        promised(600).passes(check);
+        promised(10_000).fails(check, "leased again");
     }
 
     #[test]
@@ -191,10 +191,8 @@ mod tests {
     #[test]
     fn concurrency_key_limit_is_enforced() {
         let two_running = || {
-            let put =
-                JobCall::PutQueue { queue: "q".into(), partitions: 1, concurrency_per_key: 2 };
             let submitted = (1..=3).fold(
-                HistoryBuilder::new().job_call_ok(0, put, JobCallResult::Done),
+                with_queue(Queue { concurrency_per_key: 2, ..Queue::default() }),
                 |history, n| {
                     history.job_call_ok(
                         10 * n,

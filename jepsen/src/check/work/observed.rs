@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use boomerang_core::Fence;
 
-use crate::history::work::{JobCall, JobCallResult, JobId, JobView, Key, Outcome};
+use crate::history::work::{
+    JobCall, JobCallResult, JobId, JobRun, JobView, Key, Outcome, Queue, TaskView,
+};
 use crate::history::{Call, CallResult, Due, History, Operation, Token};
 
 /// A queue or job operation. One that never completed is treated as ending after all others.
@@ -119,6 +121,25 @@ impl<'h> Job<'h> {
         self.submissions.iter().find(|submission| !submission.duplicate)
     }
 
+    /// The job as the last poll or read returned it, with the index of that event.
+    pub fn last_view(&self) -> Option<(u64, &'h JobView)> {
+        self.views.last().map(|(op, view)| (op.index, *view))
+    }
+
+    /// The job runs that any poll or read returned, oldest first, each with the index of that event.
+    pub fn runs(&self) -> Vec<(u64, &'h JobRun)> {
+        let mut runs = BTreeMap::new();
+        for &(op, view) in &self.views {
+            for run in &view.runs {
+                let known = runs.entry(run.number).or_insert((op.index, run));
+                if run.ended_ms > 0 {
+                    *known = (op.index, run);
+                }
+            }
+        }
+        runs.into_values().collect()
+    }
+
     /// The acknowledged finish that ended the job.
     pub fn final_finish(&self) -> Option<&JobOperation<'h>> {
         self.leases.iter().flat_map(|held| &held.finishes).find(|finish| finish.ends_job())
@@ -140,7 +161,11 @@ impl<'h> Job<'h> {
     }
 }
 
+#[derive(Default)]
 pub(super) struct JobIndex<'h> {
+    pub queues: BTreeMap<&'h str, &'h Queue>,
+    /// The last read of each task, with the index of that event.
+    pub tasks: BTreeMap<&'h str, (u64, &'h TaskView)>,
     pub operations: Vec<JobOperation<'h>>,
     pub jobs: BTreeMap<&'h str, Job<'h>>,
     /// The list of all jobs at the end of the test run. Without it, the checkers do not require
@@ -150,7 +175,7 @@ pub(super) struct JobIndex<'h> {
 
 impl<'h> JobIndex<'h> {
     pub fn from_history(history: &'h History) -> Self {
-        let mut index = Self { operations: Vec::new(), jobs: BTreeMap::new(), final_list: None };
+        let mut index = Self::default();
         for op in history.operations().into_iter().filter_map(JobOperation::from_operation) {
             index.add(op);
         }
@@ -165,8 +190,14 @@ impl<'h> JobIndex<'h> {
         let end_us =
             |valid_for_ms: u64| op.called_us.saturating_add(valid_for_ms.saturating_mul(1000));
         match (op.call, op.result) {
+            (JobCall::PutQueue(queue), _) => {
+                self.queues.insert(&queue.name, queue);
+            }
+            (JobCall::GetTask { task }, Some(JobCallResult::Task(view))) => {
+                self.tasks.insert(task, (op.index, view));
+            }
             (
-                JobCall::Submit { token, queue, due, priority, key },
+                JobCall::Submit { token, queue, due, priority, key, .. },
                 Some(JobCallResult::Submitted { job, due_ms, duplicate }),
             ) => {
                 self.job(job).submissions.push(Submission {
@@ -219,6 +250,17 @@ impl<'h> JobIndex<'h> {
             }
             _ => {}
         }
+    }
+
+    /// The jobs of a queue, by concurrency key.
+    pub fn jobs_by_key(&self, queue: &Queue) -> BTreeMap<&'h str, Vec<&Job<'h>>> {
+        let mut by_key: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for job in self.jobs.values() {
+            if let Some((_, view)) = job.last_view().filter(|(_, view)| view.queue == queue.name) {
+                by_key.entry(view.concurrency_key.as_str()).or_default().push(job);
+            }
+        }
+        by_key
     }
 
     fn job(&mut self, id: &'h str) -> &mut Job<'h> {

@@ -61,7 +61,10 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
         else {
             continue;
         };
-        let key = if let Some(Key::Concurrency(key)) = submission.key { Some(key) } else { None };
+        let key = match submission.key {
+            Some(Key::Concurrency(key) | Key::IdempotencyAndConcurrency(key)) => Some(key),
+            _ => None,
+        };
         let poll = job.leases.iter().find(|held| held.run == 1).map(|held| held.poll);
         flows
             .entry((submission.queue, partition, submission.priority, key))

@@ -237,7 +237,7 @@ fn file_format_is_stable() {
     ];
     let settings = BTreeMap::from([("nodes".to_owned(), "5".to_owned())]);
     let text = serialize(&History { start_ms: 77, events }, &Meta { seed: Some(7), settings });
-    let expected = r#"{"version":1,"began_ms":77,"seed":7,"settings":{"nodes":"5"},"events":11}
+    let expected = r#"{"version":2,"began_ms":77,"seed":7,"settings":{"nodes":"5"},"events":11}
 {"index":0,"at_us":1,"what":{"call":[3,{"create":{"token":9,"load":"recurring","client":"c","due":{"in":500},"every_ms":200,"missed":{"all":{"max":3}},"count":null,"key":"k","attempts":3,"refusals":0}}]}}
 {"index":1,"at_us":2,"what":{"end":[3,{"ok":{"created":{"task":"t","due_ms":600,"duplicate":false}}}]}}
 {"index":2,"at_us":3,"what":{"call":[3,{"cancel":{"token":9,"task":"t"}}]}}
@@ -276,22 +276,22 @@ fn corruption_is_rejected_with_line_number() {
         ),
         (lines_error(&lines[1..]), "line 1 of the history: missing field `version`, at column"),
         (
-            read_error(br#"{"version":2,"new":true}"#),
-            "line 1 of the history: unsupported format version 2; this program reads version 1",
+            read_error(br#"{"version":3,"new":true}"#),
+            "line 1 of the history: unsupported format version 3; this program reads version 2",
         ),
-        (read_error(br#"{"version":1,"#), "line 1 of the history: truncated after column 13"),
+        (read_error(br#"{"version":2,"#), "line 1 of the history: truncated after column 13"),
         (
-            read_error(br#"{"version":1,"began_ms":-1}"#),
+            read_error(br#"{"version":2,"began_ms":-1}"#),
             "line 1 of the history: invalid value: integer `-1`, expected u64, at column 26",
         ),
         (read_error(b"{:began-ms 1}"), "line 1 of the history: key must be a string, at column 2"),
         (
-            read_error(b"{\"version\":1,\"\xff\":1}"),
+            read_error(b"{\"version\":2,\"\xff\":1}"),
             "line 1 of the history: invalid unicode code point, at column",
         ),
         (
             read_error(
-                br#"{"version":1,"began_ms":1,"seed":null,"settings":{},"events":0,"more":1}"#,
+                br#"{"version":2,"began_ms":1,"seed":null,"settings":{},"events":0,"more":1}"#,
             ),
             "unknown field `more`",
         ),

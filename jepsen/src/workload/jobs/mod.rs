@@ -1,4 +1,5 @@
-//! The `workers` workload: jobs in two queues, processed by unreliable workers.
+//! The `workers` workload: jobs in several queues, processed by unreliable workers. Real and
+//! simulated clusters both use it.
 //!
 //! - [`producer`]: submits jobs with and without keys, and registers tasks that submit jobs
 //! - [`worker`]: polls for jobs and chooses how to handle each lease
@@ -9,31 +10,36 @@ mod requests;
 mod worker;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use boomerang_client::Client;
-use boomerang_core::ClientId;
+use boomerang_client::ClientError;
 use boomerang_wire::proto::ListQueuesRequest;
+use futures::future::BoxFuture;
+use producer::Producer;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use requests::call_recorded;
 use tokio::sync::broadcast;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use worker::WorkerContext;
 
+use super::flows::requests::Transport;
 use super::requester::Requester;
-use super::{
-    PASSWORD, POLL_INTERVAL, RETRY_TIMEOUT, Shared, Target, WORKERS, WorkloadError,
-    WorkloadProcess, WorkloadSettings, connect,
-};
-use crate::history::work::{JobCall, JobCallResult};
+use super::{POLL_INTERVAL, RETRY_TIMEOUT, WorkloadError};
+use crate::history::TaskId;
+use crate::history::work::{JobCall, JobCallResult, Queue};
 use crate::polling::retry_request;
 
-/// For each queue: its name, its partition count, and the limit on running jobs per concurrency
-/// key.
-const QUEUES: [(&str, u32, u32); 2] = [("jepsen-line", 1, 2), ("jepsen-wide", 4, 1)];
+const LINE_QUEUE: &str = "jepsen-line";
+const WIDE_QUEUE: &str = "jepsen-wide";
+const ORDERED_QUEUE: &str = "jepsen-ordered";
+const LIMITED_QUEUE: &str = "jepsen-limited";
+/// Has very long leases. Only the registered worker polls it, and goes silent with its jobs.
+const SILENT_QUEUE: &str = "jepsen-silent";
+const REGISTERED_WORKER: &str = "worker-0";
 const PRODUCERS: u32 = 2;
 const POLLERS: u32 = 3;
 /// The configured rate divided by this is the number of producer iterations per second. An
@@ -43,84 +49,110 @@ const RATE_DIVISOR: u32 = 32;
 /// its job is leased again, and resumes early if the channel overflows.
 const CLAIMS_CAPACITY: usize = 1_024;
 
-/// The job workers. They keep running after the producers stop, until all jobs have finished.
-pub(super) struct JobWorkload {
-    admin: Requester,
-    context: Arc<WorkerContext>,
-    pollers: JoinSet<()>,
+/// Opens a connection for producers and workers. The arguments select the node to try first, and
+/// whether the client retries submissions that get no response.
+pub(crate) type Connector<D> =
+    Box<dyn Fn(usize, bool) -> BoxFuture<'static, Result<D, ClientError>> + Send + Sync>;
+
+/// The queues, in the order in which workers poll them.
+fn queues() -> [Queue; 5] {
+    let queue = |name: &str| Queue {
+        name: name.to_owned(),
+        partitions: 1,
+        lease_ms: 1_000,
+        rate_period_ms: 800,
+        ..Queue::default()
+    };
+    [
+        Queue { lease_ms: 10_000, ..queue(SILENT_QUEUE) },
+        Queue { concurrency: 2, rate_limit_per_key: 2, ..queue(LIMITED_QUEUE) },
+        Queue { ordered: true, ..queue(ORDERED_QUEUE) },
+        Queue { concurrency_per_key: 2, ..queue(LINE_QUEUE) },
+        Queue { partitions: 4, concurrency_per_key: 1, ..queue(WIDE_QUEUE) },
+    ]
 }
 
-impl JobWorkload {
-    /// Creates the queues, and starts the workers and producers. The producers are spawned on
-    /// `producers`.
+/// The producers and workers. The workers keep running after the producers stop, until all jobs
+/// have finished.
+pub(crate) struct JobWorkload<D> {
+    admin: Requester<D>,
+    context: Arc<WorkerContext<D>>,
+    producers: JoinSet<Vec<TaskId>>,
+    pollers: JoinSet<()>,
+    /// The acknowledged tasks of the producers that have stopped.
+    tasks: Vec<TaskId>,
+}
+
+impl<D: Transport + Clone> JobWorkload<D> {
+    /// Creates the queues and workflows, and starts the workers and producers. The producers run
+    /// until `stop` is cancelled. Call before any fault is injected.
     pub async fn start(
-        target: &Target,
-        settings: &WorkloadSettings,
-        admin: &Client,
-        shared: &Arc<Shared>,
-        next_process: &Arc<AtomicU32>,
-        producers: &mut JoinSet<()>,
+        admin: Requester<D>,
+        connect: Connector<D>,
+        seed: u64,
+        rate: u32,
+        stop: CancellationToken,
     ) -> Result<Self, WorkloadError> {
-        let client_id: ClientId = format!("jepsen-{WORKERS}").parse()?;
-        super::put_client(admin, &client_id, &["producer", "worker"]).await?;
-        let requester = |client, client_id| {
-            Requester::new(next_process.clone(), client, client_id, shared.recorder.clone())
-        };
-        let admin = requester(admin.clone(), ClientId::ADMIN.parse::<ClientId>()?);
-        for (queue, partitions, concurrency_per_key) in QUEUES {
-            call_with_retry(
-                &admin,
-                JobCall::PutQueue { queue: queue.to_owned(), partitions, concurrency_per_key },
-            )
-            .await?;
+        for queue in queues() {
+            call_with_retry(&admin, JobCall::PutQueue(queue)).await?;
         }
-        let mut rng = StdRng::seed_from_u64(!settings.seed);
-        let pause = Duration::from_secs(u64::from(PRODUCERS * RATE_DIVISOR)) / settings.rate.max(1);
-        let mut producer_processes = Vec::new();
+        let requester = admin.fork(connect(0, true).await?);
+        call_with_retry(&requester, JobCall::PutWorkflows { queue: WIDE_QUEUE.to_owned() }).await?;
+        let worker = REGISTERED_WORKER.to_owned();
+        call_with_retry(&requester, JobCall::WorkerHeartbeat { worker }).await?;
+        let mut rng = StdRng::seed_from_u64(!seed);
+        let pause = Duration::from_secs(u64::from(PRODUCERS * RATE_DIVISOR)) / rate.max(1);
+        let last_token = Arc::new(AtomicU64::new(0));
+        let mut producers = JoinSet::new();
         for number in 0..PRODUCERS {
-            let requester = requester(
-                connect(target, &client_id, PASSWORD, number == 0).await?,
-                client_id.clone(),
-            );
+            let requester = admin.fork(connect(0, number == 0).await?);
             let rng = StdRng::seed_from_u64(rng.random());
-            producer_processes.push(WorkloadProcess {
-                shared: shared.clone(),
-                requester,
-                rng,
-                pause,
-                workload: WORKERS,
-            });
+            let mut producer = Producer::new(requester, rng, last_token.clone());
+            if number == 0 {
+                producer.submit_required_kinds().await;
+            }
+            producers.spawn(producer.run(pause, stop.clone()));
         }
         let context = Arc::new(WorkerContext {
-            requester: requester(
-                connect(target, &client_id, PASSWORD, true).await?,
-                client_id.clone(),
-            ),
-            target: target.clone(),
-            client_id,
+            requester,
+            connect,
             claims: broadcast::Sender::new(CLAIMS_CAPACITY),
-            drain: shared.stop.clone(),
+            drain: stop,
             stop: CancellationToken::new(),
         });
-        for process in producer_processes {
-            producers.spawn(producer::run(process));
-        }
         let mut pollers = JoinSet::new();
         for number in 0..POLLERS {
-            pollers.spawn(worker::run(
-                context.clone(),
-                number,
-                StdRng::seed_from_u64(rng.random()),
-            ));
+            let rng = StdRng::seed_from_u64(rng.random());
+            pollers.spawn(worker::run(context.clone(), number, rng));
         }
-        Ok(Self { admin, context, pollers })
+        Ok(Self { admin, context, producers, pollers, tasks: Vec::new() })
     }
 
-    /// Waits up to `timeout` for all jobs to finish, stops the workers, and reads every job.
-    pub async fn finish(self, timeout: Duration) -> Result<(), WorkloadError> {
-        let Self { admin, context, pollers } = self;
-        // Ignore a timeout: the checkers report unfinished jobs.
-        let _ = retry_request(timeout, POLL_INTERVAL, || async {
+    /// Call after `stop` is cancelled.
+    pub async fn wait_for_producers(&mut self) {
+        while let Some(tasks) = self.producers.join_next().await {
+            self.tasks.extend(tasks.expect("job producer panicked"));
+        }
+    }
+
+    /// Waits up to `timeout` for all tasks and jobs to finish, and stops the workers. Reads every
+    /// task, then every job, then the dead letters.
+    pub async fn finish(mut self, timeout: Duration) -> Result<(), WorkloadError> {
+        self.wait_for_producers().await;
+        let Self { admin, context, pollers, tasks, .. } = self;
+        // Ignore a timeout: the checkers report unfinished tasks and jobs.
+        let deadline = Instant::now() + timeout;
+        for task in tasks {
+            while let JobCallResult::Task(view) =
+                call_with_retry(&admin, JobCall::GetTask { task: task.clone() }).await?
+                && !view.is_finished
+                && Instant::now() < deadline
+            {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        let _ = retry_request(time_left, POLL_INTERVAL, || async {
             all_jobs_finished(admin.client()).await.then_some(()).ok_or(())
         })
         .await;
@@ -131,12 +163,12 @@ impl JobWorkload {
                 call_with_retry(&admin, JobCall::GetJob { job }).await?;
             }
         }
-        Ok(())
+        call_with_retry(&admin, JobCall::ListDeadLetters).await.map(drop)
     }
 }
 
-async fn all_jobs_finished(admin: &Client) -> bool {
-    let Ok(response) = Box::pin(admin.call(ListQueuesRequest::default())).await else {
+async fn all_jobs_finished(admin: &impl Transport) -> bool {
+    let Ok(response) = admin.send(ListQueuesRequest::default()).await else {
         return false;
     };
     response
@@ -146,8 +178,8 @@ async fn all_jobs_finished(admin: &Client) -> bool {
         .all(|counts| counts.pending + counts.running == 0)
 }
 
-async fn call_with_retry(
-    requester: &Requester,
+async fn call_with_retry<D: Transport>(
+    requester: &Requester<D>,
     request: JobCall,
 ) -> Result<JobCallResult, WorkloadError> {
     Ok(retry_request(RETRY_TIMEOUT, POLL_INTERVAL, || call_recorded(requester, request.clone()))

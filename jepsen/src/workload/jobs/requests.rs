@@ -3,24 +3,27 @@
 
 use std::time::Duration;
 
-use boomerang_client::{Client, ClientError};
-use boomerang_core::{Callback, Fence, Missed, Protocol, Recurrence, Retry};
+use boomerang_client::ClientError;
+use boomerang_core::{Callback, DeadLetterId, Fence, Missed, Protocol, Recurrence, Retry};
 use boomerang_wire::convert::{callback_to, retry_to};
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::{self, finish_job_request, job};
+use boomerang_wire::proto::{self, finish_job_request, job, job_attempt, occurrence};
 use boomerang_wire::responses::ResponseMessage as _;
+use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::QUEUES;
+use super::{REGISTERED_WORKER, SILENT_QUEUE, queues};
 use crate::history::work::{
-    JobCall, JobCallResult, JobRun, JobView, Key, Lease, Origin, Outcome, State,
+    JobCall, JobCallResult, JobRun, JobView, Key, Lease, Origin, Outcome, State, TaskView,
 };
 use crate::history::{Call, CallResult, Due, Token};
 use crate::workload::RETRY_INTERVAL_MS;
+use crate::workload::flows::requests::Transport;
 use crate::workload::one_shot::ATTEMPTS;
 use crate::workload::requester::Requester;
 
-const LEASE_MS: u64 = 1_000;
+const PARENT_WORKFLOW: &str = "jepsen-parent";
+const CHILD_WORKFLOW: &str = "jepsen-child";
 /// Lease duration of every fifth submitted job. It outlasts a leader election and exceeds the
 /// checkers' tolerance for clock skew.
 const LONG_LEASE_MS: u64 = 4_000;
@@ -29,7 +32,8 @@ const POLL_WAIT_MS: u64 = 1_000;
 /// takes more than one poll.
 const POLL_SLOTS: u32 = 2;
 /// The heartbeat interval that a worker declares. One long poll lasts more than three intervals, so
-/// a worker that sends no heartbeat while it polls is declared dead.
+/// a worker that sends no heartbeat while it polls is declared dead. Its leases last three
+/// intervals.
 const HEARTBEAT_INTERVAL_MS: u64 = 200;
 /// Delay before a task's first occurrence, and between occurrences.
 const TASK_INTERVAL_MS: u64 = 400;
@@ -40,14 +44,9 @@ const PAGE_SIZE: u32 = 1_000;
 /// at the end.
 const RETENTION_MS: u64 = 30 * 24 * 3_600_000;
 
-/// Returns the lease duration of the job submitted with `token`, or the queue's default for `None`.
-pub(super) fn lease_ms(token: Option<Token>) -> u64 {
-    if token.is_some_and(|token| token.is_multiple_of(5)) { LONG_LEASE_MS } else { LEASE_MS }
-}
-
 /// Sends a request, and records the call and its outcome.
-pub(super) async fn call_recorded(
-    requester: &Requester,
+pub(super) async fn call_recorded<D: Transport>(
+    requester: &Requester<D>,
     job_call: JobCall,
 ) -> Result<JobCallResult, ClientError> {
     let call = Call::Job(job_call.clone());
@@ -61,7 +60,10 @@ pub(super) async fn call_recorded(
 }
 
 /// Sends a request and discards the response. The history records an unknown outcome.
-pub(super) async fn call_and_drop_response(requester: &Requester, job_call: JobCall) {
+pub(super) async fn call_and_drop_response<D: Transport>(
+    requester: &Requester<D>,
+    job_call: JobCall,
+) {
     let call = Call::Job(job_call.clone());
     let response = async {
         let _ = timeout(DISCONNECT_AFTER, Box::pin(send(requester.client(), job_call))).await;
@@ -70,9 +72,9 @@ pub(super) async fn call_and_drop_response(requester: &Requester, job_call: JobC
     let _ = requester.record(call, response, CallResult::clone).await;
 }
 
-async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, ClientError> {
+async fn send(client: &impl Transport, job_call: JobCall) -> Result<JobCallResult, ClientError> {
     Ok(match job_call {
-        JobCall::PutQueue { queue, partitions, concurrency_per_key } => {
+        JobCall::PutQueue(queue) => {
             let retry = proto::RetryPolicy {
                 max_attempts: ATTEMPTS,
                 interval_ms: RETRY_INTERVAL_MS,
@@ -80,26 +82,42 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
                 ..Default::default()
             };
             let settings = proto::QueueSettings {
-                partitions: Some(partitions),
-                concurrency_per_key: Some(concurrency_per_key),
-                lease_ms: Some(LEASE_MS),
+                partitions: Some(queue.partitions),
+                lease_ms: Some(queue.lease_ms),
+                ordered: Some(queue.ordered),
+                concurrency: Some(queue.concurrency),
+                concurrency_per_key: Some(queue.concurrency_per_key),
+                rate_limit_per_key: Some(queue.rate_limit_per_key),
+                rate_period_ms: Some(queue.rate_period_ms),
                 retry: Some(retry),
                 keep_ms: Some(RETENTION_MS),
                 ..Default::default()
             };
             client
-                .call(proto::PutQueueRequest {
-                    name: queue,
+                .send(proto::PutQueueRequest {
+                    name: queue.name,
                     settings: Some(settings),
                     ..Default::default()
                 })
                 .await?;
             JobCallResult::Done
         }
-        JobCall::Submit { token, queue, due, priority, key } => {
-            let request =
-                proto::CreateJobsRequest { queue, jobs: vec![new_job(token, due, priority, key)] };
-            let job = client.call(request).await?.jobs.pop().ok_or_else(|| missing("the job"))?;
+        JobCall::PutWorkflows { queue } => {
+            let token = "{{input.token}}";
+            let job_step = json!({"id": "job", "queue": queue, "payload": token});
+            client.send(workflow(CHILD_WORKFLOW, job_step)).await?;
+            let child_step =
+                json!({"id": "child", "workflow": CHILD_WORKFLOW, "input": {"token": token}});
+            client.send(workflow(PARENT_WORKFLOW, child_step)).await?;
+            JobCallResult::Done
+        }
+        JobCall::Submit { token, queue, due, priority, key, expires_after_ms } => {
+            let is_long = token.is_multiple_of(5) && queue != SILENT_QUEUE;
+            let lease_ms = if is_long { LONG_LEASE_MS } else { 0 };
+            let job =
+                proto::NewJob { lease_ms, expires_after_ms, ..new_job(token, due, priority, key) };
+            let request = proto::CreateJobsRequest { queue, jobs: vec![job] };
+            let job = client.send(request).await?.jobs.pop().ok_or_else(|| missing("the job"))?;
             ClientError::check(job.response_status())?;
             JobCallResult::Submitted {
                 job: job.job_id,
@@ -107,9 +125,25 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
                 duplicate: job.duplicate,
             }
         }
-        JobCall::HandOver { token, queue, occurrences } => {
-            let task = new_task(token, Callback::new(Protocol::Queue, &queue)?, occurrences);
-            JobCallResult::Created { task: client.call(task).await?.task_id }
+        JobCall::HandOver { token, queue, occurrences, via_workflow } => {
+            let task = match via_workflow {
+                false => new_task(token, Callback::new(Protocol::Queue, &queue)?, occurrences),
+                true => proto::Task {
+                    payload: json!({"token": token}).to_string().into(),
+                    // A second attempt would start a second workflow run.
+                    retry: Some(retry_to(&Retry { attempts_max: 1, ..Retry::default() })),
+                    ..new_task(token, Callback::new(Protocol::Workflow, PARENT_WORKFLOW)?, 1)
+                },
+            };
+            JobCallResult::Created { task: client.send(task).await?.task_id }
+        }
+        JobCall::GetTask { task } => {
+            let request =
+                proto::GetTaskRequest { task_id: task, history: true, ..Default::default() };
+            match client.send(request).await {
+                Err(error) if error.code() == Some(Code::NotFound) => JobCallResult::NotFound,
+                response => JobCallResult::Task(task_view(response?)),
+            }
         }
         JobCall::WorkerHeartbeat { worker } => {
             let profile = Some(proto::WorkerProfile {
@@ -118,7 +152,7 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
                 ..Default::default()
             });
             client
-                .call(proto::HeartbeatWorkerRequest {
+                .send(proto::HeartbeatWorkerRequest {
                     worker_id: worker,
                     profile,
                     ..Default::default()
@@ -127,7 +161,8 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
             JobCallResult::Done
         }
         JobCall::Poll { worker } => {
-            let queues = QUEUES.map(|(name, ..)| name.to_owned()).to_vec();
+            let mut queues = queues().map(|queue| queue.name).to_vec();
+            queues.retain(|queue| queue != SILENT_QUEUE || worker == REGISTERED_WORKER);
             let request = proto::PollQueuesRequest {
                 queues,
                 worker_id: worker,
@@ -136,7 +171,7 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
                 free: None,
             };
             let mut leases = Vec::new();
-            for lease in client.call(request).await?.leases {
+            for lease in client.send(request).await?.leases {
                 leases.push(Lease {
                     job: view(lease.job)?,
                     lease: fence(&lease.token)?,
@@ -151,11 +186,11 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
                 token: lease.to_string(),
                 progress: None,
             };
-            JobCallResult::Extended { valid_for_ms: client.call(request).await?.valid_for_ms }
+            JobCallResult::Extended { valid_for_ms: client.send(request).await?.valid_for_ms }
         }
         JobCall::Finish { job, lease, outcome } => {
             let response = client
-                .call(proto::FinishJobRequest {
+                .send(proto::FinishJobRequest {
                     job_id: job,
                     token: lease.to_string(),
                     ..finish(outcome)
@@ -170,7 +205,7 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
         }
         JobCall::GetJob { job } => {
             match client
-                .call(proto::GetJobRequest { job_id: job, all_attempts: true, wait_ms: 0 })
+                .send(proto::GetJobRequest { job_id: job, all_attempts: true, wait_ms: 0 })
                 .await
             {
                 Err(error) if error.code() == Some(Code::NotFound) => JobCallResult::NotFound,
@@ -182,7 +217,7 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
             let mut next_token = String::new();
             loop {
                 let page = client
-                    .call(proto::ListJobsRequest {
+                    .send(proto::ListJobsRequest {
                         limit: PAGE_SIZE,
                         next_token,
                         ..Default::default()
@@ -195,13 +230,35 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
                 }
             }
         }
+        JobCall::ListDeadLetters => {
+            let mut ids = Vec::new();
+            let mut next_token = String::new();
+            loop {
+                let request =
+                    proto::ListDeadLettersRequest { filter: None, limit: PAGE_SIZE, next_token };
+                let page = client.send(request).await?;
+                for dead_letter in page.dead_letters {
+                    ids.push(dead_letter.dead_letter_id.parse::<DeadLetterId>()?.task.to_string());
+                }
+                next_token = page.next_token;
+                if next_token.is_empty() {
+                    break JobCallResult::DeadLetters { ids };
+                }
+            }
+        }
     })
+}
+
+fn workflow(name: &str, step: Value) -> proto::PutWorkflowRequest {
+    let properties = json!({"token": {"type": "number"}});
+    let input = json!({"type": "object", "required": ["token"], "properties": properties});
+    let text = json!({"input": input, "steps": [step]}).to_string();
+    proto::PutWorkflowRequest { name: name.to_owned(), text, ..Default::default() }
 }
 
 fn new_job(token: Token, due: Due, priority: u32, key: Option<Key>) -> proto::NewJob {
     let input = Some(proto::JobInput { payload: token.to_string().into(), ..Default::default() });
-    let mut job =
-        proto::NewJob { input, priority, lease_ms: lease_ms(Some(token)), ..Default::default() };
+    let mut job = proto::NewJob { input, priority, ..Default::default() };
     match due {
         Due::In(delay_ms) => job.delay_ms = delay_ms,
         Due::At(due_ms) => job.due_ms = due_ms,
@@ -254,6 +311,18 @@ fn finish(outcome: Outcome) -> proto::FinishJobRequest {
     }
 }
 
+fn task_view(response: proto::GetTaskResponse) -> TaskView {
+    let outcomes = response.history.iter().filter_map(|entry| match entry.outcome() {
+        occurrence::Outcome::Succeeded => Some((entry.occurrence, State::Succeeded)),
+        occurrence::Outcome::Failed => Some((entry.occurrence, State::Failed)),
+        _ => None,
+    });
+    TaskView {
+        is_finished: response.task.is_none_or(|task| task.ended_ms > 0),
+        outcomes: outcomes.collect(),
+    }
+}
+
 fn view(job: Option<proto::Job>) -> Result<JobView, ClientError> {
     let job = job.ok_or_else(|| missing("the job"))?;
     let state = match job.state() {
@@ -267,14 +336,30 @@ fn view(job: Option<proto::Job>) -> Result<JobView, ClientError> {
     let mut runs = Vec::new();
     for run in &job.attempts {
         let result = String::from_utf8_lossy(&run.result).into_owned();
-        runs.push(JobRun { number: run.claim, lease: fence(&run.token)?, result });
+        runs.push(JobRun {
+            number: run.claim,
+            lease: fence(&run.token)?,
+            result,
+            worker: run.worker_id.clone(),
+            started_ms: run.started_ms,
+            ended_ms: run.ended_ms,
+            lost_lease: run.state() == job_attempt::State::Expired,
+        });
     }
     Ok(JobView {
         origin: origin(&job),
         id: job.job_id,
         token: job.input.and_then(|input| std::str::from_utf8(&input.payload).ok()?.parse().ok()),
+        queue: job.queue,
         partition: job.partition,
+        concurrency_key: job.concurrency_key,
         state,
+        lease_ms: job.lease_ms,
+        ended_ms: job.ended_ms,
+        is_expired: job
+            .failure
+            .is_some_and(|failure| failure.class() == proto::FailureClass::Expired),
+        is_step: !job.run_id.is_empty(),
         last_attempt: job.attempt >= job.attempts_max,
         runs,
     })
@@ -284,6 +369,9 @@ fn view(job: Option<proto::Job>) -> Result<JobView, ClientError> {
 /// id>/<occurrence>/<attempt>`. If a task submits a job without such a key, the checkers report the
 /// job as never submitted.
 fn origin(job: &proto::Job) -> Option<Origin> {
+    if !job.run_id.is_empty() {
+        return Some(Origin { task: job.task_id.clone(), occurrence: 0 });
+    }
     let mut parts = job.idempotency_key.split('/');
     let task = parts.next().filter(|task| *task == job.task_id)?.to_owned();
     Some(Origin { task, occurrence: parts.next()?.parse().ok()? })

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_core::ClientId;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::sync::broadcast;
@@ -15,10 +14,11 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::requests::{call_and_drop_response, call_recorded, lease_ms};
+use super::requests::{call_and_drop_response, call_recorded};
+use super::{Connector, ORDERED_QUEUE, REGISTERED_WORKER, SILENT_QUEUE};
 use crate::history::work::{JobCall, JobCallResult, JobId, Lease, Outcome};
+use crate::workload::flows::requests::Transport;
 use crate::workload::requester::Requester;
-use crate::workload::{PASSWORD, Target, connect};
 
 /// Delay after a failed request or an empty poll.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -30,12 +30,11 @@ const DISCONNECT_ONE_IN: u32 = 40;
 const FINISH_TRIES: usize = 3;
 
 /// State shared by all workers.
-pub(super) struct WorkerContext {
+pub(super) struct WorkerContext<D> {
     /// Sends the job heartbeats and results of all workers, over one connection. Polls use separate
     /// connections.
-    pub requester: Requester,
-    pub target: Target,
-    pub client_id: ClientId,
+    pub requester: Requester<D>,
+    pub connect: Connector<D>,
     /// Announces every job that any worker leases.
     pub claims: broadcast::Sender<JobId>,
     /// Once cancelled, workers stop misbehaving and complete every job immediately.
@@ -62,6 +61,19 @@ enum Behavior {
 
 impl Behavior {
     fn random(lease: &Lease, rng: &mut StdRng) -> Self {
+        let job = &lease.job;
+        let run = job.runs.first().map_or(0, |run| run.number);
+        if job.queue == SILENT_QUEUE && run <= 2 {
+            return Behavior::Pause;
+        }
+        // Requeue every ordered job, in one of the three possible ways.
+        if job.queue == ORDERED_QUEUE && run == 1 {
+            return match rng.random_range(0..4) {
+                0 => Behavior::Pause,
+                1 => Behavior::Report(Outcome::Release),
+                _ => Behavior::Report(Outcome::Fail),
+            };
+        }
         match rng.random_range(0..20) {
             0 | 1 => Behavior::Heartbeat,
             2 => Behavior::Die,
@@ -70,6 +82,7 @@ impl Behavior {
             6 => Behavior::Report(Outcome::Fail),
             7 => Behavior::Report(Outcome::GiveUp),
             8 => Behavior::Report(Outcome::Release),
+            9..14 if job.origin.is_some() => Behavior::Report(Outcome::GiveUp),
             _ => Behavior::Report(completion(lease)),
         }
     }
@@ -79,22 +92,24 @@ fn completion(lease: &Lease) -> Outcome {
     Outcome::Complete(format!("{} by {}", lease.job.id, lease.lease))
 }
 
-pub(super) async fn run(context: Arc<WorkerContext>, number: u32, mut rng: StdRng) {
+pub(super) async fn run<D: Transport + Clone>(
+    context: Arc<WorkerContext<D>>,
+    number: u32,
+    mut rng: StdRng,
+) {
     let worker = format!("worker-{number}");
     let mut lease_handlers = JoinSet::new();
-    let mut target = context.target.clone();
     while !context.stop.is_cancelled() {
-        let first = rng.random_range(0..target.addresses.len());
-        target.addresses.rotate_left(first);
-        let Ok(client) = connect(&target, &context.client_id, PASSWORD, false).await else {
+        let first_node = usize::from(rng.random::<u16>());
+        let Ok(client) = (context.connect)(first_node, false).await else {
             sleep(RETRY_DELAY).await;
             continue;
         };
         let poller = context.requester.fork(client);
         while !context.stop.is_cancelled() {
-            // Worker 0 registers, but sends heartbeats so rarely that it is often declared dead.
-            // Its leases must remain valid regardless.
-            if number == 0 {
+            // This worker sends heartbeats so rarely that it is often declared dead. Its leases
+            // must remain valid for as long as they were granted.
+            if worker == REGISTERED_WORKER {
                 let _ = call_recorded(&poller, JobCall::WorkerHeartbeat { worker: worker.clone() })
                     .await;
             }
@@ -124,10 +139,13 @@ pub(super) async fn run(context: Arc<WorkerContext>, number: u32, mut rng: StdRn
     lease_handlers.join_all().await;
 }
 
-async fn handle_lease(context: Arc<WorkerContext>, behavior: Behavior, lease: Lease) {
+async fn handle_lease<D: Transport + Clone>(
+    context: Arc<WorkerContext<D>>,
+    behavior: Behavior,
+    lease: Lease,
+) {
     let requester = context.requester.fork(context.requester.client().clone());
-    let lease_duration =
-        Duration::from_millis(lease_ms(lease.job.token.filter(|_| lease.job.origin.is_none())));
+    let lease_duration = Duration::from_millis(lease.job.lease_ms);
     let heartbeat = || JobCall::Heartbeat { job: lease.job.id.clone(), lease: lease.lease };
     let wait_for_drain = |duration: Duration| timeout(duration, context.drain.cancelled());
     let mut outcome = completion(&lease);
@@ -172,7 +190,7 @@ async fn handle_lease(context: Arc<WorkerContext>, behavior: Behavior, lease: Le
 
 /// Waits until another worker leases the job. The timeout is needed because a job on its last
 /// attempt is never leased again.
-async fn wait_for_takeover(context: &WorkerContext, job: &str, time_limit: Duration) {
+async fn wait_for_takeover<D>(context: &WorkerContext<D>, job: &str, time_limit: Duration) {
     let mut claims = context.claims.subscribe();
     let takeover = async { while claims.recv().await.is_ok_and(|leased_job| leased_job != job) {} };
     let _ = timeout(time_limit, context.drain.run_until_cancelled(takeover)).await;
