@@ -60,6 +60,7 @@ fn creations() -> Batch {
             payload: vec![7; 100].into(),
             headers: None,
             schedule: None,
+            expires_after_ms: 0,
             over_quota: false,
             on_conflict: Default::default(),
             timetable: None,

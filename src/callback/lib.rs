@@ -240,6 +240,8 @@ pub struct JobOrigin {
     pub is_cancellation: bool,
     /// Keys of earlier attempts whose jobs are cancelled before this one is submitted.
     pub cancels: Vec<String>,
+    /// If the occurrence expires, the time from its first due time until its expiry.
+    pub lifetime_ms: Option<std::ops::Range<u64>>,
 }
 
 /// Data that a step's job or child run inherits from the step's workflow run.

@@ -548,6 +548,7 @@ mod tests {
             headers: None,
             ended_task: None,
             is_job: false,
+            expires_after_ms: 0,
         };
         let writes = [
             Key::dead_letter(group, id).put(Format::NEWEST, &row),

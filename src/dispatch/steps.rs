@@ -35,6 +35,7 @@ use boomerang_core::{
     DeadLetterNotice, Delivery, DeliveryId, Failure, FailureClass, Fence, GroupId, InstantMs,
     NamespaceId, Outcome, Owner, Policy, PolicyId, Protocol, Tags, TaskId,
 };
+use boomerang_faults::Fault;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
 use boomerang_schema::rows::restore::RestoreState;
@@ -466,7 +467,7 @@ impl Dispatcher {
     }
 
     /// See [`DispatchStep::Decide`].
-    fn decide(&mut self, ready: Box<ReadyTask>) -> StepOutput {
+    fn decide(&mut self, mut ready: Box<ReadyTask>) -> StepOutput {
         if ready.cursor.is_blocked {
             self.in_term(|led| led.attempts.mark_blocked(ready.id));
             return StepOutput::Nothing;
@@ -489,6 +490,9 @@ impl Dispatcher {
                 None => StepOutput::Advance(ready.id, transition),
             };
         }
+        if let Some(failure) = self.expiry_failure(&ready) {
+            return self.fail(&mut ready, &failure);
+        }
         let next_step = if let Some(down) = missing_destination(&ready) {
             DispatchStep::FailUnsent(ready, down)
         } else if ready.must_park() {
@@ -506,6 +510,31 @@ impl Dispatcher {
         let ReadyTask { id, task, cursor, policy, .. } = ready;
         boomerang_shard::withheld_by(self.restore, *id, task, cursor).is_some()
             && !boomerang_shard::may_have_restored_job(restore, task, cursor, &policy.callback)
+    }
+
+    /// The failure of an attempt that must not start because its occurrence has expired.
+    fn expiry_failure(&self, ready: &ReadyTask) -> Option<Failure> {
+        let ReadyTask { cursor, policy, .. } = ready;
+        let expires_ms = cursor.expires_ms.filter(|_| !Fault::IgnoreExpiry.is_on())?;
+        // A job may exist already, so it is submitted in any case, and expires in its queue.
+        if self.context.clock.now_ms() < expires_ms || policy.callback.is_queue() {
+            return None;
+        }
+        // An attempt that may have started a run must find it and record its outcome.
+        let due_ms = cursor.watermark_due_ms();
+        if policy.callback.is_long_running()
+            && (matches!(cursor.parking, Parking::Awaiting(_) | Parking::Deferred(_))
+                || due_ms < expires_ms
+                    && self
+                        .context
+                        .leader_state
+                        .maybe_dispatched_earlier(self.group, self.term, due_ms))
+        {
+            return None;
+        }
+        let previous = cursor.last_failure().map(|last| format!("; the previous attempt: {last}"));
+        let text = format!("not sent: expires_after has passed{}", previous.unwrap_or_default());
+        Some(Failure { is_final: true, ..Failure::new(FailureClass::Expired, text) })
     }
 
     /// Postpones an occurrence that has not started, if its owner's quota does not allow it now.
@@ -597,7 +626,14 @@ impl Dispatcher {
     }
 
     /// See [`DispatchStep::Start`].
-    fn start(&mut self, ready: Box<ReadyTask>, permit: Permit) -> Result<StepOutput, StoreError> {
+    fn start(
+        &mut self,
+        mut ready: Box<ReadyTask>,
+        permit: Permit,
+    ) -> Result<StepOutput, StoreError> {
+        if let Some(failure) = self.expiry_failure(&ready) {
+            return Ok(self.fail(&mut ready, &failure));
+        }
         let ControlFlow::Continue(gate_pass) = self.pass_gate(&ready) else {
             return Ok(self.park(&ready));
         };
@@ -774,7 +810,16 @@ impl Dispatcher {
             let (key, cancels) = boomerang_shard::job_keys(id, &task, &cursor);
             let tags = task.tags.clone().unwrap_or_default();
             let is_cancellation = task.kind.is_cancellation();
-            Box::new(JobOrigin { owner: task.owner, tags, step, key, is_cancellation, cancels })
+            let lifetime_ms = cursor.expires_ms.map(|at_ms| at_ms - task.expires_after_ms..at_ms);
+            Box::new(JobOrigin {
+                owner: task.owner,
+                tags,
+                step,
+                key,
+                is_cancellation,
+                cancels,
+                lifetime_ms,
+            })
         });
         let delivery = Delivery {
             id: DeliveryId { task: id, occurrence, version: task.version },
@@ -1122,6 +1167,7 @@ mod tests {
                 client: "me".parse().unwrap(),
                 policy: POLICY,
                 policy_bytes: 0,
+                expires_after_ms: 0,
                 first_due_ms,
                 first_occurrence: 0,
                 recurrence,

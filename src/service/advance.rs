@@ -232,6 +232,9 @@ impl Survey<'_> {
         let meta = Key::shard_meta(group).read(&node.store)?;
         let start_ms = meta.unwrap_or_default().due_index_start.due_ms;
         let mut range = table::DueIndex::range(group).at_least(start_ms);
+        if let Some((key, ())) = table::ParkedExpiry::range(group).first(&node.store)? {
+            self.add_due(key.expires_ms, || format!("task {} to expire", key.id));
+        }
         let mut destinations = BTreeSet::new();
         while self.waiting_for.is_none() && !range.is_empty() {
             for (table::DueIndex { due_ms, id }, _) in range.scan(&node.store, PAGE_ROWS)? {

@@ -368,6 +368,7 @@ mod tests {
         let cancel = Proposal::Cancel {
             id: task_id.parse().unwrap(),
             access_scope: boomerang_core::AccessScope::Namespace(NamespaceId::DEFAULT),
+            by: None,
         };
         let reply = fixture.proposer().submit_and_wait(group, cancel).await;
         let too_late = boomerang_shard::Reply::TooLate { occurrence: 0, attempt: 1 };

@@ -126,7 +126,11 @@ impl TaskTargets {
         // A job that receives the copy of a dead letter gets no copy itself, which could loop.
         let dlq = delivery.dead_letter.map(|_| "").or(policy.dead_letter.as_deref());
         let dlq = dlq.map(dead_letter_to);
-        let job = NewJob { retry: optional_retry_to(&policy.retry), dlq, ..job };
+        let mut job = NewJob { retry: optional_retry_to(&policy.retry), dlq, ..job };
+        if let Some(lifetime_ms) = &origin.lifetime_ms {
+            job.due_ms = lifetime_ms.start;
+            job.expires_after_ms = lifetime_ms.end - lifetime_ms.start;
+        }
         // To cancel by idempotency key, first submit a job with that key that is already marked
         // as cancelled. If a job with the key exists, the submission returns its ID, which is then
         // used to cancel it. Otherwise the cancelled job takes the key, which blocks a late

@@ -16,7 +16,7 @@ use crate::{Cancel, DispatchStatus, Reply, Shard, delivered_as, job_keys};
 
 impl Shard<'_, '_> {
     pub(crate) fn cancel(&mut self, cancel: Cancel) -> Result<Reply, StoreError> {
-        let Cancel { id, access_scope, dispatch_status } = cancel;
+        let Cancel { id, access_scope, dispatch_status, by } = cancel;
         let child_reply = self.cancel_child_tasks(id, access_scope)?;
         let Some((task, cursor)) = self.accessible_task(id, access_scope)? else {
             return Ok(self
@@ -36,6 +36,7 @@ impl Shard<'_, '_> {
         let attempts = cursor.attempt - u32::from(dispatch_status == DispatchStatus::NotDispatched);
         let maybe_in_flight = self.maybe_in_flight(dispatch_status, &cursor).is_some();
         self.remove_cancelled(id, &task, &cursor, attempts, maybe_in_flight)?;
+        self.record_canceller(id, task.owner, by);
         let too_late = |occurrence, attempt| Reply::too_late(id, &task, (occurrence, attempt));
         Ok(match dispatch_status {
             DispatchStatus::MaybeInFlight { occurrence, attempt } => too_late(occurrence, attempt),

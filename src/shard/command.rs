@@ -215,6 +215,8 @@ pub struct Create {
     /// Set if the task is a named schedule. `id` must then be in the slot that the name hashes to.
     pub schedule: Option<NewSchedule>,
     pub timetable: Option<Box<NewTimetable>>,
+    /// 0 if occurrences never expire.
+    pub expires_after_ms: u64,
     /// Whether the client's quota is used up. If so, the create request succeeds only if it
     /// duplicates an earlier one, or takes the place of a task that uses at least as many bytes.
     pub over_quota: bool,
@@ -272,6 +274,8 @@ pub struct Cancel {
     pub id: TaskId,
     pub access_scope: AccessScope,
     pub dispatch_status: DispatchStatus,
+    /// The client that asked, if any.
+    pub by: Option<ClientId>,
 }
 
 /// What the leader knows about a task's current attempt when it proposes a command.

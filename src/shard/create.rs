@@ -130,6 +130,7 @@ impl Shard<'_, '_> {
             payload,
             headers,
             schedule: schedule.map(|schedule| schedule.identity),
+            expires_after_ms: create.expires_after_ms,
         };
         // The new task takes over the pause of the schedule or key holder that it replaces.
         let old_cursor = replaced.map(|old| &old.cursor);
@@ -141,8 +142,11 @@ impl Shard<'_, '_> {
             Some(_) => Reply::Replaced { id, due_ms },
             None => Reply::Created { id, due_ms, duplicate: false },
         };
-        if let Some(previous) = previous {
+        if let Some((previous, schedule)) = previous.zip(task.schedule) {
+            // Removing the previous task would delete the history.
+            let history = self.replace_schedule_history(schedule.name, None)?;
             self.retire_schedule(previous)?;
+            self.replace_schedule_history(schedule.name, history.as_ref())?;
         }
         if let Some(schedule) = task.schedule {
             self.rows.put(Key::schedule(self.group, schedule.name), &ScheduleRow(id));

@@ -68,6 +68,7 @@ impl Shard<'_, '_> {
             failure,
             ended_task,
             is_job: false,
+            expires_after_ms: task.expires_after_ms,
         };
         self.put_dead_letter(dead_letter_id, &row, task.payload.clone(), None)?;
         self.feed_dead_letter(id, task, cursor, &row.failure, dead_letter_id.died_ms);
@@ -114,6 +115,7 @@ impl Shard<'_, '_> {
             failure,
             ended_task: None,
             is_job: true,
+            expires_after_ms: 0,
         };
         self.put_dead_letter(dead_letter_id, &row, copy_payload, Some(&job.spec.handler))?;
         self.feed_job_dead_letter(dead_letter_id, job, &row.failure);
@@ -176,6 +178,7 @@ impl Shard<'_, '_> {
             payload: copy_payload,
             headers: row.headers.clone(),
             schedule: None,
+            expires_after_ms: 0,
         };
         self.add(copy_id, &task)
     }
@@ -239,6 +242,7 @@ impl Shard<'_, '_> {
             payload,
             headers,
             schedule: None,
+            expires_after_ms: row.expires_after_ms,
         };
         self.add(id, &task)?;
         Ok(Reply::Replayed { id })

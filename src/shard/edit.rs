@@ -62,6 +62,9 @@ impl Shard<'_, '_> {
             // Move the current occurrence. Later occurrences are counted from its new due time.
             task.first_due_ms = due_ms.min(NEVER - 1);
             task.first_occurrence = cursor.occurrence;
+            if cursor.attempt == 1 {
+                new_cursor.expires_ms = task.expiry_from(task.first_due_ms);
+            }
             if !cursor.is_paused() {
                 new_cursor.due_ms = task.first_due_ms;
                 self.exempt_from_overdue(id, &task, &mut new_cursor);

@@ -5,14 +5,14 @@
 //! labels and key. That is all that remains of a finished task.
 //!
 //! Rows changed: task history, its index, finished task key, the hourly counts of history entries,
-//! and usage.
+//! schedule history, and usage.
 
-use boomerang_core::{Failure, GroupId, InstantMs, Owner, Tags, TaskId};
+use boomerang_core::{ClientId, Failure, GroupId, IdempotencyHash, InstantMs, Owner, Tags, TaskId};
 use boomerang_schema::keys::{HistoryId, HistoryTag, Key, RowKey};
 use boomerang_schema::rows::schedules::{Reason, TimetableHistory};
 use boomerang_schema::rows::{
     CursorRow, END_OF_TASK, FinishedTask, HISTORY_ENTRY_BYTES, HistoryRow, HistoryUseRow,
-    OccurrenceEnd, TaskKeyRow, TaskRow,
+    OccurrenceEnd, ScheduleHistoryRow, ScheduleRow, TaskKeyRow, TaskRow,
 };
 use boomerang_schema::{StoreError, table};
 
@@ -60,6 +60,15 @@ fn attempted(
         failed_attempts: cursor.failed_attempts.clone(),
         ..unattempted(task.owner, ended, 1, delivered_due(task, cursor))
     }
+}
+
+/// The name of the schedule whose occurrences the task may deliver. A child task has its parent's
+/// name and slot, but does not show whether the parent is a schedule.
+fn schedule_name(id: TaskId, task: &TaskRow) -> Option<IdempotencyHash> {
+    task.schedule.map(|schedule| schedule.name).or_else(|| {
+        let name = task.parent_task().and(task.tags.as_ref())?.name()?;
+        IdempotencyHash::for_schedule(task.owner, name).ok().filter(|name| name.slot() == id.slot())
+    })
 }
 
 /// The keys of a row's index entries.
@@ -132,6 +141,7 @@ impl Shard<'_, '_> {
             tags: task.tags.clone(),
             is_recurring: task.is_recurring(),
             is_schedule: task.schedule.is_some(),
+            cancelled_by: None,
         }));
         let rows = self.history.entry(task.owner).or_default();
         let mut own_rows = rows.iter_mut().rev().take_while(|(row_id, _)| row_id.task == id);
@@ -141,6 +151,15 @@ impl Shard<'_, '_> {
             let due_ms = delivered_due(task, cursor);
             let row = unattempted(task.owner, OccurrenceEnd::Acknowledged, 0, due_ms);
             self.push_history(id, END_OF_TASK, HistoryRow { finished, ..row });
+        }
+    }
+
+    /// Adds the client that asked to the row of a task that has just finished as cancelled.
+    pub(crate) fn record_canceller(&mut self, id: TaskId, owner: Owner, by: Option<ClientId>) {
+        let rows = self.history.get_mut(&owner).into_iter().flatten().rev();
+        let mut own_rows = rows.take_while(|(row_id, _)| row_id.task == id);
+        if let Some(finished) = own_rows.find_map(|(_, row)| row.finished.as_mut()) {
+            finished.cancelled_by = by;
         }
     }
 
@@ -207,7 +226,49 @@ impl Shard<'_, '_> {
     fn end_occurrences(&mut self, id: TaskId, task: &TaskRow, occurrence: u64, row: HistoryRow) {
         let (delivered_id, occurrence) = delivered_as(id, task, occurrence);
         self.feed_occurrences(id, task, occurrence, &row);
+        if let Some(name) = schedule_name(id, task)
+            && occurrence < END_OF_TASK
+            && self.history_per_namespace_max > 0
+        {
+            let id = HistoryId { task: delivered_id, occurrence, ended_ms: self.meta.now_ms };
+            self.schedule_outcomes.push((name, id, row.clone()));
+        }
         self.push_history(delivered_id, occurrence, row);
+    }
+
+    /// Adds the batch's outcomes to the histories of the schedules that still exist.
+    pub(crate) fn store_schedule_outcomes(&mut self) -> Result<(), StoreError> {
+        for (name, id, outcome) in std::mem::take(&mut self.schedule_outcomes) {
+            let stored = self.rows.get(&Key::schedule_history(self.group, name))?;
+            let mut history =
+                stored.unwrap_or(ScheduleHistoryRow { owner: outcome.owner, outcomes: Vec::new() });
+            if history.add(id, outcome)
+                && self.rows.get(&Key::schedule(self.group, name))? == Some(ScheduleRow(id.task))
+            {
+                self.replace_schedule_history(name, Some(&history))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores or deletes a schedule's history, and returns the previous one.
+    pub(crate) fn replace_schedule_history(
+        &mut self,
+        name: IdempotencyHash,
+        history: Option<&ScheduleHistoryRow>,
+    ) -> Result<Option<ScheduleHistoryRow>, StoreError> {
+        let key = Key::schedule_history(self.group, name);
+        let previous = self.rows.get(&key)?;
+        if let Some(previous) = &previous {
+            self.count_schedule_history(previous, -1)?;
+        }
+        if let Some(history) = history {
+            self.count_schedule_history(history, 1)?;
+            self.rows.put(key, history);
+        } else if previous.is_some() {
+            self.rows.delete(key);
+        }
+        Ok(previous)
     }
 
     fn push_history(&mut self, id: TaskId, occurrence: u64, row: HistoryRow) {

@@ -247,6 +247,7 @@ pub fn apply(
         meta,
         history_per_namespace_max,
         history: BTreeMap::new(),
+        schedule_outcomes: Vec::new(),
         policies: policies.into_iter().map(|policy| (policy.id(), policy)).collect(),
         policy_changes: BTreeMap::new(),
         payloads: PayloadChanges::default(),
@@ -279,6 +280,7 @@ pub fn apply(
     shard.store_payloads()?;
     shard.store_labels()?;
     shard.store_history()?;
+    shard.store_schedule_outcomes()?;
     shard.store_usage();
     shard.store_feed_records()?;
     shard.store_expiries();
@@ -307,6 +309,8 @@ struct Shard<'a, 'b> {
     history_per_namespace_max: u64,
     /// History rows of the occurrences that ended in this batch.
     history: BTreeMap<Owner, Vec<(HistoryId, HistoryRow)>>,
+    /// Those of them that may belong to the schedule with this name.
+    schedule_outcomes: Vec<(IdempotencyHash, HistoryId, HistoryRow)>,
     feed_records: feed::PendingRecords,
     /// The slots that the shard owns. `None` if it still has its initial slots.
     owned: Option<OwnedRow>,
@@ -547,6 +551,7 @@ impl Shard<'_, '_> {
         }
         if let Some(schedule) = task.schedule {
             self.rows.delete(Key::schedule(self.group, schedule.name));
+            self.replace_schedule_history(schedule.name, None)?;
         }
         self.effects.push(Effect::Ended { id });
         self.release_key(id, task)
@@ -688,7 +693,8 @@ impl Reply {
 
 /// The initial cursor of a task.
 pub fn first_cursor(task: &TaskRow) -> CursorRow {
-    first_attempt(task.first_due_ms, task.first_occurrence)
+    let expires_ms = task.expiry_from(task.first_due_ms);
+    CursorRow { expires_ms, ..first_attempt(task.first_due_ms, task.first_occurrence) }
 }
 
 /// The cursor for the first attempt of an occurrence.
@@ -703,6 +709,7 @@ fn first_attempt(due_ms: InstantMs, occurrence: u64) -> CursorRow {
         note: None,
         is_blocked: false,
         parking: Parking::None,
+        expires_ms: None,
     }
 }
 

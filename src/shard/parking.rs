@@ -5,7 +5,7 @@
 //! But it has no timer, and no leader dispatches it. The dispatch watermark therefore does not
 //! cover it, and it can be cancelled or edited even after a leader change.
 //!
-//! Rows changed: cursor, due-time index, parked task index, rate grant.
+//! Rows changed: cursor, due-time index, parked task indexes, rate grant.
 
 use boomerang_core::{DestinationName, GroupId, InstantMs, TaskId};
 use boomerang_schema::keys::parking::DestinationId;
@@ -126,6 +126,9 @@ impl Shard<'_, '_> {
         if let Some(key) = parked_key(self.group, id, task, cursor) {
             self.rows.put(key, &());
             self.meta.parked += 1;
+            if let Some(expires_ms) = cursor.expires_ms {
+                self.rows.put(Key::parked_expiry(self.group, expires_ms, id), &());
+            }
         }
     }
 
@@ -134,6 +137,9 @@ impl Shard<'_, '_> {
         if let Some(key) = parked_key(self.group, id, task, cursor) {
             self.rows.delete(key);
             self.meta.parked -= 1;
+            if let Some(expires_ms) = cursor.expires_ms {
+                self.rows.delete(Key::parked_expiry(self.group, expires_ms, id));
+            }
         }
     }
 }

@@ -25,7 +25,7 @@ use boomerang_schema::rows::{ChildTasksRow, CursorRow, NEVER, OccurrenceEnd, Tas
 use crate::interval::{is_missed, occurrence_due};
 use crate::{
     CatchUp, Detach, Plan, Postpone, Reply, Shard, SkipRule, SkippedRange, delivered_due,
-    first_attempt, timing_of, withheld_by,
+    first_attempt, first_cursor, timing_of, withheld_by,
 };
 
 /// The maximum number of child tasks per task. Further overlapping occurrences are skipped.
@@ -98,7 +98,14 @@ impl Shard<'_, '_> {
             Some(timing) => timing.start_ms().max(self.meta.now_ms).min(NEVER - 1),
             None => occurrence_due(task, occurrence),
         };
-        CursorRow { timing, ..first_attempt(due_ms, occurrence) }
+        let first_due_ms = match &timing {
+            // A backfill delivers each occurrence when its turn comes.
+            Some(_) if task.parent_task().is_some() => self.meta.now_ms,
+            Some(timing) => timing.start_ms(),
+            None => occurrence_due(task, occurrence),
+        };
+        let expires_ms = task.expiry_from(first_due_ms);
+        CursorRow { timing, expires_ms, ..first_attempt(due_ms, occurrence) }
     }
 
     /// Records the skipped occurrences and moves the task to the one after them. Returns the task's
@@ -312,7 +319,8 @@ impl Shard<'_, '_> {
         let due_ms = delivered_due(&task, &cursor);
         let kind = TaskKind::ChildTask { task: id, occurrence, due_ms };
         let child = one_shot_copy(&task, kind, cursor.due_ms);
-        let child_cursor = CursorRow { timing, ..first_attempt(cursor.due_ms, 0) };
+        let child_cursor =
+            CursorRow { timing, expires_ms: cursor.expires_ms, ..first_cursor(&child) };
         if !self.add_child_task(id, child_task, &child, &child_cursor)? {
             let skipped = SkippedRange {
                 count: 1,

@@ -115,7 +115,9 @@ impl Shard<'_, '_> {
             return self.end_after_occurrence(id, &old, &cursor);
         }
         let maybe_in_flight = self.is_covered_by_watermark(&cursor);
-        self.remove_cancelled(id, &old, &cursor, self.attempts_made(&cursor), maybe_in_flight)
+        self.remove_cancelled(id, &old, &cursor, self.attempts_made(&cursor), maybe_in_flight)?;
+        self.record_canceller(id, old.owner, Some(old.client));
+        Ok(())
     }
 
     /// Makes the current occurrence the task's last one, and takes away its schedule name.

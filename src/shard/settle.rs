@@ -73,6 +73,9 @@ impl Shard<'_, '_> {
                     random,
                 );
                 if let Some(due_ms) = next.filter(|_| !failure.is_final) {
+                    // The dispatcher fails a retry that is due at or after the expiry.
+                    let expires_ms = cursor.expires_ms.filter(|_| !Fault::IgnoreExpiry.is_on());
+                    let due_ms = due_ms.min(expires_ms.unwrap_or(NEVER));
                     // A retry is due strictly later than the failed attempt, so it never reuses a
                     // due time that was already dispatched.
                     let due_ms = if cursor.is_paused() {
@@ -112,10 +115,12 @@ impl Shard<'_, '_> {
                     // failure classes mean that there is no job or run, for example because it was
                     // rejected.
                     let is_retained = policy.callback.is_long_running()
-                        && matches!(
-                            failure.class,
-                            FailureClass::BadStatus | FailureClass::Timeout | FailureClass::Expired
-                        );
+                        && match failure.class {
+                            FailureClass::Expired => policy.callback.is_queue(),
+                            class => {
+                                matches!(class, FailureClass::BadStatus | FailureClass::Timeout)
+                            }
+                        };
                     let needs_dead_letter = !is_retained
                         || !policy.callback.is_queue()
                             && (policy.dead_letter.is_some()

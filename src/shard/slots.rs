@@ -354,6 +354,9 @@ impl Shard<'_, '_> {
                     self.meta.active_runs = self.meta.active_runs.saturating_add_signed(change);
                 }
             }
+            StateKey::ScheduleHistory(_) => {
+                self.count_schedule_history(&codec::decode(value)?, change)?
+            }
             StateKey::Parked(_) => usage::add(&mut self.meta.parked, change),
             StateKey::ByLabel(key) => {
                 let row: DueIndexRow = codec::decode(value)?;

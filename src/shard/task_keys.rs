@@ -107,6 +107,7 @@ impl Shard<'_, '_> {
         }
         if !replacement.has_started {
             self.remove_cancelled(*id, task, cursor, 0, false)?;
+            self.record_canceller(*id, task.owner, Some(task.client.clone()));
         } else if task.is_recurring() {
             self.end_after_occurrence(*id, task, cursor)?;
         }

@@ -53,6 +53,11 @@ impl Shard<'_, '_> {
             in_flight_due_ms: None,
             note: None,
             parking: Parking::None,
+            expires_ms: if cursor.attempt == 1 {
+                task.expiry_from(due_ms)
+            } else {
+                cursor.expires_ms
+            },
             ..cursor.clone()
         };
         self.replace(id, &task, &cursor, &moved_task, &to)?;

@@ -7,7 +7,9 @@ use boomerang_core::Owner;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::jobs::JobRow;
-use boomerang_schema::rows::{COUNTED_ROW_BYTES, DeadLetterRow, TaskRow, UsageRow};
+use boomerang_schema::rows::{
+    COUNTED_ROW_BYTES, DeadLetterRow, ScheduleHistoryRow, TaskRow, UsageRow,
+};
 
 use crate::Shard;
 
@@ -38,6 +40,15 @@ impl Shard<'_, '_> {
         let tasks = if job.state.has_ended() { 0 } else { change };
         let bytes = if job.dead_letter_id.is_some() { 0 } else { job.counted_bytes() };
         self.add_task_usage(job.owner, tasks, change * bytes.cast_signed())
+    }
+
+    /// Adds a schedule's history to the usage (`change` is 1) or subtracts it (-1).
+    pub(crate) fn count_schedule_history(
+        &mut self,
+        history: &ScheduleHistoryRow,
+        change: i64,
+    ) -> Result<(), StoreError> {
+        self.add_task_usage(history.owner, 0, change * history.counted_bytes().cast_signed())
     }
 
     /// Changes the stored size of a workflow run from `before` to `after` bytes.

@@ -49,6 +49,7 @@ struct Line {
     overlap: Option<String>,
     count: Option<NonZeroU64>,
     until: Option<Timestamp>,
+    expires_after: Option<Span>,
     key: Option<String>,
     on_conflict: Option<OnConflict>,
     idempotency_key: Option<String>,
@@ -101,6 +102,7 @@ impl Line {
         item.labels.extend(self.labels.unwrap_or_default());
         set(&mut spec.every, self.every);
         set(&mut spec.until, self.until);
+        set(&mut spec.expires_after, self.expires_after);
         set(&mut spec.idempotency_ttl, self.idempotency_ttl);
         set(&mut spec.correlation_id, self.correlation_id);
         set(&mut spec.policy.dead_letters, self.dead_letters);

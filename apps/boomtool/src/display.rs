@@ -141,14 +141,15 @@ pub fn history_table(history: &[Occurrence]) -> Vec<String> {
         ["OCCURRENCE", "OUTCOME", "DUE", "DISPATCHED", "ENDED", "LATE", "ATTEMPTS", "FAILURE"];
     let rows = history.iter().map(|past| {
         // The deliberate delay from `--spread` does not count as lateness.
-        let planned = Timestamp(past.due.0 + past.spread.map_or(0, |spread| spread.0));
+        let planned =
+            past.due.map(|due| Timestamp(due.0 + past.spread.map_or(0, |spread| spread.0)));
         row![
             range_text(past),
             name_of(past.outcome),
-            due_text(past.due.0),
+            optional(past.due),
             optional(past.dispatched),
-            due_text(past.ended.0),
-            elapsed(Some(planned), past.dispatched),
+            optional(past.ended),
+            elapsed(planned, past.dispatched),
             past.attempts,
             failure_cell(&past.failure),
         ]

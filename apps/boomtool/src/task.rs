@@ -134,7 +134,9 @@ fn print_ended(
         (Some(task), _) => {
             format!(": {}{failure} at {}", name_of(task.state), optional(task.ended))
         }
-        (None, Some(last)) => format!(": {}{failure} at {}", name_of(last.outcome), last.ended),
+        (None, Some(last)) => {
+            format!(": {}{failure} at {}", name_of(last.outcome), optional(last.ended))
+        }
         (None, None) => String::new(),
     };
     let mut text = format!("{id}  ended{outcome}");

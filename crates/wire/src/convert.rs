@@ -319,6 +319,7 @@ pub fn task_for_job(queue: &str, job: &proto::NewJob) -> proto::Task {
         labels: take(&mut job.labels),
         delay_ms: take(&mut job.delay_ms),
         due_ms: take(&mut job.due_ms),
+        expires_after_ms: take(&mut job.expires_after_ms),
         idempotency_key: take(&mut job.idempotency_key),
         retry: job.retry.take(),
         dlq: job.dlq.take(),
@@ -350,6 +351,7 @@ fn check_job_of_task(job: &proto::NewJob) -> Result<(), Invalid> {
     for (field, is_set) in [
         ("delay_ms", job.delay_ms > 0),
         ("due_ms", job.due_ms > 0),
+        ("expires_after_ms", job.expires_after_ms > 0),
         ("retry", job.retry.is_some()),
         ("dlq", job.dlq.is_some()),
         ("idempotency_key", !job.idempotency_key.is_empty()),

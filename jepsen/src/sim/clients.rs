@@ -301,6 +301,7 @@ impl Client {
             payload: bytes.clone(),
             headers: None,
             schedule: None,
+            expires_after_ms: 0,
             over_quota: false,
             on_conflict: Default::default(),
             timetable: None,
@@ -331,7 +332,11 @@ impl Client {
         let access_scope = AccessScope::Own(self.owner);
         self.record_call(Call::Cancel { token: task.payload.token, task: id.to_string() });
         let result = self
-            .propose(Route::Slot(id.slot()), move || Proposal::Cancel { id, access_scope })
+            .propose(Route::Slot(id.slot()), move || Proposal::Cancel {
+                id,
+                access_scope,
+                by: None,
+            })
             .await;
         match result {
             Ok(Reply::Cancelled) => self.record_ok(CallResult::Cancelled),

@@ -213,6 +213,7 @@ impl TestNode {
             headers: None,
             schedule: None,
             timetable: None,
+            expires_after_ms: 0,
             over_quota: false,
             on_conflict: Default::default(),
         };

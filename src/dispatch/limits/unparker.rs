@@ -1,12 +1,12 @@
-//! Unparks tasks when their destination has capacity, and finds the tasks that earlier leaders
-//! have parked.
+//! Unparks tasks when their destination has capacity or they expire, and finds the tasks that
+//! earlier leaders have parked.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
-use boomerang_core::{GroupId, TaskId};
+use boomerang_core::{GroupId, InstantMs, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
@@ -27,9 +27,15 @@ use crate::propose::{Proposal, ProposeError};
 const SWEEP_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a leader checks whether slots have migrated.
 const SLOTS_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of expired tasks that one request unparks.
+const EXPIRED_PAGE_TASKS: usize = 256;
+/// How far a scan for expired tasks overlaps the previous one. A task can expire while the request
+/// to park it is pending.
+const EXPIRED_OVERLAP_MS: u64 = 60_000;
 
 /// Tells the gates which destinations have parked tasks in the shard, at the start of the term and
-/// whenever the shard's slots change. Returns only on a storage error.
+/// whenever the shard's slots change. Also unparks the tasks that expire. Returns only on a storage
+/// error.
 pub(crate) async fn find_backlogs(
     group: GroupId,
     term: u64,
@@ -46,10 +52,39 @@ pub(crate) async fn find_backlogs(
                 deps.leader_state.gates().add_backlog(&destination, group, term, from, parked);
             }
         }
+        let mut expired_from_ms = 0;
         while Arc::ptr_eq(&owned, &deps.proposer.slots().owned(group)?) {
-            sleep(SLOTS_POLL_INTERVAL).await;
+            if Key::shard_meta(group).read(&deps.store)?.is_none_or(|meta| meta.parked == 0) {
+                sleep(SLOTS_POLL_INTERVAL).await;
+                continue;
+            }
+            expired_from_ms = unpark_expired(group, expired_from_ms, deps).await?;
+            sleep(SWEEP_INTERVAL).await;
         }
     }
+}
+
+/// Unparks the tasks that have expired since `from_ms`, so that the dispatcher fails them. Returns
+/// where the next call starts, which lets it skip older tombstones.
+async fn unpark_expired(
+    group: GroupId,
+    from_ms: InstantMs,
+    deps: &DispatchDeps,
+) -> Result<InstantMs, StoreError> {
+    let now_ms = deps.clock.now_ms();
+    let mut range = table::ParkedExpiry::range(group).at_least(from_ms).below(now_ms + 1);
+    loop {
+        let rows = blocking::in_place(|| range.scan(&deps.store, EXPIRED_PAGE_TASKS))?;
+        let tasks: Vec<_> = rows.iter().map(|(key, ())| key.id).collect();
+        if tasks.is_empty() {
+            break;
+        }
+        let request = Request::Parking(Box::new(ParkingRequest::Unpark(tasks)));
+        if deps.proposer.submit_and_wait(group, Proposal::Plain(request)).await.is_err() {
+            return Ok(from_ms);
+        }
+    }
+    Ok(now_ms.saturating_sub(EXPIRED_OVERLAP_MS))
 }
 
 /// The key of each destination's first parked task.

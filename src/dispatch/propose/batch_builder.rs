@@ -268,6 +268,7 @@ impl BatchBuilder {
                     headers,
                     schedule,
                     timetable,
+                    expires_after_ms,
                     over_quota,
                     mut on_conflict,
                 } => {
@@ -315,14 +316,15 @@ impl BatchBuilder {
                         headers,
                         schedule,
                         timetable,
+                        expires_after_ms,
                         over_quota,
                         on_conflict,
                     })
                 }
-                Proposal::Cancel { id, access_scope } => {
+                Proposal::Cancel { id, access_scope, by } => {
                     let dispatch_status = self.tracker.hold(self.group, self.term, id);
                     held_task = Some(id);
-                    Request::Cancel(Cancel { id, access_scope, dispatch_status })
+                    Request::Cancel(Cancel { id, access_scope, dispatch_status, by })
                 }
                 Proposal::Edit { id, access_scope, version, due, change } => {
                     let dispatch_status = self.tracker.hold(self.group, self.term, id);

@@ -141,6 +141,7 @@ pub enum Proposal {
         headers: Option<Box<Headers>>,
         schedule: Option<NewSchedule>,
         timetable: Option<Box<NewTimetable>>,
+        expires_after_ms: u64,
         /// The client's quota is used up, so only a duplicate of an earlier create request
         /// succeeds.
         over_quota: bool,
@@ -150,6 +151,7 @@ pub enum Proposal {
     Cancel {
         id: TaskId,
         access_scope: AccessScope,
+        by: Option<ClientId>,
     },
     Edit {
         id: TaskId,

@@ -369,6 +369,7 @@ impl Incarnation {
             payload: "payload".into(),
             headers: None,
             schedule: None,
+            expires_after_ms: 0,
             over_quota: false,
             on_conflict: Default::default(),
             timetable: None,

@@ -131,6 +131,7 @@ impl Fixture {
             client: "me".parse().unwrap(),
             policy: PolicyId([0; 16]),
             policy_bytes: 0,
+            expires_after_ms: 0,
             first_due_ms,
             first_occurrence: 0,
             recurrence: None,
@@ -938,6 +939,7 @@ fn paused_task_under_previous_watermark_may_be_in_flight() {
             timing: None,
             note: None,
             is_blocked: false,
+            expires_ms: None,
             parking: Parking::None,
         };
         fixture

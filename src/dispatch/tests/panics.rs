@@ -195,6 +195,7 @@ async fn proposer_panic_stops_node() {
     let cancel = Proposal::Cancel {
         id: TaskId::new(0, Slot(0), 1),
         access_scope: AccessScope::Namespace(NamespaceId::DEFAULT),
+        by: None,
     };
     // The waiting caller gets an error.
     timeout(TEST_TIMEOUT, node.proposer.submit_and_wait(GROUP, cancel)).await.unwrap().unwrap_err();

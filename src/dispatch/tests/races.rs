@@ -594,6 +594,7 @@ impl<'r> Simulation<'r> {
                     payload: large_payload(b'1'),
                     headers: None,
                     schedule,
+                    expires_after_ms: 0,
                     over_quota: false,
                     on_conflict: Default::default(),
                     timetable: None,
@@ -602,7 +603,7 @@ impl<'r> Simulation<'r> {
             PendingRequest::Trigger(id) => {
                 propose::Proposal::Trigger { id, access_scope, idempotency: None }
             }
-            PendingRequest::Cancel(id) => propose::Proposal::Cancel { id, access_scope },
+            PendingRequest::Cancel(id) => propose::Proposal::Cancel { id, access_scope, by: None },
             PendingRequest::Edit { id, version, due_ms, destination } => {
                 let payload = Some(large_payload(b'2'));
                 let change =

@@ -97,6 +97,7 @@ impl GroupModel {
                         id,
                         access_scope,
                         dispatch_status: DispatchStatus::NotDispatched,
+                        by: None,
                     })
                 }
                 (2..=5, Some(id)) => {
@@ -142,6 +143,7 @@ impl GroupModel {
                         payload: payload.into(),
                         headers: None,
                         schedule: None,
+                        expires_after_ms: 0,
                         over_quota: false,
                         on_conflict: Default::default(),
                         timetable: None,

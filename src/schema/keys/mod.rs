@@ -162,7 +162,7 @@ pub enum HistoryTag<'a> {
 }
 
 /// Identifies a history row within a namespace.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct HistoryId {
     pub task: TaskId,
     pub occurrence: u64,

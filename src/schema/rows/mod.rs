@@ -30,6 +30,7 @@ use workflows::WorkflowTaskKind;
 
 use crate::error::StoreError;
 use crate::format::{Format, TestField};
+use crate::keys::{HISTORY_BUCKET_MS, HistoryId};
 use crate::sealing::WrappedKey;
 
 /// Length of the start of a payload that `Debug` prints.
@@ -122,6 +123,8 @@ pub struct TaskRow {
     pub headers: Option<Box<Headers>>,
     /// Set if the task is a named schedule.
     pub schedule: Option<Schedule>,
+    /// How long after its first due time an occurrence expires; 0 if it never does.
+    pub expires_after_ms: u64,
 }
 
 /// The identity of a named schedule: hashes of its name and of its definition.
@@ -170,6 +173,12 @@ impl TaskRow {
 
     pub fn is_recurring(&self) -> bool {
         self.recurrence.is_some() || self.timetable().is_some()
+    }
+
+    /// When an occurrence that is first due at `due_ms` expires.
+    pub fn expiry_from(&self, due_ms: InstantMs) -> Option<InstantMs> {
+        (self.expires_after_ms > 0 && !self.kind.is_internal())
+            .then(|| due_ms.saturating_add(self.expires_after_ms))
     }
 
     /// Whether occurrences may overlap, and are therefore delivered by child tasks.
@@ -303,6 +312,8 @@ pub struct CursorRow {
     pub is_blocked: bool,
     /// Reset this whenever the attempt, its due time or the task's callback changes.
     pub parking: Parking,
+    /// No attempt of the occurrence starts at or after this time.
+    pub expires_ms: Option<InstantMs>,
 }
 
 /// What an attempt waits for, apart from its due time. Stored by position: add variants only at the
@@ -422,6 +433,8 @@ pub struct DeadLetterRow {
     /// Whether this is a failed job, which has the task ID in the dead letter's ID. The job exists
     /// for as long as this row, and holds the input, so `payload` is empty.
     pub is_job: bool,
+    /// See [`TaskRow::expires_after_ms`].
+    pub expires_after_ms: u64,
 }
 
 impl DeadLetterRow {
@@ -712,6 +725,47 @@ pub struct HistoryRow {
     pub finished: Option<Box<FinishedTask>>,
 }
 
+/// A schedule's last outcomes, oldest first, including those of the definitions that it replaced.
+/// Unlike the task history, they do not expire.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduleHistoryRow {
+    pub owner: Owner,
+    pub outcomes: Vec<(HistoryId, HistoryRow)>,
+}
+
+impl ScheduleHistoryRow {
+    pub const OUTCOMES_MAX: usize = 10;
+
+    /// The row's contribution to [`UsageRow::task_bytes`].
+    pub fn counted_bytes(&self) -> u64 {
+        let failures = self.outcomes.iter().flat_map(|(_, row)| &row.failure);
+        self.outcomes.len() as u64 * HISTORY_ENTRY_BYTES
+            + failures.map(Failure::bytes).sum::<usize>() as u64
+    }
+
+    /// Appends an outcome, and returns whether it did. Of a frequent schedule, whose last outcomes
+    /// are in the task history anyway, the row takes one per hour, so that it is rarely rewritten.
+    pub fn add(&mut self, id: HistoryId, mut row: HistoryRow) -> bool {
+        if let [(oldest, _), .., (newest, newest_row)] = &self.outcomes[..]
+            && self.outcomes.len() == Self::OUTCOMES_MAX
+        {
+            if newest.task == id.task
+                && newest_row.due_ms / HISTORY_BUCKET_MS == row.due_ms / HISTORY_BUCKET_MS
+                && id.ended_ms < oldest.ended_ms + 24 * HISTORY_BUCKET_MS
+            {
+                return false;
+            }
+            self.outcomes.remove(0);
+        }
+        row.failed_attempts.clear();
+        if let Some(failure) = &mut row.failure {
+            failure.truncate(EARLIER_FAILURE_BYTES_MAX);
+        }
+        self.outcomes.push((id, row));
+        true
+    }
+}
+
 /// What is retained of a finished task, besides the outcome of its last occurrence.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinishedTask {
@@ -719,6 +773,7 @@ pub struct FinishedTask {
     pub tags: Option<Tags>,
     pub is_recurring: bool,
     pub is_schedule: bool,
+    pub cancelled_by: Option<ClientId>,
 }
 
 /// How an occurrence ended. Stored by position: add variants only at the end.

@@ -239,6 +239,8 @@ pub struct Progress {
     /// The reason for the verdict. Until there is a verdict, this describes the first step that
     /// failed or was cancelled.
     pub reason: String,
+    /// The client that cancelled the run.
+    pub cancelled_by: Option<ClientId>,
     /// The run executes neither its compensations nor `finally`.
     pub skips_finally: bool,
     /// The latest compensation that was allowed to start.

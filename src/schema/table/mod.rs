@@ -95,6 +95,8 @@ rows! {
     PayloadUses [20]: payload_uses(id: PayloadId) -> PayloadUsesRow, POINT, slot = id.task.slot();
     /// Maps the hash of a schedule's name to its task.
     Schedule [23]: schedule(name: IdempotencyHash) -> ScheduleRow, POINT, slot = name.slot();
+    ScheduleHistory [82]: schedule_history(name: IdempotencyHash) -> ScheduleHistoryRow,
+        POINT, slot = name.slot();
     /// Maps the hash of a task key to the unfinished tasks that have it.
     TaskKey [80]: task_key(key: IdempotencyHash) -> TaskKeyRow, POINT, slot = key.slot();
     Idempotency [6]: idempotency(hash: IdempotencyHash) -> IdempotencyRow,
@@ -125,6 +127,9 @@ rows! {
     LabelUse [26]: label_use(owner: Owner, label: String) -> LabelUseRow, POINT;
     /// The tasks that wait for a destination that is paused or has limits.
     Parked [105]: parked(destination: DestinationId, due_ms: InstantMs, id: TaskId) -> (),
+        SCAN | WRITE_ONCE, slot = id.slot();
+    /// The parked tasks that expire. They have no timer, so the leader finds them here.
+    ParkedExpiry [107]: parked_expiry(expires_ms: InstantMs, id: TaskId) -> (),
         SCAN | WRITE_ONCE, slot = id.slot();
 
     // Dead letters and history.

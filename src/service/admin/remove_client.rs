@@ -113,7 +113,7 @@ pub(crate) async fn remove(
                 .iter()
                 .map(|(position, ())| decode_position(position))
                 .collect::<Result<_, _>>()?;
-            cancel(node, session, &client, number, found).await?;
+            cancel(node, session, number, found).await?;
             format!("{count} tasks cancelled")
         }
     };
@@ -157,11 +157,10 @@ async fn revoke_roles(
     administer(node, session, AdminAction::PutClient(put), "client.register", client, note).await
 }
 
-/// Cancels the tasks on behalf of the client.
+/// Cancels the tasks as their owner, but under the administrator's name, which the tasks record.
 async fn cancel(
     node: &Arc<Node>,
     administrator: &Session,
-    client: &ClientId,
     number: ClientNumber,
     tasks: Vec<(NamespaceId, TaskId)>,
 ) -> Result<(), Problem> {
@@ -171,8 +170,8 @@ async fn cancel(
     }
     for (namespace, task_ids) in by_namespace {
         let owner = Owner { client: number, namespace };
-        let mut session =
-            Session::on_behalf_of(client.clone(), owner, Roles::ALL, ClientLimits::default());
+        let name = administrator.caller.client.clone();
+        let mut session = Session::on_behalf_of(name, owner, Roles::ALL, ClientLimits::default());
         // Use the administrators' reserve: the namespace may be using up its share of the budgets.
         session.caller.global_roles = administrator.caller.global_roles;
         for response in
@@ -421,18 +420,13 @@ mod tests {
         let id = fixture.call(&fixture.session_of("orders"), local_task()).await.unwrap().task_id;
         let number = fixture.session_of("orders").caller.owner.client;
         let mut tasks = vec![(NamespaceId::DEFAULT, id.parse().unwrap())];
-        cancel(&fixture.node, &fixture.admin(), &"orders".parse().unwrap(), number, tasks.clone())
-            .await
-            .unwrap();
-        cancel(&fixture.node, &fixture.admin(), &"orders".parse().unwrap(), number, tasks.clone())
+        cancel(&fixture.node, &fixture.admin(), number, tasks.clone()).await.unwrap();
+        cancel(&fixture.node, &fixture.admin(), number, tasks.clone())
             .await
             .expect("already cancelled tasks should be ignored");
         let fixture = fixture.with_another_node();
         tasks.push((NamespaceId::DEFAULT, unknown_id(REMOTE_SHARD).parse().unwrap()));
-        let problem =
-            cancel(&fixture.node, &fixture.admin(), &"orders".parse().unwrap(), number, tasks)
-                .await
-                .unwrap_err();
+        let problem = cancel(&fixture.node, &fixture.admin(), number, tasks).await.unwrap_err();
         assert_problem("shard without a leader", &problem, Code::NotLeader, "was not removed");
     }
 

@@ -49,7 +49,7 @@ pub(crate) fn waiting_call_bytes(long_polls: &Budget) -> usize {
 }
 
 /// Whether the shard's delivery is paused.
-pub(super) fn is_shard_paused(node: &Node, group: GroupId) -> Result<bool, StoreError> {
+pub(crate) fn is_shard_paused(node: &Node, group: GroupId) -> Result<bool, StoreError> {
     // Check the clock first, because a resume stores the pause before it releases the clock.
     if node.clock.as_held().is_some() {
         return Ok(true);

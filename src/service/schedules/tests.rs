@@ -136,11 +136,51 @@ async fn occurrences_over_history_limit_appear_as_gap() {
     .await;
     let fixture = fixture.with_all_shards().await;
     fixture.call(&fixture.client(), schedule(&each_second())).await.unwrap();
-    wait_for_occurrence(&fixture, 5).await;
+    wait_for_occurrence(&fixture, 13).await;
+    // The schedule itself keeps the first ten.
     assert_eq!(
-        full_history(&fixture).await[2..],
-        [Occurrence { occurrence: 2, count: 3, ..Default::default() }]
+        full_history(&fixture).await[10..],
+        [Occurrence { occurrence: 10, count: 3, ..Default::default() }]
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_occurrences_outlast_retention_and_replacement() {
+    for overlap in [Overlap::Skip, Overlap::Allow] {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        let now_ms = fixture.node.clock.now_ms();
+        let at_ms = vec![now_ms + 2_000, now_ms + 3_000, now_ms + 4_000, now_ms + 999 * HOUR_MS];
+        let first = schedule(&Timetable { at_ms, overlap, ..Timetable::default() });
+        let first_id = fixture.call(&fixture.client(), first.clone()).await.unwrap().task_id;
+        sleep(Duration::from_secs(6)).await;
+        let recent = full_history(&fixture).await;
+        assert_eq!(recent.len(), 3, "{recent:?}");
+
+        fixture.advance_shard_time(48 * HOUR_MS).await;
+        assert_eq!(full_history(&fixture).await, recent);
+
+        let yearly = schedule(&Timetable::cron("0 0 1 1 *"));
+        assert!(fixture.call(&fixture.client(), yearly.clone()).await.unwrap().replaced);
+        let earlier =
+            recent.into_iter().map(|entry| Occurrence { task_id: first_id.clone(), ..entry });
+        assert_eq!(full_history(&fixture).await, Vec::from_iter(earlier));
+
+        let delete = proto::CancellationRequest { task_id: "@s".into() };
+        fixture.call(&fixture.client(), delete).await.unwrap();
+        fixture.call(&fixture.client(), yearly).await.unwrap();
+        assert_eq!(full_history(&fixture).await, []);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn expiry_is_part_of_the_definition_and_counts_per_occurrence() {
+    let fixture = TestNode::start().await.with_all_shards().await;
+    fixture.call(&fixture.client(), schedule(&each_second())).await.unwrap();
+    let expiring = Task { expires_after_ms: 900, ..schedule(&each_second()) };
+    assert!(fixture.call(&fixture.client(), expiring).await.unwrap().replaced);
+    wait_for_occurrence(&fixture, 3).await;
+    let entries = full_history(&fixture).await;
+    assert!(entries.iter().all(|entry| entry.outcome() == Outcome::Succeeded), "{entries:?}");
 }
 
 #[tokio::test(start_paused = true)]

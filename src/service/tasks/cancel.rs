@@ -75,7 +75,8 @@ pub(super) async fn propose_cancellation(
         event.emit(&node, 0);
         respond(Ok(cancelled(in_flight)));
     };
-    admission.put(group, Proposal::Cancel { id, access_scope }, Box::new(reply)).await;
+    let by = Some(session.caller.client.clone());
+    admission.put(group, Proposal::Cancel { id, access_scope, by }, Box::new(reply)).await;
 }
 
 /// `in_flight` is the occurrence and attempt that may have been delivered.

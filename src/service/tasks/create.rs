@@ -44,6 +44,7 @@ const IDEMPOTENCY_TTL_MS_MAX: u64 = 366 * 24 * 3600 * 1000;
 /// TTL of the idempotency keys that this node generates for create requests that it may have to
 /// resend.
 const GENERATED_KEY_TTL_MS: u64 = 10 * 60_000;
+const EXPIRES_AFTER_MS_MAX: u64 = 366 * 24 * 3600 * 1000;
 const GENERATED_KEY_BYTES: usize = 16;
 
 pub(crate) async fn create(
@@ -454,6 +455,9 @@ fn build_proposal(
     let limits = node.config.limits.for_client(session.limits);
     limits.check_payload(task.payload.len())?;
     limits.check_interval(task.repeat_interval_ms)?;
+    if task.expires_after_ms > EXPIRES_AFTER_MS_MAX {
+        return Err(Problem::invalid("expires_after_ms: must be at most one year"));
+    }
     let due = node.due(session, Some(task.delay_ms).filter(|delay| *delay > 0), task.due_ms)?;
     let due = planned.as_ref().map(|(_, timing, _)| Due::At(timing.start_ms())).or(due);
     let recurrence = recurrence_from(task.repeat_interval_ms, task.recurrence.as_ref())?;
@@ -582,6 +586,7 @@ fn build_proposal(
         schedule,
         timetable: planned
             .map(|(stored, timing, _)| Box::new(NewTimetable { timetable: stored, timing })),
+        expires_after_ms: task.expires_after_ms,
         over_quota,
         on_conflict,
     };

@@ -54,7 +54,8 @@ pub(super) fn read(
     group: GroupId,
     task: TaskId,
 ) -> Result<Option<TaskDetails>, StoreError> {
-    let history = History { node, access_scope, group, id: task, current_occurrence: None };
+    let history =
+        History { node, access_scope, group, id: task, current_occurrence: None, kept: Vec::new() };
     Ok(history.latest_rows()?.into_iter().find_map(|((occurrence, ended_ms), row)| {
         details(HistoryId { task, occurrence, ended_ms }, row)
     }))
@@ -95,7 +96,9 @@ pub(super) fn look_up(
 
 fn read_ending(node: &Node, target: TargetTask) -> Result<Ending, Problem> {
     let TargetTask { id, group, access_scope } = target;
-    let rows = History { node, access_scope, group, id, current_occurrence: None }.latest_rows()?;
+    let rows =
+        History { node, access_scope, group, id, current_occurrence: None, kept: Vec::new() }
+            .latest_rows()?;
     let Some((_, last_row)) = rows.iter().find(|(_, row)| row.finished.is_some()) else {
         node.check_still_owned(group, id.slot())?;
         return Err(not_found(id));
@@ -135,6 +138,7 @@ fn details(id: HistoryId, row: HistoryRow) -> Option<TaskDetails> {
         occurrence: if id.occurrence == END_OF_TASK { 0 } else { id.occurrence },
         attempt: row.attempts,
         last_failure,
+        cancelled_by: task.cancelled_by.map(|client| client.to_string()).unwrap_or_default(),
         ..Default::default()
     })
 }

@@ -1,6 +1,7 @@
 //! Returns a task and, on request, its latest attempts and the history of its occurrences.
 
 use boomerang_core::Permission;
+use boomerang_schema::keys::Key;
 use boomerang_wire::proto::{GetTaskRequest, GetTaskResponse, TaskDetails};
 
 use super::history::History;
@@ -18,7 +19,8 @@ pub(crate) async fn get(
     let node = &service.node;
     let (id, group) = resolve_task(node, session, &request.task_id).await?;
     let access_scope = session.caller.access_scope(Permission::Read);
-    let history = History { node, access_scope, group, id, current_occurrence: None };
+    let history =
+        History { node, access_scope, group, id, current_occurrence: None, kept: Vec::new() };
     let response = node.read_record(session.caller.holder(), || read(history, &request)).await;
     // If the slot is migrating, rows may be missing here, so check ownership before trusting the
     // reads.
@@ -50,7 +52,7 @@ fn read(mut history: History<'_>, request: &GetTaskRequest) -> Result<GetTaskRes
     Ok(response)
 }
 
-/// Also sets `history.current_occurrence`.
+/// Also sets `history.current_occurrence` and `history.kept`.
 fn read_unfinished(history: &mut History<'_>) -> Result<Option<TaskDetails>, Problem> {
     let History { node, access_scope, group, id, .. } = *history;
     // Hide workflow tasks: the payload of a step may contain a callback token.
@@ -63,6 +65,11 @@ fn read_unfinished(history: &mut History<'_>) -> Result<Option<TaskDetails>, Pro
     };
     if task.timetable().is_some_and(|timetable| timetable.backfills.is_none()) {
         history.current_occurrence = Some(cursor.occurrence);
+    }
+    if let Some(schedule) = task.schedule
+        && let Some(row) = Key::schedule_history(group, schedule.name).read(&node.store)?
+    {
+        history.kept = row.outcomes;
     }
     let found = boomerang_shard::read_payload(&node.store, group, id, (task, cursor))?;
     found.map(|found| details(node, group, id, found)).transpose()

@@ -1,4 +1,5 @@
 //! Pages of a task's history: regular occurrences by descending number, then backfilled ones.
+//! If the request names a schedule, the last occurrences of its earlier definitions follow.
 //!
 //! Every due time of a timetable has an occurrence number. Numbers that have no history row and are
 //! not in flight are returned as a gap: an entry without an outcome. The rows for those numbers
@@ -12,7 +13,7 @@ use boomerang_core::{AccessScope, GroupId, InstantMs, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{HISTORY_BUCKET_MS, HistoryId, Key};
 use boomerang_schema::rows::schedules::{Reason, TimetableHistory};
-use boomerang_schema::rows::{END_OF_TASK, HistoryRow, OccurrenceEnd};
+use boomerang_schema::rows::{END_OF_TASK, HistoryRow, OccurrenceEnd, ScheduleHistoryRow};
 use boomerang_schema::table;
 use boomerang_wire::convert::failure_to;
 use boomerang_wire::proto::{GetTaskRequest, Occurrence, occurrence};
@@ -52,6 +53,8 @@ pub(crate) struct History<'a> {
     pub id: TaskId,
     /// The task's current occurrence, read before the history. `None` if it has no timetable.
     pub current_occurrence: Option<u64>,
+    /// The outcomes in the schedule's [`ScheduleHistoryRow`].
+    pub kept: Vec<(HistoryId, HistoryRow)>,
 }
 
 impl History<'_> {
@@ -62,8 +65,37 @@ impl History<'_> {
         request: &GetTaskRequest,
         bytes_max: usize,
     ) -> Result<(Vec<Occurrence>, String), Problem> {
-        let before = parse_token(&request.history_token)?;
         let limit = page_limit(request.history_limit);
+        // The token `e3` continues after the third entry of the earlier definitions.
+        let earlier_read = request.history_token.strip_prefix('e').and_then(|n| n.parse().ok());
+        let mut entries = match earlier_read {
+            Some(_) => Vec::new(),
+            None => self.own_entries(&request.history_token, limit)?,
+        };
+        let own_len = entries.len();
+        let earlier_read: usize = earlier_read.unwrap_or(0);
+        if own_len <= limit && request.task_id.starts_with('@') {
+            entries.extend(self.earlier_entries()?.into_iter().skip(earlier_read));
+        }
+        let mut bytes = 0;
+        let fitting_entries = entries.iter().take(limit).take_while(|entry| {
+            bytes += ITEM_OVERHEAD_BYTES + entry.encoded_len();
+            bytes <= bytes_max
+        });
+        let page_len = fitting_entries.count().max(1);
+        let last = entries.get(page_len - 1).filter(|_| page_len < entries.len());
+        let token = match last {
+            None => String::new(),
+            Some(_) if page_len > own_len => format!("e{}", earlier_read + page_len - own_len),
+            Some(last) => format!("{}-{}", last.occurrence, last.ended_ms),
+        };
+        entries.truncate(page_len);
+        Ok((entries, token))
+    }
+
+    /// The task's entries after `token`. There are more than `limit`, unless they are the last.
+    fn own_entries(&self, token: &str, limit: usize) -> Result<Vec<Occurrence>, Problem> {
+        let before = parse_token(token)?;
         let backfilled_before = before.filter(|(occurrence, _)| *occurrence >= BACKFILL_BASE);
         let mut entries = if backfilled_before.is_none() {
             self.regular_entries(before, limit + 1)?
@@ -75,17 +107,26 @@ impl History<'_> {
                 .rows((BACKFILL_BASE, 0)..backfilled_before.unwrap_or((u64::MAX, 0)), limit + 1)?;
             entries.extend(rows.into_iter().map(|(position, row)| to_proto(position, row)));
         }
-        let mut bytes = 0;
-        let fitting_entries = entries.iter().take(limit).take_while(|entry| {
-            bytes += ITEM_OVERHEAD_BYTES + entry.encoded_len();
-            bytes <= bytes_max
-        });
-        let page_len = fitting_entries.count().max(1);
-        let last = entries.get(page_len - 1).filter(|_| page_len < entries.len());
-        let token =
-            last.map_or_else(String::new, |last| format!("{}-{}", last.occurrence, last.ended_ms));
-        entries.truncate(page_len);
-        Ok((entries, token))
+        Ok(entries)
+    }
+
+    /// The last occurrences of the definitions that the schedule has replaced, newest first.
+    fn earlier_entries(&self) -> Result<Vec<Occurrence>, StoreError> {
+        let limit = ScheduleHistoryRow::OUTCOMES_MAX;
+        let mut tasks: Vec<_> = self.kept.iter().rev().map(|(id, _)| id.task).collect();
+        tasks.dedup();
+        let mut entries = Vec::new();
+        for id in tasks.into_iter().filter(|id| *id != self.id) {
+            let history = History { id, kept: self.kept.clone(), ..*self };
+            for (position, row) in history.rows((0, 0)..(END_OF_TASK, 0), limit + 1)? {
+                // The replacement cancelled the next occurrence, which the new definition delivers.
+                if row.ended != OccurrenceEnd::Cancelled || row.attempts > 0 {
+                    entries.push(Occurrence { task_id: id.to_string(), ..to_proto(position, row) });
+                }
+            }
+        }
+        entries.truncate(limit);
+        Ok(entries)
     }
 
     /// The rows of the last few regular occurrences, in descending order.
@@ -145,6 +186,9 @@ impl History<'_> {
         limit: usize,
     ) -> Result<Vec<(HistoryPosition, HistoryRow)>, StoreError> {
         let store = &self.node.store;
+        let kept = self.kept.iter().filter(|(id, _)| id.task == self.id);
+        let kept = kept.map(|(id, row)| ((id.occurrence, id.ended_ms), row.clone()));
+        let kept: Vec<_> = kept.filter(|(position, _)| range.contains(position)).collect();
         let mut rows = Vec::new();
         let hours = retained_hours(self.node, self.group)?;
         let first_hour = hours.start.max(self.id.created_at() / HISTORY_BUCKET_MS);
@@ -170,6 +214,11 @@ impl History<'_> {
             rows.truncate(limit);
             range.start = rows.get(limit - 1).map_or(range.start, |(position, _)| *position);
         }
+        // The sort is stable, so a full row takes precedence over its shortened copy.
+        rows.extend(kept);
+        rows.sort_by_key(|(position, _)| Reverse(*position));
+        rows.dedup_by_key(|(position, _)| *position);
+        rows.truncate(limit);
         Ok(rows)
     }
 }
@@ -238,5 +287,6 @@ fn to_proto((number, ended_ms): HistoryPosition, row: HistoryRow) -> Occurrence 
         spread_ms,
         fired_ms,
         last_due_ms,
+        task_id: String::new(),
     }
 }

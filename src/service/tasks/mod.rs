@@ -20,6 +20,9 @@ pub(crate) mod list;
 pub(crate) mod list_labels;
 pub(crate) mod planning;
 pub(crate) mod update;
+mod waiting;
+#[cfg(test)]
+mod waiting_tests;
 
 use boomerang_base::events::{Details, EventType, Subject};
 use boomerang_core::{
@@ -217,6 +220,8 @@ pub(crate) fn details(
         .map(|stored| (Box::new(timetable_to(&stored.own.timetable)), stored.own.anchor_ms))
         .unzip();
     let (payload, headers, job) = content_to(payload, task.headers.as_deref());
+    let state = state(node, group, id, &cursor);
+    let waiting_on = waiting::explain(node, group, &task, &cursor, state)?;
     let tags = task.tags.unwrap_or_default();
     Ok(TaskDetails {
         task_id: id.to_string(),
@@ -236,7 +241,7 @@ pub(crate) fn details(
             .map(|policy| &policy.callback)
             .filter(|callback| !callback.is_client_default())
             .map(redacted_callback),
-        state: state(node, group, id, &cursor).into(),
+        state: state.into(),
         version: task.version,
         name: tags.name().unwrap_or_default().to_owned(),
         labels: tags.labels().iter().cloned().collect(),
@@ -256,6 +261,9 @@ pub(crate) fn details(
         timetable,
         anchor_ms: anchor_ms.unwrap_or(0),
         pause_note: cursor.note.as_deref().unwrap_or_default().to_owned(),
+        expires_after_ms: task.expires_after_ms,
+        waiting_on,
+        cancelled_by: String::new(),
     })
 }
 

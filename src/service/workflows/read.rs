@@ -87,6 +87,7 @@ pub(super) fn run_summary(handle: &Run<'_>, caller: &Caller) -> Result<proto::Ru
         version: spec.version,
         state: state.into(),
         reason: run.full_reason(),
+        cancelled_by: run.cancelled_by.as_ref().map(ToString::to_string).unwrap_or_default(),
         client_id: spec.client.to_string(),
         created_ms: id.created_at(),
         started_ms: run.started_ms,

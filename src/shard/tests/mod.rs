@@ -284,6 +284,18 @@ impl TestShard {
                     assert_eq!((cursor.parking, cursor.due_ms), expected, "cursor of {id}");
                     parked_index += 1;
                 }
+                StateKey::ParkedExpiry(table::ParkedExpiry { expires_ms, id }) => {
+                    let (_, cursor) = read_task(&self.rows, GROUP, id).unwrap().unwrap();
+                    assert!(cursor.is_parked() && cursor.expires_ms == Some(expires_ms), "{id}");
+                }
+                StateKey::ScheduleHistory(table::ScheduleHistory { name }) => {
+                    let has_schedule = self.rows.0.contains_key(&Key::schedule(GROUP, name));
+                    assert!(has_schedule, "a history should be deleted with its schedule");
+                    let row: rows::ScheduleHistoryRow = self.get(key).unwrap();
+                    for owner in row.owner.usage_owners() {
+                        expected_usage.entry(owner).or_default().task_bytes += row.counted_bytes();
+                    }
+                }
                 StateKey::ByClient(_) => by_client += 1,
                 StateKey::ByTag(_) => by_tag += 1,
                 StateKey::ByLabel(_) => by_label += 1,
@@ -675,6 +687,7 @@ fn edit_exceeding_datagram_size_is_rejected() {
         payload: bytes::Bytes::new(),
         headers: None,
         schedule: None,
+        expires_after_ms: 0,
         over_quota: false,
         on_conflict: Default::default(),
         timetable: None,
@@ -963,6 +976,7 @@ fn stale_migration_step_deletes_nothing() {
         payload: vec![b'p'; 2_000].into(),
         headers: None,
         schedule: None,
+        expires_after_ms: 0,
         over_quota: false,
         on_conflict: Default::default(),
         timetable: None,
@@ -1007,6 +1021,7 @@ fn stale_migration_step_deletes_nothing() {
         id: id_of("a"),
         access_scope: AccessScope::Namespace(NamespaceId::DEFAULT),
         dispatch_status: DispatchStatus::NotDispatched,
+        by: None,
     });
     let replies = shard
         .apply(vec![Batch { now_ms: 1_500, requests: vec![cancel], ..Batch::default() }])
@@ -1126,6 +1141,7 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
                         payload: vec![b'p'; *[1, 2_000].choose(rng).unwrap()].into(),
                         headers: Headers::new(["", "text/plain"].choose(rng).unwrap(), "", "")
                             .unwrap(),
+                        expires_after_ms: if id.as_bytes()[15].is_multiple_of(3) { 500 } else { 0 },
                         over_quota: rng.random_ratio(1, 20),
                         on_conflict: Default::default(),
                         schedule: rng.random_ratio(1, 4).then(|| {
@@ -1142,6 +1158,7 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
                     id,
                     access_scope: AccessScope::Namespace(NamespaceId::DEFAULT),
                     dispatch_status,
+                    by: None,
                 }),
                 6 => {
                     let due_ms = rng.random_ratio(1, 2).then(|| now_ms + rng.random_range(0..100));
@@ -1392,6 +1409,7 @@ fn dead_letter_copy_is_delivered() {
         id: copy,
         access_scope: AccessScope::Namespace(NamespaceId::DEFAULT),
         dispatch_status: DispatchStatus::NotDispatched,
+        by: None,
     });
     assert_eq!(submit(&mut shard, 2002, vec![cancel]).replies, [Reply::NotFound]);
     assert_eq!(submit(&mut shard, 2003, settle(copy, 1, failed())).replies, [Reply::Settled]);
@@ -1487,6 +1505,7 @@ fn history_is_limited_per_namespace_and_hour() {
                 payload: bytes::Bytes::new(),
                 headers: None,
                 schedule: None,
+                expires_after_ms: 0,
                 over_quota: false,
                 on_conflict: Default::default(),
                 timetable: None,
@@ -1585,6 +1604,7 @@ fn history_is_optional_and_pruned_by_hour() {
                 payload: bytes::Bytes::new(),
                 headers: None,
                 schedule: None,
+                expires_after_ms: 0,
                 over_quota: false,
                 on_conflict: Default::default(),
                 timetable: None,

@@ -154,7 +154,7 @@ impl Simulation {
                 let idempotency = None;
                 Request::Trigger(Trigger { id, access_scope, dispatch_status, copy, idempotency })
             }
-            33 => Request::Cancel(Cancel { id, access_scope, dispatch_status }),
+            33 => Request::Cancel(Cancel { id, access_scope, dispatch_status, by: None }),
             34 => Request::PauseDelivery,
             _ if self.shard.meta.is_paused() => {
                 Request::ResumeDelivery(Resume { at_ms: now_ms, overdue: OverdueAction::Skip })
@@ -220,7 +220,7 @@ fn every_occurrence_gets_one_outcome() {
         simulation.shard.validate();
         for id in simulation.ids.clone() {
             let dispatch_status = DispatchStatus::Unknown;
-            let cancel = Cancel { id, access_scope: ACCESS_SCOPE, dispatch_status };
+            let cancel = Cancel { id, access_scope: ACCESS_SCOPE, dispatch_status, by: None };
             simulation.apply(Request::Cancel(cancel));
         }
         assert_eq!(simulation.shard.meta.pending, 0, "every task should have ended");

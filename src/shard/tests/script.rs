@@ -278,6 +278,7 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
                 id,
                 access_scope: words.access_scope(),
                 dispatch_status: words.dispatch_status()?,
+                by: None,
             })
         }
         "edit" => {
@@ -450,6 +451,7 @@ fn parse_create(id: TaskId, words: &mut Words<'_>) -> Result<Create, String> {
             .map(parse_key)
             .transpose()?
             .map(|idempotency| Idempotency { request_hash, ..idempotency }),
+        expires_after_ms: 0,
         over_quota: words.flag("over-quota"),
         sequence: words.named("sequence").map(parse_sequence).transpose()?,
         payload: bytes::Bytes::from_static(b"payload"),

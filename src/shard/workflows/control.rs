@@ -126,6 +126,7 @@ impl Driver<'_, '_, '_> {
             None => {
                 self.record(None, "cancelling", &reason, Some(caller));
                 self.stop(StepState::Cancelled, reason)?;
+                self.run.cancelled_by = Some(caller.clone());
                 Ok(None)
             }
             Some(StepState::Cancelled) => Ok(None),
@@ -239,6 +240,7 @@ impl Driver<'_, '_, '_> {
             self.run.rewind = Some(Rewind { from, step, ..Rewind::default() });
             self.run.verdict = previous.verdict;
             self.run.reason = previous.reason;
+            self.run.cancelled_by = previous.cancelled_by;
             self.run.ended = previous.ended;
         }
         self.delete(Key::run_output, 0);

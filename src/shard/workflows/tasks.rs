@@ -321,6 +321,7 @@ impl Driver<'_, '_, '_> {
             payload: Payload::Inline(Bytes::new()),
             headers: None,
             schedule: None,
+            expires_after_ms: 0,
         }
     }
 

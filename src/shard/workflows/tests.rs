@@ -686,6 +686,7 @@ fn cancelling_run_cancels_jobs_and_runs_only_finally() {
         id: in_flight.id,
         access_scope: AccessScope::Own(OWNER),
         dispatch_status: DispatchStatus::Unknown,
+        by: None,
     });
     assert_eq!(
         shard.apply(vec![direct_cancel]),
@@ -706,6 +707,7 @@ fn cancelling_run_cancels_jobs_and_runs_only_finally() {
         id,
         access_scope: AccessScope::Own(OWNER),
         dispatch_status: DispatchStatus::Unknown,
+        by: None,
     })]);
     assert_eq!(shard.run_until_idle(&[]), ["cancel job"], "no step may run for a removed client");
     shard.assert_pruned_after_retention(&[id]);

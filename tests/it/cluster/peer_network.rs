@@ -292,6 +292,7 @@ fn register(number: u64, payload_bytes: usize) -> Command {
         payload: StdRng::seed_from_u64(sequence).random_iter().take(payload_bytes).collect(),
         headers: None,
         schedule: None,
+        expires_after_ms: 0,
         over_quota: false,
         on_conflict: Default::default(),
         timetable: None,

@@ -18,7 +18,7 @@ use boomerang_wire::convert;
 use boomerang_wire::proto::{self, Status};
 
 /// The fields of a schedule that describe its state rather than its definition.
-const SCHEDULE_STATE: [&str; 12] = [
+const SCHEDULE_STATE: [&str; 13] = [
     "id",
     "client",
     "state",
@@ -27,6 +27,7 @@ const SCHEDULE_STATE: [&str; 12] = [
     "due",
     "ended",
     "pause_note",
+    "waiting_on",
     "occurrence",
     "attempt",
     "last_failure",
@@ -147,6 +148,7 @@ fn schedule_changes(mut stored: Schedule, task: &proto::Task) -> Vec<Change> {
         labels: task.labels.clone(),
         payload: task.payload.clone(),
         headers: task.headers.clone(),
+        expires_after_ms: task.expires_after_ms,
         job: task.job.clone().map(|job| *job),
         callback: callback.as_ref().map(convert::redacted_callback),
         retry: retry.as_ref().map(convert::retry_to),

@@ -214,6 +214,10 @@ pub struct Create {
     #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
     #[arg(hide_short_help = true)]
     pub grace: Option<Span>,
+    /// Start no attempt later than this after an occurrence's due time; the occurrence then fails
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
+    #[arg(hide_short_help = true)]
+    pub expires_after: Option<Span>,
     #[command(flatten)]
     pub job_input: JobInputArgs,
     #[command(flatten)]

@@ -29,7 +29,7 @@ pub enum TaskCommand {
             immediately.\n\n\
             --batch reads one JSON object per line, with these fields: payload (a string, which is \
             sent as text, or any other value, which is sent as JSON) or payload_base64; delay, \
-            due, every, missed, missed_max, overlap, count, until; key, on_conflict, \
+            due, every, missed, missed_max, overlap, count, until; expires_after; key, on_conflict, \
             idempotency_key, idempotency_ttl; name, labels (an object); content_type, \
             correlation_id; callback, destination, path, method, headers (an object), secret, \
             timeout, acknowledge, http2, follow_redirects; attempts, backoff, retry_interval, \
@@ -219,6 +219,10 @@ pub struct TaskSpec {
     pub until: Option<Timestamp>,
     #[command(flatten)]
     pub repeat: RepeatArgs,
+    /// Start no attempt later than this after an occurrence's due time; the occurrence then fails
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
+    #[arg(hide_short_help = true)]
+    pub expires_after: Option<Span>,
     /// How long --idempotency-key is retained [default: 24h]
     #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
     #[arg(hide_short_help = true)]
@@ -247,6 +251,7 @@ impl TaskSpec {
             overlap: repeat.overlap,
             count: repeat.count,
             until: self.until,
+            expires_after: self.expires_after,
             callback: policy.callback.into_callback()?,
             retry: policy.retry.policy()?,
             dead_letters: policy.dead_letters,

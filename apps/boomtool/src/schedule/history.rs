@@ -18,7 +18,8 @@ pub(super) async fn run(name: &str, limit: u32, context: &Context) -> Result<(),
     if !history.is_finished() {
         note("there may be older records: --limit N shows more");
     }
-    records.sort_by_key(|record| record.occurrence);
+    records.reverse();
+    records.sort_by_key(|record| record.occurrence >= BACKFILL_BASE);
     context.output.rows(TITLES, &records, record_row)
 }
 
@@ -29,13 +30,14 @@ fn record_row(past: &Occurrence) -> Vec<String> {
         return row![numbers, "", "", "", "", "NO RECORD", "not recorded, or no longer retained"];
     }
     let details = [
+        (!past.task.is_empty()).then(|| "earlier definition".to_owned()),
         past.reason.as_ref().map(name_of),
         past.last_due.map(|last| format!("until {last}")),
         past.failure.as_ref().map(failure_text),
     ];
     row![
         numbers,
-        past.due,
+        optional(past.due),
         past.spread.unwrap_or(Span(0)),
         optional(past.fired.or(past.dispatched)),
         past.attempts,

@@ -77,6 +77,7 @@ fn new_schedule(args: Create, context: &Context) -> Result<NewSchedule, ToolErro
         overlap: repeat.overlap,
         buffer_max: args.buffer_max,
         grace: args.grace,
+        expires_after: args.expires_after,
         retry: policy.retry.policy()?,
         dead_letters: policy.dead_letters,
         ..args.timing.into_schedule()

@@ -239,6 +239,9 @@ pub struct NewSchedule {
     pub retry: Option<RetryPolicy>,
     /// URL that receives a copy of the dead letter if all attempts of an occurrence fail.
     pub dead_letters: Option<String>,
+    /// No attempt starts later than this after an occurrence's first due time. The occurrence then
+    /// fails with the class `expired`. At most one year. Default: occurrences never expire.
+    pub expires_after: Option<Span>,
     /// With `callback`: the payload to deliver, encoded like a task's payload.
     #[serde(default, deserialize_with = "keep_null")]
     #[schema(value_type = Option<Value>)]
@@ -320,6 +323,7 @@ impl NewSchedule {
             callback: self.callback.map(|value| value.into_message()).transpose()?,
             retry: self.retry.map(|value| value.into_message()).transpose()?,
             dlq: convert::dlq_policy("dead_letters", self.dead_letters)?,
+            expires_after_ms: self.expires_after.map(|value| value.0.max(1)).unwrap_or_default(),
             ..Default::default()
         })
     }
@@ -392,6 +396,16 @@ pub struct Schedule {
     /// The reason given when the task was paused.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub pause_note: String,
+    /// How long after its first due time an occurrence expires. Unset if occurrences never expire.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_after: Option<Span>,
+    /// What the task waits for. Absent while an attempt is in flight, and once the task has
+    /// finished.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiting_on: Option<WaitingOn>,
+    /// The client that cancelled the task, or that ended it by replacing it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub cancelled_by: String,
     #[serde(flatten)]
     pub payload: Payload,
 }
@@ -418,6 +432,9 @@ impl Schedule {
             dead_letters: convert::dlq_destination(message.dlq),
             last_failure: message.last_failure.map(AttemptFailure::from),
             pause_note: message.pause_note,
+            expires_after: Span::unless_zero(message.expires_after_ms),
+            waiting_on: message.waiting_on.map(WaitingOn::from),
+            cancelled_by: message.cancelled_by,
             payload: Default::default(),
         }
     }

@@ -84,6 +84,9 @@ pub struct NewTask {
     #[schema(min_length = 1, max_length = 256)]
     pub key: Option<String>,
     pub on_conflict: Option<OnConflict>,
+    /// No attempt starts later than this after an occurrence's first due time. The occurrence then
+    /// fails with the class `expired`. At most one year. Default: occurrences never expire.
+    pub expires_after: Option<Span>,
     /// `buffer_one` (the default) or `allow`. The other values require a schedule.
     pub overlap: Option<OverlapPolicy>,
 }
@@ -115,6 +118,7 @@ impl NewTask {
             }),
             key: convert::not_empty("key", self.key)?,
             on_conflict: self.on_conflict.map(|value| value.number()).unwrap_or_default(),
+            expires_after_ms: self.expires_after.map(|value| value.0.max(1)).unwrap_or_default(),
             ..Default::default()
         })
     }
@@ -212,6 +216,16 @@ pub struct Task {
     /// The reason given when the task was paused.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub pause_note: String,
+    /// How long after its first due time an occurrence expires. Unset if occurrences never expire.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_after: Option<Span>,
+    /// What the task waits for. Absent while an attempt is in flight, and once the task has
+    /// finished.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiting_on: Option<WaitingOn>,
+    /// The client that cancelled the task, or that ended it by replacing it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub cancelled_by: String,
     /// The job that the task submits, instead of a payload.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job: Option<JobTemplate>,
@@ -249,6 +263,9 @@ impl Task {
             dead_letters: convert::dlq_destination(message.dlq),
             last_failure: message.last_failure.map(AttemptFailure::from),
             pause_note: message.pause_note,
+            expires_after: Span::unless_zero(message.expires_after_ms),
+            waiting_on: message.waiting_on.map(WaitingOn::from),
+            cancelled_by: message.cancelled_by,
             job: Default::default(),
             payload: Default::default(),
         }
@@ -718,11 +735,13 @@ pub struct Occurrence {
     /// Occurrence number, starting at 0.
     pub occurrence: u64,
     pub outcome: OccurrenceOutcome,
-    pub due: Instant,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub due: Option<Instant>,
     /// When the last attempt was dispatched. Unset if none was, or if the task was cancelled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dispatched: Option<Instant>,
-    pub ended: Instant,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ended: Option<Instant>,
     pub attempts: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<AttemptFailure>,
@@ -741,6 +760,10 @@ pub struct Occurrence {
     /// the time is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_due: Option<Instant>,
+    /// Set if the occurrence belongs to an earlier definition of the schedule: the ID of that
+    /// definition's task. Each definition numbers its occurrences from 0.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub task: String,
 }
 
 impl From<proto::Occurrence> for Occurrence {
@@ -748,9 +771,9 @@ impl From<proto::Occurrence> for Occurrence {
         Self {
             occurrence: message.occurrence,
             outcome: OccurrenceOutcome::from_number(message.outcome).unwrap_or_default(),
-            due: Instant(message.due_ms),
+            due: Instant::unless_zero(message.due_ms),
             dispatched: Instant::unless_zero(message.dispatched_ms),
-            ended: Instant(message.ended_ms),
+            ended: Instant::unless_zero(message.ended_ms),
             attempts: message.attempts,
             failure: message.failure.map(AttemptFailure::from),
             count: convert::one_if_zero(message.count),
@@ -758,6 +781,7 @@ impl From<proto::Occurrence> for Occurrence {
             spread: Span::unless_zero(message.spread_ms),
             fired: Instant::unless_zero(message.fired_ms),
             last_due: Instant::unless_zero(message.last_due_ms),
+            task: message.task_id,
         }
     }
 }

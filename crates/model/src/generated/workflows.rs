@@ -383,6 +383,9 @@ pub struct Run {
     /// Why the run is scheduled, queued or paused. Absent in any other state.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waiting_on: Option<WaitingOn>,
+    /// The client that cancelled the run.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub cancelled_by: String,
 }
 
 impl Run {
@@ -411,6 +414,7 @@ impl Run {
             may_control: message.may_control,
             waiting_for: message.waiting_for.into_iter().map(WaitingStep::from).collect(),
             waiting_on: message.waiting_on.map(WaitingOn::from),
+            cancelled_by: message.cancelled_by,
         }
     }
 }

@@ -1163,13 +1163,17 @@ pub struct Task {
     #[prost(enumeration = "OnConflict", tag = "34")]
     pub on_conflict: i32,
     /// With a `QUEUE` callback: the job to submit for each occurrence, instead of `payload`. It cannot
-    /// have a due time, retry policy, key or idempotency key of its own.
+    /// have a due time, expiry, retry policy, key or idempotency key of its own.
     #[prost(message, optional, boxed, tag = "35")]
     pub job: ::core::option::Option<::prost::alloc::boxed::Box<NewJob>>,
     /// With `schedule`: stores nothing, and reports through `duplicate` and `replaced` what would
     /// happen.
     #[prost(bool, tag = "36")]
     pub dry_run: bool,
+    /// No attempt starts later than this after an occurrence's first due time. The occurrence then
+    /// fails with the class `EXPIRED`. At most one year. Default: occurrences never expire.
+    #[prost(uint64, tag = "37")]
+    pub expires_after_ms: u64,
 }
 /// Identifies one create request of a sender, which is a client instance that numbers its
 /// create requests to make retries idempotent. A repeated create request returns the first response
@@ -4161,6 +4165,10 @@ pub struct Occurrence {
     /// time is unknown.
     #[prost(uint64, tag = "12")]
     pub last_due_ms: u64,
+    /// Set if the occurrence belongs to an earlier definition of the schedule: the ID of that
+    /// definition's task. Each definition numbers its occurrences from 0.
+    #[prost(string, tag = "13")]
+    pub task_id: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `Occurrence`.
 pub mod occurrence {
@@ -4359,6 +4367,15 @@ pub struct TaskDetails {
     /// See `Task.job`. If it is set, `payload` is empty.
     #[prost(message, optional, tag = "40")]
     pub job: ::core::option::Option<NewJob>,
+    /// How long after its first due time an occurrence expires. Unset if occurrences never expire.
+    #[prost(uint64, tag = "41")]
+    pub expires_after_ms: u64,
+    /// What the task waits for. Absent while an attempt is in flight, and once the task has finished.
+    #[prost(message, optional, tag = "42")]
+    pub waiting_on: ::core::option::Option<WaitingOn>,
+    /// The client that cancelled the task, or that ended it by replacing it.
+    #[prost(string, tag = "43")]
+    pub cancelled_by: ::prost::alloc::string::String,
 }
 /// An occurrence whose attempts all failed.
 #[allow(clippy::all)]
@@ -7374,6 +7391,9 @@ pub struct Run {
     /// Why the run failed or was cancelled. Already set while `finally` is running.
     #[prost(string, tag = "5")]
     pub reason: ::prost::alloc::string::String,
+    /// The client that cancelled the run.
+    #[prost(string, tag = "26")]
+    pub cancelled_by: ::prost::alloc::string::String,
     /// The client that started the run, and whose quota it uses.
     #[prost(string, tag = "6")]
     pub client_id: ::prost::alloc::string::String,

@@ -139,6 +139,7 @@ fn every_request() -> Vec<Request> {
             payload,
             headers: headers(),
             schedule: Some(NewSchedule { identity: schedule(hash), keeps_phase: true }),
+            expires_after_ms: 60_000,
             over_quota: true,
             on_conflict: Default::default(),
             timetable: None,
@@ -180,7 +181,7 @@ fn every_request() -> Vec<Request> {
     ];
     requests.extend(administer);
     requests.extend(dispatch_statuses.map(|dispatch_status| {
-        Request::Cancel(Cancel { id: id(), access_scope, dispatch_status })
+        Request::Cancel(Cancel { id: id(), access_scope, dispatch_status, by: None })
     }));
     let settle = |outcome| Settle {
         id: id(),
@@ -415,6 +416,7 @@ pub fn fill(store: &Store) {
             client: client.clone(),
             policy: policy().id(),
             policy_bytes: policy().bytes(),
+            expires_after_ms: 0,
             first_due_ms: 5,
             first_occurrence: 0,
             recurrence: Some(Recurrence::every(9)),
@@ -436,6 +438,7 @@ pub fn fill(store: &Store) {
         is_parked: true,
     };
     put(store, Key::parked(GROUP, &destination_id(), 5, id()), &());
+    put(store, Key::parked_expiry(GROUP, 6, id()), &());
     put(store, Key::rate_grant(&destination_id()), &5u64);
     put(store, Key::due_index(GROUP, 5, id()), &row);
     put(store, Key::by_client(GROUP, owner, 5, id()), &row);
@@ -455,6 +458,7 @@ pub fn fill(store: &Store) {
         timing: None,
         note: None,
         is_blocked: false,
+        expires_ms: None,
         parking: Parking::Parked(destination_id().name),
     };
     put(store, Key::cursor(GROUP, id()), &cursor);
@@ -489,10 +493,14 @@ pub fn fill(store: &Store) {
             tags: None,
             is_recurring: true,
             is_schedule: false,
+            cancelled_by: Some(client.clone()),
         })),
     };
     let history_id = HistoryId { task: id(), occurrence: 0, ended_ms: 4 };
     put(store, Key::history(GROUP, history_id.ended_ms, owner.namespace, history_id), &history);
+    let outcomes = vec![(history_id, history.clone())];
+    let schedule_history = boomerang_schema::rows::ScheduleHistoryRow { owner, outcomes };
+    put(store, Key::schedule_history(GROUP, key), &schedule_history);
     put(store, Key::policy(GROUP, policy().id()), &PolicyRow { policy: policy(), tasks: 1 });
     let payload_id = PayloadId { task: id(), version: 2 };
     put(store, Key::payload(GROUP, payload_id), &PayloadRow(payload));
@@ -513,6 +521,7 @@ pub fn fill(store: &Store) {
     put(store, Key::history_use(GROUP, 4, owner), &HistoryUseRow { stored: 2, omitted: 300 });
     let dead_letter = DeadLetterRow {
         is_job: false,
+        expires_after_ms: 0,
         owner,
         client: client.clone(),
         policy: policy(),

@@ -595,7 +595,7 @@ async fn backfill_schedule(
 #[endpoint(
     get, path = "/v1/schedules/{name}/history", tag = "schedules",
     params(SchedulePath, HistoryPage),
-    responses((status = 200, description = "The outcomes of past occurrences of the task that currently has this name", body = TaskHistory))
+    responses((status = 200, description = "The outcomes of past occurrences, including the last ones of earlier definitions", body = TaskHistory))
 )]
 async fn get_schedule_history(
     caller: HttpCaller,
