@@ -39,6 +39,11 @@ pub enum JobCall {
         /// The task has one occurrence, which starts the workflow of `PutWorkflows`.
         via_workflow: bool,
     },
+    /// Registers a webhook task that expires one second after `due_ms`, which is long past on any
+    /// node's clock.
+    CreateExpiredTask {
+        due_ms: u64,
+    },
     /// Reads the outcomes that a task has recorded, at the end of the test run.
     GetTask {
         task: TaskId,
@@ -80,6 +85,7 @@ impl JobCall {
             JobCall::PutWorkflows { .. } => "put-workflows",
             JobCall::Submit { .. } => "submit",
             JobCall::HandOver { .. } => "hand-over",
+            JobCall::CreateExpiredTask { .. } => "create-expired",
             JobCall::GetTask { .. } => "get-outcomes",
             JobCall::WorkerHeartbeat { .. } => "worker-beat",
             JobCall::Poll { .. } => "poll",
@@ -184,6 +190,8 @@ pub struct Lease {
 #[serde(deny_unknown_fields)]
 pub struct TaskView {
     pub is_finished: bool,
+    /// Whether an occurrence has failed with the class `expired` in place of its first attempt.
+    pub expired_unsent: bool,
     /// The number and outcome of each occurrence that has succeeded or failed.
     pub outcomes: Vec<(u64, State)>,
 }

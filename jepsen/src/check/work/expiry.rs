@@ -3,12 +3,15 @@
 //!
 //! The expiry follows from the request, and the other times are stored ones. The state machine
 //! compares the same times, so there is no tolerance for clock skew.
+//!
+//! A task expires by its leader's clock, so only tasks that are days overdue are checked. They must
+//! expire without an attempt.
 
 use std::collections::BTreeMap;
 
 use super::observed::JobIndex;
 use crate::check::{Findings, Limits, Verdict};
-use crate::history::work::JobCall;
+use crate::history::work::{JobCall, JobCallResult};
 use crate::history::{Due, History};
 
 pub(super) fn check(history: &History, _: &Limits) -> Verdict {
@@ -45,14 +48,26 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
             }
         }
     }
-    findings.verdict(vec![("started", started), ("expired", expired)])
+    let mut tasks = 0;
+    for op in &observed.operations {
+        if let JobCall::CreateExpiredTask { .. } = op.call
+            && let Some(JobCallResult::Created { task }) = op.result
+            && let Some((index, view)) = observed.tasks.get(task.as_str())
+        {
+            tasks += 1;
+            if !view.expired_unsent {
+                findings.add([op.index, *index], format!("task {task}: did not expire unsent"));
+            }
+        }
+    }
+    findings.verdict(vec![("started", started), ("expired", expired), ("tasks", tasks)])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::check::work::fixtures::*;
-    use crate::history::work::{JobView, State};
+    use crate::history::work::{JobView, State, TaskView};
 
     /// Job 1 expires at 500.
     fn expiring(job: JobView) -> HistoryBuilder {
@@ -72,6 +87,22 @@ mod tests {
         expiring(ran(1, &[(500, 800)])).passes(check);
         expiring(ran(1, &[(100, 200), (501, 800)])).fails(check, "1 ms after its expiry");
         expiring(ran(2, &[(501, 800)])).passes(check);
+    }
+
+    #[test]
+    fn overdue_task_expires_without_an_attempt() {
+        let read = |expired_unsent| {
+            let view = TaskView { expired_unsent, ..TaskView::default() };
+            HistoryBuilder::new()
+                .job_call_ok(
+                    0,
+                    JobCall::CreateExpiredTask { due_ms: 1 },
+                    JobCallResult::Created { task: id(TASK) },
+                )
+                .job_call_ok(900, JobCall::GetTask { task: id(TASK) }, JobCallResult::Task(view))
+        };
+        assert_eq!(read(true).passes(check).count("tasks"), 1);
+        read(false).fails(check, "did not expire");
     }
 
     #[test]

@@ -191,6 +191,7 @@ impl HistoryBuilder {
     pub fn task_read(self, at: u64, outcomes: &[State]) -> Self {
         let view = TaskView {
             is_finished: !outcomes.is_empty(),
+            expired_unsent: false,
             outcomes: (0..).zip(outcomes.iter().copied()).collect(),
         };
         self.job_call_ok(at, JobCall::GetTask { task: id(TASK) }, JobCallResult::Task(view))

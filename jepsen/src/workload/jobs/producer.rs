@@ -27,9 +27,11 @@ const BURST: usize = 3;
 /// share a key.
 const KEYS: u32 = 2;
 /// Number of kinds of iteration in [`Producer::requests`].
-const KINDS: u32 = 13;
+const KINDS: u32 = 14;
 /// Some checker has nothing to check without each of the first kinds.
-const REQUIRED_KINDS: u32 = 7;
+const REQUIRED_KINDS: u32 = 8;
+/// Longer than any clock is off.
+const OVERDUE_MS: u64 = 3 * 24 * 3_600_000;
 
 pub(super) struct Producer<D> {
     requester: Requester<D>,
@@ -110,11 +112,12 @@ impl<D: Transport> Producer<D> {
             vec![JobCall::HandOver { token: new_token(), queue, occurrences, via_workflow }]
         };
         match kind {
-            0..=2 | 7 => batch(BURST, soon, Some(Key::Concurrency(key))),
+            0..=2 | 12 => batch(BURST, soon, Some(Key::Concurrency(key))),
             3 => batch(2, soon, None),
             4 => hand_over(queue, rng.random_range(2..5), false),
             5 => hand_over(WIDE_QUEUE, 1, true),
-            6 | 8 => batch(BURST, soon, None),
+            6 => vec![JobCall::CreateExpiredTask { due_ms: requester.now_ms() - OVERDUE_MS }],
+            7 | 8 => batch(BURST, soon, None),
             9 => batch(1, Due::In(rng.random_range(0..2_000)), None),
             10 => batch(2, Due::In(0), Some(Key::Unique(key))),
             11 => {

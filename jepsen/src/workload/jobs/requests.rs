@@ -137,6 +137,16 @@ async fn send(client: &impl Transport, job_call: JobCall) -> Result<JobCallResul
             };
             JobCallResult::Created { task: client.send(task).await?.task_id }
         }
+        JobCall::CreateExpiredTask { due_ms } => {
+            let callback = Callback::new(Protocol::Http, "http://expired.invalid/")?;
+            let task = proto::Task {
+                delay_ms: 0,
+                due_ms,
+                expires_after_ms: 1_000,
+                ..new_task(0, callback, 1)
+            };
+            JobCallResult::Created { task: client.send(task).await?.task_id }
+        }
         JobCall::GetTask { task } => {
             let request =
                 proto::GetTaskRequest { task_id: task, history: true, ..Default::default() };
@@ -319,8 +329,16 @@ fn task_view(response: proto::GetTaskResponse) -> TaskView {
     });
     TaskView {
         is_finished: response.task.is_none_or(|task| task.ended_ms > 0),
+        expired_unsent: response
+            .history
+            .iter()
+            .any(|entry| entry.attempts <= 1 && is_expiry(entry.failure.as_ref())),
         outcomes: outcomes.collect(),
     }
+}
+
+fn is_expiry(failure: Option<&proto::AttemptFailure>) -> bool {
+    failure.is_some_and(|failure| failure.class() == proto::FailureClass::Expired)
 }
 
 fn view(job: Option<proto::Job>) -> Result<JobView, ClientError> {
@@ -356,9 +374,7 @@ fn view(job: Option<proto::Job>) -> Result<JobView, ClientError> {
         state,
         lease_ms: job.lease_ms,
         ended_ms: job.ended_ms,
-        is_expired: job
-            .failure
-            .is_some_and(|failure| failure.class() == proto::FailureClass::Expired),
+        is_expired: is_expiry(job.failure.as_ref()),
         is_step: !job.run_id.is_empty(),
         last_attempt: job.attempt >= job.attempts_max,
         runs,
