@@ -187,7 +187,7 @@ impl HistoryBuilder {
         )
     }
 
-    /// Adds a read of [`TASK`], which has finished with these outcomes, or is unfinished without any.
+    /// Adds a read of [`TASK`]. The task has finished unless `outcomes` is empty.
     pub fn task_read(self, at: u64, outcomes: &[State]) -> Self {
         let view = TaskView {
             is_finished: !outcomes.is_empty(),

@@ -126,7 +126,7 @@ impl<'h> Job<'h> {
         self.views.last().map(|(op, view)| (op.index, *view))
     }
 
-    /// The job runs that any poll or read returned, oldest first, each with the index of that event.
+    /// The job runs that any poll or read returned, oldest first, each with its event index.
     pub fn runs(&self) -> Vec<(u64, &'h JobRun)> {
         let mut runs = BTreeMap::new();
         for &(op, view) in &self.views {
