@@ -20,7 +20,7 @@ pub(crate) mod list;
 pub(crate) mod list_labels;
 pub(crate) mod planning;
 pub(crate) mod update;
-mod waiting;
+pub(crate) mod waiting;
 #[cfg(test)]
 mod waiting_tests;
 

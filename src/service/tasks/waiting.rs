@@ -12,7 +12,7 @@ use crate::jobs::waiting::waiting_on;
 use crate::node::Node;
 
 /// `None` while an attempt is in flight.
-pub(super) fn explain(
+pub(crate) fn explain(
     node: &Node,
     group: GroupId,
     task: &TaskRow,

@@ -260,12 +260,12 @@ fn step_to_proto(
     definition: &StepDefinitionRow,
     mut row: StepRow,
 ) -> Result<proto::Step, Problem> {
-    let cursor = match row.task.or(row.timer_task).filter(|_| row.state == StepState::Running) {
-        Some(task) => read_task(&run.node.store, run.group, task)?.map(|(_, cursor)| cursor),
+    let task = match row.task.or(row.timer_task).filter(|_| row.state == StepState::Running) {
+        Some(task) => read_task(&run.node.store, run.group, task)?,
         None => None,
     };
-    let waiting_on = waiting::of_step(run, &row, cursor.as_ref())?;
-    let delivery = cursor.filter(|_| row.task.is_some());
+    let waiting_on = waiting::of_step(run, &row, task.as_ref())?;
+    let delivery = row.task.and(task).map(|(_, cursor)| cursor);
     let last_error = delivery.as_ref().and_then(CursorRow::last_failure).map(ToString::to_string);
     if let Some(error) = last_error.as_ref().filter(|_| row.reason.is_empty()) {
         row.reason = format!("the previous attempt failed: {error}");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use boomerang_core::{ClientLimits, Role, Roles, truncated};
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::workflows::{Phase, RunRow, StepRow};
-use boomerang_schema::rows::{CursorRow, Parking};
+use boomerang_schema::rows::{CursorRow, TaskRow};
 use boomerang_shard::workflows::run_state;
 use boomerang_wire::proto::run::State;
 use boomerang_wire::proto::waiting_on::Reason;
@@ -18,9 +18,9 @@ use super::state::Run;
 use crate::Service;
 use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
-use crate::jobs;
 use crate::jobs::waiting::waiting_on;
 use crate::problem::Problem;
+use crate::{jobs, tasks};
 
 /// Maximum concurrent job reads for one page of steps, and the time limit for all of them.
 const JOB_READS_MAX: usize = 8;
@@ -52,19 +52,14 @@ pub(super) fn of_run(run: &Run<'_>) -> Result<Option<WaitingOn>, Problem> {
     }))
 }
 
-/// What the run's shard knows. `cursor` belongs to a running step's task, or else to its timer.
+/// What the run's shard knows. `task` is a running step's task, or else its timer.
 pub(super) fn of_step(
     run: &Run<'_>,
     row: &StepRow,
-    cursor: Option<&CursorRow>,
+    task: Option<&(TaskRow, CursorRow)>,
 ) -> Result<Option<WaitingOn>, Problem> {
     let progress = &run.row.progress;
-    let due_ms = cursor.map(|cursor| cursor.due_ms);
-    let is_in_backoff = |cursor: &CursorRow| {
-        cursor.attempt > 1
-            && cursor.parking == Parking::None
-            && cursor.due_ms > run.node.clock.now_ms()
-    };
+    let due_ms = task.map(|(_, cursor)| cursor.due_ms);
     let (reason, until_ms, message) = match row.state {
         state if state.has_ended() => return Ok(None),
         _ if matches!(progress.phase, Phase::Scheduled | Phase::Queued) => return of_run(run),
@@ -76,13 +71,11 @@ pub(super) fn of_step(
         _ if row.fan_out.is_some() => (Reason::Child, None, "its child steps must finish"),
         _ if row.wait.is_some() => (Reason::Signal, due_ms, row.reason.as_str()),
         _ if row.task.is_none() => (Reason::DueTime, due_ms, row.reason.as_str()),
-        _ if cursor.is_some_and(is_in_backoff) => {
-            (Reason::Backoff, due_ms, "an attempt has failed")
+        _ => {
+            let Some((id, (task, cursor))) = row.task.zip(task) else { return Ok(None) };
+            let state = tasks::state(run.node, run.group, id, cursor);
+            return Ok(tasks::waiting::explain(run.node, run.group, task, cursor, state)?);
         }
-        _ if row.link.is_some() => (Reason::Child, None, "its job or child run must finish"),
-        // The queue has not accepted the job.
-        _ if !row.reason.is_empty() => (Reason::Concurrency, None, row.reason.as_str()),
-        _ => return Ok(None),
     };
     Ok(Some(waiting_on(reason, until_ms, message)))
 }
