@@ -37,9 +37,7 @@ use std::time::Duration;
 
 use boomerang_base::budget::{self, Budget, Tenant};
 use boomerang_core::locks::Mutex;
-use boomerang_core::{
-    Callback, Endpoint, Failure, FailureClass, GroupId, NamespaceId, Protocol, UrlParts,
-};
+use boomerang_core::{Callback, Failure, FailureClass, GroupId, NamespaceId, Protocol, UrlParts};
 use boomerang_workflow::VALUE_BYTES_MAX;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -246,7 +244,7 @@ impl Destinations {
     }
 
     /// Admits an attempt that targets a job queue. Each client has its own limiter per queue.
-    pub fn admit_to_queue(&self, queue: &Endpoint, attempt: WaitingAttempt) -> Option<Permit> {
+    pub fn admit_to_queue(&self, queue: &str, attempt: WaitingAttempt) -> Option<Permit> {
         self.admit_to(TransportKind::Queue, &format!("{}/{queue}", attempt.client.0), attempt)
     }
 

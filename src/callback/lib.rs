@@ -53,9 +53,10 @@ use boomerang_core::{
 };
 use boomerang_faults::Fault;
 use boomerang_schema::rows::workflows::Delegation;
+use boomerang_schema::rows::{Notification, Waiter};
 use boomerang_schema::sealing::{Keyring, SealingError};
 use boomerang_wire::proto::{CallbackResponse, Status};
-use boomerang_workflow::{NESTING_MAX, VALUE_BYTES_MAX};
+use boomerang_workflow::VALUE_BYTES_MAX;
 use broker::BrokerTransport;
 use bytes::Bytes;
 use connect::{ConnectTimeout, Connector};
@@ -89,20 +90,6 @@ const ATTEMPT_BYTES: usize = 4 * 1024;
 const RESPONSE_BYTES: usize = 48 * 1024;
 /// Maximum characters kept from a receiver's error message.
 const ERROR_CHARS_MAX: usize = 300;
-/// Maximum attempts per node that have submitted a job and are waiting for it to finish. Further
-/// attempts stay in the wait queue and do not submit a job yet.
-const JOBS_MAX: usize = 32_768;
-/// Like [`JOBS_MAX`], but counts only the attempts of one client for one job queue or workflow.
-const JOBS_PER_QUEUE_MAX: usize = 4_096;
-/// Like [`JOBS_MAX`], for attempts that wait for a workflow run or a cancellation. These use
-/// several separate permit pools (see [`pool_index`]), and the limit applies to each.
-const RUNS_MAX: usize = 16_384;
-/// One permit pool each for jobs, cancellations and top-level workflow runs, plus one per depth of
-/// child run.
-const POOL_COUNT: usize = 3 + NESTING_MAX as usize;
-/// The pools get `job_waits` once for each this many bytes of it, up to ten times. A large node can
-/// afford that, because many other resources reach their largest size.
-const JOB_WAITS_STEP: usize = 8 << 20;
 
 /// Identifies an attempt in a wait queue. It is returned to the dispatcher when the wait ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -207,24 +194,14 @@ struct CallbacksInner {
     /// Unset on a single node.
     router: OnceLock<Arc<Router>>,
     relay_budget: Budget,
-    /// Capacity for attempts that run as jobs or workflow runs. It is separate from `destinations`
-    /// because these attempts can hold a permit for hours.
-    job_pools: [Destinations; POOL_COUNT],
     job_runner: SetOnce<Arc<dyn JobRunner>>,
 }
 
-/// Executes attempts as jobs or workflow runs.
+/// Executes the attempts that start or cancel a job or workflow run, or that report its end.
 pub trait JobRunner: Send + Sync + 'static {
-    /// Submits the job unless one with the same key exists, then waits for it to finish. There is
-    /// no timeout. Cancel-safe: if the future is dropped, the job remains and the next call with
-    /// the same key finds it.
-    ///
-    /// Returns the job's result and its number of retries (0 for a workflow run).
-    fn run(
-        &self,
-        origin: JobOrigin,
-        delivery: Delivery,
-    ) -> BoxFuture<'_, (Result<Bytes, Failure>, u32)>;
+    /// Makes one attempt, which does not wait for the job or run. Repeating it finds the job or run
+    /// by its key.
+    fn run(&self, origin: JobOrigin, delivery: Delivery) -> BoxFuture<'_, Outcome>;
 }
 
 /// Task data that a job needs in addition to the delivery.
@@ -242,6 +219,12 @@ pub struct JobOrigin {
     pub cancels: Vec<String>,
     /// If the occurrence expires, the time from its first due time until its expiry.
     pub lifetime_ms: Option<std::ops::Range<u64>>,
+    /// This attempt.
+    pub waiter: Waiter,
+    /// Whether the task is recurring, or may deliver an occurrence of a recurring task.
+    pub is_occurrence: bool,
+    /// If set, the attempt only delivers this notification.
+    pub notification: Option<Notification>,
 }
 
 /// Data that a step's job or child run inherits from the step's workflow run.
@@ -253,23 +236,7 @@ pub struct StepOrigin {
     /// Workflow version of the child run; 0 selects the latest.
     pub version: u64,
     pub delegation: Delegation,
-}
-
-/// Selects the pool in which an attempt holds a permit until its job or workflow run finishes.
-///
-/// Jobs, cancellations, top-level workflow runs and each depth of child run have their own pool, so
-/// an attempt never waits for another attempt in its own pool. With a shared pool, workflow runs
-/// could hold all the permits that their own steps need, and deadlock.
-fn pool_index(callback: &Callback, step: Option<StepOrigin>, is_cancellation: bool) -> usize {
-    match step {
-        _ if is_cancellation => 1,
-        _ if callback.is_queue() => 0,
-        None => 2,
-        Some(step) if step.depth < NESTING_MAX => 3 + step.depth as usize,
-        // The child run is nested too deeply and will be rejected at once. The attempt therefore
-        // waits for no other attempt, and can share the cancellation pool.
-        Some(_) => 1,
-    }
+    pub scheduled_for_ms: InstantMs,
 }
 
 /// The mechanism that sends attempts.
@@ -380,26 +347,12 @@ impl Callbacks {
     ) -> Self {
         let socket_capacity = budgets.callback_connections.capacity();
         let destinations = Destinations::new(settings, budgets.attempts.clone(), socket_capacity);
-        let pools_bytes = budgets.job_waits * (budgets.job_waits / JOB_WAITS_STEP).clamp(1, 10);
-        let job_pools = std::array::from_fn(|pool| {
-            let total_in_flight_max = if pool == 0 { JOBS_MAX } else { RUNS_MAX };
-            let limits = CallbackSettings {
-                in_flight_max: JOBS_PER_QUEUE_MAX,
-                total_in_flight_max,
-                ..settings
-            };
-            // The jobs get a third, and the other pools divide the rest.
-            let third = pools_bytes / 3;
-            let capacity = if pool == 0 { third } else { 2 * third / (POOL_COUNT - 1) };
-            Destinations::new(limits, budgets.attempts.with_capacity(capacity), socket_capacity)
-        });
         let inner = Arc::new(Opaque::new(CallbacksInner {
             settings,
             destinations,
             transports: Arc::new(transports),
             router: OnceLock::new(),
             relay_budget: budgets.relayed_attempts.clone(),
-            job_pools,
             job_runner: SetOnce::new(),
         }));
         let weak = Arc::downgrade(&inner);
@@ -419,7 +372,6 @@ impl Callbacks {
     /// queued. This handle keeps the listener alive, so the listener must hold only weak references
     /// to the handle's owner, or they would form a reference cycle.
     pub fn set_listener(&self, listener: Arc<dyn AdmissionListener>) {
-        self.inner.job_pools.iter().for_each(|pool| pool.set_listener(listener.clone()));
         self.inner.destinations.set_listener(listener);
     }
 
@@ -447,16 +399,10 @@ impl Callbacks {
         self.inner.destinations.admit(callback, attempt)
     }
 
-    /// Like [`Self::admit`], for an attempt that runs as a job or workflow run.
-    pub fn admit_to_queue(
-        &self,
-        callback: &Callback,
-        step: Option<StepOrigin>,
-        is_cancellation: bool,
-        attempt: WaitingAttempt,
-    ) -> Option<Permit> {
-        self.inner.job_pools[pool_index(callback, step, is_cancellation)]
-            .admit_to_queue(&callback.endpoint, attempt)
+    /// Like [`Self::admit`], for an attempt that the [`JobRunner`] executes. Each client has a limit
+    /// and a wait queue for each `name`.
+    pub fn admit_to_queue(&self, name: &str, attempt: WaitingAttempt) -> Option<Permit> {
+        self.inner.destinations.admit_to_queue(name, attempt)
     }
 
     /// The longest time that an attempt to `callback` can take, including connecting.
@@ -470,29 +416,12 @@ impl Callbacks {
     }
 
     pub fn counts(&self) -> CallbackCounts {
-        let counts = self.inner.destinations.counts();
-        let waiting_in_pools: usize =
-            self.inner.job_pools.iter().map(|pool| pool.counts().waiting).sum();
-        CallbackCounts { waiting: counts.waiting + waiting_in_pools, ..counts }
+        self.inner.destinations.counts()
     }
 
-    /// Runs one attempt as a job. There is no timeout, and the outcome does not affect the circuit
-    /// breaker. Also returns the job's retry count, as [`JobRunner::run`] does.
-    pub async fn run_job(
-        &self,
-        permit: Permit,
-        origin: JobOrigin,
-        delivery: Delivery,
-    ) -> (Outcome, u32) {
-        let is_step = origin.step.is_some();
-        let (result, retries) = self.inner.job_runner.wait().await.run(origin, delivery).await;
-        drop(permit);
-        let outcome = match result {
-            Ok(output) if is_step => Outcome::AcknowledgedWithOutput(output),
-            Ok(_) => Outcome::Acknowledged,
-            Err(failure) => Outcome::Failed(failure),
-        };
-        (outcome, retries)
+    /// Passes an attempt to the [`JobRunner`]. The outcome does not affect the circuit breaker.
+    pub async fn run_job(&self, _permit: Permit, origin: JobOrigin, delivery: Delivery) -> Outcome {
+        self.inner.job_runner.wait().await.run(origin, delivery).await
     }
 
     /// Makes one attempt and discards the response body.
@@ -526,10 +455,7 @@ impl Callbacks {
             }
             None => inner.transports.send(&attempt).await,
         };
-        let result = match &outcome {
-            Outcome::Acknowledged | Outcome::AcknowledgedWithOutput(_) => Ok(()),
-            Outcome::Failed(failure) => Err(failure.clone()),
-        };
+        let result = outcome.failure().cloned().map_or(Ok(()), Err);
         permit.record_result(callback, &result, pipelined);
         outcome
     }
@@ -587,10 +513,8 @@ impl CallbacksInner {
     /// `crowded` namespaces lose all of their idle connections.
     fn close_idle(&self, crowded: &BTreeSet<NamespaceId>) {
         let idle_timeout = self.settings.idle_timeout;
-        for destinations in self.job_pools.iter().chain([&self.destinations]) {
-            destinations.remove_obsolete();
-            destinations.evict_idle(idle_timeout);
-        }
+        self.destinations.remove_obsolete();
+        self.destinations.evict_idle(idle_timeout);
         if let Transports::Sockets(sockets) = &*self.transports {
             sockets.close_idle(|namespace| {
                 if crowded.contains(&namespace) { Duration::ZERO } else { idle_timeout }

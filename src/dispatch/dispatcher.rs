@@ -46,7 +46,7 @@ use crate::propose::limiter::WorkKind;
 use crate::propose::planner::PlanInput;
 use crate::propose::{Proposal, ProposeError};
 use crate::steps::{
-    Attempt, Dispatcher, DownDestination, OutgoingAttempt, StepContext, StepOutput, Transition,
+    Dispatcher, DownDestination, OutgoingAttempt, StepContext, StepOutput, Transition,
 };
 use crate::{DispatchDeps, settle_replies};
 
@@ -226,7 +226,8 @@ fn run_steps(
         match output {
             StepOutput::Nothing => {}
             StepOutput::Deliver(outgoing) if outgoing.job.is_some() => {
-                deliver_job(group, term, outgoing, deps.clone())
+                let delivered = deliver(group, term, [outgoing], deps.clone());
+                deps.deliveries.spawn_on(delivered, &deps.work_runtime);
             }
             StepOutput::Deliver(outgoing) if outgoing.step_namespace.is_some() => {
                 deps.deliveries.spawn(deliver_step(group, term, outgoing, deps.clone()));
@@ -426,19 +427,9 @@ async fn deliver_step(
     let completed = attempt(outgoing, &deps.callbacks, &deps.metrics, &*deps.clock).await;
     output_memory.resize(match &completed.outcome {
         Outcome::AcknowledgedWithOutput(output) => output.len(),
-        Outcome::Acknowledged | Outcome::Failed(_) => 0,
+        _ => 0,
     });
-    settle_limited(&deps, group, term, completed, step_namespace).await;
-}
-
-async fn settle_limited(
-    deps: &DispatchDeps,
-    group: GroupId,
-    term: u64,
-    completed: Settle,
-    step_namespace: Option<NamespaceId>,
-) {
-    let settled = Box::pin(settle(deps, group, term, completed, None));
+    let settled = Box::pin(settle(&deps, group, term, completed, None));
     match step_namespace {
         Some(namespace) => deps.proposer.limiter().run(namespace, WorkKind::EndStep, settled).await,
         None => settled.await,
@@ -490,38 +481,6 @@ async fn settle_all(
     join_all(retries).await;
 }
 
-/// Submits a job to a queue, and settles the attempt when the job finishes. If this node stops
-/// waiting before then, the attempt stays unsettled. Its redelivery then finds the existing job
-/// instead of creating another.
-fn deliver_job(
-    group: GroupId,
-    term: u64,
-    mut outgoing: Box<OutgoingAttempt>,
-    deps: Arc<DispatchDeps>,
-) {
-    let plan_input = outgoing.plan_input.take();
-    let step_namespace = outgoing.step_namespace;
-    let Attempt { id, occurrence, attempt: number, .. } = outgoing.attempt;
-    let Some(abandon_token) = deps.leader_state.mark_long_running(
-        group,
-        term,
-        InFlightAttempt { id, occurrence, attempt: number },
-    ) else {
-        return;
-    };
-    let runtime = deps.work_runtime.clone();
-    let deliveries = deps.deliveries.clone();
-    let wait_for_job = async move {
-        let _panic_guard = deps.groups.panic_guard("job waiter");
-        let completed = Box::pin(attempt(outgoing, &deps.callbacks, &deps.metrics, &*deps.clock));
-        if let Some(completed) = abandon_token.run_until_cancelled(completed).await {
-            let plan = plan_next(completed.dispatched_ms, plan_input, &deps).await;
-            settle_limited(&deps, group, term, Settle { plan, ..completed }, step_namespace).await;
-        }
-    };
-    deliveries.spawn_on(wait_for_job, &runtime);
-}
-
 /// Makes one attempt and returns its outcome.
 pub(crate) async fn attempt(
     outgoing: Box<OutgoingAttempt>,
@@ -532,35 +491,33 @@ pub(crate) async fn attempt(
     // Move out only the needed fields. The rest stay in the box, which keeps this future small.
     let attempt = outgoing.attempt;
     let protocol = outgoing.delivery.policy.callback.protocol;
-    let (outcome, job_retries) = match outgoing.job {
+    let is_notification = outgoing.job.as_ref().is_some_and(|job| job.notification.is_some());
+    let outcome = match outgoing.job {
         Some(origin) => {
             outgoing.lateness.record();
-            callbacks.run_job(outgoing.permit, *origin, outgoing.delivery).await
+            Box::pin(callbacks.run_job(outgoing.permit, *origin, outgoing.delivery)).await
         }
-        None => (
+        None => {
+            let wants_output = outgoing.step_namespace.is_some();
             callbacks
-                .attempt(
-                    outgoing.permit,
-                    outgoing.delivery,
-                    outgoing.step_namespace.is_some(),
-                    outgoing.lateness,
-                )
-                .await,
-            0,
-        ),
+                .attempt(outgoing.permit, outgoing.delivery, wants_output, outgoing.lateness)
+                .await
+        }
     };
     drop(outgoing.gate_pass);
     if let Some(attempt_events) = outgoing.attempt_events {
-        attempt_events.emit_outcome(clock.now_ms(), &outcome, job_retries, &metrics.events);
+        attempt_events.emit_outcome(clock.now_ms(), &outcome, 0, &metrics.events);
     }
     if let Some(spans) = outgoing.spans {
         spans.finish(&metrics.tracer, &outcome, clock.now_us());
     }
-    metrics.attempt_ended(protocol, !matches!(outcome, Outcome::Failed(_)));
+    if outcome.has_ended() && !is_notification {
+        metrics.attempt_ended(protocol, outcome.failure().is_none());
+    }
     if let Outcome::Failed(failure) = &outcome {
         tracing::debug!(task_id = %attempt.id, attempt = attempt.attempt, error = %failure, "attempt failed");
     }
-    attempt.into_settle(outcome, job_retries)
+    attempt.into_settle(outcome)
 }
 
 /// Replicates an attempt's outcome, retrying as long as necessary. The task counts as in flight

@@ -44,6 +44,7 @@ mod ids;
 mod leader_state;
 pub mod leader_transfer;
 pub mod limits;
+pub mod notifications;
 pub mod occurrences;
 pub mod propose;
 mod resolve;

@@ -116,10 +116,7 @@ pub(crate) fn probe_index_start(
     let start = meta.due_index_start;
     let first = table::DueIndex::range(group).at_least(start.due_ms).first(store)?;
     let first_ms = first.map_or(InstantMs::MAX, |(key, _)| key.due_ms);
-    let unparked_ms = match meta.parked {
-        0 => first_ms,
-        _ => first_unparked_ms(group, store, start.unparked_ms.max(first_ms))?,
-    };
+    let unparked_ms = first_unparked_ms(group, store, start.unparked_ms.max(first_ms))?;
     let gap_ms =
         first_ms.saturating_sub(start.due_ms).max(unparked_ms.saturating_sub(start.unparked_ms));
     Ok((gap_ms >= min_gap_ms).then_some(DueIndexProbe {

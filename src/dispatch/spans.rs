@@ -35,7 +35,8 @@ impl AttemptSpans {
         if position.sampled || stored.is_some_and(|stored| stored.trace_id != position.trace_id) {
             Headers::set_traceparent(&mut ready.task.headers, position.context(key));
         }
-        if !position.sampled {
+        // An attempt that is repeated after a deferral already has its spans.
+        if !position.sampled || ready.cursor.is_submitted() {
             return None;
         }
         let ReadyTask { id, task, cursor, policy, .. } = &*ready;

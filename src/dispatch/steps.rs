@@ -33,14 +33,14 @@ use boomerang_callback::{
 use boomerang_core::timetable::BACKFILL_BASE;
 use boomerang_core::{
     DeadLetterNotice, Delivery, DeliveryId, Failure, FailureClass, Fence, GroupId, InstantMs,
-    NamespaceId, Outcome, Owner, Policy, PolicyId, Protocol, Tags, TaskId,
+    NamespaceId, Outcome, Owner, Policy, PolicyId, Tags, TaskId,
 };
 use boomerang_faults::Fault;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
 use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::workflows::{StepTask, WorkflowTaskKind};
-use boomerang_schema::rows::{CursorRow, Parking, Payload, TaskKind, TaskRow};
+use boomerang_schema::rows::{CursorRow, Parking, Payload, TaskKind, TaskRow, Waiter};
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{CatchUp, Park, Plan, Postpone, Request, Settle};
 use boomerang_store::Store;
@@ -108,7 +108,7 @@ pub(crate) enum DispatchStep {
     /// Fails the attempt without sending it.
     FailUnsent(Box<ReadyTask>, Arc<DownDestination>),
     /// Marks the task as waiting, because its destination has no capacity.
-    Wait(TaskId, Option<NamespaceId>),
+    Wait(TaskId, NamespaceId),
     Requeue(TaskId),
     /// Handles attempts that left their destination's wait queue because the destination is down.
     /// Normally the second field is `Some`, and the attempts fail without being sent. It is `None`
@@ -227,7 +227,7 @@ pub(crate) struct AttemptEvents {
 
 impl AttemptEvents {
     /// Returns `None` for an internal task, which clients cannot look up.
-    fn for_attempt(
+    pub fn for_attempt(
         id: TaskId,
         task: &TaskRow,
         cursor: &CursorRow,
@@ -264,6 +264,7 @@ impl AttemptEvents {
     ) {
         let Self { owner, subject, details, is_last } = self;
         let (event_type, failure) = match outcome {
+            Outcome::Started(_) | Outcome::Deferred { .. } => return,
             Outcome::Acknowledged | Outcome::AcknowledgedWithOutput(_) => {
                 (EventType::Acknowledged, String::new())
             }
@@ -523,7 +524,7 @@ impl Dispatcher {
         // An attempt that may have started a run must find it and record its outcome.
         let due_ms = cursor.watermark_due_ms();
         if policy.callback.is_long_running()
-            && (matches!(cursor.parking, Parking::Awaiting(_) | Parking::Deferred(_))
+            && (cursor.is_submitted()
                 || due_ms < expires_ms
                     && self
                         .context
@@ -544,6 +545,7 @@ impl Dispatcher {
             || !cursor.is_planned()
             || cursor.attempt > 1
             || cursor.is_unparked()
+            || cursor.is_submitted()
         {
             return None;
         }
@@ -565,7 +567,7 @@ impl Dispatcher {
     fn recurrence_transition(&self, ready: &ReadyTask, now_ms: InstantMs) -> Option<Transition> {
         let ReadyTask { id, due_ms, ref task, ref cursor, .. } = *ready;
         let timing = boomerang_shard::timing_of(task, cursor);
-        let has_waited = cursor.attempt > 1 || cursor.is_unparked();
+        let has_waited = cursor.attempt > 1 || cursor.is_unparked() || cursor.is_submitted();
         // Stop throttling this task's burst if the occurrence would be missed at four times its
         // current lateness (see `THROTTLE_INTERVAL_DIVISOR`). A timetable has no fixed interval, so
         // its threshold is a quarter of the grace period.
@@ -608,21 +610,20 @@ impl Dispatcher {
         let waiter = WaitingAttempt { namespace, client, group, term, task: id, due_ms, bytes };
         let callbacks = &self.context.callbacks;
         let permit = if policy.callback.is_long_running() {
-            let is_cancellation = task.kind.is_cancellation();
-            callbacks.admit_to_queue(&policy.callback, step_origin(task), is_cancellation, waiter)
+            // Cancellations and notifications must not wait behind a backlog of submissions.
+            let ends_work = task.kind.is_cancellation() || task.kind.notification().is_some();
+            let name = if ends_work { "" } else { policy.callback.endpoint.as_str() };
+            callbacks.admit_to_queue(name, waiter)
         } else {
             callbacks.admit(&policy.callback, waiter)
         };
         if let Some(permit) = permit {
             return DispatchStep::Start(ready, permit);
         }
-        // A task that waits for workflow runs to end must not make its namespace overflow, because
-        // those runs need timers in order to end.
-        let counted_for = (policy.callback.protocol != Protocol::Workflow).then_some(namespace);
         if let Some(row) = ready.row {
             self.in_term(|led| led.cache_row(id, row));
         }
-        DispatchStep::Wait(id, counted_for)
+        DispatchStep::Wait(id, namespace)
     }
 
     /// See [`DispatchStep::Start`].
@@ -674,7 +675,7 @@ impl Dispatcher {
             spans.finish(&metrics.tracer, &outcome, clock.now_us());
         }
         let unsent = Attempt { id, occurrence, attempt, dispatched_ms: 0 };
-        StepOutput::Failed(unsent.into_settle(outcome, 0))
+        StepOutput::Failed(unsent.into_settle(outcome))
     }
 
     /// Takes a token and a permit if the task's destination has limits. Returns `Break` if the task
@@ -767,11 +768,17 @@ impl Dispatcher {
         let spans = self.start_spans(&mut ready, fence);
         let ReadyTask { id, task, cursor, policy, .. } = ready;
         let CursorRow { occurrence, attempt, .. } = cursor;
-        let plan_input = PlanInput::from_task(&task, &cursor);
+        // A job or run ends too late for a plan that is computed now.
+        let plan_input =
+            PlanInput::from_task(&task, &cursor).filter(|_| !policy.callback.is_long_running());
+        let notification = task.kind.notification().cloned();
+        let is_new = !cursor.is_submitted() && notification.is_none();
         let StepContext { clock, metrics, .. } = &self.context;
         permit.start();
         let now_ms = clock.now_ms();
-        metrics.dispatches.inc();
+        if is_new {
+            metrics.dispatches.inc();
+        }
         let (delivered_id, delivered_occurrence) =
             boomerang_shard::delivered_as(id, &task, occurrence);
         let lateness = match on_time_ms(&task, &cursor, delivered_id, delivered_occurrence) {
@@ -782,7 +789,9 @@ impl Dispatcher {
         };
         let attempt_events =
             AttemptEvents::for_attempt(id, &task, &cursor, &policy, now_ms, &metrics.events);
-        if let Some(AttemptEvents { owner, subject, details, .. }) = &attempt_events {
+        if let Some(AttemptEvents { owner, subject, details, .. }) = &attempt_events
+            && is_new
+        {
             metrics.events.emit(
                 now_ms,
                 EventType::Dispatched,
@@ -802,23 +811,24 @@ impl Dispatcher {
             | TaskKind::ChildTask { .. }
             | TaskKind::Timetable(_)
             | TaskKind::Run(_)
-            | TaskKind::CancelJob(_) => None,
+            | TaskKind::CancelJob(_)
+            | TaskKind::Notify(_) => None,
         };
         let step = step_origin(&task);
         let step_namespace = step.map(|_| task.owner.namespace);
         let job = policy.callback.is_long_running().then(|| {
             let (key, cancels) = boomerang_shard::job_keys(id, &task, &cursor);
-            let tags = task.tags.clone().unwrap_or_default();
-            let is_cancellation = task.kind.is_cancellation();
-            let lifetime_ms = cursor.expires_ms.map(|at_ms| at_ms - task.expires_after_ms..at_ms);
             Box::new(JobOrigin {
                 owner: task.owner,
-                tags,
+                tags: task.tags.clone().unwrap_or_default(),
                 step,
                 key,
-                is_cancellation,
+                is_cancellation: task.kind.is_cancellation(),
                 cancels,
-                lifetime_ms,
+                lifetime_ms: cursor.expires_ms.map(|at_ms| at_ms - task.expires_after_ms..at_ms),
+                waiter: Waiter { task: id, occurrence, attempt, dispatched_ms: now_ms },
+                is_occurrence: task.is_recurring() || task.parent_task().is_some(),
+                notification,
             })
         });
         let delivery = Delivery {
@@ -875,9 +885,9 @@ impl Dispatcher {
 }
 
 impl Attempt {
-    pub fn into_settle(self, outcome: Outcome, job_retries: u32) -> Settle {
+    pub fn into_settle(self, outcome: Outcome) -> Settle {
         let Self { id, occurrence, attempt, dispatched_ms } = self;
-        Settle { id, occurrence, attempt, outcome, job_retries, dispatched_ms, plan: None }
+        Settle { id, occurrence, attempt, outcome, job_retries: 0, dispatched_ms, plan: None }
     }
 }
 
@@ -930,7 +940,8 @@ fn missing_destination(ready: &ReadyTask) -> Option<Arc<DownDestination>> {
 /// delays, because catching up moves it.
 ///
 /// `None` for an attempt that is late by design: a retry, a backfill, a copy of a dead letter, a
-/// job cancellation, or one that has waited for a destination's pause or limits.
+/// job cancellation, a notification, a repeated submission, or one that has waited for a
+/// destination's pause or limits.
 fn on_time_ms(
     task: &TaskRow,
     cursor: &CursorRow,
@@ -939,8 +950,9 @@ fn on_time_ms(
 ) -> Option<InstantMs> {
     if cursor.attempt > 1
         || cursor.is_unparked()
+        || cursor.is_submitted()
         || delivered_occurrence >= BACKFILL_BASE
-        || matches!(task.kind, TaskKind::Copy(_) | TaskKind::CancelJob(_))
+        || matches!(task.kind, TaskKind::Copy(_) | TaskKind::CancelJob(_) | TaskKind::Notify(_))
     {
         return None;
     }
@@ -952,12 +964,18 @@ fn on_time_ms(
 }
 
 fn step_origin(task: &TaskRow) -> Option<StepOrigin> {
-    let WorkflowTaskKind::Deliver(StepTask { run, depth, version, delegation, .. }) =
-        task.kind.workflow_kind()?
+    let WorkflowTaskKind::Deliver(StepTask {
+        run,
+        depth,
+        version,
+        delegation,
+        scheduled_for_ms,
+        ..
+    }) = task.kind.workflow_kind()?
     else {
         return None;
     };
-    Some(StepOrigin { run, depth, version, delegation })
+    Some(StepOrigin { run, depth, version, delegation, scheduled_for_ms })
 }
 
 /// Reads each task and its cursor. An entry is `None` if the task is gone or is now due later than
@@ -1330,9 +1348,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn new_leader_rejoins_late_job_without_blocking_transfer() {
-        use crate::propose::DispatchTracker;
-
+    async fn new_leader_repeats_a_late_submission() {
         let mut fixture = Fixture::with_url("queue://mail");
         let due_ms = NOW_MS - 600_000;
         let leader_state = fixture.leader_state.clone();
@@ -1353,22 +1369,5 @@ mod tests {
             panic!("the occurrence should be redelivered, not treated as missed")
         };
         assert_eq!(outgoing.job.as_ref().unwrap().key, format!("{id}/0/1"));
-
-        let wait_token = leader_state
-            .mark_long_running(
-                GROUP,
-                term,
-                boomerang_shard::InFlightAttempt { id, occurrence: 0, attempt: 1 },
-            )
-            .unwrap();
-        leader_state.release(GROUP, term, id);
-        assert!(fixture.dispatch().is_empty(), "a task should not be dispatched twice in one term");
-        assert!(
-            leader_state.in_term(GROUP, term, |led| led.attempts.start_drain()).is_none(),
-            "a leader transfer should not wait for the job"
-        );
-        assert!(leader_state.is_in_flight(GROUP, id) && !wait_token.is_cancelled());
-        leader_state.step_down(GROUP, term);
-        assert!(wait_token.is_cancelled(), "the wait for the job should end with the term");
     }
 }

@@ -146,14 +146,6 @@ impl Requests for PeerRequestServer {
         self.serve(None, |handler| async move { handler.log(request.into_inner()).await }).await
     }
 
-    async fn poll_ends(
-        &self,
-        request: Request<peer::PollEndsRequest>,
-    ) -> Result<Response<peer::PollEndsResponse>, Status> {
-        self.serve(None, |handler| async move { handler.poll_ends(request.into_inner()).await })
-            .await
-    }
-
     async fn backup_step(
         &self,
         request: Request<peer::BackupStepRequest>,

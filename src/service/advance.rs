@@ -15,9 +15,7 @@ use std::time::Duration;
 use boomerang_base::blocking;
 use boomerang_base::virtual_clock::VIRTUAL_MS_MAX;
 use boomerang_core::time_format::{format_duration, format_instant};
-use boomerang_core::{
-    GroupId, InstantMs, JobState, NamespaceId, Partition, QueueName, Resources, TaskId,
-};
+use boomerang_core::{GroupId, InstantMs, JobState, NamespaceId, Partition, QueueName, Resources};
 use boomerang_dispatch::limits::{DestinationLimits, read_destination};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::DeadlineKind;
@@ -226,7 +224,8 @@ impl Survey<'_> {
     }
 
     /// Checks the shard's due tasks. They include schedules, and the steps and timers of workflow
-    /// runs.
+    /// runs. A task that waits for a job or run is skipped, because that job or run is checked
+    /// separately, and has a notification task once it has ended.
     fn check_tasks(&mut self, group: GroupId) -> Result<(), Problem> {
         let node = self.node;
         let meta = Key::shard_meta(group).read(&node.store)?;
@@ -249,30 +248,17 @@ impl Survey<'_> {
                 if due_ms > self.now_ms {
                     self.next_ms = self.next_ms.min(due_ms);
                     self.needs_tick |= cursor.is_unparked();
-                } else if let Parking::Parked(name) = cursor.parking {
+                } else if let Parking::Parked(name) = cursor.parking.clone() {
                     let destination = DestinationId { namespace: task.owner.namespace, name };
                     if destinations.insert(destination.clone()) {
                         self.check_destination(&destination, due_ms)?;
                     }
-                } else if !cursor.is_blocked && !self.waits_for_target(id)? {
+                } else if !cursor.is_blocked && cursor.awaited().is_none() {
                     self.wait_for(|| format!("attempt {} of task {id}", cursor.attempt));
                 }
             }
         }
         Ok(())
-    }
-
-    /// Whether the task has started a job or workflow run that has not finished. That job or run
-    /// is checked separately.
-    fn waits_for_target(&self, task: TaskId) -> Result<bool, Problem> {
-        let Some(id) = self.virtual_time.target_of(task) else { return Ok(false) };
-        let store = &self.node.store;
-        let group = self.node.slots().group_of(id.slot());
-        if let Some(job) = Key::job(group, id).read(store)? {
-            return Ok(!job.state.has_ended());
-        }
-        let run = Key::run(group, id).read(store)?;
-        Ok(run.is_some_and(|run| run.progress.ended_ms == 0))
     }
 
     /// Checks a destination whose first parked task was due at `due_ms`.

@@ -11,7 +11,7 @@ use boomerang_schema::{StoreError, codec};
 use boomerang_wire::operations::{effect, is_not_leader, operation, target};
 use boomerang_wire::peer::{
     forward_request, forward_response, grant_quota_response, identify_request, identify_response,
-    list_partial_response, log_response, partition_request, place_run_request, poll_ends_response,
+    list_partial_response, log_response, partition_request, place_run_request,
 };
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::responses::ResponseMessage;
@@ -73,6 +73,9 @@ fn slot_of(request: &forward_request::Request, namespace: NamespaceId) -> Option
             }
         },
         Request::PlaceRun(request) if request.action() != place_run_request::Action::Catalog => {
+            u16::try_from(request.slot).ok().filter(|slot| *slot < SLOTS).map(Slot)
+        }
+        Request::Notify(request) => {
             u16::try_from(request.slot).ok().filter(|slot| *slot < SLOTS).map(Slot)
         }
         _ => None,
@@ -157,6 +160,9 @@ impl PeerHandler {
             }
             Request::PlaceRun(request) => {
                 request.execute(service, session).map_ok(Response::PlaceRun).boxed()
+            }
+            Request::Notify(request) => {
+                request.execute(service, session).map_ok(Response::Notify).boxed()
             }
             Request::ShardFeed(request) => {
                 request.execute(service, session).map_ok(Response::ShardFeed).boxed()
@@ -319,21 +325,6 @@ impl PeerHandler {
             Err(problem) => log_response::Result::Problem(encode_problem(problem)),
         };
         Ok(peer::LogResponse { result: Some(result) })
-    }
-
-    /// Waits for jobs and workflow runs in a shard to end.
-    pub async fn poll_ends(
-        &self,
-        request: peer::PollEndsRequest,
-    ) -> Result<peer::PollEndsResponse, Status> {
-        let group = decode_group(request.group)?;
-        let result = match self.service.node.router.can_serve(group, Access::Read).await {
-            true => poll_ends_response::Result::Ended(
-                self.service.tracker.ends.serve(group, request.cursor).await,
-            ),
-            false => poll_ends_response::Result::NotLeader(self.leader_hint(group)),
-        };
-        Ok(peer::PollEndsResponse { result: Some(result) })
     }
 
     /// Executes one step of a backup that another node coordinates.

@@ -1,203 +1,236 @@
-//! Runs tasks and workflow steps whose target is a queue or a workflow.
+//! Makes the attempts of tasks and workflow steps whose target is a queue or a workflow, and of the
+//! internal tasks that cancel a job or workflow run or report its end.
 //!
 //! For a queue, the task makes one attempt. That attempt submits a job with the task's retry
 //! policy, or else the queue's. The job handles its own retries, so a failure of the attempt is
-//! final. For a workflow, each attempt starts its own workflow run.
+//! final. For a workflow, each attempt starts its own workflow run. Nothing here waits for the job
+//! or run to end: see `src/shard/waiters.rs`.
 //!
 //! An attempt fails only on a definite response. If it is unknown whether a request created the job
-//! or workflow run, the request is retried indefinitely. Giving up could leave the job or run
-//! executing with no task waiting for it.
+//! or workflow run, the attempt is deferred, as often as necessary. Giving up could leave the job
+//! or run executing with no task waiting for it.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_callback::{JobOrigin, JobRunner};
 use boomerang_core::{
-    Callback, ClientId, ClientLimits, Delivery, Failure, FailureClass, Headers, Invalid, QueueName,
-    Role, Roles, Tags, TaskId,
+    Callback, ClientId, ClientLimits, Delivery, Failure, FailureClass, Headers, InstantMs, Invalid,
+    Outcome, QueueName, Role, Roles, Tags, TaskId,
 };
+use boomerang_dispatch::notifications;
 use boomerang_dispatch::propose::limiter::WorkKind;
-use boomerang_dispatch::propose::limiter::WorkKind::{CancelJob, FallbackPoll, Target};
+use boomerang_dispatch::propose::planner::PlanInput;
+use boomerang_schema::codec;
+use boomerang_schema::rows::Notification;
+use boomerang_schema::rows::schedules::NextDue;
 use boomerang_schema::rows::workflows::Delegation;
+use boomerang_shard::{delivered_due, read_task};
 use boomerang_wire::convert::{dead_letter_to, job_from_payload, optional_retry_to};
-use boomerang_wire::operations::Request;
-use boomerang_wire::peer::{PlaceRunRequest, place_run_request};
+use boomerang_wire::peer::{NotifyRequest, NotifyResponse, PlaceRunRequest, place_run_request};
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::{
-    CancelJobRequest, CancelRunRequest, GetJobRequest, GetRunRequest, Job, NewJob, job,
-    job_attempt, run,
-};
+use boomerang_wire::proto::{CancelRunRequest, NewJob};
 use boomerang_workflow::Json;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use tokio::time::sleep;
+use tokio::time::timeout;
 
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::convert::job_from_proto;
 use crate::jobs::state::call_leader;
 use crate::jobs::submit::TaskOrigin;
-use crate::jobs::{ends, queues, read, submit};
+use crate::jobs::{queues, submit};
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::erased::erase;
 use crate::workflows::start;
 
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// A task is normally notified when its job or workflow run ends. In case that notification is
-/// lost, the task also polls (a *fallback poll*), starting at this interval.
-const FALLBACK_INTERVAL_MIN: Duration = Duration::from_secs(5);
-/// Minimum time between two fallback polls of one namespace on this node, no matter how many of the
-/// namespace's tasks are waiting.
-const FALLBACK_GAP: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// The time limit of an attempt. It starts once the namespace's limiter has admitted the attempt.
+const TIME_LIMIT: Duration = Duration::from_secs(20);
+/// A deferral is logged if the attempt is this late. The range is as long as the longest deferral.
+const WARN_LATE_MS: Range<u64> = 60_000..90_000;
 
 /// Delivers this node's attempts to the cluster's queues and workflows.
 pub(crate) struct TaskTargets {
     pub service: Arc<Service>,
 }
 
-/// The output of an attempt, or the class and text of its failure.
-type AttemptOutcome = Result<Bytes, (FailureClass, String)>;
-
 impl JobRunner for TaskTargets {
-    fn run(
-        &self,
-        origin: JobOrigin,
-        delivery: Delivery,
-    ) -> BoxFuture<'_, (Result<Bytes, Failure>, u32)> {
+    fn run(&self, origin: JobOrigin, delivery: Delivery) -> BoxFuture<'_, Outcome> {
         async move {
-            let policy = delivery.policy.clone();
-            let roles = Roles::from_iter([Role::Producer]);
-            let outcome: Result<(AttemptOutcome, u32), Problem> = async {
-                let limits = self.limits(&origin, &delivery.client)?;
-                let session = Arc::new(Session::on_behalf_of(
-                    delivery.client.clone(),
-                    origin.owner,
-                    roles,
-                    limits,
-                ));
-                match policy.callback.is_queue() {
-                    true => self.run_job(&session, origin, delivery).boxed().await,
-                    false => self
-                        .run_workflow(&session, origin, delivery)
-                        .boxed()
-                        .await
-                        .map(|outcome| (outcome, 0)),
-                }
-            }
-            .await;
-            let Callback { protocol, endpoint, .. } = &policy.callback;
-            let (outcome, retries) = outcome.unwrap_or_else(|problem| {
-                let text = format!("{protocol}://{endpoint}: {}", problem.text);
-                // This class tells the shard that there is no job or run to retry.
-                (Err((FailureClass::Refused, text)), 0)
-            });
-            let outcome = outcome.map_err(|(class, reason)| Failure {
-                is_final: policy.callback.is_queue(),
-                ..Failure::new(class, reason)
-            });
-            (outcome, retries)
+            let kind = match origin.notification {
+                Some(_) => WorkKind::EndStep,
+                None if origin.is_cancellation => WorkKind::CancelJob,
+                None => WorkKind::Target,
+            };
+            let attempt = async {
+                let result = timeout(TIME_LIMIT, self.attempt(&origin, &delivery).boxed()).await;
+                result.unwrap_or_else(|_| Err(Problem::maybe_done("the request timed out")))
+            };
+            let limiter = self.service.node.proposer.limiter();
+            let result = limiter.run(origin.owner.namespace, kind, attempt).await;
+            result.unwrap_or_else(|problem| self.outcome_of(&problem, &origin, &delivery))
         }
         .boxed()
     }
 }
 
 impl TaskTargets {
-    /// Submits the job and waits for it to finish. Also returns how many attempts the job made
-    /// after its first.
-    async fn run_job(
+    async fn attempt(&self, origin: &JobOrigin, delivery: &Delivery) -> Result<Outcome, Problem> {
+        let limits = self.limits(origin, &delivery.client)?;
+        let roles = Roles::of(Role::Producer);
+        let client = delivery.client.clone();
+        let session = &Arc::new(Session::on_behalf_of(client, origin.owner, roles, limits));
+        match &origin.notification {
+            Some(notification) => self.notify(session, notification, &delivery.payload).await,
+            None if delivery.policy.callback.is_queue() => {
+                self.submit_job(session, origin, delivery).boxed().await
+            }
+            None => self.start_run(session, origin, delivery).boxed().await,
+        }
+    }
+
+    /// Fails the attempt if `problem` is a definite rejection, and defers it otherwise.
+    fn outcome_of(&self, problem: &Problem, origin: &JobOrigin, delivery: &Delivery) -> Outcome {
+        let callback = &delivery.policy.callback;
+        let Callback { protocol, endpoint, .. } = callback;
+        let is_definite = match callback.is_queue() {
+            _ if origin.notification.is_some() => false,
+            // Reaching a limit does not fail the attempt, because a previous leader's submission of
+            // the same job may still succeed.
+            true => matches!(problem.code, Code::InvalidRequest | Code::Conflict),
+            false => start::is_permanent_rejection(problem),
+        };
+        if is_definite {
+            // This class tells the shard that there is no job or run to retry.
+            let text = format!("{protocol}://{endpoint}: {}", problem.text);
+            let failure = Failure::new(FailureClass::Refused, text);
+            return Outcome::Failed(Failure { is_final: callback.is_queue(), ..failure });
+        }
+        let node = &self.service.node;
+        let due_ms = delivery.due_ms.max(origin.waiter.task.created_at());
+        if WARN_LATE_MS.contains(&node.clock.now_ms().saturating_sub(due_ms)) {
+            let headers = delivery.headers.as_deref();
+            tracing::warn!(
+                task_id = %delivery.task,
+                namespace = node.directory.namespace_label(origin.owner.namespace),
+                callback = %format_args!("{protocol}://{endpoint}"),
+                trace_id = headers.and_then(Headers::trace_id),
+                correlation_id = headers.and_then(Headers::correlation_id),
+                error = problem.text,
+                "queue or workflow has not accepted the request yet, retrying"
+            );
+        }
+        let is_at_limit = callback.is_queue() && problem.code == Code::LimitReached;
+        let reason = match is_at_limit {
+            true => format!("queue '{endpoint}' has not accepted the job yet: {}", problem.text),
+            false => problem.text.clone(),
+        };
+        Outcome::Deferred { reason, is_at_limit }
+    }
+
+    async fn notify(
         &self,
         session: &Arc<Session>,
-        origin: JobOrigin,
-        delivery: Delivery,
-    ) -> Result<(AttemptOutcome, u32), Problem> {
-        let Delivery { id: delivery_id, task, payload, headers, policy, .. } = delivery;
-        let is_cancellation = origin.is_cancellation;
-        let task_origin = TaskOrigin {
-            task,
-            author: origin.step.map(|step| step.delegation.author),
-            run: origin.step.map(|step| step.run),
-            is_cancellation: false,
+        notification: &Notification,
+        output: &Bytes,
+    ) -> Result<Outcome, Problem> {
+        let node = &self.service.node;
+        let slot = notification.waiter.task.slot();
+        let request = NotifyRequest {
+            slot: slot.0.into(),
+            notification: codec::encode(node.store.formats().write_format(), notification).into(),
+            output: output.clone(),
         };
+        call_leader(&self.service, session, node.slots().group_of(slot), request).await?;
+        Ok(Outcome::Acknowledged)
+    }
+
+    async fn submit_job(
+        &self,
+        session: &Arc<Session>,
+        origin: &JobOrigin,
+        delivery: &Delivery,
+    ) -> Result<Outcome, Problem> {
+        let Delivery { payload, headers, policy, .. } = delivery;
+        let key = origin.key.clone();
         let (queue, job) =
-            build_job(&policy.callback, payload, headers.as_deref(), &origin.tags, origin.key)?;
+            build_job(&policy.callback, payload.clone(), headers.as_deref(), &origin.tags, key)?;
         // A job that receives the copy of a dead letter gets no copy itself, which could loop.
-        let dlq = delivery.dead_letter.map(|_| "").or(policy.dead_letter.as_deref());
+        let dlq = delivery.dead_letter.as_ref().map(|_| "").or(policy.dead_letter.as_deref());
         let dlq = dlq.map(dead_letter_to);
         let mut job = NewJob { retry: optional_retry_to(&policy.retry), dlq, ..job };
         if let Some(lifetime_ms) = &origin.lifetime_ms {
             job.due_ms = lifetime_ms.start;
             job.expires_after_ms = lifetime_ms.end - lifetime_ms.start;
         }
-        // To cancel by idempotency key, first submit a job with that key that is already marked
-        // as cancelled. If a job with the key exists, the submission returns its ID, which is then
-        // used to cancel it. Otherwise the cancelled job takes the key, which blocks a late
-        // submission of the real job.
-        for idempotency_key in
-            origin.cancels.into_iter().chain(is_cancellation.then(|| job.idempotency_key.clone()))
-        {
-            let job_to_cancel = NewJob { idempotency_key, ..job.clone() };
-            let task_origin = TaskOrigin { is_cancellation: true, ..task_origin };
-            let job_id =
-                match self.submit(session, &queue, job_to_cancel, task_origin).boxed().await {
-                    // The queue does not exist and cannot be created, so there is no job to cancel.
-                    Err(problem) if problem.code == Code::LimitReached => continue,
-                    submitted => submitted?,
-                };
-            self.cancel(session, job_id.parse()?, CancelJobRequest { job_id }).await;
-        }
-        if is_cancellation {
-            return Ok((Ok(Bytes::new()), 0));
-        }
-        let job_id = self.submit(session, &queue, job, task_origin).boxed().await?;
-        if origin.step.is_some() {
-            self.link(session, task, &job_id).await;
-        }
-        let reader = operator_session(session);
-        let fetch = || {
-            read::get(
-                &self.service,
-                &reader,
-                GetJobRequest { job_id: job_id.clone(), all_attempts: false, wait_ms: 0 },
-            )
-            .boxed()
+        let mut task_origin = TaskOrigin {
+            task: delivery.task,
+            author: origin.step.map(|step| step.delegation.author),
+            run: origin.step.map(|step| step.run),
+            waiter: None,
+            scheduled_for_ms: scheduled_for_ms(origin, delivery),
+            next_occurrence_ms: None,
         };
-        let job = self
-            .wait_for_end(session, delivery_id.task, job_id.parse()?, fetch, |job| job.ended_ms > 0)
-            .await?;
-        let outcome = match job.state() {
-            job::State::Succeeded => {
-                Ok(job.attempts.first().map(|last| last.result.clone()).unwrap_or_default())
+        // A job is cancelled by submitting it as already cancelled. If no job has the key, the
+        // cancelled job takes it, which blocks a late submission of the real job.
+        for key in origin.cancels.iter().chain(origin.is_cancellation.then_some(&origin.key)) {
+            let job_to_cancel = NewJob { idempotency_key: key.clone(), ..job.clone() };
+            match self.submit(session, &queue, job_to_cancel, task_origin).await {
+                // The queue does not exist and cannot be created, so there is no job to cancel.
+                Err(problem) if problem.code == Code::LimitReached => {}
+                submitted => drop(submitted?),
             }
-            _ => Err(job_failure(&job)),
-        };
-        // Count from the last attempt, not from `job.attempt`. During a backoff, `job.attempt` is
-        // already the next attempt, which never happens if the job is cancelled.
-        Ok((outcome, job.attempts.first().map_or(0, |last| last.attempt.saturating_sub(1))))
+        }
+        if origin.is_cancellation {
+            return Ok(Outcome::Acknowledged);
+        }
+        task_origin.waiter = Some(origin.waiter);
+        if origin.is_occurrence && job.retry.is_none() {
+            task_origin.next_occurrence_ms =
+                next_occurrence_ms(&self.service.node, origin.waiter.task).await?;
+        }
+        let job_id = self.submit(session, &queue, job, task_origin).await?;
+        Ok(Outcome::Started(job_id.parse()?))
     }
 
-    async fn run_workflow(
+    /// Returns the job's ID.
+    async fn submit(
         &self,
         session: &Arc<Session>,
-        origin: JobOrigin,
-        delivery: Delivery,
-    ) -> Result<AttemptOutcome, Problem> {
+        queue: &QueueName,
+        job: NewJob,
+        origin: TaskOrigin,
+    ) -> Result<String, Problem> {
+        let submitted = submit::submit(&self.service, session, queue, vec![job], Some(origin));
+        let response = submitted.boxed().await?.pop();
+        let response =
+            response.ok_or_else(|| Problem::maybe_done("the job submission returned no result"))?;
+        Ok(Problem::check_response(response)?.job_id)
+    }
+
+    async fn start_run(
+        &self,
+        session: &Arc<Session>,
+        origin: &JobOrigin,
+        delivery: &Delivery,
+    ) -> Result<Outcome, Problem> {
         let task = delivery.task;
-        let stored_task = delivery.id.task;
         let step = origin.step;
         let traceparent = delivery.headers.as_deref().and_then(Headers::traceparent);
         // The task of a step is named after the step, which says nothing about the child run.
-        let tags = if step.is_none() { origin.tags } else { Tags::default() };
-        let request = PlaceRunRequest {
+        let tags = if step.is_none() { origin.tags.clone() } else { Tags::default() };
+        let mut request = PlaceRunRequest {
             run_name: tags.name().unwrap_or_default().to_owned(),
             labels: tags.labels().iter().cloned().collect(),
             traceparent: traceparent.unwrap_or_default().to_owned(),
             name: delivery.policy.callback.endpoint.to_string(),
             version: step.map_or(0, |step| step.version),
-            input: delivery.payload,
-            idempotency_key: origin.key,
+            input: delivery.payload.clone(),
+            idempotency_key: origin.key.clone(),
             started_by: step
                 .map_or_else(|| format!("task:{task}"), |step| format!("run:{}", step.run)),
             depth: step.map_or(0, |step| step.depth + 1),
@@ -210,274 +243,47 @@ impl TaskTargets {
                     bytes: budget.bytes,
                 }
             }),
-            precancelled: origin.is_cancellation,
+            scheduled_for_ms: scheduled_for_ms(origin, delivery),
             ..Default::default()
         };
-        for idempotency_key in origin.cancels {
-            let earlier_run =
-                PlaceRunRequest { idempotency_key, precancelled: true, ..request.clone() };
-            self.cancel_run(
-                session,
-                &earlier_run,
-                "the next occurrence of its schedule has started",
-            )
-            .await?;
-        }
-        if request.precancelled {
-            self.cancel_run(session, &request, "the step that started it has ended").await?;
-            return Ok(Ok(Bytes::new()));
-        }
-        let run_id = self.start_run(session, Target, &request).await?;
-        drop((request, tags));
-        if step.is_some() {
-            self.link(session, task, &run_id).await;
-        }
-        let reader = operator_session(session);
-        let fetch = || {
-            crate::workflows::read::get(
-                &self.service,
-                &reader,
-                GetRunRequest { run_id: run_id.clone(), wait_ms: 0 },
-            )
-            .boxed()
+        let reason = match step {
+            Some(_) => "the step that started it has ended",
+            None => "the next occurrence of its schedule has started",
         };
-        let response = self
-            .wait_for_end(session, stored_task, run_id.parse()?, fetch, |response| {
-                response.run.as_ref().is_some_and(|run| run.ended_ms > 0)
-            })
-            .await?;
-        let run = response.run.unwrap_or_default();
-        let status = match run.state() {
-            run::State::Succeeded => return Ok(Ok(run.output.into())),
-            run::State::Cancelled => "was cancelled",
-            _ => "failed",
-        };
-        Ok(Err((FailureClass::BadStatus, format!("run {run_id} {status}: {}", run.reason))))
+        for key in origin.cancels.iter().chain(origin.is_cancellation.then_some(&origin.key)) {
+            let idempotency_key = key.clone();
+            let run = PlaceRunRequest { idempotency_key, precancelled: true, ..request.clone() };
+            self.cancel_run(session, run, reason).await?;
+        }
+        if origin.is_cancellation {
+            return Ok(Outcome::Acknowledged);
+        }
+        let format = self.service.node.store.formats().write_format();
+        request.waiter = codec::encode(format, &origin.waiter).into();
+        let run = start::start(&self.service, session, request).boxed().await?;
+        Ok(Outcome::Started(run.run_id.parse()?))
     }
 
-    /// Returns the ID of the run that `request` starts or finds.
-    async fn start_run(
-        &self,
-        session: &Arc<Session>,
-        kind: WorkKind,
-        request: &PlaceRunRequest,
-    ) -> Result<String, Problem> {
-        let send = || start::start(&self.service, session, request.clone()).boxed();
-        Ok(self.retry_until_definite(session, kind, send).await?.run_id)
-    }
-
-    /// Cancels the run with the idempotency key of the precancelled `request`.
+    /// Cancels the run with the idempotency key of the precancelled `request`. Also succeeds if the
+    /// run has finished or no longer exists.
     async fn cancel_run(
         &self,
         session: &Arc<Session>,
-        request: &PlaceRunRequest,
+        request: PlaceRunRequest,
         reason: &str,
     ) -> Result<(), Problem> {
-        let run_id = self.start_run(session, CancelJob, request).await?;
-        let id = run_id.parse()?;
-        self.cancel(
-            session,
-            id,
-            CancelRunRequest { run_id, reason: reason.to_owned(), step: String::new() },
-        )
-        .await;
-        Ok(())
-    }
-
-    async fn link(&self, session: &Session, task: TaskId, target: &str) {
-        self.run_limited(session, Target, start::link(&self.service.node, task, target).boxed())
-            .await;
-    }
-
-    /// Returns once the job or run is cancelled, has finished, or no longer exists.
-    async fn cancel<O: Request>(&self, session: &Arc<Session>, id: TaskId, request: O) {
         let service = &self.service;
-        let session = &operator_session(session);
-        let send = || {
-            let group = service.node.slots().group_of(id.slot());
-            call_leader(service, session, group, erase(request.clone()))
-        };
-        let _ = self.retry_until_definite(session, CancelJob, send).await;
-    }
-
-    /// Submits a job, retrying until the queue accepts it or rejects it permanently. Returns the
-    /// job ID.
-    async fn submit(
-        &self,
-        session: &Arc<Session>,
-        queue: &QueueName,
-        job: NewJob,
-        task_origin: TaskOrigin,
-    ) -> Result<String, Problem> {
-        let kind = if task_origin.is_cancellation { CancelJob } else { Target };
-        let mut backoff = BACKOFF_MIN;
-        let mut reported_error = String::new();
-        loop {
-            let request =
-                submit::submit(&self.service, session, queue, vec![job.clone()], Some(task_origin))
-                    .boxed();
-            let responses = self.run_limited(session, kind, request).await;
-            let response = responses.and_then(|mut responses| {
-                responses
-                    .pop()
-                    .ok_or_else(|| Problem::maybe_done("the job submission returned no result"))
-            });
-            let problem = match response.map(Problem::check_response) {
-                Ok(Ok(submitted)) => return Ok(submitted.job_id),
-                // Another client's job holds one of this job's keys.
-                Ok(Err(problem)) if problem.code == Code::Conflict => return Err(problem),
-                Ok(Err(problem)) | Err(problem) => problem,
-            };
-            if problem.code == Code::InvalidRequest
-                || task_origin.is_cancellation && problem.code == Code::LimitReached
+        let run_id = start::start(service, session, request).boxed().await?.run_id;
+        let group = service.node.slots().group_of(run_id.parse::<TaskId>()?.slot());
+        let cancel = CancelRunRequest { run_id, reason: reason.to_owned(), step: String::new() };
+        match call_leader(service, &operator_session(session), group, erase(cancel)).await {
+            Err(problem)
+                if !start::is_permanent_rejection(&problem) && problem.code != Code::TooLate =>
             {
-                return Err(problem);
-            }
-            // Reaching a limit does not fail the attempt, because a previous leader's submission of
-            // the same job may still succeed. If the task belongs to a workflow step, report why
-            // the step is blocked. Only a step's task has an author.
-            if problem.code == Code::LimitReached
-                && task_origin.author.is_some()
-                && problem.text != reported_error
-            {
-                let reason =
-                    format!("queue '{queue}' has not accepted the job yet: {}", problem.text);
-                if self
-                    .run_limited(
-                        session,
-                        kind,
-                        start::report_blocked(&self.service.node, task_origin.task, reason).boxed(),
-                    )
-                    .await
-                {
-                    reported_error.clone_from(&problem.text);
-                }
-            }
-            if backoff < BACKOFF_MAX && next_backoff(backoff) == BACKOFF_MAX {
-                let directory = &self.service.node.directory;
-                let headers = job.headers.as_ref();
-                let trace_id =
-                    headers.and_then(|headers| Headers::trace_id_in(&headers.traceparent));
-                let correlation_id = headers.map(|headers| headers.correlation_id.as_str());
-                tracing::warn!(
-                    task_id = %task_origin.task,
-                    namespace = directory.namespace_label(session.caller.owner.namespace),
-                    %queue,
-                    trace_id,
-                    correlation_id = correlation_id.filter(|id| !id.is_empty()),
-                    error = problem.text,
-                    "queue has not accepted the job yet, retrying"
-                );
-            }
-            sleep(backoff).await;
-            backoff = next_backoff(backoff);
-        }
-    }
-
-    /// Reads the job or workflow run `id` with `fetch` until it has ended. A notification of its
-    /// end triggers the next read. Polling is only a fallback for failed reads and lost
-    /// notifications. `task` is the stored task that waits, which may be a child task.
-    async fn wait_for_end<T, F: Future<Output = Result<T, Problem>>>(
-        &self,
-        session: &Session,
-        task: TaskId,
-        id: TaskId,
-        fetch: impl Fn() -> F,
-        has_ended: fn(&T) -> bool,
-    ) -> Result<T, Problem> {
-        let node = &self.service.node;
-        let _wait = node.virtual_time.as_ref().map(|time| time.begin_wait(task, id));
-        let mut backoff = BACKOFF_MIN;
-        let mut was_notified = false;
-        loop {
-            // Subscribe before the read, so that an end just after the read is not missed. But
-            // subscribe only once the limiter has granted a permit, because the slot could move to
-            // another shard while this waits for the permit.
-            let subscribe_and_read = async {
-                let missed_signal =
-                    ends::watch_shard(&self.service, node.slots().group_of(id.slot()));
-                let end_signal = self.service.tracker.await_end(id);
-                (missed_signal, end_signal, fetch().await)
-            };
-            let (mut missed_signal, mut end_signal, found) =
-                self.run_limited(session, Target, subscribe_and_read).await;
-            match found {
-                // The job or run has not ended, so rely on the notification and poll only rarely.
-                // If the notification has already arrived, keep the short backoff instead: the
-                // leader that served this read just has not applied the end yet.
-                Ok(found) if !has_ended(&found) => {
-                    if !was_notified {
-                        backoff = backoff.max(FALLBACK_INTERVAL_MIN);
-                    }
-                }
-                Err(problem) if problem.code != Code::NotFound => {
-                    tracing::debug!(
-                        error = problem.text,
-                        "cannot read job or workflow run, retrying"
-                    );
-                }
-                result => return result,
-            }
-            tokio::select! {
-                biased;
-                _ = end_signal.changed() => (backoff, was_notified) = (BACKOFF_MIN, true),
-                _ = missed_signal.changed() => backoff = BACKOFF_MIN,
-                () = self.poll_due(session, backoff) => backoff = next_backoff(backoff),
-            }
-        }
-    }
-
-    /// Sleeps for `backoff`. Before a fallback poll, also waits for the namespace's rate limit.
-    async fn poll_due(&self, session: &Session, backoff: Duration) {
-        sleep(backoff).await;
-        if backoff >= FALLBACK_INTERVAL_MIN {
-            // Hold the limiter's permit for `FALLBACK_GAP`, which spaces out the polls. `sleep`
-            // fixes its deadline when it is called, so the async block delays that call until the
-            // permit is granted.
-            let gap = async { sleep(FALLBACK_GAP).await };
-            self.run_limited(session, FallbackPoll, gap).await;
-        }
-    }
-
-    /// Calls `send`, with backoff, until the request succeeds or is rejected permanently.
-    async fn retry_until_definite<T, F: Future<Output = Result<T, Problem>>>(
-        &self,
-        session: &Session,
-        kind: WorkKind,
-        send: impl Fn() -> F,
-    ) -> Result<T, Problem> {
-        let mut backoff = BACKOFF_MIN;
-        loop {
-            match self.run_limited(session, kind, send()).await {
                 Err(problem)
-                    if !start::is_permanent_rejection(&problem)
-                        && problem.code != Code::TooLate =>
-                {
-                    tracing::debug!(
-                        error = problem.text,
-                        "no definite response for job or workflow run, retrying"
-                    );
-                }
-                response => return response,
             }
-            sleep(backoff).await;
-            backoff = next_backoff(backoff);
+            _ => Ok(()),
         }
-    }
-
-    /// Runs `request` once the namespace's limiter grants a permit for this kind of work.
-    async fn run_limited<T>(
-        &self,
-        session: &Session,
-        kind: WorkKind,
-        request: impl Future<Output = T>,
-    ) -> T {
-        self.service
-            .node
-            .proposer
-            .limiter()
-            .run(session.caller.owner.namespace, kind, request)
-            .await
     }
 
     /// The client limits that apply to an attempt. A workflow step's payload does not exist until
@@ -500,16 +306,57 @@ impl TaskTargets {
     }
 }
 
-/// Returns a session with the operator role. It can read and cancel the task's job or workflow run
-/// even if another client controls that job or run. The session is never used to start work.
+/// Returns a session with the operator role. It can cancel the task's workflow run even if another
+/// client controls that run. The session is never used to start work.
 fn operator_session(session: &Session) -> Arc<Session> {
     let client = session.caller.client.clone();
     let roles = Roles::of(Role::Operator);
     Arc::new(Session::on_behalf_of(client, session.caller.owner, roles, ClientLimits::default()))
 }
 
-fn next_backoff(backoff: Duration) -> Duration {
-    (backoff * 3 / 2).min(BACKOFF_MAX)
+/// Handles a notification on the leader of the task that waits for it.
+pub(crate) async fn settle_waiter(
+    service: &Service,
+    _: &Session,
+    request: NotifyRequest,
+) -> Result<NotifyResponse, Problem> {
+    let Node { proposer, store, metrics, clock, .. } = &*service.node;
+    let notification: Notification = codec::decode(&request.notification)?;
+    let group = service.node.slots().group_of(notification.waiter.task.slot());
+    let now_ms = clock.now_ms();
+    notifications::settle(proposer, store, metrics, now_ms, group, notification, request.output)
+        .await
+        .map(|()| NotifyResponse {})
+}
+
+fn scheduled_for_ms(origin: &JobOrigin, delivery: &Delivery) -> InstantMs {
+    origin.step.map_or(delivery.due_ms, |step| step.scheduled_for_ms)
+}
+
+/// When the occurrence after the one that task `id` delivers is due, if there is one.
+async fn next_occurrence_ms(node: &Node, id: TaskId) -> Result<Option<InstantMs>, Problem> {
+    let read = |id: TaskId| read_task(&node.store, node.slots().group_of(id.slot()), id);
+    let Some((task, cursor)) = read(id)? else { return Ok(None) };
+    // The parent of a child task has already moved on.
+    if let Some(parent_id) = task.parent_task() {
+        let parent = read(parent_id)?.filter(|(task, at)| task.is_recurring() && at.is_planned());
+        return Ok(parent.map(|(task, cursor)| delivered_due(&task, &cursor)));
+    }
+    if let Some(mut input) = PlanInput::from_task(&task, &cursor) {
+        let now_ms = node.clock.now_ms();
+        input.advance(now_ms);
+        let plan = input.plan(node.proposer.calendar(), now_ms).boxed().await;
+        let Some(NextDue::At { due_ms, .. }) = plan.and_then(|plan| plan.next) else {
+            return Ok(None);
+        };
+        return Ok(Some(due_ms));
+    }
+    Ok(task.recurrence.and_then(|recurrence| {
+        let due_ms = delivered_due(&task, &cursor).saturating_add(recurrence.interval_ms);
+        let exists = recurrence.count.is_none_or(|count| cursor.occurrence + 1 < count)
+            && recurrence.until_ms.is_none_or(|until_ms| due_ms <= until_ms);
+        exists.then_some(due_ms)
+    }))
 }
 
 /// Rejects a task if the queue would reject its job, or if its payload is not a valid workflow
@@ -550,45 +397,23 @@ fn build_job(
     Ok((callback.endpoint.as_str().parse()?, NewJob { idempotency_key, ..job }))
 }
 
-/// The failure class and message for a job that finished unsuccessfully.
-fn job_failure(job: &Job) -> (FailureClass, String) {
-    let last_attempt = job.attempts.first().cloned().unwrap_or_default();
-    let (class, status) = match (job.state(), last_attempt.state()) {
-        (job::State::Cancelled, _) => (FailureClass::BadStatus, "was cancelled"),
-        (_, job_attempt::State::Expired) => (FailureClass::Timeout, "lost its lease"),
-        (_, job_attempt::State::TimedOut) => (FailureClass::Timeout, "timed out"),
-        _ => (FailureClass::BadStatus, "failed"),
-    };
-    let code =
-        last_attempt.exit_code.map_or_else(String::new, |code| format!(" with exit code {code}"));
-    let text = match (status, last_attempt.error.as_str()) {
-        (_, "") => format!("the job {status}{code}"),
-        // The handler's error says it all.
-        ("failed", error) => error.to_owned(),
-        (_, error) => format!("the job {status}{code}: {error}"),
-    };
-    (class, text)
-}
-
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-
-    use boomerang_core::{GroupId, NamespaceId, Owner};
+    use boomerang_core::{GroupId, NamespaceId};
     use boomerang_dispatch::DispatchSettings;
-    use boomerang_raft::Observer;
-    use boomerang_wire::convert::{dead_letter_to, task_for_job};
-    use boomerang_wire::operations::wait_ms;
+    use boomerang_dispatch::propose::Proposal;
+    use boomerang_schema::rows::Waiter;
+    use boomerang_shard::{RaiseFence, Request, Settle};
+    use boomerang_wire::convert::task_for_job;
     use boomerang_wire::proto;
     use boomerang_wire::proto::finish_job_request::Outcome;
-    use boomerang_wire::proto::{Lease, RetryPolicy, Task};
-    use tokio::task::JoinHandle;
-    use tokio::time::timeout;
+    use boomerang_wire::proto::{CancelJobRequest, Job, Lease, RetryPolicy, Task, TaskState, job};
+    use tokio::time::sleep;
 
     use super::*;
     use crate::test_util;
     use crate::test_util::{
-        LOCAL_SHARD, REMOTE_SHARD, ReceiverBehavior, TestNode, local_task, unknown_id,
+        LOCAL_SHARD, REMOTE_SHARD, ReceiverBehavior, TestNode, local_task, remote_task,
     };
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -651,8 +476,24 @@ mod tests {
         fixture.wait_until("a dead letter", async || fixture.dead_letters().await.pop()).await
     }
 
+    async fn get_task(fixture: &TestNode, task_id: &str) -> proto::GetTaskResponse {
+        let get =
+            proto::GetTaskRequest { task_id: task_id.into(), history: true, ..Default::default() };
+        fixture.call(&fixture.client(), get).await.unwrap()
+    }
+
+    /// Waits until an occurrence of the task has ended, and returns its number of attempts.
+    async fn wait_for_outcome(fixture: &TestNode, task_id: &str) -> u32 {
+        let entry = async || get_task(fixture, task_id).await.history.pop();
+        fixture.wait_until("the occurrence ends", entry).await.attempts
+    }
+
+    async fn jobs(fixture: &TestNode) -> Vec<Job> {
+        fixture.call(&fixture.client(), proto::ListJobsRequest::default()).await.unwrap().jobs
+    }
+
     #[tokio::test(start_paused = true)]
-    async fn task_keeps_one_job_across_attempts_and_replay_gets_another() {
+    async fn task_keeps_one_job_across_attempts_and_replay() {
         let fixture = TestNode::start().await.with_all_shards().await;
         let task = Task {
             name: "print".into(),
@@ -670,6 +511,7 @@ mod tests {
         let second = work(&fixture, "mail", Outcome::Fail).await;
         assert_eq!((&second.job_id, second.attempt), (&first.job_id, 2));
         assert_eq!(second.progress, "attempt 1");
+        let job_id = first.job_id.clone();
         for job in [first, second] {
             assert_eq!(job.idempotency_key, format!("{id}/0/1"));
             assert_eq!(
@@ -687,9 +529,7 @@ mod tests {
         assert_eq!(dead_letter.failure.as_ref().unwrap().text, "out of paper");
         assert!(copy.idempotency_key.ends_with(&dead_letter.dead_letter_id), "{copy:?}");
         assert_eq!(dead_letter.attempts, 2);
-        let get =
-            proto::GetTaskRequest { task_id: id.clone(), history: true, ..Default::default() };
-        assert_eq!(fixture.call(&fixture.client(), get).await.unwrap().history[0].attempts, 2);
+        assert_eq!(wait_for_outcome(&fixture, &id).await, 2);
 
         let replay = proto::ReplayDeadLettersRequest {
             dead_letter_ids: vec![dead_letter.dead_letter_id],
@@ -697,8 +537,7 @@ mod tests {
         };
         fixture.call(&fixture.client(), replay).await.unwrap();
         let replayed = work(&fixture, "mail", Outcome::Complete).await;
-        assert!(replayed.idempotency_key.starts_with(&format!("{id}/0/1/")), "{replayed:?}");
-        assert_eq!((replayed.attempt, replayed.progress.len()), (1, 0));
+        assert_eq!((replayed.job_id, replayed.attempt), (job_id, 1));
         assert_eq!(poll(&fixture, "mail").await, [], "no job should follow a success");
         assert_eq!(
             fixture
@@ -727,15 +566,29 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_retry_of_a_task_submits_a_new_job() {
+    async fn default_retries_of_an_occurrence_end_at_the_next() {
         let fixture = TestNode::start().await.with_all_shards().await;
-        let task_id = fixture.call(&fixture.client(), task_for("mail")).await.unwrap().task_id;
-        for _ in 0..3 {
-            finish(&fixture, "mail", Outcome::Fail, true).await;
-            wait_for_dead_letter(&fixture).await;
-            let retry = proto::RetryTaskRequest { task_id: task_id.clone() };
-            fixture.call(&fixture.client(), retry).await.unwrap();
+        let retry = Some(RetryPolicy { max_attempts: 2, interval_ms: 200, ..Default::default() });
+        for (queue, retry, state) in
+            [("default", None, job::State::Failed), ("own", retry, job::State::Retrying)]
+        {
+            let task = Task { retry, repeat_interval_ms: 100, ..task_for(queue) };
+            let created = fixture.call(&without_default_policy(&fixture), task).await.unwrap();
+            let job = work(&fixture, queue, Outcome::Fail).await;
+            assert_eq!(job.scheduled_for_ms, created.scheduled_time_ms);
+            let get = proto::GetJobRequest { job_id: job.job_id, ..Default::default() };
+            let job = fixture.call(&fixture.client(), get).await.unwrap().job.unwrap();
+            assert_eq!(job.state(), state, "{queue}");
         }
+    }
+
+    fn without_default_policy(fixture: &TestNode) -> Arc<Session> {
+        Arc::new(Session::on_behalf_of(
+            fixture.client().caller.client.clone(),
+            fixture.client().caller.owner,
+            Roles::of(Role::Producer),
+            ClientLimits::default(),
+        ))
     }
 
     #[tokio::test(start_paused = true)]
@@ -778,7 +631,7 @@ mod tests {
         };
         let task = fixture.wait_until("the next occurrence", advanced).await;
         assert_eq!((task.payload.len(), task.job.unwrap().input), (0, input));
-        assert_eq!(fixture.dead_letters().await, []);
+        assert_eq!(fixture.dead_letters().await.len(), 1, "only the job is a dead letter");
         fixture.call(&fixture.client(), proto::RetryJobRequest { job_id }).await.unwrap();
     }
 
@@ -789,14 +642,7 @@ mod tests {
         let settings = Some(proto::QueueSettings { retry, ..Default::default() });
         let put = proto::PutQueueRequest { name: "mail".into(), settings, ..Default::default() };
         fixture.call(&fixture.admin(), put).await.unwrap();
-        // This session has no default policy.
-        let session = Session::on_behalf_of(
-            fixture.client().caller.client.clone(),
-            fixture.client().caller.owner,
-            Roles::of(Role::Producer),
-            ClientLimits::default(),
-        );
-        fixture.call(&Arc::new(session), task_for("mail")).await.unwrap();
+        fixture.call(&without_default_policy(&fixture), task_for("mail")).await.unwrap();
         assert_eq!(work(&fixture, "mail", Outcome::Complete).await.attempts_max, 7);
     }
 
@@ -805,11 +651,12 @@ mod tests {
         let fixture = TestNode::start().await.with_all_shards().await;
         let retry =
             Some(RetryPolicy { max_attempts: 4, interval_ms: 3_600_000, ..Default::default() });
-        fixture.call(&fixture.client(), Task { retry, ..task_for("mail") }).await.unwrap();
+        let task = Task { retry, ..task_for("mail") };
+        let task_id = fixture.call(&fixture.client(), task).await.unwrap().task_id;
         let job_id = work(&fixture, "mail", Outcome::Fail).await.job_id;
         assert_eq!(poll(&fixture, "mail").await, [], "the job should wait for the task's backoff");
         fixture.call(&fixture.client(), CancelJobRequest { job_id }).await.unwrap();
-        assert_eq!(wait_for_dead_letter(&fixture).await.attempts, 1);
+        assert_eq!(wait_for_outcome(&fixture, &task_id).await, 1);
     }
 
     #[tokio::test(start_paused = true)]
@@ -841,6 +688,7 @@ mod tests {
             let job =
                 fixture.wait_until(phase, async || jobs().await.pop().filter(is_cancelled)).await;
             assert_eq!((job.job_id, job.cancelling), (job_id, phase == "running"), "{phase}");
+            assert_eq!(job.cancelled_by, "", "{phase}");
             assert_eq!(
                 jobs().await.len(),
                 1,
@@ -916,7 +764,7 @@ mod tests {
         let queue = fixture.local_queue();
         let task = Task { repeat_interval_ms: 1_000, ..task_for(&queue) };
         let task_id = fixture.call(&fixture.client(), task).await.unwrap().task_id;
-        sleep(3 * BACKOFF_MAX).await;
+        sleep(90 * SECOND).await;
         fixture.create_and_dispatch(ReceiverBehavior::Accept).await;
         let edit = proto::UpdateTaskRequest {
             task_id: task_id.clone(),
@@ -941,127 +789,117 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn tasks_are_notified_without_a_replica_of_the_job() {
-        const TASKS: usize = 200;
-        let leader = TestNode::start().await.with_all_shards().await;
-        let (fixture, peer) = TestNode::start().await.with_remote_shard(&leader);
-        let queue = fixture.queue_in(REMOTE_SHARD);
-        let put = proto::PutQueueRequest {
-            name: queue.clone(),
-            settings: Some(Default::default()),
-            ..Default::default()
-        };
-        leader.call(&leader.admin(), put).await.unwrap();
-        for _ in 0..TASKS {
-            fixture.call(&fixture.client(), task_for(&queue)).await.unwrap();
-        }
-        // Long enough for the polling interval to reach its maximum.
-        sleep(3 * BACKOFF_MAX).await;
+    async fn submission_to_a_full_queue_is_repeated() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        let settings = Some(proto::QueueSettings { max_length: Some(1), ..Default::default() });
+        let put = proto::PutQueueRequest { name: "mail".into(), settings, ..Default::default() };
+        fixture.call(&fixture.admin(), put).await.unwrap();
+        let jobs = vec![NewJob::default()];
+        let blocker = proto::CreateJobsRequest { queue: "mail".into(), jobs };
+        fixture.call(&fixture.client(), blocker).await.unwrap();
+        let task_id = fixture.call(&fixture.client(), task_for("mail")).await.unwrap().task_id;
+        sleep(2 * SECOND).await;
+        assert_eq!(work(&fixture, "mail", Outcome::Complete).await.task_id, "");
+        assert_eq!(work(&fixture, "mail", Outcome::Complete).await.task_id, task_id);
+        assert_eq!(wait_for_outcome(&fixture, &task_id).await, 1);
+    }
 
-        let mut finished_count = 0;
-        while finished_count < TASKS {
-            let leases = poll(&leader, &queue).await;
-            assert!(
-                !leases.is_empty(),
-                "every task should submit a job, but only {finished_count} did"
-            );
-            for Lease { job, token, .. } in leases {
-                let job = job.unwrap();
-                let outcome = Outcome::Complete.into();
-                let finish = proto::FinishJobRequest {
-                    job_id: job.job_id,
-                    token,
-                    outcome,
-                    ..Default::default()
-                };
-                leader.call(&leader.admin(), finish).await.unwrap();
-                sleep(SECOND / 4).await;
-                let get = proto::GetTaskRequest { task_id: job.task_id, ..Default::default() };
-                let task = fixture.call(&fixture.client(), get).await.unwrap().task.unwrap();
-                assert!(
-                    task.ended_ms > 0,
-                    "task {finished_count} should finish as soon as its job ends"
-                );
-                finished_count += 1;
-            }
+    #[tokio::test(start_paused = true)]
+    async fn pause_and_resume_keep_the_job() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        let task_id = fixture.call(&fixture.client(), task_for("mail")).await.unwrap().task_id;
+        sleep(SECOND).await;
+        let id = task_id.parse().unwrap();
+        let access_scope = boomerang_core::AccessScope::Own(fixture.client().caller.owner);
+        for paused in [true, false] {
+            let pause = Proposal::Pause { id, access_scope, paused, note: None, plan: None };
+            propose(&fixture, id, pause).await;
+            sleep(SECOND).await;
         }
-        let long_polls = peer.requests().iter().filter(|request| wait_ms(request) > 0).count();
+        assert_eq!(get_task(&fixture, &task_id).await.task.unwrap().state(), TaskState::Running);
+        work(&fixture, "mail", Outcome::Complete).await;
         assert_eq!(
-            long_polls, 0,
-            "a task that waits for its job should not hold a long poll of its own"
+            (wait_for_outcome(&fixture, &task_id).await, jobs(&fixture).await.len()),
+            (1, 1)
         );
     }
 
-    /// A fake job or run that never sends a completion notification.
-    #[derive(Default)]
-    struct SilentJob {
-        has_ended: AtomicBool,
-        reads: AtomicUsize,
+    async fn propose(fixture: &TestNode, id: TaskId, proposal: Proposal) {
+        let group = fixture.node.slots().group_of(id.slot());
+        fixture.proposer().submit_and_wait(group, proposal).await.unwrap();
     }
 
-    fn spawn_wait(
-        fixture: &TestNode,
-        namespace: NamespaceId,
-        id: TaskId,
-        job: &Arc<SilentJob>,
-    ) -> JoinHandle<bool> {
+    /// Submits the job of a task's first attempt, as a leader does that then fails before it can
+    /// record the submission.
+    async fn submit_for(fixture: &TestNode, task_id: &str, queue: &str) {
+        let task = task_id.parse().unwrap();
+        let origin = TaskOrigin {
+            task,
+            author: None,
+            run: None,
+            waiter: Some(Waiter { task, occurrence: 0, attempt: 1, dispatched_ms: 1 }),
+            scheduled_for_ms: 0,
+            next_occurrence_ms: None,
+        };
+        let job = NewJob { idempotency_key: format!("{task}/0/1"), ..Default::default() };
         let targets = TaskTargets { service: fixture.service.clone() };
-        let job = job.clone();
-        let caller = fixture.client().caller.clone();
-        let owner = Owner { namespace, ..caller.owner };
-        let session = Session::on_behalf_of(
-            caller.client,
-            owner,
-            Roles::of(Role::Producer),
-            ClientLimits::default(),
-        );
-        tokio::spawn(async move {
-            let fetch = || {
-                job.reads.fetch_add(1, Ordering::Relaxed);
-                std::future::ready(Ok::<_, Problem>(job.has_ended.load(Ordering::Relaxed)))
-            };
-            targets.wait_for_end(&session, id, id, fetch, |has_ended| *has_ended).await.unwrap()
-        })
+        targets.submit(&fixture.client(), &queue.parse().unwrap(), job, origin).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
-    async fn fallback_polls_are_throttled_per_namespace() {
-        let fixture = TestNode::start().await;
-        let id = unknown_id(LOCAL_SHARD).parse::<TaskId>().unwrap();
-        let (busy_job, quiet_job): (Arc<SilentJob>, Arc<SilentJob>) = Default::default();
-        for _ in 0..10_000 {
-            spawn_wait(&fixture, NamespaceId(1), id, &busy_job);
-        }
-        sleep(SECOND).await;
-        assert_eq!(busy_job.reads.swap(0, Ordering::Relaxed), 10_000);
-        let wait = spawn_wait(&fixture, NamespaceId(2), id, &quiet_job);
-        sleep(SECOND).await;
-        quiet_job.has_ended.store(true, Ordering::Relaxed);
-        timeout(FALLBACK_INTERVAL_MIN, wait)
-            .await
-            .expect("another namespace's polls should not delay this one")
-            .unwrap();
-        let reads = busy_job.reads.load(Ordering::Relaxed);
-        assert!(
-            (1..=100).contains(&reads),
-            "polls should be limited to 50 per second, got {reads} in about a second"
+    async fn next_leader_finds_a_job_that_was_not_recorded() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        let task = Task { delay_ms: 1_000, ..task_for("mail") };
+        let task_id = fixture.call(&fixture.client(), task).await.unwrap().task_id;
+        submit_for(&fixture, &task_id, "mail").await;
+        sleep(2 * SECOND).await;
+        work(&fixture, "mail", Outcome::Complete).await;
+        assert_eq!(
+            (wait_for_outcome(&fixture, &task_id).await, jobs(&fixture).await.len()),
+            (1, 1)
         );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn replaced_shard_wakes_local_and_remote_waits() {
+    async fn notification_reaches_another_node() {
         let leader = TestNode::start().await.with_all_shards().await;
-        let (remote, _) = TestNode::start().await.with_remote_shard(&leader);
-        let id = unknown_id(REMOTE_SHARD).parse::<TaskId>().unwrap();
-        let job = Arc::new(SilentJob::default());
-        let waits =
-            [&leader, &remote].map(|fixture| spawn_wait(fixture, NamespaceId::DEFAULT, id, &job));
+        let (fixture, _) = TestNode::start().await.with_remote_shard(&leader);
+        let task_id = leader.call(&leader.client(), remote_task()).await.unwrap().task_id;
+        let queue = fixture.local_queue();
+        submit_for(&fixture, &task_id, &queue).await;
+        work(&fixture, &queue, Outcome::Complete).await;
         sleep(SECOND).await;
-        job.has_ended.store(true, Ordering::Relaxed);
-        leader.service.tracker.replaced(GroupId::of_shard(REMOTE_SHARD));
-        for wait in waits {
-            timeout(SECOND, wait).await.expect("replacing the shard should wake the wait").unwrap();
-        }
+        assert_eq!(get_task(&leader, &task_id).await.task.unwrap().state(), TaskState::Succeeded);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn job_that_another_shard_has_lost_is_submitted_again() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        tokio::spawn(crate::jobs::maintenance::run(fixture.service.clone()));
+        let task = Task { delay_ms: 1_000, ..task_for("mail") };
+        let task_id = fixture.call(&fixture.client(), task).await.unwrap().task_id;
+        let id: TaskId = task_id.parse().unwrap();
+        assert_eq!(fixture.node.slots().group_of(id.slot()), GroupId::of_shard(LOCAL_SHARD));
+        let started = Settle {
+            id,
+            occurrence: 0,
+            attempt: 1,
+            outcome: boomerang_core::Outcome::Started(id),
+            job_retries: 0,
+            dispatched_ms: 0,
+            plan: None,
+        };
+        propose(&fixture, id, Proposal::Settle(started)).await;
+        sleep(10 * SECOND).await;
+        assert_eq!(jobs(&fixture).await, []);
+
+        let raise_fence = RaiseFence { now_ms: fixture.node.clock.now_ms(), initial_shards: 2 };
+        let proposal = Proposal::Plain(Request::RaiseFence(raise_fence));
+        let recovered = GroupId::of_shard(REMOTE_SHARD);
+        fixture.proposer().submit_and_wait(recovered, proposal).await.unwrap();
+        sleep(15 * SECOND).await;
+        work(&fixture, "mail", Outcome::Complete).await;
+        assert_eq!(wait_for_outcome(&fixture, &task_id).await, 1);
     }
 
     #[tokio::test(start_paused = true)]

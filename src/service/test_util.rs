@@ -212,17 +212,6 @@ impl Requests for FakePeer {
         Ok(tonic::Response::new(peer::ForwardResponse { result: Some(result) }))
     }
 
-    async fn poll_ends(
-        &self,
-        request: tonic::Request<peer::PollEndsRequest>,
-    ) -> Result<tonic::Response<peer::PollEndsResponse>, tonic::Status> {
-        let Some(service) = self.service.clone() else {
-            return Err(tonic::Status::unimplemented("not scripted"));
-        };
-        let response = PeerHandler::new(service).poll_ends(request.into_inner()).await?;
-        Ok(tonic::Response::new(response))
-    }
-
     async fn backup_step(
         &self,
         request: tonic::Request<peer::BackupStepRequest>,

@@ -87,7 +87,7 @@ impl Shard<'_, '_> {
     /// Creates a task that cancels the job of the cursor's attempt. The new task keeps the original
     /// payload. The payload can specify the job's keys, which determine the queue partition in
     /// which the job must be looked up.
-    fn add_cancellation_task(
+    pub(crate) fn add_cancellation_task(
         &mut self,
         id: TaskId,
         task: &TaskRow,

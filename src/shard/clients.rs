@@ -313,7 +313,9 @@ impl Shard<'_, '_> {
     }
 
     pub(crate) fn apply_audit_batch(&mut self, batch: AuditBatch) -> Result<Reply, StoreError> {
-        let AuditBatch { keys, entries, prune_before, prune_rejected, rejected_from } = batch;
+        let AuditBatch { keys, entries, prune_before, prune_rejected, rejected_from, rollback_ms } =
+            batch;
+        self.meta.rollback_ms = self.meta.rollback_ms.max(rollback_ms);
         for (key_id, used_ms) in keys {
             // The key may have been revoked since it was used.
             if let Some(row) = self.api_key(&key_id)? {

@@ -11,8 +11,8 @@ use boomerang_schema::format::{Format, TestField};
 use boomerang_schema::rows::feed::FeedLimits;
 use boomerang_schema::rows::restore::Resume;
 use boomerang_schema::rows::{
-    ApiKeyRow, Applied, AuditRow, BulkProgress, BulkSpec, NamespaceRetry, Redacted, RequestHash,
-    Schedule,
+    ApiKeyRow, Applied, AuditRow, BulkProgress, BulkSpec, NamespaceRetry, Notification, Redacted,
+    RequestHash, Schedule,
 };
 use boomerang_schema::sealing::{KeyFingerprint, WrappedKey};
 use boomerang_schema::{StoreError, codec};
@@ -119,6 +119,9 @@ pub enum Request {
     /// Reports that the history of these clients or namespaces fills its part of their byte quota.
     /// The shard records none of it for [`HISTORY_FULL_FOR_MS`](crate::HISTORY_FULL_FOR_MS).
     HistoryFull(Vec<Owner>),
+    /// Settles an attempt whose job or workflow run has ended with this output. Unlike `Settle`, it
+    /// is rejected by a shard that does not own the task's slot, because the sender must retry.
+    Notify(Box<Notification>, Bytes),
 }
 
 /// Raises the fencing terms and the dispatch watermark as a restore does, for a shard that may have
@@ -497,6 +500,8 @@ pub struct AuditBatch {
     pub prune_rejected: Vec<u64>,
     /// A lower bound on the numbers of the rejected-login entries that remain after this batch.
     pub rejected_from: u64,
+    /// Reports that a shard was recovered from a lost quorum at this time; otherwise 0.
+    pub rollback_ms: InstantMs,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

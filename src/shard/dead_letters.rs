@@ -291,7 +291,7 @@ impl Shard<'_, '_> {
             return self.delete_dead_letter(dead_letter_id, row);
         }
         let job = self.rows.require(&Key::job(self.group, dead_letter_id.task))?;
-        self.remove_job(dead_letter_id.task, &job)
+        self.discard_job(dead_letter_id.task, job).map(drop)
     }
 
     /// Also removes the task that delivers its copy, which nothing else could stop.

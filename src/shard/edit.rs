@@ -130,7 +130,7 @@ impl Shard<'_, '_> {
             let paused_cursor = CursorRow {
                 due_ms: NEVER,
                 note,
-                parking: Parking::None,
+                parking: if cursor.is_submitted() { cursor.parking.clone() } else { Parking::None },
                 in_flight_due_ms: in_flight.map(|_| self.watermark_due_ms(&cursor)),
                 ..cursor.clone()
             };

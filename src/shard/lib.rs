@@ -68,6 +68,7 @@ mod tests;
 mod timetable;
 mod trigger;
 mod usage;
+mod waiters;
 pub mod workflows;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -378,6 +379,7 @@ impl Shard<'_, '_> {
             Request::Create(create) => self.create(create),
             Request::Cancel(cancel) => self.cancel(cancel),
             Request::Settle(settle) => self.settle(settle),
+            Request::Notify(notification, output) => self.notify(*notification, output),
             Request::Administer(administer) => self.administer(*administer),
             Request::AuditBatch(audit_batch) => self.apply_audit_batch(audit_batch),
             Request::Bulk(owner, number, step) => self.bulk(owner, number, *step),
@@ -572,7 +574,7 @@ impl Shard<'_, '_> {
             namespace: task.owner.namespace,
             client: task.owner.client,
             subqueue: task.policy.subqueue(),
-            is_parked: cursor.is_parked(),
+            is_parked: !cursor.has_timer(),
         };
         self.index_parked(id, task, cursor);
         self.meta.due_index_start.schedule(cursor.due_ms);
@@ -716,7 +718,7 @@ fn first_attempt(due_ms: InstantMs, occurrence: u64) -> CursorRow {
 /// The task ID and occurrence that the receiver sees. For a child task, the ID is its parent's.
 pub fn delivered_as(id: TaskId, task: &TaskRow, occurrence: u64) -> (TaskId, u64) {
     match &task.kind {
-        TaskKind::Created | TaskKind::Run(_) => (id, occurrence),
+        TaskKind::Created | TaskKind::Run(_) | TaskKind::Notify(_) => (id, occurrence),
         TaskKind::ChildTask { task, occurrence, .. } => (*task, *occurrence),
         TaskKind::Copy(copy) => (copy.dead_letter_id.task, copy.occurrence),
         TaskKind::Timetable(timetable) => (timetable.backfills.unwrap_or(id), occurrence),
@@ -734,7 +736,7 @@ pub fn job_keys(id: TaskId, task: &TaskRow, cursor: &CursorRow) -> (String, Vec<
     // occurrence number. Their keys get a suffix, so that their jobs are not deduplicated against
     // the original's job.
     let key = match &task.kind {
-        TaskKind::Created => key,
+        TaskKind::Created | TaskKind::Notify(_) => key,
         TaskKind::Run(workflow_kind) => match **workflow_kind {
             WorkflowTaskKind::Deliver(StepTask { cancels: Some((task, attempt)), .. }) => {
                 format!("{task}/0/{attempt}")
@@ -764,7 +766,7 @@ pub fn job_keys(id: TaskId, task: &TaskRow, cursor: &CursorRow) -> (String, Vec<
 /// from the timetable.
 pub fn delivered_due(task: &TaskRow, cursor: &CursorRow) -> InstantMs {
     match &task.kind {
-        TaskKind::Created | TaskKind::Run(_) | TaskKind::CancelJob(_) => {
+        TaskKind::Created | TaskKind::Run(_) | TaskKind::CancelJob(_) | TaskKind::Notify(_) => {
             occurrence_due(task, cursor.occurrence)
         }
         TaskKind::ChildTask { due_ms, .. } => *due_ms,

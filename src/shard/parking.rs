@@ -29,13 +29,15 @@ pub enum ParkingRequest {
     /// Records in the system shard that an attempt is being granted under the destination's rate
     /// limit.
     RecordGrant(DestinationId),
+    /// Repeats the attempts of these tasks. Ignores those that wait for no job or workflow run.
+    Recheck(Vec<TaskId>),
 }
 
 impl ParkingRequest {
     pub fn tasks(&self) -> &[TaskId] {
         match self {
             Self::Park(park) => std::slice::from_ref(&park.id),
-            Self::Unpark(ids) => ids,
+            Self::Unpark(ids) | Self::Recheck(ids) => ids,
             Self::RecordGrant(_) => &[],
         }
     }
@@ -76,6 +78,7 @@ impl Shard<'_, '_> {
         match request {
             ParkingRequest::Park(park) => return self.park(park),
             ParkingRequest::Unpark(ids) => ids.into_iter().try_for_each(|id| self.unpark(id))?,
+            ParkingRequest::Recheck(ids) => ids.into_iter().try_for_each(|id| self.recheck(id))?,
             ParkingRequest::RecordGrant(destination) => {
                 self.rows.put(Key::rate_grant(&destination), &self.meta.now_ms);
             }

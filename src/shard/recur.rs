@@ -20,7 +20,9 @@ use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::restore::Resume;
 use boomerang_schema::rows::schedules::{Reason, TimetableCursor};
-use boomerang_schema::rows::{ChildTasksRow, CursorRow, NEVER, OccurrenceEnd, TaskKind, TaskRow};
+use boomerang_schema::rows::{
+    ChildTasksRow, CursorRow, NEVER, OccurrenceEnd, Parking, TaskKind, TaskRow,
+};
 
 use crate::interval::{is_missed, occurrence_due};
 use crate::{
@@ -76,6 +78,7 @@ pub(crate) fn is_within_count(task: &TaskRow, occurrence: u64) -> bool {
 /// merged. If so, the dispatcher proposes a [`CatchUp`] instead of delivering it.
 pub fn needs_catch_up(task: &TaskRow, cursor: &CursorRow, now_ms: InstantMs) -> bool {
     cursor.attempt == 1
+        && !cursor.is_submitted()
         && match timing_of(task, cursor) {
             Some(timing) => timing.needs_plan(now_ms),
             None => is_missed(task, cursor.occurrence, now_ms),
@@ -249,7 +252,10 @@ impl Shard<'_, '_> {
         occurrence: u64,
     ) -> Result<Option<(TaskRow, CursorRow)>, StoreError> {
         Ok(self.task_and_cursor(id)?.filter(|(_, cursor)| {
-            cursor.occurrence == occurrence && cursor.attempt == 1 && !cursor.is_paused()
+            cursor.occurrence == occurrence
+                && cursor.attempt == 1
+                && !cursor.is_paused()
+                && !cursor.is_submitted()
         }))
     }
 
@@ -292,12 +298,15 @@ impl Shard<'_, '_> {
         }
         // During the pause, `due_ms` was `NEVER`, so `in_flight_due_ms` held the time to compare
         // with the dispatch watermark. Now that `due_ms` is restored, keep `in_flight_due_ms` only
-        // if it is 0, which a clock repair sets to mean "may be in flight regardless of the
-        // watermark".
+        // if it is 0, which means "may be in flight regardless of the watermark".
         to.in_flight_due_ms = cursor.in_flight_due_ms.filter(|in_flight_ms| *in_flight_ms == 0);
         self.exempt_from_overdue(id, task, &mut to);
-        // Emit no `Effect`: the dispatcher already has the attempt, and will settle it as if the
-        // task had never been paused.
+        // The search for tasks to recheck after a recovery goes by due time, and misses paused ones.
+        if to.awaited().is_some() {
+            to.parking = Parking::recheck();
+        }
+        // Emit no `Effect`: the dispatcher may already have the attempt, and will settle it as if
+        // the task had never been paused. Otherwise the task gets a timer when its hold ends.
         self.reschedule(id, task, cursor, &to);
         Ok(due_ms)
     }
@@ -314,7 +323,7 @@ impl Shard<'_, '_> {
         if let Some((stored, timing)) = task.timetable().zip(timing.as_mut())
             && stored.own.timetable.overlap == Overlap::CancelPrevious
         {
-            timing.supersedes = self.supersede(id)?;
+            timing.supersedes = self.supersede(id, &task)?;
         }
         let due_ms = delivered_due(&task, &cursor);
         let kind = TaskKind::ChildTask { task: id, occurrence, due_ms };
@@ -335,8 +344,13 @@ impl Shard<'_, '_> {
     }
 
     /// Cancels the child tasks that deliver a task's overlapping occurrences, but not its
-    /// backfills. Returns the attempts that may have started a job or workflow run.
-    fn supersede(&mut self, parent: TaskId) -> Result<Vec<(TaskId, u64, u32)>, StoreError> {
+    /// backfills. Returns the attempts that may have started a job or workflow run, which the next
+    /// child task must cancel.
+    fn supersede(
+        &mut self,
+        parent: TaskId,
+        current: &TaskRow,
+    ) -> Result<Vec<(TaskId, u64, u32)>, StoreError> {
         let mut started = Vec::new();
         for id in self.child_tasks(parent)? {
             let Some((task, cursor)) = self.task_and_cursor(id)? else { continue };
@@ -346,8 +360,13 @@ impl Shard<'_, '_> {
                 continue;
             };
             let attempts = self.attempts_made(&cursor);
-            started.extend(timing.supersedes.iter().copied().filter(|_| cursor.attempt == 1));
-            started.extend((attempts == cursor.attempt).then_some((id, occurrence, attempts)));
+            if (task.policy, &task.payload) == (current.policy, &current.payload) {
+                started.extend(timing.supersedes.iter().copied().filter(|_| cursor.attempt == 1));
+                started.extend((attempts == cursor.attempt).then_some((id, occurrence, attempts)));
+            } else if self.policy(task.policy)?.callback.is_long_running() {
+                // After an edit, the next child task might look in another queue or partition.
+                self.add_cancellation_task(id, &task, &cursor)?;
+            }
             self.record_cancelled(id, &task, &cursor, attempts, Some(Reason::Superseded));
             self.remove(id, &task, &cursor)?;
         }

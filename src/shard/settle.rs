@@ -7,7 +7,7 @@
 //! Rows changed: task, due-time index, cursor, policy, dead letter, child tasks, history.
 
 use boomerang_core::timetable::split_mix;
-use boomerang_core::{FailureClass, Outcome, TaskId};
+use boomerang_core::{FailureClass, Outcome, Protocol, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -28,11 +28,26 @@ impl Shard<'_, '_> {
         if (cursor.occurrence, cursor.attempt) != (occurrence, attempt) {
             return Ok(Reply::Stale);
         }
-        // A cancellation task cancels the job or workflow run that another task started. The
-        // dispatcher settles it only after a definitive response, so it is never retried here. It
-        // leaves no history and no dead letter.
-        if matches!(task.kind, TaskKind::CancelJob(_)) {
+        match outcome {
+            Outcome::Started(target) => {
+                return self.await_target(id, &task, &cursor, target).map(|()| Reply::Settled);
+            }
+            Outcome::Deferred { reason, is_at_limit } => {
+                return self
+                    .defer(id, &task, &cursor, reason, is_at_limit)
+                    .map(|()| Reply::Settled);
+            }
+            _ => {}
+        }
+        // Cancellation and notification tasks are deferred until they get a definite response, so
+        // they are never retried here. They leave no history and no dead letter.
+        if matches!(task.kind, TaskKind::CancelJob(_) | TaskKind::Notify(_)) {
             self.remove(id, &task, &cursor)?;
+            if let Some(notification) = task.kind.notification()
+                && notification.protocol == Protocol::Queue
+            {
+                self.release_notified_job(notification.target)?;
+            }
             return Ok(Reply::Settled);
         }
         // If the attempt ran as a job, the reported attempt count includes the job's retries in its
@@ -44,6 +59,7 @@ impl Shard<'_, '_> {
             return Ok(Reply::Settled);
         }
         match outcome {
+            Outcome::Started(_) | Outcome::Deferred { .. } => unreachable!("handled above"),
             Outcome::Acknowledged | Outcome::AcknowledgedWithOutput(_) => {
                 if let TaskKind::Copy(copy) = &task.kind {
                     self.set_copy_state(copy, CopyState::Delivered)?;

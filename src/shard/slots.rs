@@ -131,6 +131,7 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         ],
         Request::Cancel(cancel) => single(cancel.id.slot()),
         Request::Settle(settle) => single(settle.id.slot()),
+        Request::Notify(notification, _) => single(notification.waiter.task.slot()),
         Request::Edit(edit) => single(edit.id.slot()),
         Request::Pause(pause) => single(pause.id.slot()),
         Request::CatchUp(catch_up) => single(catch_up.id.slot()),

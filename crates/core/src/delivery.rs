@@ -113,6 +113,28 @@ pub enum Outcome {
     Failed(Failure),
     /// The receiver acknowledged a workflow step and returned this output.
     AcknowledgedWithOutput(Bytes),
+    /// The attempt has started this job or workflow run, which reports the outcome later.
+    Started(TaskId),
+    /// The attempt must be repeated, because its request to a queue, a workflow or a waiting task
+    /// has not succeeded yet.
+    Deferred {
+        /// The request's error.
+        reason: String,
+        /// True if a limit rejected the job. Otherwise the request may have been executed.
+        is_at_limit: bool,
+    },
+}
+
+impl Outcome {
+    /// Whether the attempt has succeeded or failed.
+    pub fn has_ended(&self) -> bool {
+        !matches!(self, Self::Started(_) | Self::Deferred { .. })
+    }
+
+    /// `None` unless the attempt has failed.
+    pub fn failure(&self) -> Option<&Failure> {
+        if let Self::Failed(failure) = self { Some(failure) } else { None }
+    }
 }
 
 /// Why an attempt failed.

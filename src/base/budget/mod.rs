@@ -116,11 +116,6 @@ impl Budget {
         Self(Arc::new(Shared { resource, state: Mutex::new(state) }))
     }
 
-    /// A separate budget for the same resource. It has no metrics.
-    pub fn with_capacity(&self, capacity: usize) -> Self {
-        Self::new(self.0.resource, capacity)
-    }
-
     pub fn resource(&self) -> &'static Resource {
         self.0.resource
     }

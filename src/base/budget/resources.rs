@@ -236,10 +236,6 @@ resources! {
         /// TLS sessions that webhooks can resume, one per namespace and host.
         tls_sessions: items(1, 16 * KIB, 4_096),
 
-        /// Tasks and steps that wait for their job or workflow run. Further ones stay on disk. With
-        /// 800 MiB or more, they also use memory that other resources cannot, up to ten times this.
-        job_waits: bytes(2, 128 * MIB),
-
         /// Rows of due tasks that wait for their destination. Rows that do not fit are read again.
         task_rows: bytes(1, 16 * MIB),
 

@@ -745,7 +745,7 @@ async fn step_gets_full_response_body_or_fails() {
         match callbacks.attempt(permit, delivery, true, Default::default()).await {
             Outcome::AcknowledgedWithOutput(output) => Ok(output.len()),
             Outcome::Failed(failure) => Err(failure.class),
-            Outcome::Acknowledged => panic!("expected the step output"),
+            _ => panic!("expected the step output"),
         }
     };
     for (bytes, expected) in [(65_536, Ok(65_536)), (65_537, Err(FailureClass::TooLarge))] {

@@ -119,8 +119,8 @@ async fn attempt_as(
         .admit(&delivery.policy.callback, waiter)
         .expect("the attempt should be admitted immediately");
     match callbacks.deliver(permit, delivery).await {
-        Outcome::Acknowledged | Outcome::AcknowledgedWithOutput(_) => Ok(()),
         Outcome::Failed(failure) => Err(failure),
+        _ => Ok(()),
     }
 }
 

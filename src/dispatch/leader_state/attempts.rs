@@ -7,7 +7,6 @@ use std::sync::Arc;
 use boomerang_core::{InstantMs, NamespaceId, SlotSet, TaskId};
 use boomerang_shard::InFlightAttempt;
 use tokio::sync::{Notify, watch};
-use tokio_util::sync::DropGuard;
 
 use super::totals::NodeTotals;
 use crate::ids::{IdMap, IdSet};
@@ -66,17 +65,14 @@ pub(crate) struct Attempts {
     in_flight: IdMap<Stage>,
     /// This shard's part of [`NodeTotals::in_flight`].
     counted: usize,
-    /// Attempts that wait for a job or workflow run. They use no in-flight capacity, and a leader
-    /// transfer does not wait for them. Removing an entry stops the wait for that job or run.
-    long_running: IdMap<(InFlightAttempt, DropGuard)>,
     /// In-flight attempts sent by a previous leader.
     inherited: AwaitedAttempts,
     /// Tasks that wait for capacity at their destination. They are neither in the wheel nor in
     /// flight. A task that finishes or is rescheduled leaves this set, but not the destination's
     /// wait queue, where it can therefore be more than once.
     ///
-    /// Each has the namespace whose [overflow](super::overflow) it counts toward, if any.
-    pub(super) waiting: IdMap<Option<NamespaceId>>,
+    /// Each has the namespace whose [overflow](super::overflow) it counts toward.
+    pub(super) waiting: IdMap<NamespaceId>,
     /// Due tasks that wait for the previous holder of their key. They are neither in the wheel nor
     /// in flight.
     pub(super) blocked: IdSet,
@@ -96,7 +92,6 @@ impl Attempts {
             totals,
             in_flight: in_flight.collect(),
             counted: 0,
-            long_running: IdMap::default(),
             inherited,
             waiting: IdMap::default(),
             blocked: IdSet::default(),
@@ -125,7 +120,7 @@ impl Attempts {
     }
 
     pub fn count(&self) -> usize {
-        self.in_flight.len() + self.long_running.len()
+        self.in_flight.len()
     }
 
     /// `None` unless the task is in flight.
@@ -139,13 +134,8 @@ impl Attempts {
 
     /// The task's attempt that was sent and is not settled yet.
     pub fn sent(&self, id: TaskId) -> Option<InFlightAttempt> {
-        match (self.long_running.get(&id), self.in_flight.get(&id)) {
-            (Some((sent, _)), _) => Some(*sent),
-            (None, Some(&Stage::Dispatched { occurrence, attempt })) => {
-                Some(InFlightAttempt { id, occurrence, attempt })
-            }
-            (None, _) => None,
-        }
+        let Stage::Dispatched { occurrence, attempt } = self.stage(id)? else { return None };
+        Some(InFlightAttempt { id, occurrence, attempt })
     }
 
     fn dispatched(&self) -> impl Iterator<Item = InFlightAttempt> {
@@ -159,7 +149,7 @@ impl Attempts {
 
     /// The tasks that have an attempt that was sent and is not settled yet.
     pub fn sent_tasks(&self) -> Vec<TaskId> {
-        self.dispatched().map(|sent| sent.id).chain(self.long_running.keys().copied()).collect()
+        self.dispatched().map(|sent| sent.id).collect()
     }
 
     /// The in-flight attempts that this node sent in this term. A leader transfer records them, so
@@ -177,9 +167,6 @@ impl Attempts {
     /// Adds a due task. Returns false if the task already has an attempt in progress. The caller
     /// must [`recount`](Self::recount) after the last task of a batch.
     pub fn mark_queued(&mut self, id: TaskId) -> bool {
-        if self.long_running.contains_key(&id) {
-            return false;
-        }
         // An existing entry means a stale timer from the window load. The current attempt must
         // settle first.
         let Entry::Vacant(entry) = self.in_flight.entry(id) else { return false };
@@ -229,7 +216,7 @@ impl Attempts {
 
     /// Marks a queued task as waiting for its destination, unless the destination has already
     /// admitted it.
-    pub fn mark_waiting(&mut self, id: TaskId, namespace: Option<NamespaceId>) {
+    pub fn mark_waiting(&mut self, id: TaskId, namespace: NamespaceId) {
         if self.remove_if(id, |stage| stage == Stage::Queued { read_started: true }) {
             self.waiting.insert(id, namespace);
         }
@@ -243,7 +230,7 @@ impl Attempts {
             Some(Stage::Queued { read_started }) => read_started,
             // The task was admitted or dispatched by another path in the meantime.
             Some(_) => return false,
-            None if is_held || self.long_running.contains_key(&id) => return false,
+            None if is_held => return false,
             None => false,
         };
         self.in_flight.insert(id, Stage::Admitted { read_started });
@@ -251,28 +238,16 @@ impl Attempts {
         true
     }
 
-    /// Marks a started attempt as waiting for a job. `guard` is dropped when the attempt is no
-    /// longer tracked. Returns false if the attempt is already obsolete.
-    pub fn mark_long_running(&mut self, sent: InFlightAttempt, guard: DropGuard) -> bool {
-        let is_current = self.remove_if(sent.id, |stage| stage == Stage::dispatched(sent));
-        if is_current {
-            self.long_running.insert(sent.id, (sent, guard));
-        }
-        is_current
-    }
-
     /// Forgets the task's attempt. The caller must [`notify_removed`](Self::notify_removed) after
     /// the last task of a batch.
     pub fn settle(&mut self, id: TaskId) {
         self.in_flight.remove(&id);
-        self.long_running.remove(&id);
         self.waiting.remove(&id);
     }
 
     /// Like [`Self::settle`], for all tasks outside of `slots`.
     pub fn retain_slots(&mut self, slots: &SlotSet) {
         self.in_flight.retain(|id, _| slots.contains(id.slot()));
-        self.long_running.retain(|id, _| slots.contains(id.slot()));
         self.waiting.retain(|id, _| slots.contains(id.slot()));
         self.blocked.retain(|id| slots.contains(id.slot()));
     }

@@ -190,7 +190,7 @@ impl LedShard {
         let soon_ms = self.soon_ms(now_ms);
         let timers = self.timers.wheel.timers().filter(|(due_ms, _)| *due_ms <= soon_ms);
         let timers = timers.map(|(_, timer)| (timer.namespace(), 1));
-        let waiting = self.attempts.waiting.values().flatten();
+        let waiting = self.attempts.waiting.values();
         let waiting = waiting.map(|namespace| ((*namespace).into(), TIMERS_PER_WAITING_TASK));
         let mut usage = Usage::new();
         for (namespace, count) in timers.chain(waiting).chain(self.timers.fair_queue.lengths()) {

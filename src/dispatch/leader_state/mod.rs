@@ -61,7 +61,6 @@ pub(crate) use overflow::Refill;
 use shard::Shard;
 pub(crate) use timers::{DueIds, WindowBound, WindowSignals};
 use tokio::sync::{mpsc, watch};
-use tokio_util::sync::CancellationToken;
 use totals::NodeTotals;
 
 use crate::DispatchSettings;
@@ -104,8 +103,6 @@ pub struct LeaderState {
     paused_warning_minute: AtomicU64,
     gates: Arc<Gates>,
     occurrences: OccurrenceLimiter,
-    /// Cancelled when the node stops, which ends all waits for jobs.
-    stopping: CancellationToken,
     store: Store,
     clock: Arc<dyn Clock>,
 }
@@ -129,7 +126,6 @@ impl LeaderState {
             paused_warning_minute: AtomicU64::new(0),
             gates: Arc::default(),
             occurrences: OccurrenceLimiter::default(),
-            stopping: CancellationToken::new(),
             store,
             clock,
         })
@@ -275,7 +271,6 @@ impl LeaderState {
     /// shard to resume are then retried by their callers.
     pub(crate) fn stop(&self) {
         self.totals.wakeup.stop();
-        self.stopping.cancel();
         for shard in self.shards() {
             // Must also work on a poisoned lock.
             if let Some(led) = &mut shard.lock_ignoring_poison().leading {
@@ -418,24 +413,6 @@ impl LeaderState {
         due_ms: InstantMs,
     ) -> bool {
         self.shard(group).led(term).is_none_or(|led| due_ms <= led.watermark.redeliver_until_ms)
-    }
-
-    /// Records that a started attempt now waits for a job, which frees its in-flight
-    /// capacity.
-    ///
-    /// The returned cancellation token fires when this node no longer needs the outcome: the task
-    /// finished, its slot migrated, the term ended or the node is stopping. Returns `None` if the
-    /// attempt is already obsolete.
-    pub(crate) fn mark_long_running(
-        &self,
-        group: GroupId,
-        term: u64,
-        sent: InFlightAttempt,
-    ) -> Option<CancellationToken> {
-        let token = self.stopping.child_token();
-        let guard = token.clone().drop_guard();
-        self.in_term(group, term, |led| led.attempts.mark_long_running(sent, guard))
-            .then_some(token)
     }
 
     /// Ends the wait of these attempts for their destination. The attempts must all belong to one

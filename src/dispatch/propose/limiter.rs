@@ -27,12 +27,10 @@ const HOLD_MAX: Duration = Duration::from_millis(500);
 pub enum WorkKind {
     /// Advances a workflow run, which can start or cancel hundreds of steps.
     Advance,
-    /// Records the end of one step.
+    /// Records the end of one step, or notifies a task of the end of its job or workflow run.
     EndStep,
-    /// Starts, reads or replaces the target of a task or step. A target is a job or a workflow run.
+    /// Starts or replaces the target of a task or step. A target is a job or a workflow run.
     Target,
-    /// Polls whether a job or workflow run has ended, in case the notification was lost.
-    FallbackPoll,
     /// Cancels the job or child run of a step that has ended.
     CancelJob,
     /// Removes one page of jobs from a queue.
@@ -43,7 +41,6 @@ impl WorkKind {
     /// Maximum number of concurrent operations of this kind, per namespace and node.
     fn limit(self) -> usize {
         match self {
-            Self::FallbackPoll => 1,
             Self::Advance | Self::Purge => 4,
             Self::EndStep | Self::Target | Self::CancelJob => 32,
         }

@@ -240,6 +240,9 @@ impl Proposal {
                 outcome: Outcome::AcknowledgedWithOutput(output), ..
             }) => output.len(),
             Proposal::Settle(Settle { outcome: Outcome::Failed(failure), .. }) => failure.bytes(),
+            Proposal::Plain(Request::Notify(notification, output)) => {
+                output.len() + notification.failure.as_ref().map_or(0, |failure| failure.bytes())
+            }
             Proposal::Replay { payload_bytes, .. } => *payload_bytes,
             // Any dead letter could be a job.
             Proposal::Plain(Request::Purge(_)) => {
@@ -285,6 +288,7 @@ impl Proposal {
                 | Request::Postpone(_)
                 | Request::Review(_)
                 | Request::Wake(_)
+                | Request::Notify(..)
                 | Request::Parking(_)
                 | Request::SettleOverdue(_) => false,
                 // Requests that free space are admitted until the disk is full.

@@ -525,11 +525,9 @@ fn namespace_with_too_many_due_tasks_is_refilled_and_delays_no_other() {
 }
 
 #[test]
-fn only_counted_tasks_that_still_wait_delay_a_refill() {
-    let counted = Some(NamespaceId::DEFAULT);
-    for (namespace, is_rescheduled, is_refilled) in
-        [(counted, false, false), (counted, true, true), (None, false, true)]
-    {
+fn only_tasks_that_still_wait_delay_a_refill() {
+    let namespace = NamespaceId::DEFAULT;
+    for is_rescheduled in [false, true] {
         let mut fixture =
             Fixture::new(DispatchSettings { timers_max: 8, ..DispatchSettings::default() }, 0);
         fixture.raise_watermark(10_000);
@@ -546,7 +544,7 @@ fn only_counted_tasks_that_still_wait_delay_a_refill() {
         let delayed = state.in_term(GROUP, TERM, |led| led.overflow.delayed(1_100));
         assert_eq!(delayed, [NamespaceId::DEFAULT]);
         let refill = state.in_term(GROUP, TERM, |led| led.start_refill(1_100));
-        assert_eq!(refill.is_some(), is_refilled, "{namespace:?}, rescheduled: {is_rescheduled}");
+        assert_eq!(refill.is_some(), is_rescheduled);
     }
 }
 
@@ -1018,7 +1016,9 @@ fn task_queued_twice_for_destination_is_counted_once() {
     };
     assert_eq!(fixture.advance_to(1_100), [1]);
     fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(0, id(1))]));
-    fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(1), None));
+    fixture
+        .leader_state
+        .in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(1), NamespaceId::DEFAULT));
     fixture.leader_state.hold(GROUP, TERM, id(1));
     fixture.leader_state.release(GROUP, TERM, id(1));
     assert_eq!(fixture.advance_to(1_100), [1]);
@@ -1047,7 +1047,7 @@ fn ended_task_is_no_longer_waiting() {
     let state = &fixture.leader_state;
     assert!(state.is_waiting(&waiter), "a task is queued before it is marked as waiting");
     state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(1_100, id(1))]));
-    state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(1), None));
+    state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(1), NamespaceId::DEFAULT));
     assert_eq!((state.is_waiting(&waiter), state.waiting()), (true, 1));
     assert!(!state.is_waiting(&WaitingAttempt { term: TERM - 1, ..waiter }));
     fixture.applied(&[Effect::Ended { id: id(1) }]);
@@ -1342,7 +1342,9 @@ fn destination_waiters_return_to_wheel_while_suspended() {
     assert_eq!(fixture.advance_to(1_100), [1, 2, 3, 4, 5, 6]);
     for n in 1..=4 {
         fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(1_100, id(n))]));
-        fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(n), None));
+        fixture
+            .leader_state
+            .in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(n), NamespaceId::DEFAULT));
     }
     // Task 5 is admitted before it is marked as waiting, and task 6 just before the leader lease
     // expires.
@@ -1356,7 +1358,9 @@ fn destination_waiters_return_to_wheel_while_suspended() {
         (waiter(2), dummy_permit()),
         (waiter(5), dummy_permit()),
     ]);
-    fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(5), None));
+    fixture
+        .leader_state
+        .in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(5), NamespaceId::DEFAULT));
     let failure = Failure::new(FailureClass::CircuitOpen, "down");
     fixture.leader_state.on_destination_down(vec![waiter(3)], &failure, &dummy_destination());
     let mut admitted = Vec::new();

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::COUNTED_ROW_BYTES;
+use super::{COUNTED_ROW_BYTES, Waiter};
 use crate::keys::jobs::{DeadlineKind, Hash};
 
 /// A job's settings. `handler`, `idempotency_key`, `key` and `concurrency_key` are empty if the job
@@ -45,6 +45,10 @@ pub struct JobSpec {
     pub dead_letter: Option<String>,
     /// The due time of the occurrence that the job belongs to; 0 if it belongs to none.
     pub scheduled_for_ms: InstantMs,
+    /// No retry is due at or after this time.
+    pub retry_until_ms: Option<InstantMs>,
+    /// The attempt to notify when the job ends.
+    pub waiter: Option<Waiter>,
 }
 
 impl JobSpec {
@@ -145,6 +149,8 @@ pub struct JobRow {
     /// Set while the job is a dead letter. It is then retained and counted as one.
     pub dead_letter_id: Option<DeadLetterId>,
     pub cancelled_by: Option<ClientId>,
+    /// The number of the job's notification tasks.
+    pub pending_notifications: u32,
 }
 
 impl JobRow {
@@ -156,6 +162,11 @@ impl JobRow {
         let indexes = self.other_idempotency_keys.len() + self.spec.tags.labels().len();
         let row = self.spec.bytes() + self.progress.len() + indexes * COUNTED_ROW_BYTES;
         self.input_bytes + self.attempt_bytes + row as u64
+    }
+
+    /// Whether the job has an [`EndedRow`], so that the queue's retention applies to it.
+    pub fn is_removable(&self) -> bool {
+        self.state.has_ended() && self.dead_letter_id.is_none() && self.pending_notifications == 0
     }
 
     pub fn flow(&self) -> Flow {

@@ -18,8 +18,8 @@ use std::net::IpAddr;
 use boomerang_core::timetable::Overlap;
 use boomerang_core::{
     ClientId, ClientLimits, ClientNumber, DeadLetterId, DestinationName, Failure, Grants, Headers,
-    IdempotencyHash, InstantMs, NamespaceId, Owner, Policy, PolicyId, Quota, Recurrence, Roles,
-    ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots, Tags, TaskId,
+    IdempotencyHash, InstantMs, NamespaceId, Outcome, Owner, Policy, PolicyId, Protocol, Quota,
+    Recurrence, Roles, ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots, Tags, TaskId,
 };
 use boomerang_faults::Fault;
 use bytes::Bytes;
@@ -214,18 +214,24 @@ pub enum TaskKind {
     Run(Box<WorkflowTaskKind>),
     /// Cancels the job of a cancelled task.
     CancelJob(Box<CancelJobOf>),
+    /// Reports the end of a job or workflow run to its waiter. The payload is the output.
+    Notify(Box<Notification>),
 }
 
 impl TaskKind {
     /// Whether the task is hidden, so that clients can neither list nor change it.
     pub fn is_internal(&self) -> bool {
-        matches!(self, Self::Copy(_) | Self::Run(_) | Self::CancelJob(_))
+        matches!(self, Self::Copy(_) | Self::Run(_) | Self::CancelJob(_) | Self::Notify(_))
     }
 
     /// Whether the task exists to cancel a job or workflow run that another task or step started.
     pub fn is_cancellation(&self) -> bool {
         matches!(self, Self::CancelJob(_))
             || matches!(self.workflow_kind(), Some(WorkflowTaskKind::Deliver(step)) if step.cancels.is_some())
+    }
+
+    pub fn notification(&self) -> Option<&Notification> {
+        if let Self::Notify(notification) = self { Some(notification) } else { None }
     }
 
     pub fn workflow_kind(&self) -> Option<WorkflowTaskKind> {
@@ -237,7 +243,7 @@ impl TaskKind {
     /// task is enough to end the run. The copy of a dead letter ends with its dead letter instead.
     pub fn is_indexed_by_client(&self) -> bool {
         !self.is_cancellation()
-            && !matches!(self, Self::Copy(_))
+            && !matches!(self, Self::Copy(_) | Self::Notify(_))
             && matches!(self.workflow_kind(), None | Some(WorkflowTaskKind::Continue))
     }
 }
@@ -252,6 +258,42 @@ pub struct CancelJobOf {
     /// Idempotency keys of the jobs of earlier occurrences, which this task cancels too. The
     /// cancelled task's attempt was supposed to cancel those jobs, but may not have done so yet.
     pub superseded: Vec<String>,
+}
+
+/// The attempt that waits for a job or workflow run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Waiter {
+    /// The stored task, which may be a child task.
+    pub task: TaskId,
+    pub occurrence: u64,
+    pub attempt: u32,
+    pub dispatched_ms: InstantMs,
+}
+
+impl Waiter {
+    /// Whether this is the attempt at the task's cursor.
+    pub fn is_at(&self, cursor: &CursorRow) -> bool {
+        (self.occurrence, self.attempt) == (cursor.occurrence, cursor.attempt)
+    }
+}
+
+/// How a job or workflow run has ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Notification {
+    pub waiter: Waiter,
+    /// The job or run.
+    pub target: TaskId,
+    /// `Queue` for a job, and `Workflow` for a run.
+    pub protocol: Protocol,
+    pub failure: Option<Failure>,
+    /// The number of attempts that a job has made after its first.
+    pub retries: u32,
+}
+
+impl Notification {
+    pub fn outcome(self, output: Bytes) -> Outcome {
+        self.failure.map_or(Outcome::AcknowledgedWithOutput(output), Outcome::Failed)
+    }
 }
 
 /// Describes the dead letter that a [`TaskKind::Copy`] task delivers.
@@ -279,7 +321,7 @@ pub struct DueIndexRow {
     pub client: ClientNumber,
     /// See [`PolicyId::subqueue`].
     pub subqueue: u16,
-    /// See [`Parking::Parked`].
+    /// The task has no timer. See [`CursorRow::has_timer`].
     pub is_parked: bool,
 }
 
@@ -299,8 +341,8 @@ pub struct CursorRow {
     ///
     /// - The task was paused or parked while its attempt may have been in flight. The value is the
     ///   due time before that.
-    /// - A clock repair lowered the watermark while the attempt may have been in flight. The value
-    ///   is 0, which every watermark covers.
+    /// - The attempt [is submitted](Self::is_submitted), or a clock repair lowered the watermark
+    ///   while it may have been in flight. The value is 0, which every watermark covers.
     /// - `due_ms` was raised so that the task does not count as overdue after a restore. The value
     ///   is the due time before that.
     pub in_flight_due_ms: Option<InstantMs>,
@@ -331,6 +373,13 @@ pub enum Parking {
     /// It is not known whether the attempt has started its job or workflow run, for this reason.
     /// The same attempt is repeated at the cursor's due time.
     Deferred(Box<str>),
+}
+
+impl Parking {
+    /// The state of an awaiting attempt that is to be repeated.
+    pub fn recheck() -> Self {
+        Self::Deferred("checking that the job or workflow run still exists".into())
+    }
 }
 
 /// The number of attempts per occurrence that can be listed.
@@ -373,9 +422,24 @@ impl CursorRow {
         matches!(self.parking, Parking::Unparked(_))
     }
 
-    /// When the task's timer expires: at the due time, or never if the task is parked.
+    /// The job or workflow run that the attempt waits for.
+    pub fn awaited(&self) -> Option<TaskId> {
+        if let Parking::Awaiting(target) = self.parking { Some(target) } else { None }
+    }
+
+    /// Whether the attempt has started a job or workflow run, or is known to have tried.
+    pub fn is_submitted(&self) -> bool {
+        matches!(self.parking, Parking::Awaiting(_) | Parking::Deferred(_))
+    }
+
+    /// False if the task is parked, or waits for a job or workflow run.
+    pub fn has_timer(&self) -> bool {
+        !matches!(self.parking, Parking::Parked(_) | Parking::Awaiting(_))
+    }
+
+    /// When the task's timer expires.
     pub fn timer_ms(&self) -> InstantMs {
-        if self.is_parked() { NEVER } else { self.due_ms }
+        if self.has_timer() { self.due_ms } else { NEVER }
     }
 
     pub fn is_paused(&self) -> bool {
@@ -819,6 +883,7 @@ pub struct ShardMetaRow {
     /// Whether the shard's copy of the history feed settings enables any feed.
     pub has_feeds: bool,
     /// When the shard was last restored from a backup or recovered from a lost quorum; 0 if never.
+    /// In the system shard, the latest recovery that any shard has reported.
     pub rollback_ms: InstantMs,
     pub test_field: TestField,
 }
@@ -843,8 +908,8 @@ impl ShardMetaRow {
 pub struct DueIndexStart {
     /// No task is due before this time.
     pub due_ms: InstantMs,
-    /// Only parked tasks are due before this time. They can stay for weeks, so scans that have no
-    /// use for them start here.
+    /// Only tasks without a timer are due before this time. They can stay for weeks, so scans that
+    /// have no use for them start here.
     pub unparked_ms: InstantMs,
     /// Number of probes applied. A probe scans for the first row of the index.
     pub probes: u64,

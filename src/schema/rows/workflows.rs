@@ -16,7 +16,7 @@ use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
-use super::Redacted;
+use super::{Redacted, Waiter};
 use crate::keys::workflows::{StepRef, hash_fields};
 
 /// Number of child steps per [`ItemsRow`].
@@ -132,6 +132,8 @@ pub struct RunSpec {
     pub cleanup_timeout_ms: u64,
     /// The trace context in which the run was started. The tasks of its steps inherit it.
     pub traceparent: Option<String>,
+    /// The due time of the occurrence that started the run or its ancestor; 0 if none did.
+    pub scheduled_for_ms: InstantMs,
 }
 
 impl RunSpec {
@@ -289,6 +291,8 @@ pub struct Progress {
     /// A range that contains all steps waiting for quota.
     pub waiting_for_quota: Range<StepNumber>,
     pub waits: WaitCounts,
+    /// The attempt to notify when the run ends.
+    pub waiter: Option<Waiter>,
 }
 
 impl Progress {
@@ -508,6 +512,8 @@ pub struct StepTask {
     /// by the given (task, attempt).
     pub cancels: Option<(TaskId, u32)>,
     pub delegation: Delegation,
+    /// The run's [`RunSpec::scheduled_for_ms`].
+    pub scheduled_for_ms: InstantMs,
 }
 
 /// The permissions and budget that a run passes to a step's job or sub-workflow.

@@ -107,6 +107,8 @@ pub(crate) fn job_from_proto(
         expires_after_ms,
         dead_letter: policy.dead_letter,
         scheduled_for_ms: 0,
+        retry_until_ms: None,
+        waiter: None,
     };
     Ok(NewJob {
         spec,

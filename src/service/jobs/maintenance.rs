@@ -20,6 +20,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use super::recheck::{Rechecked, recheck_waiters};
 use super::state::{is_shard_paused, propose_and_wait};
 use super::{millis, queues, read, spans};
 use crate::Service;
@@ -51,7 +52,10 @@ pub(crate) async fn run(service: Arc<Service>) {
     });
     let trimming = for_each_led_shard(node, TRIM_INTERVAL, |group| trim(node, group));
     let keys = for_each_led_shard(node, TRIM_INTERVAL, |group| expire_keys(node, group));
-    tokio::join!(leases, expiries, trimming, keys, watch_workers(service));
+    let rechecked = Rechecked::default();
+    let recheck = |group| recheck_waiters(node, group, &rechecked);
+    let waiters = for_each_led_shard(node, TRIM_INTERVAL, recheck);
+    tokio::join!(leases, expiries, trimming, keys, waiters, watch_workers(service));
 }
 
 /// Runs `work` periodically for each shard that this node leads. A stuck shard does not delay the

@@ -14,7 +14,6 @@
 pub(crate) mod concurrency_keys;
 pub(crate) mod control;
 pub(crate) mod convert;
-pub(crate) mod ends;
 pub(crate) mod keys;
 pub(crate) mod leases;
 pub(crate) mod list;
@@ -27,6 +26,7 @@ pub(crate) mod queue_admin;
 pub(crate) mod queues;
 pub(crate) mod read;
 pub(crate) mod ready;
+mod recheck;
 mod spans;
 pub(crate) mod state;
 pub(crate) mod submit;
@@ -75,7 +75,6 @@ pub struct JobTracker {
     /// Subscriptions to jobs and workflow runs. The sender is dropped when the event occurs, which
     /// wakes its receivers.
     subscriptions: Mutex<HashMap<(TaskId, AwaitedEvent), watch::Sender<()>>>,
-    pub(crate) ends: ends::EndFeeds,
     /// Signalled when a namespace's queues, workers or workflows change.
     registries: Mutex<HashMap<NamespaceId, watch::Sender<()>>>,
     pollers: poll::Pollers,
@@ -92,7 +91,6 @@ impl JobTracker {
             matchers: Mutex::default(),
             deadlines: Mutex::default(),
             subscriptions: Mutex::default(),
-            ends: ends::EndFeeds::default(),
             registries: Mutex::default(),
             pollers: poll::Pollers::default(),
             round_robin: AtomicUsize::new(0),
@@ -105,8 +103,7 @@ impl JobTracker {
     }
 
     /// Returns a channel that closes when this node applies the Raft log entry that ends the job or
-    /// workflow run. This works on leaders and followers. For a shard without a local replica, see
-    /// [`ends::watch_shard`].
+    /// workflow run. This works on leaders and followers.
     pub(crate) fn await_end(&self, id: TaskId) -> watch::Receiver<()> {
         self.subscriptions.lock().entry((id, AwaitedEvent::End)).or_default().subscribe()
     }
@@ -140,12 +137,7 @@ impl JobTracker {
                 }
             }
             JobEffect::Deadline(kind, at_ms) => self.record_deadline(group, kind, at_ms),
-            JobEffect::Ended { id, has_task } => {
-                self.notify_end(id);
-                if has_task {
-                    self.ends.record(group, id);
-                }
-            }
+            JobEffect::Ended(id) => self.notify_end(id),
             JobEffect::Registry(namespace) => {
                 self.registries
                     .lock()
@@ -165,7 +157,6 @@ impl Observer for JobTracker {
                     self.subscriptions.lock().remove(&(update.id, AwaitedEvent::Change));
                     if update.end.is_some() {
                         self.notify_end(update.id);
-                        self.ends.record(group, update.id);
                     }
                 }
                 Effect::OwnedSlotsChanged { .. } | Effect::ClockRewound => self.replaced(group),
@@ -177,7 +168,6 @@ impl Observer for JobTracker {
     fn replaced(&self, group: GroupId) {
         self.matchers.lock().retain(|(matcher_group, _), _| *matcher_group != group);
         self.deadlines.lock().retain(|(deadline_group, _), _| *deadline_group != group);
-        self.ends.reset(group);
         if group == GroupId::SYSTEM {
             self.registries.lock().values().for_each(|changes| changes.send_replace(()));
         }

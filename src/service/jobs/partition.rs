@@ -206,8 +206,10 @@ async fn purge(
     let started = Instant::now();
     let mut purged = 0;
     for &state in if everything { &JobState::ALL[..] } else { &[JobState::Waiting] } {
-        let mut range = table::JobByState::range(group).partition(partition).state(state);
+        let jobs = || table::JobByState::range(group).partition(partition).state(state);
+        let mut range = jobs();
         loop {
+            let page_start = range.from.clone();
             let read = || range.scan(&node.store, PURGE_BATCH_SIZE);
             let rows = node.read_record(partition.namespace.into(), read).await?;
             if rows.is_empty() {
@@ -224,6 +226,12 @@ async fn purge(
                 node.proposer.limiter().run(partition.namespace, WorkKind::Purge, page).await?
             {
                 purged += count;
+                // Wait for pending notifications, such as those of the jobs that were just cancelled.
+                let has_skipped = state.has_ended() && count < rows.len() as u64;
+                if has_skipped && started.elapsed() < PURGE_TIME_LIMIT {
+                    tokio::time::sleep(PURGE_TIME_LIMIT / 50).await;
+                    range = jobs().start_at(page_start);
+                }
             }
         }
     }

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use boomerang_base::events::EventType;
-use boomerang_core::{ClientNumber, GroupId, QueueName, QueueSettings, Retry, TaskId};
+use boomerang_core::{ClientNumber, GroupId, InstantMs, QueueName, QueueSettings, Retry, TaskId};
+use boomerang_schema::codec;
+use boomerang_schema::rows::Waiter;
 use boomerang_schema::rows::jobs::KeyKind;
 use boomerang_shard::jobs::{
     JobRejection, JobReply, JobRequest, NewJob, Submit, SubmitOutcome, Submitted,
@@ -19,6 +21,7 @@ use boomerang_wire::responses::ResponseMessage;
 use boomerang_wire::routing::BATCH_TASKS_MAX;
 use futures::FutureExt;
 use futures::future::join_all;
+use serde::{Deserialize, Serialize};
 
 use super::convert::{job_from_proto, state_to_proto};
 use super::queues;
@@ -69,30 +72,25 @@ fn partition_of_job(job: &proto::NewJob, partitions: u8) -> Option<u8> {
 }
 
 /// The task that submits a job.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct TaskOrigin {
     pub task: TaskId,
     /// See [`JobSpec::author`].
     pub author: Option<ClientNumber>,
     /// See [`JobSpec::run`].
     pub run: Option<TaskId>,
-    /// Set for a cancellation task, whose job is stored as already cancelled (see
-    /// [`NewJob::is_precancelled`]). If such a submission fails with `LimitReached`, the queue does
-    /// not exist and cannot be created.
-    pub is_cancellation: bool,
+    /// `None` for a cancellation, whose job is [precancelled](NewJob::is_precancelled). If such a
+    /// submission fails with `LimitReached`, the queue does not exist and cannot be created.
+    pub waiter: Option<Waiter>,
+    pub scheduled_for_ms: InstantMs,
+    /// The job's default retries end at this time.
+    pub next_occurrence_ms: Option<InstantMs>,
 }
 
 /// The request that stores `jobs` in one partition.
-fn submit_action(jobs: Vec<proto::NewJob>, origin: Option<TaskOrigin>) -> Action {
-    let submit = partition_request::Submit { jobs, ..Default::default() };
-    let Some(origin) = origin else { return Action::Submit(submit) };
-    Action::Submit(partition_request::Submit {
-        task_id: origin.task.to_string(),
-        author: origin.author.map(|author| author.0),
-        precancelled: origin.is_cancellation,
-        run_id: origin.run.map(|run| run.to_string()).unwrap_or_default(),
-        ..submit
-    })
+fn submit_action(node: &Node, jobs: Vec<proto::NewJob>, origin: Option<TaskOrigin>) -> Action {
+    let origin = origin.map(|origin| codec::encode(node.store.formats().write_format(), &origin));
+    Action::Submit(partition_request::Submit { jobs, origin: origin.unwrap_or_default().into() })
 }
 
 /// Whether an idempotency key starts with `TASK/OCCURRENCE/ATTEMPT`, the form that tasks use for
@@ -153,7 +151,7 @@ pub(crate) async fn submit(
     }
     // A cancellation task gives up if the queue is missing and cannot be created. This node's
     // replica may lag, so catch up before concluding that the queue is missing.
-    if origin.is_some_and(|origin| origin.is_cancellation)
+    if origin.is_some_and(|origin| origin.waiter.is_none())
         && Queue::find(&service.node, session.caller.owner.namespace, name)?.is_none()
     {
         queues::refresh(service, session).boxed().await?;
@@ -186,7 +184,7 @@ pub(crate) async fn submit(
     let placement: Vec<u8> =
         jobs.iter().map(|job| partition_of_job(job, partitions).unwrap_or(round_robin)).collect();
     if placement.iter().all(|partition| *partition == placement[0]) {
-        let action = submit_action(jobs, origin);
+        let action = submit_action(&service.node, jobs, origin);
         return Ok(queue.call(service, session, placement[0], action).await?.submitted);
     }
     // Validate all jobs before sending any. Otherwise one partition could store its jobs while
@@ -203,7 +201,9 @@ pub(crate) async fn submit(
     }
     let queue = &queue;
     let calls = by_partition.into_iter().map(|(partition, jobs)| async move {
-        let response = queue.call(service, session, partition, submit_action(jobs, origin)).await;
+        let response = queue
+            .call(service, session, partition, submit_action(&service.node, jobs, origin))
+            .await;
         (partition, response.map(|response| response.submitted.into_iter()))
     });
     let mut responses = BTreeMap::from_iter(join_all(calls).await);
@@ -268,9 +268,10 @@ pub(crate) async fn store(
     (group, partition): (GroupId, u8),
     submission: partition_request::Submit,
 ) -> Result<PartitionResponse, Problem> {
-    let parse_id = |id: &str| (!id.is_empty()).then(|| id.parse::<TaskId>()).transpose();
-    let task = parse_id(&submission.task_id)?;
-    let run = parse_id(&submission.run_id)?;
+    let origin = (!submission.origin.is_empty()).then(|| codec::decode(&submission.origin));
+    let origin: Option<TaskOrigin> = origin.transpose()?;
+    let task = origin.map(|origin| origin.task);
+    let run = origin.and_then(|origin| origin.run);
     let owner = session.caller.owner;
     let mut settings = validation_settings(queue.settings, task);
     if settings.retry.is_none() {
@@ -287,11 +288,17 @@ pub(crate) async fn store(
     let mut reservations = Vec::with_capacity(jobs.len());
     for job in &mut jobs {
         let reservation = quota.take_task(|| job.bytes());
-        job.spec.task = task;
-        job.spec.run = run;
-        job.spec.author = submission.author.map(ClientNumber);
+        if let Some(origin) = origin {
+            job.spec.task = task;
+            job.spec.run = run;
+            job.spec.author = origin.author;
+            job.spec.waiter = origin.waiter;
+            job.spec.scheduled_for_ms = origin.scheduled_for_ms;
+            job.spec.retry_until_ms =
+                origin.next_occurrence_ms.filter(|_| settings.retry.is_none());
+            job.is_precancelled = origin.waiter.is_none();
+        }
         job.over_quota = reservation.is_err();
-        job.is_precancelled = submission.precancelled;
         reservations.push(reservation);
     }
     let client = session.caller.client.clone();
@@ -317,7 +324,10 @@ pub(crate) async fn store(
                     report_state_change(&service.node, id, &job)
                 }
                 SubmitOutcome::Replaced => emit_event(&service.node, id, &job, EventType::Changed),
-                SubmitOutcome::Duplicate => {}
+                SubmitOutcome::Cancelled if !job.cancelling => {
+                    report_state_change(&service.node, id, &job)
+                }
+                SubmitOutcome::Duplicate | SubmitOutcome::Cancelled => {}
             }
             JobCreated {
                 job_id: id.to_string(),

@@ -1,14 +1,13 @@
 //! In-memory state that only a node with a virtual clock keeps.
 //!
 //! An advance of the clock reads most of what it needs from the store. This module adds what the
-//! store does not tell: which workers are present in real time, and which tasks only wait for a job
-//! or workflow run.
+//! store does not tell: which workers are present in real time.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use boomerang_core::locks::Mutex;
-use boomerang_core::{NamespaceId, QueueName, Resources, TaskId, WorkerId};
+use boomerang_core::{NamespaceId, QueueName, Resources, WorkerId};
 use tokio::time::Instant;
 
 /// How long a worker is expected to poll again after its last poll or job. It matters only for
@@ -31,8 +30,6 @@ struct State {
     pollers: HashMap<WorkerKey, Poller>,
     /// Incremented when a worker starts to poll a queue that it has not polled recently.
     arrivals: u64,
-    /// The job or workflow run that each task waits for.
-    targets: HashMap<TaskId, TaskId>,
 }
 
 struct Poller {
@@ -108,16 +105,6 @@ impl VirtualTime {
         self.state.lock().arrivals
     }
 
-    /// Counts `task` as waiting for the job or workflow run `target` until the result is dropped.
-    pub fn begin_wait(&self, task: TaskId, target: TaskId) -> TargetWait<'_> {
-        self.state.lock().targets.insert(task, target);
-        TargetWait { virtual_time: self, task, target }
-    }
-
-    pub fn target_of(&self, task: TaskId) -> Option<TaskId> {
-        self.state.lock().targets.get(&task).copied()
-    }
-
     pub fn evict_stale(&self) {
         let mut state = self.state.lock();
         state.heartbeats.retain(|_, at| at.elapsed() < HEARTBEAT_RETENTION);
@@ -139,22 +126,6 @@ impl Drop for OpenPoll<'_> {
         if let Some(poller) = state.pollers.get_mut(&self.worker) {
             poller.open_polls -= 1;
             poller.last_seen = Instant::now();
-        }
-    }
-}
-
-pub(crate) struct TargetWait<'a> {
-    virtual_time: &'a VirtualTime,
-    task: TaskId,
-    target: TaskId,
-}
-
-impl Drop for TargetWait<'_> {
-    fn drop(&mut self) {
-        let mut state = self.virtual_time.state.lock_ignoring_poison();
-        // A later attempt of the task may already wait for another target.
-        if state.targets.get(&self.task) == Some(&self.target) {
-            state.targets.remove(&self.task);
         }
     }
 }

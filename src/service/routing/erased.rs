@@ -18,7 +18,7 @@ use crate::handlers::{self, Variant};
 use crate::node::Node;
 use crate::operation::{AnyResponse, Call, response_channel};
 use crate::problem::Problem;
-use crate::{Service, api, feed, jobs, workflows};
+use crate::{Service, api, feed, jobs, targets, workflows};
 
 /// An authorized request that this node can execute, or send to another in a `ForwardRequest`.
 pub(crate) trait Forwardable: Clone + Send + Sync + 'static {
@@ -113,7 +113,8 @@ macro_rules! peer_requests {
 peer_requests! {
     Partition(PartitionRequest) => PartitionResponse, jobs::partition::handle, partition_effect;
     PlaceRun(PlaceRunRequest) => PlaceRunResponse, workflows::start::place_run, place_run_effect;
-    ShardFeed(ShardFeedRequest) => ShardFeedResponse, feed::shard::handle, shard_feed_effect;
+    ShardFeed(ShardFeedRequest) => ShardFeedResponse, feed::shard::handle, idempotent;
+    Notify(NotifyRequest) => NotifyResponse, targets::settle_waiter, idempotent;
 }
 
 fn partition_effect(request: &peer::PartitionRequest) -> Effect {
@@ -148,7 +149,7 @@ fn place_run_effect(request: &peer::PlaceRunRequest) -> Effect {
     }
 }
 
-fn shard_feed_effect(_: &peer::ShardFeedRequest) -> Effect {
+fn idempotent<R>(_: &R) -> Effect {
     Effect::Idempotent
 }
 

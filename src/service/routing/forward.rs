@@ -16,7 +16,6 @@ use boomerang_shard::AuditBatch;
 use boomerang_wire::peer::requests_client::RequestsClient;
 use boomerang_wire::peer::{
     forward_response, identify_request, identify_response, list_partial_response, log_response,
-    poll_ends_response,
 };
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::boomerang_envelope::Payload;
@@ -283,24 +282,6 @@ pub(crate) async fn log(
         log_response::Result::Piece(piece) => Ok(piece),
         log_response::Result::Problem(bytes) => Err(decode_problem(bytes)),
     })
-}
-
-/// Long-polls a shard's leader for the jobs and workflow runs that ended since `cursor`. The caller
-/// sets the timeout.
-pub(crate) async fn poll_ends(
-    node: &Node,
-    node_id: u64,
-    group: GroupId,
-    cursor: u64,
-) -> Forwarded<peer::EndedIds> {
-    let Ok(mut client) = client(node, node_id) else { return Forwarded::NotSent };
-    let request = peer::PollEndsRequest { group: group.0.into(), cursor };
-    match client.poll_ends(request).await.map(|response| response.into_inner().result) {
-        Ok(Some(poll_ends_response::Result::Ended(ended))) => Forwarded::Response(ended),
-        Ok(Some(poll_ends_response::Result::NotLeader(hint))) => not_leader(node, &hint),
-        Ok(None) => malformed(node_id),
-        Err(status) => classify_error(&status),
-    }
 }
 
 /// Sends one step of a backup to another node. The caller sets the timeout.

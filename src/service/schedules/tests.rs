@@ -320,6 +320,27 @@ async fn occurrence_cancels_previous_job() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn previous_job_is_cancelled_after_an_edit_of_the_target() {
+    let fixture = TestNode::start().await.with_all_shards().await;
+    let callback = |queue| task_for_job(queue, &proto::NewJob::default()).callback;
+    let timetable = Timetable { overlap: Overlap::CancelPrevious, ..each_second() };
+    let task = Task { callback: callback("old"), ..schedule(&timetable) };
+    fixture.call(&fixture.client(), task).await.unwrap();
+    let list = proto::ListJobsRequest { queue: "old".into(), ..Default::default() };
+    let jobs = async || fixture.call(&fixture.client(), list.clone()).await.map(|page| page.jobs);
+    fixture.wait_until("a job is submitted", async || jobs().await.ok()?.pop()).await;
+    let edit = proto::UpdateTaskRequest {
+        task_id: "@s".into(),
+        callback: callback("new"),
+        ..Default::default()
+    };
+    fixture.call(&fixture.client(), edit).await.unwrap();
+    sleep(Duration::from_secs(3)).await;
+    let states: Vec<_> = jobs().await.unwrap().iter().map(proto::Job::state).collect();
+    assert_eq!(states, [proto::job::State::Cancelled]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn deleting_a_schedule_cancels_its_jobs() {
     for (overlap, count) in [(Overlap::Skip, 1), (Overlap::Allow, 3), (Overlap::CancelPrevious, 3)]
     {

@@ -171,7 +171,8 @@ impl ChangeEvent {
 pub(crate) fn state(node: &Node, group: GroupId, id: TaskId, cursor: &CursorRow) -> TaskState {
     if cursor.is_paused() {
         TaskState::Paused
-    } else if !cursor.is_blocked && node.dispatches.is_in_flight(group, id) {
+    } else if cursor.is_submitted() || !cursor.is_blocked && node.dispatches.is_in_flight(group, id)
+    {
         TaskState::Running
     } else if cursor.attempt > 1 {
         TaskState::Retrying

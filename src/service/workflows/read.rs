@@ -110,6 +110,7 @@ pub(super) fn run_summary(handle: &Run<'_>, caller: &Caller) -> Result<proto::Ru
         labels: spec.tags.labels().iter().cloned().collect(),
         key: spec.key.map(|key| key.text).unwrap_or_default(),
         due_ms: run.due_ms,
+        scheduled_for_ms: spec.scheduled_for_ms,
         waiting_for: waiting_steps(handle, caller, WAITING_STEPS_MAX)?,
         waiting_on: waiting::of_run(handle)?,
         ..Default::default()

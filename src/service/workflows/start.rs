@@ -12,9 +12,10 @@ use boomerang_core::{
     ClientNumber, Due, GroupId, Headers, IdempotencyHash, Owner, SLOTS, Slot, Tags, TaskId,
     WorkflowName, run_placement_hash, run_placement_text,
 };
+use boomerang_schema::codec;
 use boomerang_schema::keys::workflows::{app_key_hash, hash_fields};
-use boomerang_schema::rows::Redacted;
 use boomerang_schema::rows::workflows::{AppKey, ConcurrencyLimit, OnConflict, RunSpec};
+use boomerang_schema::rows::{Redacted, Waiter};
 use boomerang_shard::workflows::{ChunkedDefinition, NewRun, RunRejection, RunReply, RunRequest};
 use boomerang_wire::peer::place_run_request::Action;
 use boomerang_wire::peer::{PlaceRunRequest, PlaceRunResponse};
@@ -169,6 +170,10 @@ fn idempotency_key(session: &Session, request: &PlaceRunRequest) -> Option<Idemp
     (!idempotency_key.is_empty()).then(|| {
         hash_fields(&[&owner, name.as_bytes(), started_by.as_bytes(), idempotency_key.as_bytes()])
     })
+}
+
+fn waiter_of(request: &PlaceRunRequest) -> Result<Option<Waiter>, Problem> {
+    Ok((!request.waiter.is_empty()).then(|| codec::decode(&request.waiter)).transpose()?)
 }
 
 fn parse_slot(number: u32) -> Result<Slot, Problem> {
@@ -429,7 +434,8 @@ pub(crate) async fn place_run(
                 _ => Ok(()),
             };
             let reserve = reserve.filter(|_| quota.is_ok());
-            let find = RunRequest::Find { owner, slot: target_slot, key, reserve };
+            let waiter = waiter_of(&request)?;
+            let find = RunRequest::Find { owner, slot: target_slot, key, reserve, waiter };
             let group = service.node.slots().group_of(target_slot);
             let reply = propose(&service.node, session.caller.holder(), group, find).await?;
             if reply == RunReply::Done {
@@ -503,6 +509,7 @@ async fn store(
         key.on_conflict = OnConflict::Reject;
     }
     let head = definition.head.clone();
+    let waiter = waiter_of(&request)?;
     let spec = RunSpec {
         owner,
         client: session.caller.client.clone(),
@@ -535,6 +542,7 @@ async fn store(
         timeout_ms: head.head.timeout_ms,
         traceparent: Some(request.traceparent)
             .filter(|text| !text.is_empty() && !request.precancelled),
+        scheduled_for_ms: request.scheduled_for_ms,
     };
     let new_run = NewRun {
         spec,
@@ -545,6 +553,7 @@ async fn store(
         quotas: quotas_of(service, owner),
         over_quota: reservation.is_err() && !request.precancelled,
         is_precancelled: request.precancelled,
+        waiter,
     };
     let group = service.node.slots().group_of(slot);
     let id = TaskId::new(service.node.clock.now_ms(), slot, random::new_rng().random());
@@ -564,26 +573,4 @@ async fn store(
         }
         (reply, _) => Ok(reply),
     }
-}
-
-/// Records the job or child run that a step's task started. The link is informational, so errors
-/// are ignored.
-pub(crate) async fn link(node: &Node, task: TaskId, target: &str) {
-    if let Ok(target) = target.parse() {
-        let _ = propose(
-            node,
-            None,
-            node.slots().group_of(task.slot()),
-            RunRequest::Link { task, to: target },
-        )
-        .await;
-    }
-}
-
-/// Records on a step why the queue has not accepted the step's job. Returns whether the reason was
-/// stored.
-pub(crate) async fn report_blocked(node: &Node, task: TaskId, reason: String) -> bool {
-    propose(node, None, node.slots().group_of(task.slot()), RunRequest::Blocked { task, reason })
-        .await
-        .is_ok()
 }

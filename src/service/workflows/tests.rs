@@ -901,6 +901,24 @@ async fn recursive_fan_out_exhausts_its_budget() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "ci: slow"]
+async fn steps_that_wait_for_jobs_do_not_delay_a_new_run() {
+    let fixture = start_node().await;
+    put(&fixture, "many", json!({"steps": [{"id": "a", "for_each": 50, "queue": "q"}]})).await;
+    for _ in 0..100 {
+        fixture.call(&fixture.client(), start_request("many")).await.unwrap();
+    }
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    let queues = fixture.call(&fixture.admin(), proto::ListQueuesRequest::default()).await.unwrap();
+    assert_eq!(queues.queues[0].counts.as_ref().unwrap().pending, 5_000);
+    let counts = fixture.leader_state().counts();
+    assert_eq!((counts.in_flight, counts.waiting, counts.timers), (0, 0, 0));
+
+    let run_id = put_and_start(&fixture, json!({"steps": [{"id": "a", "queue": "q"}]})).await;
+    first_step_when(&fixture, &run_id, |step| !step.job_id.is_empty()).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn cancellation_does_not_wait_behind_starts() {
     let fixture = start_node().await;
     let run_id =

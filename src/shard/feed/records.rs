@@ -131,12 +131,8 @@ impl Shard<'_, '_> {
     ) {
         let Some(feed) = self.feed_of_task(task) else { return };
         let (id, occurrence) = delivered_as(id, task, cursor.occurrence);
-        let (outcome, failure) = match outcome {
-            Outcome::Failed(failure) => (FeedOutcome::Failed, Some(failure)),
-            Outcome::Acknowledged | Outcome::AcknowledgedWithOutput(_) => {
-                (FeedOutcome::Succeeded, None)
-            }
-        };
+        let failure = outcome.failure();
+        let outcome = if failure.is_some() { FeedOutcome::Failed } else { FeedOutcome::Succeeded };
         feed.push(FeedRecord {
             attempt: cursor.attempt,
             due_ms: delivered_due(task, cursor),

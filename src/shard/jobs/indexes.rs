@@ -128,15 +128,47 @@ impl Shard<'_, '_> {
     /// Reverses [`Shard::store_job`], but leaves the job row and the rows of its keys and labels in
     /// place.
     pub(super) fn unindex_job(&mut self, id: TaskId, job: &JobRow) -> Result<(), StoreError> {
-        if let Some(dead_letter_id) = job.dead_letter_id {
-            let row = self.rows.require(&Key::dead_letter(self.group, dead_letter_id))?;
-            self.delete_dead_letter(dead_letter_id, &row)?;
-        }
+        self.delete_job_dead_letter(job)?;
         self.index_job(id, job, -1)
     }
 
-    /// Handles a job that has just finished: releases its key, and makes it a dead letter or gives
-    /// it a position in the removal order.
+    pub(super) fn delete_job_dead_letter(&mut self, job: &JobRow) -> Result<(), StoreError> {
+        let Some(dead_letter_id) = job.dead_letter_id else { return Ok(()) };
+        let row = self.rows.require(&Key::dead_letter(self.group, dead_letter_id))?;
+        self.delete_dead_letter(dead_letter_id, &row)
+    }
+
+    /// Stores a change that leaves the job in its state, but may affect whether it is removable.
+    pub(super) fn amend_job(
+        &mut self,
+        id: TaskId,
+        job: &mut JobRow,
+        change: impl FnOnce(&mut Self, &mut JobRow) -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
+        if job.state.has_ended() {
+            self.index_job(id, job, -1)?;
+            change(self, job)?;
+            self.append_if_removable(job)?;
+            self.index_job(id, job, 1)?;
+        } else {
+            change(self, job)?;
+        }
+        self.rows.put(Key::job(self.group, id), job);
+        Ok(())
+    }
+
+    /// Gives the job the last position in the removal order.
+    fn append_if_removable(&mut self, job: &mut JobRow) -> Result<(), StoreError> {
+        if job.is_removable() {
+            let ended = &mut self.partition_mut(job.partition)?.ended;
+            job.number = ended.end;
+            ended.end += 1;
+        }
+        Ok(())
+    }
+
+    /// Handles a job that has just finished: releases its key, notifies its waiter, and makes it a
+    /// dead letter or gives it a position in the removal order.
     fn end_job(&mut self, id: TaskId, job: &mut JobRow) -> Result<(), StoreError> {
         self.feed_job(id, job)?;
         job.ended_ms = self.meta.now_ms;
@@ -149,12 +181,10 @@ impl Shard<'_, '_> {
             && !Fault::DropJobDeadLetter.is_on()
         {
             job.dead_letter_id = Some(self.add_job_dead_letter(id, job)?);
-        } else {
-            let ended = &mut self.partition_mut(job.partition)?.ended;
-            job.number = ended.end;
-            ended.end += 1;
         }
-        self.emit_job_effect(JobEffect::Ended { id, has_task: job.spec.task.is_some() });
+        self.notify_job_waiter(id, job)?;
+        self.append_if_removable(job)?;
+        self.emit_job_effect(JobEffect::Ended(id));
         Ok(())
     }
 
@@ -164,7 +194,7 @@ impl Shard<'_, '_> {
         let partition = job.partition;
         if !job.state.has_ended() {
             self.index_unfinished_job(id, job, change)?;
-        } else if job.dead_letter_id.is_none() {
+        } else if job.is_removable() {
             let bytes = change * retained_bytes(job).cast_signed();
             add(&mut self.partition_mut(partition)?.ended_bytes, bytes);
             let row = EndedRow { id, ended_ms: job.ended_ms };

@@ -336,6 +336,11 @@ impl Shard<'_, '_> {
         attempt.state = state;
         attempt.ended_ms = self.meta.now_ms;
         self.feed_job_attempt(id, &job, state)?;
+        let next_due_ms = next_due_ms.filter(|due_ms| {
+            let retry_ms = self.meta.now_ms.max(*due_ms);
+            state == JobAttemptState::Released
+                || job.spec.retry_until_ms.is_none_or(|until_ms| retry_ms < until_ms)
+        });
         job.state = match next_due_ms {
             Some(due_ms) => {
                 job.due_ms = due_ms;

@@ -119,10 +119,17 @@ impl Shard<'_, '_> {
         if let Some(holder) = &holder
             && let Some(KeyHolderRow(id)) = self.rows.get(holder)?
         {
-            let job = self.rows.require(&Key::job(self.group, id))?;
-            return Ok((job.owner == submit.owner)
-                .then_some(Submitted { id, job, outcome: SubmitOutcome::Duplicate })
-                .ok_or(JobRejection::InUse));
+            let mut job = self.rows.require(&Key::job(self.group, id))?;
+            if job.owner != submit.owner {
+                return Ok(Err(JobRejection::InUse));
+            }
+            let mut outcome = SubmitOutcome::Duplicate;
+            if let Some(waiter) = spec.waiter {
+                self.attach_job_waiter(id, &mut job, waiter)?;
+            } else if is_precancelled && self.stop_job(id, &mut job, None)? {
+                outcome = SubmitOutcome::Cancelled;
+            }
+            return Ok(Ok(Submitted { id, job, outcome }));
         }
         // The outcome, and the job whose content is replaced.
         let (outcome, replaced) = match self.job_key_holder(partition, submit.owner, &spec.key)? {
@@ -187,6 +194,7 @@ impl Shard<'_, '_> {
             is_expired: false,
             dead_letter_id: None,
             cancelled_by: None,
+            pending_notifications: 0,
         };
         let now_ms = self.meta.now_ms;
         job.set_first_due(if due_ms > 0 { due_ms } else { now_ms.saturating_add(delay_ms) });
@@ -253,7 +261,7 @@ impl Shard<'_, '_> {
         if let JobState::Succeeded | JobState::Failed = job.state {
             return Ok(JobReply::Rejected(JobRejection::WrongState(job.state)));
         }
-        let changed = self.stop_job(id, &mut job, by)?;
+        let changed = self.stop_job(id, &mut job, Some(by))?;
         Ok(JobReply::Job { job: Box::new(job), changed })
     }
 
@@ -263,13 +271,13 @@ impl Shard<'_, '_> {
         &mut self,
         id: TaskId,
         job: &mut JobRow,
-        by: &ClientId,
+        by: Option<&ClientId>,
     ) -> Result<bool, StoreError> {
         if job.state.has_ended() || job.cancelling {
             return Ok(false);
         }
         self.unindex_job(id, job)?;
-        job.cancelled_by = Some(by.clone());
+        job.cancelled_by = by.cloned();
         match job.state {
             JobState::Running => job.cancelling = true,
             _ => job.state = JobState::Cancelled,
@@ -365,6 +373,7 @@ impl Shard<'_, '_> {
             cancelled_by: None,
             ..job
         };
+        job.spec.retry_until_ms = None;
         job.set_first_due(now_ms);
         job.update_lane();
         if let Some(payload) = payload {
@@ -408,12 +417,15 @@ impl Shard<'_, '_> {
         let mut purged = 0;
         for id in jobs {
             let Some(mut job) = self.job(id)?.filter(|job| job.state == state) else { continue };
-            if state == JobState::Running || job.spec.task.is_some() && !state.has_ended() {
-                purged += u64::from(self.stop_job(id, &mut job, by)?);
+            if state.has_ended() {
+                purged += u64::from(self.discard_job(id, job)?);
+            } else if state == JobState::Running
+                || job.spec.waiter.is_some()
+                || job.pending_notifications > 0
+            {
+                purged += u64::from(self.stop_job(id, &mut job, Some(by))?);
             } else {
-                if !state.has_ended() {
-                    self.feed_job(id, &job)?;
-                }
+                self.feed_job(id, &job)?;
                 self.remove_job(id, &job)?;
                 purged += 1;
             }

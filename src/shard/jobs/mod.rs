@@ -23,6 +23,7 @@
 //! - [`concurrency_keys`]: the limits, overrides and backlog of each concurrency key
 //! - [`keys`]: application keys, replacement and followers
 //! - [`leases`]: claim, heartbeat, finish and expire
+//! - [`waiters`]: notifying the task that waits for a job
 //! - [`indexes`]: rows derived from a job's state
 //! - [`registry`]: queues and workers, stored in the system shard
 //! - [`deletion`]: deleting an empty queue without losing a concurrent submission
@@ -36,6 +37,7 @@ mod lifecycle;
 mod registry;
 #[cfg(test)]
 pub(crate) mod tests;
+mod waiters;
 
 use boomerang_core::{
     AccessScope, ClaimLimits, ClientId, Due, Fence, Headers, InstantMs, JobState, NamespaceId,
@@ -78,7 +80,8 @@ pub enum JobRequest {
     /// Removes a batch of the oldest finished jobs that are past their retention.
     Trim(Partition, Retention),
     /// Removes the listed jobs that are still in the given state. A job that is running, or that a
-    /// task waits for, is not removed. It is cancelled instead, on behalf of this client.
+    /// task waits for, is not removed. It is cancelled instead, on behalf of this client. A job
+    /// with a pending notification is not removed either.
     Purge(Partition, JobState, Vec<TaskId>, ClientId),
     /// Stores a queue's settings if its current version matches the `u64` (0 for a new queue).
     /// System shard only.
@@ -153,7 +156,8 @@ pub struct NewJob {
     pub over_quota: bool,
     /// Stores the job as already cancelled, so that a late submission with the same idempotency key
     /// is treated as a duplicate. The job never waits in the queue, so the partition's limits are
-    /// not checked. Only tasks submit such jobs, and their jobs have no `key`.
+    /// not checked. Only tasks submit such jobs, and their jobs have no `key`. If a job with the
+    /// idempotency key exists, it is cancelled instead.
     pub is_precancelled: bool,
     pub on_conflict: OnConflict,
     /// Whether the queue is ordered.
@@ -347,6 +351,8 @@ pub enum SubmitOutcome {
     Replaced,
     /// The holder of the key has started, so a new job follows it.
     Follower,
+    /// The submission was precancelled, and has cancelled the job with its idempotency key.
+    Cancelled,
 }
 
 /// The reason a request was rejected. A rejected request changes nothing.
@@ -378,11 +384,7 @@ pub enum JobEffect {
     Partition(Partition, PartitionUpdate),
     /// A job deadline was set for this time.
     Deadline(DeadlineKind, InstantMs),
-    /// A job has finished. `has_task` is true if a task or step submitted it and is waiting for it.
-    Ended {
-        id: TaskId,
-        has_task: bool,
-    },
+    Ended(TaskId),
     /// Queue settings or workflow definitions changed, or a worker that was dead or draining may
     /// claim jobs again. Every node handles this effect, not only the leader.
     Registry(NamespaceId),

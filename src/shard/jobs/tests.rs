@@ -606,6 +606,67 @@ fn replacement_needs_no_quota_or_room_unless_it_grows() {
 }
 
 #[test]
+fn job_is_kept_until_its_notifications_are_settled() {
+    use boomerang_core::Outcome;
+    use boomerang_schema::rows::Waiter;
+
+    /// Settles the notification tasks, and returns their number.
+    fn deliver(shard: &mut TestShard) -> usize {
+        let ids = shard.rows().filter_map(|(key, _)| match key {
+            StateKey::Task(table::Task { id }) => Some(id),
+            _ => None,
+        });
+        let ids: Vec<TaskId> = ids.collect();
+        for &id in &ids {
+            let settle = crate::Settle {
+                id,
+                occurrence: 0,
+                attempt: 1,
+                outcome: Outcome::Acknowledged,
+                job_retries: 0,
+                dispatched_ms: 0,
+                plan: None,
+            };
+            assert_eq!(shard.apply(1, Request::Settle(settle)), Reply::Settled);
+        }
+        ids.len()
+    }
+
+    let mut shard = TestShard::default();
+    let task = TaskId::new(0, Slot(0), 1);
+    let waiter = Some(Waiter { task, occurrence: 0, attempt: 1, dispatched_ms: 0 });
+    let spec =
+        JobSpec { waiter, idempotency_key: "k".into(), expires_after_ms: 5, ..JobSpec::default() };
+    let job = NewJob { spec, ..NewJob::default() };
+    let id = shard.submit(job.clone()).id;
+    assert_eq!((shard.submit(job.clone()).id, deliver(&mut shard)), (id, 0));
+
+    let trim = JobRequest::Trim(partition(), Retention { keep_ms: 1, keep_bytes: u64::MAX });
+    let purge = |state| JobRequest::Purge(partition(), state, vec![id], client());
+    for request in [
+        JobRequest::Deadline(id),
+        purge(JobState::Failed),
+        trim.clone(),
+        JobRequest::Retry(id, AccessScope::Own(OWNER)),
+        purge(JobState::Waiting),
+        purge(JobState::Cancelled),
+        trim.clone(),
+    ] {
+        shard.request(100, request.clone());
+        assert!(shard.jobs().contains_key(&id), "after {request:?}");
+        shard.check_indexes();
+    }
+    assert_eq!((shard.meta.dead_letters, deliver(&mut shard)), (0, 1));
+
+    // A repeated submission gets another notification.
+    assert_eq!(shard.submit(job).id, id);
+    shard.request(100, trim.clone());
+    assert_eq!((shard.jobs().len(), deliver(&mut shard)), (1, 1));
+    shard.request(100, trim);
+    assert!(shard.jobs().is_empty());
+}
+
+#[test]
 fn job_of_a_task_is_retried_unless_it_is_a_step() {
     let mut shard = TestShard::default();
     let task = TaskId::new(0, Slot(0), 1);

@@ -15,6 +15,7 @@ mod recurrence_races;
 mod restore;
 mod script;
 mod task_keys;
+mod waiters;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -226,7 +227,7 @@ impl TestShard {
                         index_entry, expected,
                         "due-time index entry of {id} should match its cursor and task"
                     );
-                    assert_eq!(row.is_parked, cursor.is_parked(), "index entry of {id}");
+                    assert_eq!(row.is_parked, !cursor.has_timer(), "index entry of {id}");
                     parked += u64::from(cursor.is_parked());
                     let client_index_key = Key::by_client(GROUP, task.owner, cursor.due_ms, id);
                     let client_entry = task.kind.is_indexed_by_client().then_some(row);

@@ -29,20 +29,14 @@ impl Shard<'_, '_> {
             RunRequest::Delete { namespace, access_scope, name, entry } => {
                 self.delete_workflow(namespace, access_scope, &name, *entry)
             }
-            RunRequest::Find { owner, slot, key, reserve } => {
-                Ok(self.find_run(owner, slot, key, reserve)?.unwrap_or(RunReply::Done))
+            RunRequest::Find { owner, slot, key, reserve, waiter } => {
+                Ok(self.find_run(owner, slot, key, reserve, waiter)?.unwrap_or(RunReply::Done))
             }
             RunRequest::Start(id, new_run) => self.start_run(id, *new_run),
             RunRequest::Load(id, step_definitions) => self.load_run(id, &step_definitions),
             RunRequest::Control(id, caller, action) => Ok(self
                 .control_run(id, &caller, action)?
                 .map_or(RunReply::Done, RunReply::Rejected)),
-            RunRequest::Link { task, to } => {
-                self.annotate_step(task, Some(to), String::new()).map(|()| RunReply::Done)
-            }
-            RunRequest::Blocked { task, reason } => {
-                self.annotate_step(task, None, reason).map(|()| RunReply::Done)
-            }
             RunRequest::Prune(id) => {
                 Driver::open(self, id)?.map_or(Ok(()), Driver::prune).map(|()| RunReply::Done)
             }

@@ -1,12 +1,13 @@
 //! A run's state transitions: the driver loop, timeouts, stopping, and the final outcome.
 
-use boomerang_core::InstantMs;
+use boomerang_core::{Failure, FailureClass, InstantMs, Protocol};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::NEVER;
 use boomerang_schema::rows::workflows::{HeadRow, Phase, ValueRow, WorklistRow};
+use boomerang_schema::rows::{NEVER, Notification};
 use boomerang_workflow::{OnFailure, StepState, Tally};
+use bytes::Bytes;
 
 use super::driver::{Driver, StepError, failure_reason};
 use super::{RETENTION_MS, TIMED_OUT};
@@ -190,7 +191,30 @@ impl Driver<'_, '_, '_> {
         self.record(None, self.run.verdict.map_or("", StepState::name), &reason, None);
         self.shard.feed_run(self.id, &self.spec, &self.run);
         self.set_expiry(Some(self.now_ms.saturating_add(RETENTION_MS)));
+        self.notify_if_ended()?;
         self.release_key()?;
         self.release_concurrency_key()
+    }
+
+    /// Notifies the run's [waiter](crate::waiters), if it has one.
+    pub fn notify_if_ended(&mut self) -> Result<(), StoreError> {
+        let has_ended = self.run.phase == Phase::Ended;
+        let Some(waiter) = self.run.waiter.take_if(|_| has_ended) else { return Ok(()) };
+        let status = match self.run.verdict {
+            Some(StepState::Succeeded) => None,
+            Some(StepState::Cancelled) => Some("was cancelled"),
+            _ => Some("failed"),
+        };
+        let failure = status.map(|status| {
+            let text = format!("run {} {status}: {}", self.id, self.run.full_reason());
+            Failure::new(FailureClass::BadStatus, text)
+        });
+        let output = match failure {
+            None if self.spec.depth > 0 => self.value(Key::run_output, 0)?,
+            _ => Bytes::new(),
+        };
+        let protocol = Protocol::Workflow;
+        let notification = Notification { waiter, target: self.id, protocol, failure, retries: 0 };
+        self.shard.add_notification(self.spec.owner, self.spec.client.clone(), notification, output)
     }
 }

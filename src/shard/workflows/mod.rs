@@ -45,11 +45,11 @@ use boomerang_core::{
     WorkflowName,
 };
 use boomerang_schema::keys::workflows::StepRef;
-use boomerang_schema::rows::AuditRow;
 pub use boomerang_schema::rows::workflows::Wait;
 use boomerang_schema::rows::workflows::{
     HeadRow, RunQuotas, RunSpec, StepDefinitionRow, VersionRow,
 };
+use boomerang_schema::rows::{AuditRow, Waiter};
 use boomerang_wire::proto::run;
 use boomerang_workflow::{Graph, StepNumber, StepState, Work};
 use bytes::Bytes;
@@ -92,8 +92,14 @@ pub enum RunRequest {
         entry: Box<AuditRow>,
     },
     /// Looks up an idempotency key in a slot. If the key is unknown, records `reserve` as the slot
-    /// in which the key's run will be stored.
-    Find { owner: Owner, slot: Slot, key: IdempotencyHash, reserve: Option<Slot> },
+    /// in which the key's run will be stored. If the key has a run, that run gets the `waiter`.
+    Find {
+        owner: Owner,
+        slot: Slot,
+        key: IdempotencyHash,
+        reserve: Option<Slot>,
+        waiter: Option<Waiter>,
+    },
     /// Creates a run with this ID from the first chunk of its step definitions.
     Start(TaskId, Box<NewRun>),
     /// Adds the next chunk of step definitions to a run. The run starts when the last chunk
@@ -102,13 +108,8 @@ pub enum RunRequest {
     /// Applies an action on behalf of a client. The caller has already checked the client's
     /// permission.
     Control(TaskId, ClientId, RunAction),
-    /// Records the job or child run that a step's task started.
-    Link { task: TaskId, to: TaskId },
     /// Deletes a batch of an expired run's rows.
     Prune(TaskId),
-    /// Records why a step's job has not been accepted by its queue yet. `task` is the task that
-    /// submits the job. `Link` clears the reason.
-    Blocked { task: TaskId, reason: String },
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -127,6 +128,7 @@ pub struct NewRun {
     /// that it cancels. The cancelled run occupies the idempotency key, so the late start request
     /// is treated as a duplicate and runs no steps.
     pub is_precancelled: bool,
+    pub waiter: Option<Waiter>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -218,16 +220,13 @@ pub struct EndedStep {
 }
 
 impl RunRequest {
-    /// ID of the run or task that the request targets.
+    /// ID of the run that the request targets.
     pub fn id(&self) -> Option<TaskId> {
         match self {
             Self::Put { .. } | Self::Delete { .. } | Self::Find { .. } => None,
-            Self::Start(id, _)
-            | Self::Load(id, _)
-            | Self::Control(id, ..)
-            | Self::Link { task: id, .. }
-            | Self::Blocked { task: id, .. }
-            | Self::Prune(id) => Some(*id),
+            Self::Start(id, _) | Self::Load(id, _) | Self::Control(id, ..) | Self::Prune(id) => {
+                Some(*id)
+            }
         }
     }
 
@@ -259,8 +258,7 @@ impl RunRequest {
             Self::Load(_, step_definitions) => step_definitions.iter().map(charged_bytes).sum(),
             Self::Control(_, _, RunAction::Resolve(_, _, Ok(output))) => output.len(),
             Self::Control(..) | Self::Delete { .. } => STEP_DEFINITION_BYTES_MIN,
-            Self::Blocked { reason, .. } => reason.len(),
-            Self::Find { .. } | Self::Link { .. } | Self::Prune(_) => 0,
+            Self::Find { .. } | Self::Prune(_) => 0,
         }
     }
 }

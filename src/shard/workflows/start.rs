@@ -22,6 +22,7 @@ use boomerang_core::{IdempotencyHash, Owner, Slot, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::keys::workflows::{app_key_list, hash_fields, list};
 use boomerang_schema::keys::{Key, RowKey};
+use boomerang_schema::rows::Waiter;
 use boomerang_schema::rows::workflows::{
     ConcurrencyLimitRow, Phase, Progress, RunKeyHolderRow, RunRow, StepDefinitionRow, ValueRow,
 };
@@ -43,7 +44,7 @@ const ADMIT_BATCH_SIZE: usize = 4;
 
 impl Shard<'_, '_> {
     /// Looks up an idempotency key in `slot`. Returns `Started` if a run in `slot` has the key, or
-    /// `Reserved` if `slot` holds a reservation for the key.
+    /// `Reserved` if `slot` holds a reservation for the key. A run that is found gets the `waiter`.
     ///
     /// Otherwise the key is new. If it hashes to `slot` and `reserve` names another slot, writes a
     /// reservation that points to `reserve` and returns `Reserved`. In all other cases, returns
@@ -54,6 +55,7 @@ impl Shard<'_, '_> {
         slot: Slot,
         hash: IdempotencyHash,
         reserve: Option<Slot>,
+        waiter: Option<Waiter>,
     ) -> Result<Option<RunReply>, StoreError> {
         let holder = self.rows.get(&Key::run_idempotency(self.group, slot, hash))?;
         let existing_id = match holder.filter(|_| !Fault::SkipIdempotency.is_on()) {
@@ -62,8 +64,14 @@ impl Shard<'_, '_> {
         };
         // An alias normally expires before its run, but not if the shard's clock was set back.
         if let Some(id) = existing_id
-            && Driver::open(self, id)?.is_some_and(|driver| driver.run.phase.is_visible())
+            && let Some(mut driver) = Driver::open(self, id)?
+            && driver.run.phase.is_visible()
         {
+            if waiter.is_some() {
+                driver.run.waiter = waiter;
+                driver.notify_if_ended()?;
+                driver.store()?;
+            }
             return self.started_reply(id, true, false).map(Some);
         }
         if slot != hash.slot() {
@@ -129,11 +137,13 @@ impl Shard<'_, '_> {
             quotas,
             over_quota,
             is_precancelled,
+            waiter,
         } = new_run;
         let mut progress = Progress {
             skips_finally: is_precancelled,
             due_ms: due.at(self.meta.now_ms),
             quotas,
+            waiter,
             ..Progress::default()
         };
         progress.counts[StepState::Waiting as usize] = spec.step_count;
@@ -177,7 +187,7 @@ impl Driver<'_, '_, '_> {
     fn check_start(&mut self, input: Option<&Bytes>) -> Result<Option<RunReply>, StoreError> {
         if let Some(key) = self.spec.idempotency
             && let Some(existing) =
-                self.shard.find_run(self.spec.owner, self.id.slot(), key, None)?
+                self.shard.find_run(self.spec.owner, self.id.slot(), key, None, self.run.waiter)?
         {
             return Ok(Some(existing));
         }

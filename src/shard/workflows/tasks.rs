@@ -38,6 +38,7 @@ impl Shard<'_, '_> {
             return Ok(false);
         };
         let result = match outcome {
+            Outcome::Started(_) | Outcome::Deferred { .. } => return Ok(false),
             Outcome::Acknowledged => Ok(Bytes::new()),
             Outcome::AcknowledgedWithOutput(output) => Ok(output.clone()),
             Outcome::Failed(failure)
@@ -95,24 +96,29 @@ impl Shard<'_, '_> {
     }
 
     /// Updates the step that `task` belongs to. `link` is the job or child run that the task's
-    /// current attempt started. If the attempt has started nothing yet, `link` is `None` and
-    /// `reason` says why.
-    pub(super) fn annotate_step(
+    /// current attempt started. If the attempt has started nothing yet, `link` is `None`, and
+    /// `reason` is empty unless a limit has rejected the job.
+    pub(crate) fn annotate_step(
         &mut self,
-        task: TaskId,
+        id: TaskId,
+        task: &TaskRow,
         link: Option<TaskId>,
         reason: String,
     ) -> Result<(), StoreError> {
         if let Some(WorkflowTaskKind::Deliver(StepTask { run, step_ref, cancels: None, .. })) =
-            self.task(task)?.and_then(|task| task.kind.workflow_kind())
+            task.kind.workflow_kind()
         {
             let mut driver = Driver::open_existing(self, run)?;
             let row = driver.step(step_ref)?;
-            if !row.is_stopping(task) {
-                driver.put(Key::step, step_ref, &StepRow { link, reason, ..row });
+            if !row.is_stopping(id) {
+                driver.put(
+                    Key::step,
+                    step_ref,
+                    &StepRow { link: link.or(row.link), reason, ..row },
+                );
             } else if link.is_some() {
                 driver.put(Key::step, step_ref, &StepRow { link, ..row });
-            } else if driver.shard.remove_if_present(task)? {
+            } else if !reason.is_empty() && driver.shard.remove_if_present(id)? {
                 // There is no job to wait for, and the queue may never accept one.
                 driver.run.active_steps -= 1;
                 driver.drive()?;
@@ -195,6 +201,7 @@ impl Driver<'_, '_, '_> {
                 version,
                 cancels: None,
                 delegation,
+                scheduled_for_ms: self.spec.scheduled_for_ms,
             });
             let id = self.new_task_id();
             let task = self.new_task(kind, self.now_ms, callback, work.retry);

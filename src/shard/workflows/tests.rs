@@ -64,6 +64,10 @@ impl Call {
             true => Outcome::AcknowledgedWithOutput(json!(self.name).to_string().into()),
             false => Outcome::Failed(Failure::new(FailureClass::BadStatus, "no")),
         };
+        self.settle_with(outcome)
+    }
+
+    fn settle_with(&self, outcome: Outcome) -> Request {
         Request::Settle(Settle {
             id: self.id,
             occurrence: 0,
@@ -156,6 +160,7 @@ impl TestShard {
             finally: head.head.finally,
             timeout_ms: head.head.timeout_ms,
             traceparent: Some("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".into()),
+            scheduled_for_ms: 0,
         };
         let mut new_run = NewRun {
             spec,
@@ -166,6 +171,7 @@ impl TestShard {
             quotas: RunQuotas::default(),
             over_quota: false,
             is_precancelled: false,
+            waiter: None,
         };
         customize(&mut new_run);
         let id = TaskId::new(self.now_ms, Slot(0), self.now_ms);
@@ -366,9 +372,15 @@ pub(crate) fn sample_log() -> Vec<Bytes> {
         name: "x".parse().unwrap(),
         entry,
     });
-    shard.request(RunRequest::Find { owner: OWNER, slot: Slot(0), key: KEY, reserve: None });
+    shard.request(RunRequest::Find {
+        owner: OWNER,
+        slot: Slot(0),
+        key: KEY,
+        reserve: None,
+        waiter: None,
+    });
     let id = shard.start_with(&definition, |new_run| new_run.spec.idempotency = Some(KEY));
-    shard.request(RunRequest::Link { task: shard.due().1[0].id, to: id });
+    shard.apply(vec![shard.due().1[0].settle_with(Outcome::Started(id))]);
     for action in [
         RunAction::Pause(true),
         cancel(),

@@ -31,8 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// After the recursive workflow is cancelled, its sub-workflows count as stopped once no workflow
 /// run has started or ended for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
-/// A node submits at most 4,096 step jobs per client to one queue, so more steps need several
-/// queues.
+/// Larger workflows use several queues.
 const STEPS_PER_QUEUE: u32 = 2_500;
 
 pub(super) async fn run(args: IsolationBench, global: &Global) -> Result<Report, ToolError> {

@@ -386,6 +386,10 @@ pub struct Run {
     /// The client that cancelled the run.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cancelled_by: String,
+    /// The due time of the task or schedule occurrence that started the run or its ancestor. 0 if
+    /// there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scheduled_for: Option<Instant>,
 }
 
 impl Run {
@@ -415,6 +419,7 @@ impl Run {
             waiting_for: message.waiting_for.into_iter().map(WaitingStep::from).collect(),
             waiting_on: message.waiting_on.map(WaitingOn::from),
             cancelled_by: message.cancelled_by,
+            scheduled_for: Instant::unless_zero(message.scheduled_for_ms),
         }
     }
 }

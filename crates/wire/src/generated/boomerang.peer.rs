@@ -718,7 +718,7 @@ pub struct ForwardRequest {
     #[prost(uint32, tag = "7")]
     pub group: u32,
     /// Only nodes can send the requests other than `envelope`, so the receiver trusts their fields.
-    #[prost(oneof = "forward_request::Request", tags = "3, 4, 5, 6")]
+    #[prost(oneof = "forward_request::Request", tags = "3, 4, 5, 6, 8")]
     pub request: ::core::option::Option<forward_request::Request>,
 }
 /// Nested message and enum types in `ForwardRequest`.
@@ -736,13 +736,15 @@ pub mod forward_request {
         PlaceRun(super::PlaceRunRequest),
         #[prost(message, tag = "6")]
         ShardFeed(super::ShardFeedRequest),
+        #[prost(message, tag = "8")]
+        Notify(super::NotifyRequest),
     }
 }
 /// The result of a forwarded request.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ForwardResponse {
-    #[prost(oneof = "forward_response::Result", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "forward_response::Result", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub result: ::core::option::Option<forward_response::Result>,
 }
 /// Nested message and enum types in `ForwardResponse`.
@@ -764,6 +766,8 @@ pub mod forward_response {
         PlaceRun(super::PlaceRunResponse),
         #[prost(message, tag = "6")]
         ShardFeed(super::ShardFeedResponse),
+        #[prost(message, tag = "7")]
+        Notify(super::NotifyResponse),
     }
 }
 /// The error of a request other than an envelope. The fields are as in a client's response.
@@ -807,19 +811,9 @@ pub mod partition_request {
         /// The sending node has checked and sealed each `dlq`.
         #[prost(message, repeated, tag = "1")]
         pub jobs: ::prost::alloc::vec::Vec<super::super::NewJob>,
-        /// The task that submits the jobs, if any.
-        #[prost(string, tag = "2")]
-        pub task_id: ::prost::alloc::string::String,
-        /// For the job of a workflow step: the client number of the workflow's author.
-        #[prost(uint64, optional, tag = "4")]
-        pub author: ::core::option::Option<u64>,
-        /// The submitting task was cancelled. If a job's idempotency key is still unused, the job is
-        /// stored as already cancelled, so that a delayed submission with that key cannot start it.
-        #[prost(bool, tag = "5")]
-        pub precancelled: bool,
-        /// For the job of a workflow step: the workflow run.
-        #[prost(string, tag = "6")]
-        pub run_id: ::prost::alloc::string::String,
+        /// Empty unless a task submits the jobs. See `TaskOrigin` in `service::jobs::submit`.
+        #[prost(bytes = "bytes", tag = "7")]
+        pub origin: ::prost::bytes::Bytes,
     }
     /// Claims jobs from the partition for a worker.
     #[allow(clippy::all)]
@@ -973,6 +967,12 @@ pub struct PlaceRunRequest {
     pub key: ::prost::alloc::string::String,
     #[prost(enumeration = "super::OnConflict", tag = "18")]
     pub on_conflict: i32,
+    /// The attempt to notify when the run ends, encoded like a row. Empty if there is none.
+    #[prost(bytes = "bytes", tag = "19")]
+    pub waiter: ::prost::bytes::Bytes,
+    /// As in `Run`.
+    #[prost(uint64, tag = "20")]
+    pub scheduled_for_ms: u64,
     /// As in `CreateRunRequest`.
     #[prost(string, tag = "90")]
     pub traceparent: ::prost::alloc::string::String,
@@ -1055,6 +1055,24 @@ pub struct PlaceRunResponse {
     #[prost(uint64, tag = "3")]
     pub serial: u64,
 }
+/// Reports the end of a job or workflow run to the leader of the task that waits for it.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NotifyRequest {
+    /// The waiting task's slot.
+    #[prost(uint32, tag = "1")]
+    pub slot: u32,
+    /// Encoded like a row.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub notification: ::prost::bytes::Bytes,
+    /// The result of the job or run, if the task is a workflow step.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub output: ::prost::bytes::Bytes,
+}
+/// Confirms that the attempt of a `NotifyRequest` is settled.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NotifyResponse {}
 /// Reads or configures one shard's history feed on its leader.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1518,50 +1536,6 @@ pub struct LogPiece {
     /// The node has some of this log, even if only before the requested offset.
     #[prost(bool, tag = "3")]
     pub known: bool,
-}
-/// Long-polls a shard's leader for workflow runs and task-submitted jobs that have finished on that
-/// shard.
-#[allow(clippy::all)]
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PollEndsRequest {
-    #[prost(uint32, tag = "2")]
-    pub group: u32,
-    /// The cursor from the previous response, or 0.
-    #[prost(uint64, tag = "3")]
-    pub cursor: u64,
-}
-/// The result of a `PollEndsRequest`.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PollEndsResponse {
-    #[prost(oneof = "poll_ends_response::Result", tags = "1, 2")]
-    pub result: ::core::option::Option<poll_ends_response::Result>,
-}
-/// Nested message and enum types in `PollEndsResponse`.
-pub mod poll_ends_response {
-    #[allow(clippy::all)]
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Result {
-        #[prost(message, tag = "1")]
-        Ended(super::EndedIds),
-        #[prost(message, tag = "2")]
-        NotLeader(super::NotLeader),
-    }
-}
-/// The jobs and workflow runs that have finished since the request's cursor.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EndedIds {
-    /// Cursor for the next request.
-    #[prost(uint64, tag = "1")]
-    pub cursor: u64,
-    /// Concatenated IDs of 16 bytes each. Empty if the wait timed out.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub ids: ::prost::bytes::Bytes,
-    /// The request's cursor is unknown or too old, so `ids` may be incomplete. The caller must assume
-    /// that any job or workflow run may have finished.
-    #[prost(bool, tag = "3")]
-    pub missed: bool,
 }
 /// One step of a backup, sent by its coordinator to a node that leads some of the groups.
 #[allow(clippy::all)]
@@ -4400,31 +4374,6 @@ pub mod requests_client {
                 .insert(GrpcMethod::new("boomerang.peer.Requests", "Log"));
             self.inner.unary(req, path, codec).await
         }
-        /// Waits for jobs and workflow runs to finish.
-        pub async fn poll_ends(
-            &mut self,
-            request: impl tonic::IntoRequest<super::PollEndsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PollEndsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.peer.Requests/PollEnds",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.peer.Requests", "PollEnds"));
-            self.inner.unary(req, path, codec).await
-        }
         /// Executes one step of a backup.
         pub async fn backup_step(
             &mut self,
@@ -4518,14 +4467,6 @@ pub mod requests_server {
             &self,
             request: tonic::Request<super::LogRequest>,
         ) -> std::result::Result<tonic::Response<super::LogResponse>, tonic::Status>;
-        /// Waits for jobs and workflow runs to finish.
-        async fn poll_ends(
-            &self,
-            request: tonic::Request<super::PollEndsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PollEndsResponse>,
-            tonic::Status,
-        >;
         /// Executes one step of a backup.
         async fn backup_step(
             &self,
@@ -4947,49 +4888,6 @@ pub mod requests_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LogSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/boomerang.peer.Requests/PollEnds" => {
-                    #[allow(non_camel_case_types)]
-                    struct PollEndsSvc<T: Requests>(pub Arc<T>);
-                    impl<T: Requests> tonic::server::UnaryService<super::PollEndsRequest>
-                    for PollEndsSvc<T> {
-                        type Response = super::PollEndsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PollEndsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Requests>::poll_ends(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PollEndsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

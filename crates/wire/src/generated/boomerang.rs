@@ -7444,6 +7444,10 @@ pub struct Run {
     /// Why the run is scheduled, queued or paused. Absent in any other state.
     #[prost(message, optional, tag = "24")]
     pub waiting_on: ::core::option::Option<WaitingOn>,
+    /// The due time of the task or schedule occurrence that started the run or its ancestor. 0 if there
+    /// is none.
+    #[prost(uint64, tag = "30")]
+    pub scheduled_for_ms: u64,
 }
 /// Nested message and enum types in `Run`.
 pub mod run {

@@ -145,6 +145,7 @@ fn every_request() -> Vec<Request> {
             timetable: None,
         }),
         Request::AuditBatch(AuditBatch {
+            rollback_ms: 3,
             keys: vec![("k1".into(), 4)],
             entries: vec![entry.clone()],
             prune_before: 2,

@@ -143,7 +143,7 @@ fn compensation_waits_for_cancelled_job_or_child_run() {
     for work in [json!({"queue": "q"}), json!({"workflow": "child", "retry": {"attempts": 2}})] {
         let mut shard = TestShard::default();
         let (id, ship) = cancel_during(&mut shard, work);
-        shard.request(RunRequest::Link { task: ship.id, to: id });
+        shard.apply(vec![ship.settle_with(Outcome::Started(id))]);
         assert_eq!(shard.steps(id)[1].reason, "the run was cancelled");
         shard.apply(vec![ship.settle(false)]);
         assert_eq!(shard.run_until_idle(&[]), ["reserve.compensate"]);
@@ -156,7 +156,10 @@ fn compensation_waits_for_cancelled_job_or_child_run() {
 fn compensation_does_not_wait_for_job_that_was_not_accepted() {
     let mut shard = TestShard::default();
     let (id, ship) = cancel_during(&mut shard, json!({"queue": "q"}));
-    shard.request(RunRequest::Blocked { task: ship.id, reason: "too many queues".into() });
+    let deferred = |is_at_limit| Outcome::Deferred { reason: "no queue".into(), is_at_limit };
+    shard.apply(vec![ship.settle_with(deferred(false))]);
+    assert_eq!(shard.states(id)[2], StepState::Waiting, "the job may exist");
+    shard.apply(vec![ship.settle_with(deferred(true))]);
     assert_eq!(shard.run_until_idle(&[]), ["reserve.compensate"]);
     shard.assert_pruned_after_retention(&[id]);
 }

@@ -1,0 +1,173 @@
+//! Tasks that wait for a job or workflow run, and the notifications that end their wait.
+//!
+//! ```text
+//!          Started                Notify
+//!   due ------------> awaiting ------------> settled
+//!    ^ |                 |
+//!    | | Deferred        | Recheck, or a resume
+//!    | v                 |
+//!   deferred <-----------+
+//! ```
+//!
+//! An awaiting task has no timer, and no leader keeps it in memory. Its job or run stores a
+//! [`Waiter`] instead. The log entry that ends the job or run also adds a *notification task*, which
+//! carries the outcome to the waiter's shard. A notification applies to the waiter's attempt in any
+//! of the states above, so it may overtake `Started`.
+//!
+//! Repeating an attempt is always safe. It finds the job or run by its idempotency key and stores
+//! the waiter again, and a job or run that has ended then sends another notification.
+//!
+//! Rows changed: task, due-time index, cursor, policy, payload.
+//!
+//! [`Waiter`]: boomerang_schema::rows::Waiter
+
+use boomerang_core::{Callback, ClientId, Owner, Policy, Retry, TaskId};
+use boomerang_faults::Fault;
+use boomerang_schema::StoreError;
+use boomerang_schema::rows::schedules::TimetableCursor;
+use boomerang_schema::rows::{CursorRow, Notification, Parking, TaskKind, TaskRow};
+use bytes::Bytes;
+
+use crate::settle::deterministic_random;
+use crate::{Reply, Settle, Shard, occurrence_due};
+
+const DEFERRAL_MS_MIN: u64 = 100;
+const DEFERRAL_MS_MAX: u64 = 30_000;
+
+impl Shard<'_, '_> {
+    /// Records that the cursor's attempt has started the job or workflow run `target`.
+    pub(crate) fn await_target(
+        &mut self,
+        id: TaskId,
+        task: &TaskRow,
+        cursor: &CursorRow,
+        target: TaskId,
+    ) -> Result<(), StoreError> {
+        self.set_submitted(id, task, cursor, cursor.due_ms, Parking::Awaiting(target));
+        self.annotate_step(id, task, Some(target), String::new())
+    }
+
+    /// Makes the cursor's attempt due again, after half as long as it has waited so far.
+    pub(crate) fn defer(
+        &mut self,
+        id: TaskId,
+        task: &TaskRow,
+        cursor: &CursorRow,
+        reason: String,
+        is_at_limit: bool,
+    ) -> Result<(), StoreError> {
+        // Another leader's repetition of the attempt has succeeded.
+        if let Some(target) = cursor.awaited() {
+            return self.await_target(id, task, cursor, target);
+        }
+        let now_ms = self.meta.now_ms;
+        let since_ms = match cursor.failed_attempts.last() {
+            _ if !cursor.is_submitted() => now_ms,
+            Some(previous) => previous.ended_ms,
+            None => (cursor.timing.as_deref())
+                .map_or(occurrence_due(task, cursor.occurrence), TimetableCursor::start_ms),
+        };
+        let waited_ms = now_ms.saturating_sub(since_ms.max(id.created_at()));
+        let delay_ms = (waited_ms / 2).clamp(DEFERRAL_MS_MIN, DEFERRAL_MS_MAX);
+        let jitter_ms = deterministic_random(id, cursor.occurrence, now_ms) % (delay_ms / 4);
+        let due_ms = cursor.due_ms.max(now_ms + delay_ms - jitter_ms);
+        self.set_submitted(id, task, cursor, due_ms, Parking::Deferred(reason.as_str().into()));
+        self.annotate_step(id, task, None, if is_at_limit { reason } else { String::new() })
+    }
+
+    /// Repeats the attempt of an awaiting task, because a shard has lost log entries. They may have
+    /// included the task's job or run, or its notification.
+    pub(crate) fn recheck(&mut self, id: TaskId) -> Result<(), StoreError> {
+        if let Some((task, cursor)) = self.task_in_owned_slot(id)?
+            && cursor.awaited().is_some()
+        {
+            let due_ms = cursor.due_ms.max(self.meta.now_ms);
+            self.set_submitted(id, &task, &cursor, due_ms, Parking::recheck());
+        }
+        Ok(())
+    }
+
+    fn set_submitted(
+        &mut self,
+        id: TaskId,
+        task: &TaskRow,
+        cursor: &CursorRow,
+        due_ms: u64,
+        parking: Parking,
+    ) {
+        // The attempt counts as in flight, whatever the dispatch watermark is.
+        let to = CursorRow { due_ms, in_flight_due_ms: Some(0), parking, ..cursor.clone() };
+        self.reschedule(id, task, cursor, &to);
+        self.emit_scheduled(id, task, to.timer_ms());
+    }
+
+    /// Adds a notification task in the slot of the job or run that has ended. `output` is the result
+    /// of the job or run, if a workflow step waits for it.
+    pub(crate) fn add_notification(
+        &mut self,
+        owner: Owner,
+        client: ClientId,
+        notification: Notification,
+        output: Bytes,
+    ) -> Result<(), StoreError> {
+        let Notification { target, protocol, .. } = notification;
+        if Fault::DropNotification.is_on() && target.as_bytes()[TaskId::LEN - 1].is_multiple_of(2) {
+            return Ok(());
+        }
+        let now_ms = self.meta.now_ms;
+        let mut number = 0;
+        let id = loop {
+            let random = deterministic_random(target, self.entry.index, number);
+            let id = TaskId::new(now_ms, target.slot(), random);
+            if self.task(id)?.is_none() {
+                break id;
+            }
+            number += 1;
+        };
+        let callback = Callback::new(protocol, "waiter").expect("it is a valid name");
+        let policy = Policy { callback, retry: Retry::default(), dead_letter: None };
+        let task = TaskRow {
+            owner,
+            client,
+            policy_bytes: policy.bytes(),
+            policy: self.add_policy(policy),
+            first_due_ms: now_ms,
+            first_occurrence: 0,
+            recurrence: None,
+            version: 1,
+            tags: None,
+            kind: TaskKind::Notify(Box::new(notification)),
+            payload: self.add_payload(id, 1, output),
+            headers: None,
+            schedule: None,
+            expires_after_ms: 0,
+        };
+        self.add(id, &task)
+    }
+
+    /// Settles the waiter's attempt with the outcome of its job or run.
+    pub(crate) fn notify(
+        &mut self,
+        notification: Notification,
+        output: Bytes,
+    ) -> Result<Reply, StoreError> {
+        let Notification { target, waiter, retries, .. } = notification;
+        let id = waiter.task;
+        let found = self.task_and_cursor(id)?;
+        let Some((task, cursor)) = found.filter(|(_, cursor)| waiter.is_at(cursor)) else {
+            return Ok(Reply::Stale);
+        };
+        if cursor.awaited() != Some(target) {
+            self.annotate_step(id, &task, Some(target), String::new())?;
+        }
+        self.settle(Settle {
+            id,
+            occurrence: waiter.occurrence,
+            attempt: waiter.attempt,
+            outcome: notification.outcome(output),
+            job_retries: retries,
+            dispatched_ms: waiter.dispatched_ms,
+            plan: None,
+        })
+    }
+}
