@@ -219,6 +219,12 @@ impl ActivePoll {
         }
         self.free = reported_free.unwrap_or_else(|| self.capacity.clone());
         self.free.labels.extend(self.capacity.labels.clone());
+        // An overloaded worker offers nothing, and waiting for its jobs may not change that, so it
+        // must not hold a reservation. A worker that is merely full can be reserved as soon as one
+        // of its jobs ends.
+        if self.free.cpu_millis == 0 && self.free.memory_bytes == 0 {
+            self.capacity = Resources::default();
+        }
         self.capacity.labels.clone_from(&self.free.labels);
         Ok(state)
     }

@@ -526,6 +526,25 @@ async fn large_job_reserves_worker_for_limited_time() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn worker_that_offers_nothing_holds_no_reservation() {
+    let fixture = Fixture::start(QueueSettings::default()).await;
+    fixture.register(600_000).await;
+    let sized = |name, count| NewJob { resources: cores(count), ..named(name) };
+    let poll = async |queue: &str, free| {
+        let queues = vec![queue.into(), "q".into()];
+        let request = PollQueuesRequest { queues, free: cores(free), ..poll_request(1, 0) };
+        names(&fixture.poll(request).await)
+    };
+    fixture.submit([sized("large", 4)]).await;
+    sleep(2 * SECOND).await;
+    assert_eq!(poll("other", 1).await, "");
+    fixture.submit_as(&fixture.test_node.client(), "other", [sized("small", 1)]).await;
+    assert_eq!(poll("other", 1).await, "", "the worker should be reserved");
+    assert_eq!(poll("other", 0).await, "");
+    assert_eq!(poll("other", 1).await, "small");
+}
+
+#[tokio::test(start_paused = true)]
 async fn queue_settings_are_enforced() {
     let fixture = Fixture::start(QueueSettings {
         paused: Some(true),
