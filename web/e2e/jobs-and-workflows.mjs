@@ -42,7 +42,7 @@ export function jobAndWorkflowTests() {
     await ui.row("mail").waitFor();
     await ui.link(/^Failed jobs/).click();
     const row = ui.row("mailbox is full");
-    for (const text of ["render", "1 of 3"]) await ui.expectText(text, row);
+    for (const text of ["render", "1 of 36"]) await ui.expectText(text, row);
     await ui.open(failedJob.path);
     await ui.expectText("smtp.send(message)");
   });

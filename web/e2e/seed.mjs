@@ -27,8 +27,8 @@ export async function registerAll(tasks, client) {
 }
 
 /** Creates and returns `count` dead letters. `name` is their name prefix and callback path. */
-export async function createDeadLetters(name, count) {
-  const task = { payload: "broken", retry: { attempts: 1 }, callback: { url: `${RECEIVER}/${name}` } };
+export async function createDeadLetters(name, count, payload = "broken") {
+  const task = { payload, retry: { attempts: 1 }, callback: { url: `${RECEIVER}/${name}` } };
   await registerAll(times(count, (n) => ({ ...task, name: `${name}-${n}` })));
   return waitFor(`all ${name} tasks are dead-lettered`, async () => {
     const { dead_letters } = await api(`GET dead-letters?name_prefix=${name}`);

@@ -19,7 +19,8 @@ export const received = new Map();
 const [receiver, RECEIVER] = await listen(async (request, response) => {
   const payload = await text(request).catch(() => "");
   received.set(payload, { method: request.method, url: request.url, headers: request.headers });
-  if (payload.includes("broken")) response.writeHead(500).end('{"error": "the database is read-only"}');
+  const status = payload.includes("gateway") ? 502 : 500;
+  if (payload.includes("broken")) response.writeHead(status).end('{"error": "the database is read-only"}');
   else if (payload !== "hang") response.end();
 });
 

@@ -259,7 +259,8 @@ export function taskTests() {
 
   uiTest("dead letters are edited, replayed and purged, individually and in bulk", async (ui) => {
     const deadLetterCount = async () => (await api("GET dead-letters?name_prefix=parcel")).dead_letters.length;
-    await createDeadLetters("parcel", 4);
+    // A status code of their own makes them a separate cause.
+    await createDeadLetters("parcel", 4, "broken gateway");
     await ui.open("dead-letters");
     await ui.link("4 dead letters").click();
     await ui.row("webhook-0").waitFor({ state: "hidden" });

@@ -13,10 +13,11 @@ export type DeadLetterFilter = Record<string, string | undefined>;
 type PageAction = (filter: Api["DeadLetterFilter"]) => Promise<{ count: number; next?: string | null }>;
 
 const replay =
-  (dry_run: boolean, signal?: AbortSignal): PageAction =>
+  (dry_run: boolean, signal?: AbortSignal, onKept?: (error: string) => void): PageAction =>
   async (filter) => {
     const { replayed, next } = await call("post /v1/dead-letters/replay", {}, { filter, dry_run }, { signal });
-    return { count: replayed.filter((deadLetter) => dry_run || deadLetter.task).length, next };
+    replayed.forEach(({ error }) => error && onKept?.(error));
+    return { count: replayed.filter(({ task, job }) => dry_run || task || job).length, next };
   };
 
 const purgePage: PageAction = async (filter) => {
@@ -39,7 +40,7 @@ async function applyToAllPages(filter: DeadLetterFilter, action: PageAction, onP
 /** Replays or purges all dead letters that match the filter, after counting them in a dry run. */
 export function BulkDeadLetterForm({ filter: listFilter, purge }: { filter: DeadLetterFilter; purge?: boolean }) {
   // Cap `failed_before` at the current time. The dry run does not count later dead letters, and a
-  // replayed task that fails again must not be replayed in an endless loop.
+  // replayed item that fails again must not be replayed in an endless loop.
   const [filter] = useState(() => ({
     ...listFilter,
     failed_before:
@@ -54,10 +55,14 @@ export function BulkDeadLetterForm({ filter: listFilter, purge }: { filter: Dead
     staleTime: "static",
     gcTime: 0,
   });
-  const submit = async () =>
-    purge
-      ? t.deadLetters.purged(await applyToAllPages(filter, purgePage, setProcessed))
-      : t.deadLetters.replayed(await applyToAllPages(filter, replay(false), setProcessed));
+  async function submit() {
+    if (purge) return t.deadLetters.purged(await applyToAllPages(filter, purgePage, setProcessed));
+    const errors: string[] = [];
+    const replayPage = replay(false, undefined, (error) => errors.push(error));
+    const summary = t.deadLetters.replayed(await applyToAllPages(filter, replayPage, setProcessed));
+    if (errors[0]) throw new Error(`${summary} ${t.deadLetters.kept(errors.length, errors[0])}`);
+    return summary;
+  }
   return (
     <FormDialog
       title={purge ? t.deadLetters.purgeAll : t.deadLetters.replayAll}

@@ -13,7 +13,8 @@ import { readEditedPayload, PayloadField } from "../../ui/payload";
 /** Navigates to the list if the detail page is open, because its dead letter no longer exists. */
 const returnToList = () => route.get().id && navigate(link("dead-letters"));
 
-export function DeadLetterActions({ deadLetter: { id, name, client, job } }: { deadLetter: Api["DeadLetter"] }) {
+export function DeadLetterActions({ deadLetter }: { deadLetter: Api["DeadLetter"] }) {
+  const { id, name, client, job_template } = deadLetter;
   async function purge() {
     await call("delete /v1/dead-letters/{id}", { id });
     returnToList();
@@ -25,7 +26,7 @@ export function DeadLetterActions({ deadLetter: { id, name, client, job } }: { d
       <>
         <DialogButton
           label={t.deadLetters.replay}
-          dialog={<Replay id={id} canEdit={can.editContent(client) && !job} />}
+          dialog={<Replay id={id} canEdit={can.editContent(client) && !job_template} />}
         />
         <ConfirmButton danger label={t.purge} question={t.deadLetters.purgeQuestion(name || id)} run={purge} />
       </>
@@ -41,8 +42,10 @@ function Replay({ id, canEdit }: { id: string; canEdit: boolean }) {
       {},
       { ids: [id], payload_base64: readEditedPayload(values, query.data)?.payload_base64 },
     );
+    const [result] = replayed;
+    if (result?.error) throw new Error(result.error);
     returnToList();
-    return replayed[0]?.task ? t.deadLetters.replayed(1) : t.deadLetters.alreadyRemoved;
+    return result?.task || result?.job ? t.deadLetters.replayed(1) : t.deadLetters.alreadyRemoved;
   }
   return (
     <FormDialog title={t.deadLetters.replay} submit={submit} disabled={canEdit && !query.isSuccess}>

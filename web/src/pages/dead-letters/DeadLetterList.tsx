@@ -13,10 +13,11 @@ import { PagedTable, usePaging } from "../../ui/PagedTable";
 import { Table } from "../../ui/Table";
 import { Time } from "../../ui/Time";
 import { DialogButton } from "../../ui/buttons";
-import { callbackUrl, Target } from "../../ui/callback";
+import { callbackUrl } from "../../ui/callback";
 import { NAME_FILTER, nameFilter } from "../../ui/itemFilter";
 import { BulkDeadLetterForm, type DeadLetterFilter } from "./BulkDeadLetterForm";
 import { DeadLetterActions } from "./DeadLetterActions";
+import { DeadLetterTarget } from "./DeadLetterTarget";
 
 const FILTERS: Filter[] = [
   NAME_FILTER,
@@ -65,7 +66,7 @@ export function DeadLetterList() {
           [t.deadLetter, (deadLetter) => <ItemLink page="dead-letters" item={deadLetter} />, 3],
           [t.failed, (deadLetter) => <Time at={deadLetter.failed} />, 4.2],
           [t.error, (deadLetter) => withoutUrl(deadLetter.failure?.error, callbackUrl(deadLetter.callback)), 5],
-          [t.target, (deadLetter) => <Target of={deadLetter} />, 4.2],
+          [t.target, (deadLetter) => <DeadLetterTarget deadLetter={deadLetter} />, 4.2],
         ]}
         actionsWidth={2.4}
         actions={can.change() && ((deadLetter) => <DeadLetterActions deadLetter={deadLetter} />)}

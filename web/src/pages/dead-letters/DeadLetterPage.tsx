@@ -1,13 +1,13 @@
 import { useApi } from "../../api/queries";
 import { formatLabels } from "../../lib/format";
-import { link } from "../../lib/route";
 import { t } from "../../texts";
+import { ItemLink } from "../../ui/ItemLink";
 import { QueryView } from "../../ui/QueryView";
 import { Card, Code, DetailList, Page } from "../../ui/Page";
 import { Time } from "../../ui/Time";
-import { Target } from "../../ui/callback";
 import { PayloadCard } from "../../ui/payload";
 import { DeadLetterActions } from "./DeadLetterActions";
+import { DeadLetterTarget } from "./DeadLetterTarget";
 
 export function DeadLetterPage({ id }: { id: string }) {
   const query = useApi("get /v1/dead-letters/{id}", { id });
@@ -29,13 +29,9 @@ export function DeadLetterPage({ id }: { id: string }) {
                     t.tasks.responseBody,
                     deadLetter.failure?.response_body && <Code value={deadLetter.failure.response_body} />,
                   ],
-                  [t.target, <Target of={deadLetter} />],
-                  [
-                    t.task,
-                    <a href={link("tasks", deadLetter.task)}>
-                      <code>{deadLetter.task}</code>
-                    </a>,
-                  ],
+                  [t.target, <DeadLetterTarget deadLetter={deadLetter} />],
+                  [t.task, deadLetter.task && <ItemLink page="tasks" item={{ id: deadLetter.task }} />],
+                  [t.job, deadLetter.job && <ItemLink page="jobs" item={{ id: deadLetter.job }} />],
                   [t.due, <Time at={deadLetter.due} />],
                   [t.failed, <Time at={deadLetter.failed} />],
                   [t.attempts, deadLetter.attempts],
@@ -45,7 +41,7 @@ export function DeadLetterPage({ id }: { id: string }) {
                 ]}
               />
             </Card>
-            <PayloadCard source={deadLetter.job ?? deadLetter} />
+            <PayloadCard source={deadLetter.job_template ?? deadLetter} />
           </div>
         )}
       </QueryView>

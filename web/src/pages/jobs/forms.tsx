@@ -24,7 +24,11 @@ export function QueueForm({ queue }: { queue?: Api["Queue"] }) {
       max_length: values.number("max_length") ?? 0,
       concurrency_per_key: values.number("concurrency_per_key") ?? 0,
     });
-    return original ? { text: t.saved, undo: () => put({ ...original, paused: undefined }) } : t.saved;
+    if (!original) return t.saved;
+    // Restore only the form's fields. For example, `dead_letters` is returned without credentials.
+    const { lease, keep, rate_limit, rate_period, max_length, concurrency_per_key } = original;
+    const undo = () => put({ lease, keep, rate_limit, rate_period, max_length, concurrency_per_key });
+    return { text: t.saved, undo };
   }
   return (
     <FormDialog title={queue ? t.edit : t.createQueue} submit={submit}>

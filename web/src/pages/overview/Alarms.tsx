@@ -9,6 +9,7 @@ export const overdueLink = () => listLink("tasks", { state: "unfinished", due_be
 function alarmLink(kind: string, can: Permissions) {
   if (kind === "overdue") return overdueLink();
   if (kind === "dead_letters") return link("dead-letters");
+  if (kind === "no_handler") return link("workers");
   if (kind === "quota") return link("quotas");
   return can.manageCluster ? link("cluster") : undefined;
 }

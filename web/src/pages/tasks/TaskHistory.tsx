@@ -1,7 +1,6 @@
 import { useApi } from "../../api/queries";
 import { humanize } from "../../lib/format";
 import { listLink } from "../../lib/route";
-import { millis } from "../../lib/time";
 import { t } from "../../texts";
 import { Badge } from "../../ui/Badge";
 import { Card, EmptyState } from "../../ui/Page";
@@ -21,7 +20,7 @@ export function TaskHistory({ id }: { id: string }) {
         label={t.history}
         query={query}
         rows={(page) => page.occurrences}
-        rowKey={(row) => `${row.occurrence} ${row.ended}`}
+        rowKey={(row) => `${row.task} ${row.occurrence} ${row.ended}`}
         columns={[
           [
             t.tasks.occurrence,
@@ -44,7 +43,7 @@ export function TaskHistory({ id }: { id: string }) {
               ),
             2.6,
           ],
-          [t.due, (row) => <Time at={millis(row.due) ? row.due : null} />, 4.2],
+          [t.due, (row) => <Time at={row.due} />, 4.2],
           [t.spread, (row) => row.spread, 1.5],
           [t.fired, (row) => <Time brief at={row.fired} />],
           [t.attempts, (row) => row.attempts, 1.5],
