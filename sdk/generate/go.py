@@ -35,7 +35,7 @@ LeaseExtended AttemptEnd LogAppend LogChunk JobLog ReplayResult DeadLettersPurge
 POINTERS = """TaskUpdate.delay TaskUpdate.dead_letters Reschedule.delay AttemptEnd.delay RetryPolicy.jitter_percent
 QueueSettings.rate_limit QueueSettings.concurrency_per_key QueueSettings.max_length JobAttempt.exit_code
 QueueSettings.concurrency QueueSettings.rate_limit_per_key QueueSettings.dead_letters KeyOverrides.concurrency
-KeyOverrides.rate_limit JobChange.delay JobChange.priority Event.occurrence Event.shard""".split()
+KeyOverrides.rate_limit JobChange.delay JobChange.priority NewJob.dead_letters Event.occurrence Event.shard""".split()
 NO_WAIT = '// Return at once instead of waiting for the change to end. See [Client.GetBulkChange].\nNoWait bool `json:"-"`'
 EXTRA_FIELDS = {
     "TaskUpdate": '// If not 0, fail with [ErrConflict] unless the task has this version.\nExpectedVersion int64 `json:"-"`',

@@ -132,7 +132,9 @@ func (c *Client) ReadJobLog(ctx context.Context, id string, opts *ReadJobLogOpti
 	}
 }
 
-// ReplayDeadLetters turns dead letters back into tasks that are due now, with their attempts reset.
+// ReplayDeadLetters turns dead letters back into tasks or jobs that are due now, with their attempts
+// reset. If a result has an Error, its dead letter was kept.
+//
 // Set IDs, a non-empty Filter, or All. After an error, it also returns those replayed so far.
 func (c *Client) ReplayDeadLetters(ctx context.Context, params DeadLetterReplay) (replayed []ReplayedDeadLetter, err error) {
 	err = forEachSelection(&params.IDs, &params.Filter, func() (string, error) {

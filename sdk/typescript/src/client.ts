@@ -564,7 +564,10 @@ export class Boomerang {
     await this.#send("DELETE", pathTo("dead-letters", id), call);
   }
 
-  /** Turns dead letters back into tasks that are due immediately, with their attempts reset. */
+  /**
+   * Turns dead letters back into tasks or jobs that are due immediately, with their attempts reset.
+   * If a result has an `error`, its dead letter was kept.
+   */
   async replayDeadLetters(selection: DeadLetterSelection, call: CallOptions = {}): Promise<Replayed[]> {
     const replayed: Replayed[] = [];
     const responses = this.#deadLetterRequests<Wire["ReplayResult"]>("/v1/dead-letters/replay", selection, call);

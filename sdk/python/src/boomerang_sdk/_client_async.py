@@ -390,9 +390,10 @@ class AsyncBoomerang:
     async def replay_dead_letters(
         self, ids: Optional[Sequence[str]] = None, *, filter: DeadLetterFilter = {}, all: bool = False
     ) -> list[Replayed]:
-        """Turns dead letters back into tasks that are due now, with their attempts reset.
+        """Turns dead letters back into tasks or jobs that are due now, with their attempts reset.
 
-        Pass `ids`, a non-empty `filter`, or `all=True`.
+        Pass `ids`, a non-empty `filter`, or `all=True`. If a result has an `error`, its dead letter
+        was kept.
         """
         results: list[Replayed] = []
         async for response in self._dead_letter_requests("/v1/dead-letters/replay", ids, filter, all):
