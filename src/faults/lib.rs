@@ -134,8 +134,7 @@ faults! {
     HideShortLease = "hide-short-lease",
     /// Jobs do not expire.
     IgnoreExpiry = "ignore-expiry",
-    /// A job or workflow run whose ID has an even last byte does not notify the task that waits for
-    /// it.
+    /// Half of the tasks that wait for a job or workflow run are not notified of its end.
     DropNotification = "drop-notification",
     /// A backup snapshots the shards one after another, 100 ms apart and without the write barrier
     /// (`src/service`).

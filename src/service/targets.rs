@@ -698,6 +698,45 @@ mod tests {
         }
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn cancellation_reaches_a_job_from_before_the_queue_was_ordered() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        let put = |settings| proto::PutQueueRequest {
+            name: "mail".into(),
+            settings: Some(settings),
+            ..Default::default()
+        };
+        let settings = proto::QueueSettings { priorities: Some(2), ..Default::default() };
+        fixture.call(&fixture.admin(), put(settings)).await.unwrap();
+        let job = NewJob { priority: 1, ..Default::default() };
+        let task = Task { delay_ms: 1, ..task_for_job("mail", &job) };
+        let task_id = fixture.call(&fixture.client(), task).await.unwrap().task_id;
+        fixture.wait_until("the job is submitted", async || jobs(&fixture).await.pop()).await;
+        let settings = proto::QueueSettings { ordered: Some(true), ..Default::default() };
+        fixture.call(&fixture.admin(), put(settings)).await.unwrap();
+        fixture.call(&fixture.client(), proto::CancellationRequest { task_id }).await.unwrap();
+        let cancelled =
+            async || jobs(&fixture).await.pop().filter(|job| job.state() == job::State::Cancelled);
+        fixture.wait_until("the job is cancelled", cancelled).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn task_that_waits_for_its_job_is_in_neither_count_of_the_overdue_alarm() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        fixture.call(&fixture.client(), task_for("mail")).await.unwrap();
+        sleep(SECOND).await;
+        for state in [TaskState::Unspecified, TaskState::Running] {
+            for (without_parked, expected) in [(false, 1), (true, 0)] {
+                let filter =
+                    Some(proto::ListTasksRequest { state: state.into(), ..Default::default() });
+                let count =
+                    proto::CountTasksRequest { filter, without_parked, ..Default::default() };
+                let counted = fixture.call(&fixture.client(), count).await.unwrap().count;
+                assert_eq!(counted, expected, "{state:?}");
+            }
+        }
+    }
+
     /// Creates a task whose job the queue does not accept, and cancels the task. Then checks that
     /// the cancellation task (the internal task that cancels the job) finishes.
     async fn cancel_blocked_task(fixture: &TestNode, job: &NewJob) {

@@ -99,6 +99,8 @@ impl Shard<'_, '_> {
             CancelJobOf { task: delivered_as(id, task, cursor.occurrence).0, key, superseded };
         let cancellation_id =
             TaskId::new(now_ms, id.slot(), deterministic_random(id, cursor.occurrence, 0));
-        self.add(cancellation_id, &one_shot_copy(task, TaskKind::CancelJob(target.into()), now_ms))
+        let copy = one_shot_copy(task, TaskKind::CancelJob(target.into()), now_ms);
+        // A cancellation applies however late it is.
+        self.add(cancellation_id, &TaskRow { expires_after_ms: 0, ..copy })
     }
 }

@@ -110,8 +110,10 @@ impl Shard<'_, '_> {
         notification: Notification,
         output: Bytes,
     ) -> Result<(), StoreError> {
-        let Notification { target, protocol, .. } = notification;
-        if Fault::DropNotification.is_on() && target.as_bytes()[TaskId::LEN - 1].is_multiple_of(2) {
+        let Notification { waiter, target, protocol, .. } = notification;
+        if Fault::DropNotification.is_on()
+            && deterministic_random(waiter.task, waiter.occurrence, 0).is_multiple_of(2)
+        {
             return Ok(());
         }
         let now_ms = self.meta.now_ms;

@@ -427,8 +427,8 @@ impl AlarmCollector {
         let mut overdue_count =
             call(node, session.clone(), count_request(proto::TaskState::Unspecified)).await?.count;
         if overdue_count > 0 {
-            // A task with an attempt in flight is not overdue. Attempts can take a long time,
-            // especially those that wait for a job.
+            // A task with an attempt in flight is not overdue. Both counts omit the tasks that wait
+            // for a job or workflow run.
             overdue_count = overdue_count.saturating_sub(
                 call(node, session.clone(), count_request(proto::TaskState::Running)).await?.count,
             );

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use boomerang_base::events::EventType;
-use boomerang_core::{ClientNumber, GroupId, InstantMs, QueueName, QueueSettings, Retry, TaskId};
+use boomerang_core::{
+    ClientNumber, GroupId, InstantMs, QueueName, QueueSettings, Resources, Retry, TaskId,
+};
 use boomerang_schema::codec;
 use boomerang_schema::rows::Waiter;
 use boomerang_schema::rows::jobs::KeyKind;
@@ -278,6 +280,9 @@ pub(crate) async fn store(
         let configured = service.node.retry_defaults(owner.namespace)?.job;
         settings.retry = configured.or(run.map(|_| Retry::COMMAND));
     }
+    // A cancellation must also reach a job from before the queue became ordered.
+    let is_ordered = settings.ordered;
+    settings.ordered &= origin.is_none_or(|origin| origin.waiter.is_some());
     let mut jobs = check_all(&service.node, session, &settings, submission.jobs)?;
     let bytes = jobs.iter().map(NewJob::bytes).sum();
     let mut quota = if task.is_some() {
@@ -297,6 +302,8 @@ pub(crate) async fn store(
             job.spec.retry_until_ms =
                 origin.next_occurrence_ms.filter(|_| settings.retry.is_none());
             job.is_precancelled = origin.waiter.is_none();
+            job.is_ordered =
+                is_ordered && job.spec.priority == 0 && job.spec.resources == Resources::default();
         }
         job.over_quota = reservation.is_err();
         reservations.push(reservation);

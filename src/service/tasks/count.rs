@@ -205,7 +205,7 @@ impl Counter {
         for position in &sample.positions {
             self.spent += LOOKUP_COST;
             if let Some((_, _, cursor)) = filter.find(node, group, position)?
-                && !(self.without_parked && cursor.is_parked())
+                && (!self.without_parked || cursor.has_timer())
             {
                 self.add(cursor.due_ms, sample.step);
             }

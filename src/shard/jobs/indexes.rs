@@ -173,6 +173,9 @@ impl Shard<'_, '_> {
         self.feed_job(id, job)?;
         job.ended_ms = self.meta.now_ms;
         job.cancelling = false;
+        if job.state == JobState::Succeeded {
+            job.cancelled_by = None;
+        }
         job.is_follower = false;
         self.release_job_key(id, job, true)?;
         // A workflow run holds the failures of its steps.

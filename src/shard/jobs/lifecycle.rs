@@ -395,6 +395,10 @@ impl Shard<'_, '_> {
         if job.due_ms == id.created_at() {
             job.due_ms = job.due_ms.min(now_ms);
         }
+        let after_ms = job.spec.expires_after_ms;
+        if job.expires_ms == Some(id.created_at().saturating_add(after_ms)) {
+            job.expires_ms = Some(id.created_at().min(now_ms).saturating_add(after_ms));
+        }
         if let Some(attempt) = &mut job.last_attempt {
             // A worker's lease never has more than `lease_ms` left, so this cap cannot cut it
             // short.

@@ -5,13 +5,13 @@ pub(crate) mod flow_control;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use boomerang_core::{ClientNumber, GroupId, Headers, Resources, Retry, Tags};
+use boomerang_core::{ClientNumber, GroupId, Headers, Outcome, Resources, Retry, Tags};
 use boomerang_faults::Fault;
 use boomerang_schema::codec::decode;
 use boomerang_schema::overlay::{MemoryRows, Overlay};
 use boomerang_schema::rows::jobs::{ApplicationKeyRow, KeyKind, LaneRow, PartitionRow};
 use boomerang_schema::rows::restore::RestoreState;
-use boomerang_schema::rows::{Applied, ShardMetaRow};
+use boomerang_schema::rows::{Applied, ShardMetaRow, Waiter};
 use boomerang_schema::table::{self, StateKey};
 use boomerang_seed::rounds;
 use rand::RngExt;
@@ -89,6 +89,9 @@ impl TestShard {
             if let Some(request) = shard.random_dead_letter_request(rng) {
                 shard.apply(1, request);
             }
+            if rng.random_bool(0.1) {
+                shard.deliver_notifications();
+            }
             shard.check_indexes();
             shard.check_derived_rows()?;
         }
@@ -136,6 +139,36 @@ impl TestShard {
             panic!("the submission was rejected")
         };
         replies.remove(0).unwrap()
+    }
+
+    fn notification_tasks(&self) -> Vec<TaskId> {
+        let ids = self.rows().filter_map(|(key, _)| match key {
+            StateKey::Task(table::Task { id }) => Some(id),
+            _ => None,
+        });
+        let is_notification = |id: &TaskId| {
+            let (task, _) = crate::read_task(&self.rows, GroupId(1), *id).unwrap().unwrap();
+            task.kind.notification().is_some()
+        };
+        ids.filter(is_notification).collect()
+    }
+
+    /// Settles the notification tasks, and returns their number.
+    fn deliver_notifications(&mut self) -> usize {
+        let ids = self.notification_tasks();
+        for &id in &ids {
+            let settle = crate::Settle {
+                id,
+                occurrence: 0,
+                attempt: 1,
+                outcome: Outcome::Acknowledged,
+                job_retries: 0,
+                dispatched_ms: 0,
+                plan: None,
+            };
+            assert_eq!(self.apply(1, Request::Settle(settle)), Reply::Settled);
+        }
+        ids.len()
     }
 
     fn random_request(&self, rng: &mut StdRng) -> JobRequest {
@@ -259,6 +292,10 @@ impl TestShard {
         let count = |predicate: &dyn Fn(&JobRow) -> bool| {
             jobs.values().filter(|job| predicate(job)).count() as u64
         };
+        let pending: u32 = jobs.values().map(|job| job.pending_notifications).sum();
+        assert_eq!(pending as usize, self.notification_tasks().len());
+        assert_eq!(count(&|job| job.state.has_ended() && job.spec.waiter.is_some()), 0);
+        assert_eq!(count(&|job| job.state == JobState::Succeeded && job.cancelled_by.is_some()), 0);
         let mut waiting = 0;
         let mut deadlines = 0;
         let mut key_row = ApplicationKeyRow::default();
@@ -350,11 +387,13 @@ impl TestShard {
     }
 }
 
-#[allow(clippy::needless_update)]
 fn random_job(rng: &mut StdRng) -> NewJob {
     let task = rng.random_bool(0.1).then(|| TaskId::new(1, Slot(1), 1));
-    let idempotency_key =
-        if rng.random_bool(0.3) { rng.random_range(0..9u8).to_string() } else { String::new() };
+    let idempotency_key = match task {
+        Some(task) => format!("{task}/{}/1", rng.random_range(0..3u8)),
+        None if rng.random_bool(0.3) => rng.random_range(0..9u8).to_string(),
+        None => String::new(),
+    };
     let key = if task.is_none() && rng.random_bool(0.4) { "a" } else { "" };
     let is_ordered = rng.random_bool(0.3);
     let levels: u8 = if is_ordered { 1 } else { 2 };
@@ -380,7 +419,8 @@ fn random_job(rng: &mut StdRng) -> NewJob {
         expires_after_ms: *[0, 0, 10_000, 60_000].choose(rng).unwrap(),
         dead_letter: rng.random_bool(0.3).then(|| "http://dead/".to_owned()),
         scheduled_for_ms: task.map_or(0, |_| 1),
-        ..JobSpec::default()
+        retry_until_ms: task.map(|_| rng.random_range(0..500_000u64)),
+        waiter: task.map(|task| Waiter { task, occurrence: 1, attempt: 1, dispatched_ms: 1 }),
     };
     let on_conflict =
         *[OnConflict::Keep, OnConflict::Replace, OnConflict::Replace, OnConflict::Reject]
@@ -442,6 +482,7 @@ fn random_logs_keep_invariants_replay_identically_and_leak_no_rows() {
                 shard.apply_and_check(100_000_000, request).unwrap();
             }
         }
+        shard.deliver_notifications();
         shard.remove_dead_letters_and_keys();
         shard
             .apply_and_check(
@@ -522,6 +563,17 @@ fn lease_expiry_accounts_for_leader_change_and_clock_repair() {
             );
         }
     }
+}
+
+#[test]
+fn clock_repair_rewinds_an_expiry() {
+    let mut shard = TestShard::default();
+    shard.meta.now_ms = 9_000_000;
+    let spec = JobSpec { expires_after_ms: 500, ..JobSpec::default() };
+    let id = shard.submit(NewJob { spec, ..NewJob::default() }).id;
+    shard.meta.now_ms = 1;
+    shard.request(0, JobRequest::RewindClock(id));
+    assert_eq!(shard.jobs()[&id].expires_ms, Some(501));
 }
 
 #[test]
@@ -607,31 +659,6 @@ fn replacement_needs_no_quota_or_room_unless_it_grows() {
 
 #[test]
 fn job_is_kept_until_its_notifications_are_settled() {
-    use boomerang_core::Outcome;
-    use boomerang_schema::rows::Waiter;
-
-    /// Settles the notification tasks, and returns their number.
-    fn deliver(shard: &mut TestShard) -> usize {
-        let ids = shard.rows().filter_map(|(key, _)| match key {
-            StateKey::Task(table::Task { id }) => Some(id),
-            _ => None,
-        });
-        let ids: Vec<TaskId> = ids.collect();
-        for &id in &ids {
-            let settle = crate::Settle {
-                id,
-                occurrence: 0,
-                attempt: 1,
-                outcome: Outcome::Acknowledged,
-                job_retries: 0,
-                dispatched_ms: 0,
-                plan: None,
-            };
-            assert_eq!(shard.apply(1, Request::Settle(settle)), Reply::Settled);
-        }
-        ids.len()
-    }
-
     let mut shard = TestShard::default();
     let task = TaskId::new(0, Slot(0), 1);
     let waiter = Some(Waiter { task, occurrence: 0, attempt: 1, dispatched_ms: 0 });
@@ -639,7 +666,7 @@ fn job_is_kept_until_its_notifications_are_settled() {
         JobSpec { waiter, idempotency_key: "k".into(), expires_after_ms: 5, ..JobSpec::default() };
     let job = NewJob { spec, ..NewJob::default() };
     let id = shard.submit(job.clone()).id;
-    assert_eq!((shard.submit(job.clone()).id, deliver(&mut shard)), (id, 0));
+    assert_eq!((shard.submit(job.clone()).id, shard.deliver_notifications()), (id, 0));
 
     let trim = JobRequest::Trim(partition(), Retention { keep_ms: 1, keep_bytes: u64::MAX });
     let purge = |state| JobRequest::Purge(partition(), state, vec![id], client());
@@ -656,12 +683,12 @@ fn job_is_kept_until_its_notifications_are_settled() {
         assert!(shard.jobs().contains_key(&id), "after {request:?}");
         shard.check_indexes();
     }
-    assert_eq!((shard.meta.dead_letters, deliver(&mut shard)), (0, 1));
+    assert_eq!((shard.meta.dead_letters, shard.deliver_notifications()), (0, 1));
 
     // A repeated submission gets another notification.
     assert_eq!(shard.submit(job).id, id);
     shard.request(100, trim.clone());
-    assert_eq!((shard.jobs().len(), deliver(&mut shard)), (1, 1));
+    assert_eq!((shard.jobs().len(), shard.deliver_notifications()), (1, 1));
     shard.request(100, trim);
     assert!(shard.jobs().is_empty());
 }

@@ -109,3 +109,20 @@ fn notification_follows_a_migrated_waiter() {
     assert_eq!(cursor(&target).timer_ms(), NEVER);
     assert_eq!(submit(&mut target, 4_000, notification()), Reply::Settled);
 }
+
+#[test]
+fn cancellation_task_does_not_expire() {
+    let mut shard = TestShard::default();
+    let Request::Create(mut create) = script::request("create a due=2000") else { unreachable!() };
+    create.expires_after_ms = 500;
+    submit(&mut shard, 1_000, Request::Create(create));
+    submit(&mut shard, 2_000, started());
+    run(&mut shard, 2_100, "cancel a unknown");
+    let expiries = shard.rows.0.keys().filter_map(|key| {
+        let (_, StateKey::Task(table::Task { id })) = StateKey::parse(key.as_ref()).unwrap() else {
+            return None;
+        };
+        read_task(&shard.rows, GROUP, id).unwrap().map(|(_, cursor)| cursor.expires_ms)
+    });
+    assert_eq!(expiries.collect::<Vec<_>>(), [None]);
+}

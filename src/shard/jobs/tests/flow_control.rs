@@ -201,7 +201,9 @@ impl TestShard {
             let row = job.dead_letter_id.and_then(|id| dead_letters.remove(&id));
             let failure =
                 job.failure().filter(|_| job.state == JobState::Failed && job.spec.run.is_none());
-            if row.as_ref().map(|row| &row.failure) != failure.as_ref() {
+            // A job outlives its dead letter if that is purged while a notification is pending.
+            let may_be_purged = job.spec.task.is_some() && job.dead_letter_id.is_none();
+            if row.as_ref().map(|row| &row.failure) != failure.as_ref() && !may_be_purged {
                 return Err(format!("{id} is {:?}, and its dead letter is {row:?}", job.state));
             }
         }
@@ -263,7 +265,7 @@ fn index_keys(id: TaskId, job: &JobRow) -> Vec<Key> {
     if let Some((kind, at_ms)) = job.deadline() {
         keys.push(Key::job_deadline(GROUP, kind, at_ms, id).into());
     }
-    if job.state.has_ended() && job.dead_letter_id.is_none() {
+    if job.state.has_ended() && job.dead_letter_id.is_none() && job.pending_notifications == 0 {
         keys.push(Key::ended_job(GROUP, partition, job.number).into());
     }
     if job.state == JobState::Waiting && !job.is_follower {
