@@ -258,6 +258,17 @@ impl TaskTargets {
         if origin.is_cancellation {
             return Ok(Outcome::Acknowledged);
         }
+        // An earlier delivery of an expired attempt may have started the run. If none has, a
+        // precancelled run takes the key, which blocks a start that is still on its way.
+        let now_ms = self.service.node.clock.now_ms();
+        if origin.lifetime_ms.as_ref().is_some_and(|lifetime_ms| now_ms >= lifetime_ms.end) {
+            let run = PlaceRunRequest { precancelled: true, ..request.clone() };
+            if !start::start(&self.service, session, run).boxed().await?.duplicate {
+                let text = "the run was not started: expires_after has passed";
+                let failure = Failure::new(FailureClass::Expired, text);
+                return Ok(Outcome::Failed(Failure { is_final: true, ..failure }));
+            }
+        }
         let format = self.service.node.store.formats().write_format();
         request.waiter = codec::encode(format, &origin.waiter).into();
         let run = start::start(&self.service, session, request).boxed().await?;

@@ -130,3 +130,29 @@ async fn task_shows_its_due_time_its_pause_and_its_canceller() {
     let task = get(&fixture, &id).await;
     assert_eq!((task.cancelled_by, task.waiting_on), (admin.caller.client.to_string(), None));
 }
+
+#[tokio::test(start_paused = true)]
+async fn deferred_attempt_starts_no_run_after_its_expiry() {
+    let fixture = start().await;
+    let text = r#"{"steps": [{"id": "a", "sleep": "0s"}]}"#.to_owned();
+    let put = proto::PutWorkflowRequest { name: "w".into(), text, ..Default::default() };
+    fixture.call(&fixture.client(), put).await.unwrap();
+    let task = Task {
+        delay_ms: 5_000,
+        expires_after_ms: 500,
+        payload: "{}".into(),
+        ..expiring("workflow://w")
+    };
+    for _ in 0..5 {
+        fixture.call(&fixture.client(), task.clone()).await.unwrap();
+    }
+    let quota = Some(proto::Quota { registrations_per_second: 1, ..Default::default() });
+    let put = proto::PutQuotaRequest { quota, ..Default::default() };
+    fixture.call(&fixture.admin(), put).await.unwrap();
+    sleep(20 * SECOND).await;
+    let dead_letters = fixture.dead_letters().await;
+    assert!(!dead_letters.is_empty(), "the rate limit should outlast the expiry");
+    for dead_letter in dead_letters {
+        assert_eq!(dead_letter.failure.unwrap().class().as_str_name(), "EXPIRED");
+    }
+}
