@@ -55,6 +55,7 @@ use boomerang_core::{InstantMs, NamespaceId, Permission, QueueName, QueueSetting
 use boomerang_dispatch::propose::{DispatchTracker, Proposer};
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::sealing::Keyring;
+pub use boomerang_shard::jobs::DISCARD_LABEL;
 use boomerang_store::Store;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::proto::{BackupRequest, BackupResponse, GetJobRequest, Job};

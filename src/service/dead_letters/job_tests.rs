@@ -192,3 +192,12 @@ async fn queues_destination_is_redacted_but_compared_in_full() {
         assert_eq!(response.would_change, would_change, "{url}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn discarded_job_is_no_dead_letter() {
+    let node = start().await;
+    let labels = [(crate::DISCARD_LABEL.to_owned(), "true".to_owned())].into();
+    submit(&node, NewJob { labels, ..new_job("") }).await;
+    fail_next(&node).await;
+    assert!(node.dead_letters().await.is_empty());
+}

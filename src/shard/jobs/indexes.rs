@@ -15,7 +15,7 @@ use boomerang_schema::rows::jobs::{
 };
 use boomerang_schema::table::StateRow;
 
-use super::{JobEffect, PartitionUpdate};
+use super::{DISCARD_LABEL, JobEffect, PartitionUpdate};
 use crate::usage::add;
 use crate::{Effect, Shard};
 
@@ -178,9 +178,12 @@ impl Shard<'_, '_> {
         }
         job.is_follower = false;
         self.release_job_key(id, job, true)?;
+        let is_discarded = job.spec.task.is_none()
+            && job.spec.tags.labels().iter().any(|(key, _)| key == DISCARD_LABEL);
         // A workflow run holds the failures of its steps.
         if job.state == JobState::Failed
             && job.spec.run.is_none()
+            && !is_discarded
             && !Fault::DropJobDeadLetter.is_on()
         {
             job.dead_letter_id = Some(self.add_job_dead_letter(id, job)?);

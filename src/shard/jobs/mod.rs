@@ -55,6 +55,9 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::concurrency_keys::CachedKeys;
 
+/// A job with this label does not become a dead letter, unless a task has submitted it. It marks a
+/// Faktory job with `retry: 0`.
+pub const DISCARD_LABEL: &str = "faktory-discard";
 /// Each job that a request references counts as this many bytes toward a log entry's size
 /// limit. As a result, one entry changes at most about 1,000 jobs.
 const JOB_REFERENCE_BYTES: usize = 1024;

@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use boomerang_core::time_format::{format_instant, parse_instant};
 use boomerang_core::{Headers, InstantMs};
+use boomerang_service::DISCARD_LABEL;
 use boomerang_service::problem::Problem;
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
@@ -104,8 +105,11 @@ impl PushedJob {
         let headers = headers(&custom);
         let payload = serde_json::to_vec(&Body { args, custom, backtrace: self.backtrace })
             .expect("all map keys are strings");
+        let discard =
+            (self.retry == Some(0)).then(|| (DISCARD_LABEL.to_owned(), "true".to_owned()));
         Ok(proto::NewJob {
             name: jobtype.clone(),
+            labels: discard.into_iter().collect(),
             input: Some(proto::JobInput {
                 payload: payload.into(),
                 handler: jobtype,
@@ -265,6 +269,14 @@ mod tests {
         ] {
             let text = translated(fields).unwrap_err().text;
             assert!(text.starts_with(expected), "{fields}: {text}");
+        }
+    }
+
+    #[test]
+    fn only_job_with_zero_retries_is_discarded() {
+        for retry in [-1, 0, 1] {
+            let job = translated(&format!(r#""args":[],"retry":{retry}"#)).unwrap();
+            assert_eq!(job.labels.contains_key(DISCARD_LABEL), retry == 0, "{retry}");
         }
     }
 
