@@ -235,6 +235,12 @@ impl Step {
             .as_ref()
             .map_or(Ok(true), |condition| condition.evaluate(scope, &Cell::new(0)))
     }
+
+    /// Whether the step has `if: false`, so that no run executes it.
+    pub fn is_disabled(&self) -> bool {
+        matches!(&self.condition, Some(Condition::True(value)) if value.is_fixed())
+            && matches!(self.condition_holds(&Scope::default()), Ok(false))
+    }
 }
 
 /// The items of a group of child steps that do the same work.

@@ -214,18 +214,28 @@ fn derived_handlers<'a>(
     handlers.filter(|handler| handler.starts_with(&prefix)).map(str::to_owned).collect()
 }
 
-/// Rejects a version that replaces a derived handler, as renaming a step does, while the workflow
-/// may have unfinished runs. Workers built with that version could not execute their jobs.
-async fn check_renames(
+/// Rejects a version that drops a derived handler, as renaming or removing a step does, while
+/// unfinished runs may call it. Workers built with that version could not execute their jobs.
+async fn check_dropped_handlers(
     service: &Service,
     session: &Arc<Session>,
     name: &WorkflowName,
     handlers: &BTreeSet<String>,
 ) -> Result<(), Problem> {
-    let (latest, _) = load_definition(service, session, name, 0).await?;
-    let previous = derived_handlers(name, latest.chunks.iter().flatten().map(|row| &row.step));
+    let latest = match load_definition(service, session, name, 0).await {
+        // A version that this release cannot compile must remain replaceable.
+        Err(problem) if matches!(problem.code, Code::InvalidRequest | Code::NotFound) => {
+            return Ok(());
+        }
+        loaded => loaded?.0,
+    };
+    let steps: Vec<&Step> = latest.chunks.iter().flatten().map(|row| &row.step).collect();
+    let may_run = |step: &&Step| {
+        let undone = step.compensates.and_then(|undone| steps.get(undone.step as usize));
+        !step.is_disabled() && undone.is_none_or(|undone| !undone.is_disabled())
+    };
+    let previous = derived_handlers(name, steps.iter().copied().filter(may_run));
     let Some(old) = previous.difference(handlers).next() else { return Ok(()) };
-    let Some(new) = handlers.difference(&previous).next() else { return Ok(()) };
     let unfinished = proto::ListRunsRequest {
         workflow: name.to_string(),
         finished: Some(false),
@@ -237,9 +247,9 @@ async fn check_renames(
         return Ok(());
     }
     let text = format!(
-        "steps: this version replaces the handler '{old}' with '{new}', but unfinished runs may \
-         still call '{old}'; give a renamed step `handler: {old}` (in an SDK's builder, set its \
-         original ID), or keep the old step with `if: false`"
+        "steps: this version drops the handler '{old}', but unfinished runs may still call it; \
+         give a renamed step `handler: {old}` (in an SDK's builder, set its original ID), or keep \
+         the old step with `if: false` until those runs have finished"
     );
     Err(Problem::new(Code::Conflict, text))
 }
@@ -330,8 +340,8 @@ pub(crate) async fn put(
                     .and_then(|secret| service.node.keyring.open(secret).ok())
                     == plain_secret
         });
-        if latest > 0 && identical.is_none() && !handlers.is_empty() {
-            Box::pin(check_renames(service, session, &name, &handlers)).await?;
+        if latest > 0 && identical.is_none() {
+            Box::pin(check_dropped_handlers(service, session, &name, &handlers)).await?;
         }
         if validate_only {
             let created = identical.is_none();

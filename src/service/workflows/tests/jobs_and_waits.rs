@@ -132,3 +132,19 @@ async fn renamed_step_must_keep_the_handler_of_unfinished_runs() {
     ]});
     assert_eq!(put(&fixture, "w", retired).await, 4);
 }
+
+#[tokio::test(start_paused = true)]
+async fn step_of_unfinished_runs_must_be_disabled_before_it_is_removed() {
+    let fixture = start_node().await;
+    let wait = json!({"id": "a", "signal": "go"});
+    let mut step = json!({
+        "id": "b", "after": ["a"], "handler": "w.b", "compensate": {"handler": "w.undo"},
+    });
+    put_and_start(&fixture, json!({"steps": [wait, step]})).await;
+    let removed = json!({"steps": [wait]});
+    let problem = fixture.expect_rejection(&fixture.client(), put_request("w", &removed)).await;
+    assert_problem("a removal", &problem, Code::Conflict, "drops the handler 'w.b'");
+    step["if"] = json!(false);
+    put(&fixture, "w", json!({"steps": [wait, step]})).await;
+    assert_eq!(put(&fixture, "w", removed).await, 3);
+}
