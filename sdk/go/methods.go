@@ -265,10 +265,11 @@ func (c *Client) ListJobAttempts(ctx context.Context, id string, opts *ListJobAt
 	return fetchList[JobAttempt](ctx, c, request{method: "GET", path: "/v1/jobs/%s/attempts", args: []string{id}, query: opts}, "attempts")
 }
 
-// UpdateJob reschedules a job.
+// UpdateJob changes a job.
 //
-// Fails with too_late if the job has started or finished.
-func (c *Client) UpdateJob(ctx context.Context, id string, params Reschedule) (*Rescheduled, error) {
+// Changes the due time, payload or priority. Fails with too_late if the job is running or has
+// finished.
+func (c *Client) UpdateJob(ctx context.Context, id string, params JobChange) (*Rescheduled, error) {
 	return fetch[Rescheduled](ctx, c, request{method: "PATCH", path: "/v1/jobs/%s", args: []string{id}, body: params})
 }
 
@@ -283,8 +284,8 @@ func (c *Client) CancelJob(ctx context.Context, id string) (*JobCancelled, error
 
 // RetryJob retries a job.
 //
-// Resets the job's attempt count. Fails with conflict unless the job has failed or been
-// cancelled.
+// A failed or cancelled job gets its full number of attempts again, and stops being a dead
+// letter. A retrying job skips its backoff. Fails with conflict in any other state.
 func (c *Client) RetryJob(ctx context.Context, id string) (*JobRetried, error) {
 	return fetch[JobRetried](ctx, c, request{method: "POST", path: "/v1/jobs/%s/retry", args: []string{id}})
 }
@@ -333,6 +334,25 @@ func (c *Client) PauseQueue(ctx context.Context, name string) (*Queue, error) {
 // ResumeQueue resumes a queue.
 func (c *Client) ResumeQueue(ctx context.Context, name string) (*Queue, error) {
 	return fetch[Queue](ctx, c, request{method: "POST", path: "/v1/queues/%s/resume", args: []string{name}, idempotent: true})
+}
+
+// ListQueueKeys lists the concurrency keys with the longest backlogs.
+func (c *Client) ListQueueKeys(ctx context.Context, name string, opts *ListQueueKeysOptions) ([]QueueKey, error) {
+	return fetchList[QueueKey](ctx, c, request{method: "GET", path: "/v1/queues/%s/keys", args: []string{name}, query: opts}, "keys")
+}
+
+// PutQueueKey overrides the limits of a concurrency key.
+//
+// Replaces any earlier overrides of the key. Running jobs continue.
+func (c *Client) PutQueueKey(ctx context.Context, name string, key string, params KeyOverrides) (*QueueKey, error) {
+	return fetch[QueueKey](ctx, c, request{method: "PUT", path: "/v1/queues/%s/keys/%s", args: []string{name, key}, body: params, idempotent: true})
+}
+
+// DeleteQueueKey removes the overrides of a concurrency key.
+//
+// Also ends a block that a worker has put on the key.
+func (c *Client) DeleteQueueKey(ctx context.Context, name string, key string) error {
+	return c.do(ctx, request{method: "DELETE", path: "/v1/queues/%s/keys/%s", args: []string{name, key}}, nil)
 }
 
 // DrainWorker drains a worker.

@@ -15,6 +15,7 @@ type wireAttemptEnd struct {
 	LogTail   string         `json:"log_tail,omitzero"`
 	Delay     *time.Duration `json:"delay,omitzero"`
 	Stack     string         `json:"stack,omitzero"`
+	Scope     ReleaseScope   `json:"scope,omitzero"`
 	Result    Value          `json:"result,omitzero"`
 	Retryable *bool          `json:"retryable,omitzero"`
 }
@@ -53,7 +54,7 @@ func (v *wireAttemptEnd) UnmarshalJSON(data []byte) error {
 // AttemptFailure is the reason that an attempt failed.
 type AttemptFailure struct {
 	// The failure class. One of refused, timeout, bad_status, bad_response, broken, unreachable,
-	// too_large, circuit_open, forbidden, overdue.
+	// too_large, circuit_open, forbidden, overdue, expired.
 	Class string `json:"class"`
 	// Human-readable error message.
 	Error string `json:"error"`
@@ -116,7 +117,8 @@ const (
 type BrokerCredentials struct {
 	Username string `json:"username,omitzero"`
 	Password string `json:"password,omitzero"`
-	// plain (the default), or for Kafka scram-sha-256 or scram-sha-512.
+	// plain, or for Kafka scram-sha-256 or scram-sha-512. Default: the destination's current
+	// mechanism, or else plain.
 	Mechanism string `json:"mechanism,omitzero"`
 	// NATS only.
 	Token string `json:"token,omitzero"`
@@ -273,11 +275,15 @@ type DeadLetter struct {
 	// W3C trace context of the request that created the task or job.
 	Traceparent string `json:"traceparent,omitzero"`
 	ID          string `json:"id"`
-	// ID of the task that the occurrence belongs to.
-	Task   string            `json:"task"`
-	Client string            `json:"client"`
-	Name   string            `json:"name,omitzero"`
-	Labels map[string]string `json:"labels"`
+	// ID of the task that the occurrence belongs to. Unset for a failed job.
+	Task string `json:"task,omitzero"`
+	// ID of the failed job. Its queue is the callback. Unset for the dead letter of a task.
+	Job string `json:"job,omitzero"`
+	// The failed job's handler, if it has one.
+	Handler string            `json:"handler,omitzero"`
+	Client  string            `json:"client"`
+	Name    string            `json:"name,omitzero"`
+	Labels  map[string]string `json:"labels"`
 	// Occurrence number, starting at 0.
 	Occurrence int64     `json:"occurrence"`
 	Due        time.Time `json:"due"`
@@ -289,13 +295,13 @@ type DeadLetter struct {
 	Failure  *AttemptFailure  `json:"failure,omitzero"`
 	Callback *CallbackDetails `json:"callback,omitzero"`
 	Retry    *RetryPolicy     `json:"retry,omitzero"`
-	// The task's destination for a copy of the dead letter.
+	// The task's or job's destination for a copy of the dead letter.
 	Destination string `json:"destination,omitzero"`
 	// Status of the copy sent to destination: unset if there is no copy, in progress (followed by
 	// the last error, if any) until it is delivered, delivered, or the error if it was given up.
 	Copy string `json:"copy,omitzero"`
-	// The job that the task submits, instead of a payload.
-	Job *JobTemplate `json:"job,omitzero"`
+	// The job that the task could not submit, instead of a payload.
+	JobTemplate *JobTemplate `json:"job_template,omitzero"`
 }
 
 func (v DeadLetter) MarshalJSON() (data []byte, err error) {
@@ -338,15 +344,18 @@ type DeadLetterFilter struct {
 	Task string `json:"task,omitzero"`
 	// Filter by the failure class of the last attempt, such as refused or timeout.
 	Class string `json:"class,omitzero"`
-	// Matches dead letters whose task name starts with this text.
+	// Matches dead letters whose task or job name starts with this text.
 	NamePrefix string `json:"name_prefix,omitzero"`
-	// Matches dead letters with exactly this callback URL, as returned in DeadLetterGroup.callback.
+	// Matches dead letters with exactly this callback URL. A URL without a path, as in
+	// DeadLetterGroup.callback, matches every path. queue://NAME matches a queue's failed jobs.
 	Callback string `json:"callback,omitzero"`
-	// Matches dead letters whose task has exactly this name.
+	// Matches dead letters whose task or job has exactly this name.
 	Name string `json:"name,omitzero"`
 	// Matches dead letters with this error text, ignoring the IDs and numbers in it, as
 	// DeadLetterGroup does.
 	Error string `json:"error,omitzero"`
+	// Matches the dead letter of this job.
+	Job string `json:"job,omitzero"`
 	// Maximum number of dead letters per page or request.
 	Limit int `json:"limit,omitzero"`
 	// next from the previous response; use the same filter.
@@ -725,7 +734,8 @@ type Job struct {
 	Name       string            `json:"name,omitzero"`
 	Labels     map[string]string `json:"labels"`
 	Command    Command           `json:"command,omitzero"`
-	// Name of a function registered with the worker. Cannot be combined with command or container.
+	// Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
+	// command or container.
 	Handler string `json:"handler,omitzero"`
 	// The complete environment of the command. Nothing is inherited from the worker.
 	Env        map[string]string `json:"env,omitzero"`
@@ -741,8 +751,10 @@ type Job struct {
 	Ended time.Time `json:"ended,omitzero"`
 	// Number of the upcoming, current or final attempt, starting at 1. It does not increase if a
 	// worker releases the job back to the queue.
-	Attempt        int           `json:"attempt"`
-	AttemptsMax    int           `json:"attempts_max"`
+	Attempt     int `json:"attempt"`
+	AttemptsMax int `json:"attempts_max"`
+	// How long a claim or heartbeat reserves the job. While the job runs, this is the duration of
+	// its current lease, which is shorter if the worker's heartbeat_interval limits it.
 	Lease          time.Duration `json:"lease"`
 	Timeout        time.Duration `json:"timeout,omitzero"`
 	IdempotencyKey string        `json:"idempotency_key,omitzero"`
@@ -755,6 +767,20 @@ type Job struct {
 	MayControl bool `json:"may_control"`
 	// The workflow run whose step submitted the job, if any. Retry the run instead of the job.
 	Run string `json:"run,omitzero"`
+	// Why the job is not running. Absent if it is running or has finished.
+	WaitingOn *WaitingOn `json:"waiting_on,omitzero"`
+	// No attempt starts after this time. Unset if the job does not expire.
+	ExpiresAt time.Time `json:"expires_at,omitzero"`
+	// Why the job failed. Absent in any other state.
+	Failure *AttemptFailure `json:"failure,omitzero"`
+	// The failed job's dead letter. Unset if its workflow run holds the failure instead.
+	DeadLetter string `json:"dead_letter,omitzero"`
+	// The client that cancelled the job.
+	CancelledBy string `json:"cancelled_by,omitzero"`
+	// If a schedule submitted the job, or started its run: the due time of that occurrence.
+	ScheduledFor time.Time `json:"scheduled_for,omitzero"`
+	// Where a copy of the job's dead letter goes, without credentials. Absent in lists and leases.
+	DeadLetters string `json:"dead_letters,omitzero"`
 	// Most recent progress reported by a heartbeat of any attempt.
 	Progress Value `json:"progress,omitzero"`
 	// Absent until a worker claims the job. Lists omit its result, stack and log_tail.
@@ -898,6 +924,56 @@ type JobCancelled struct {
 	InFlight bool `json:"in_flight"`
 }
 
+// Changes to a job. Absent fields are left unchanged.
+type JobChange struct {
+	// New due time. Set at most one of due and delay.
+	Due time.Time `json:"due,omitzero"`
+	// New due time relative to now.
+	Delay *time.Duration `json:"delay,omitzero"`
+	// Media type of the new payload. Only with payload.
+	ContentType string `json:"content_type,omitzero"`
+	// From 0 to the queue's priorities minus 1.
+	Priority *int `json:"priority,omitzero"`
+	// New input of the handler or command. Encoded like a task's payload. A []byte is sent as
+	// binary data.
+	Payload any `json:"payload,omitzero"`
+}
+
+func (v JobChange) MarshalJSON() (data []byte, err error) {
+	type plain JobChange
+	w := struct {
+		*plain
+		Due           timestamp `json:"due,omitzero"`
+		Delay         *duration `json:"delay,omitzero"`
+		Payload       Value     `json:"payload,omitzero"`
+		PayloadBase64 []byte    `json:"payload_base64,omitzero"`
+	}{plain: (*plain)(&v)}
+	w.Due = timestamp(v.Due)
+	w.Delay = (*duration)(v.Delay)
+	if w.Payload, w.PayloadBase64, err = splitValue(v.Payload); err != nil {
+		return nil, err
+	}
+	return marshal(w)
+}
+
+func (v *JobChange) UnmarshalJSON(data []byte) error {
+	type plain JobChange
+	w := struct {
+		*plain
+		Due           timestamp `json:"due,omitzero"`
+		Delay         *duration `json:"delay,omitzero"`
+		Payload       Value     `json:"payload,omitzero"`
+		PayloadBase64 []byte    `json:"payload_base64,omitzero"`
+	}{plain: (*plain)(v)}
+	err := json.Unmarshal(data, &w)
+	v.Due = time.Time(w.Due)
+	v.Delay = (*time.Duration)(w.Delay)
+	if value := joinValue(w.Payload, w.PayloadBase64); !value.IsZero() {
+		v.Payload = value
+	}
+	return err
+}
+
 // Result of creating a job, returned once a quorum of replicas has stored it.
 type JobCreated struct {
 	ID string `json:"id"`
@@ -920,7 +996,7 @@ type JobFilter struct {
 	// Matches jobs with exactly this name.
 	Name string `json:"name,omitzero"`
 	// Matches jobs that have all of these labels. Each is key=value for an exact match, or
-	// key=prefix* for a prefix match.
+	// key=prefix* for a prefix match. Uses an index.
 	Label []string `json:"label,omitzero"`
 	// Matches the worker of the job's latest attempt.
 	WorkerID string `json:"worker_id,omitzero"`
@@ -936,6 +1012,53 @@ type JobFilter struct {
 	// True matches only jobs that have succeeded, failed or been cancelled, and false only the
 	// others. Ignored if state is set.
 	Finished *bool `json:"finished,omitzero"`
+	// Matches jobs with exactly this handler.
+	Handler string `json:"handler,omitzero"`
+	// Matches jobs whose latest error contains this text.
+	Error string `json:"error,omitzero"`
+	// Matches jobs with this concurrency key. Uses an index.
+	ConcurrencyKey string `json:"concurrency_key,omitzero"`
+	// Matches jobs that were created at or after this time.
+	CreatedAfter time.Time `json:"created_after,omitzero"`
+	// Matches jobs that were created before this time.
+	CreatedBefore time.Time `json:"created_before,omitzero"`
+	// Matches jobs that finished at or after this time.
+	EndedAfter time.Time `json:"ended_after,omitzero"`
+	// Matches jobs that finished before this time.
+	EndedBefore time.Time `json:"ended_before,omitzero"`
+}
+
+func (v JobFilter) MarshalJSON() (data []byte, err error) {
+	type plain JobFilter
+	w := struct {
+		*plain
+		CreatedAfter  timestamp `json:"created_after,omitzero"`
+		CreatedBefore timestamp `json:"created_before,omitzero"`
+		EndedAfter    timestamp `json:"ended_after,omitzero"`
+		EndedBefore   timestamp `json:"ended_before,omitzero"`
+	}{plain: (*plain)(&v)}
+	w.CreatedAfter = timestamp(v.CreatedAfter)
+	w.CreatedBefore = timestamp(v.CreatedBefore)
+	w.EndedAfter = timestamp(v.EndedAfter)
+	w.EndedBefore = timestamp(v.EndedBefore)
+	return marshal(w)
+}
+
+func (v *JobFilter) UnmarshalJSON(data []byte) error {
+	type plain JobFilter
+	w := struct {
+		*plain
+		CreatedAfter  timestamp `json:"created_after,omitzero"`
+		CreatedBefore timestamp `json:"created_before,omitzero"`
+		EndedAfter    timestamp `json:"ended_after,omitzero"`
+		EndedBefore   timestamp `json:"ended_before,omitzero"`
+	}{plain: (*plain)(v)}
+	err := json.Unmarshal(data, &w)
+	v.CreatedAfter = time.Time(w.CreatedAfter)
+	v.CreatedBefore = time.Time(w.CreatedBefore)
+	v.EndedAfter = time.Time(w.EndedAfter)
+	v.EndedBefore = time.Time(w.EndedBefore)
+	return err
 }
 
 type wireJobLog struct {
@@ -955,7 +1078,7 @@ type JobRetried struct {
 
 // JobState is the lifecycle state of a job.
 //
-// - queued: Due, and waiting for a worker or for the previous holder of its key.
+// - queued: Due, and on its first attempt. waiting_on says why it has not started.
 // - scheduled: Not due yet, and on its first attempt.
 // - retrying: Waiting for the next attempt after a failure.
 type JobState string
@@ -978,7 +1101,8 @@ type JobTemplate struct {
 	// Default: the schedule's name.
 	Name    string  `json:"name,omitzero"`
 	Command Command `json:"command,omitzero"`
-	// Name of a function registered with the worker. Cannot be combined with command or container.
+	// Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
+	// command or container.
 	Handler string `json:"handler,omitzero"`
 	// A []byte is sent as binary data.
 	Payload any `json:"payload,omitzero"`
@@ -1000,8 +1124,8 @@ type JobTemplate struct {
 	// Time limit for one attempt, at most one year. Default: no limit.
 	Timeout time.Duration `json:"timeout,omitzero"`
 	// Groups jobs for fair queueing: different keys are served round-robin. The queue's
-	// concurrency_per_key limits how many jobs with the same key run at once. The key may be at
-	// most 256 bytes long.
+	// concurrency_per_key, rate_limit_per_key and ordered apply to the jobs with the same key. The
+	// key may be at most 256 bytes long.
 	ConcurrencyKey string `json:"concurrency_key,omitzero"`
 	// Media type of the payload, such as application/json.
 	ContentType string `json:"content_type,omitzero"`
@@ -1042,6 +1166,16 @@ func (v *JobTemplate) UnmarshalJSON(data []byte) error {
 	v.Lease = time.Duration(w.Lease)
 	v.Timeout = time.Duration(w.Timeout)
 	return err
+}
+
+// Settings of one concurrency key that replace those of its queue.
+type KeyOverrides struct {
+	// Replaces the queue's concurrency_per_key. 0 means no limit.
+	Concurrency *int `json:"concurrency,omitzero"`
+	// Replaces the queue's rate_limit_per_key. 0 means no limit.
+	RateLimit *int `json:"rate_limit,omitzero"`
+	// No job with this key is leased.
+	Paused bool `json:"paused,omitzero"`
 }
 
 type wireLease struct {
@@ -1106,15 +1240,18 @@ type ListDeadLettersOptions struct {
 	Task string `json:"task,omitzero"`
 	// Filter by the failure class of the last attempt, such as refused or timeout.
 	Class string `json:"class,omitzero"`
-	// Matches dead letters whose task name starts with this text.
+	// Matches dead letters whose task or job name starts with this text.
 	NamePrefix string `json:"name_prefix,omitzero"`
-	// Matches dead letters with exactly this callback URL, as returned in DeadLetterGroup.callback.
+	// Matches dead letters with exactly this callback URL. A URL without a path, as in
+	// DeadLetterGroup.callback, matches every path. queue://NAME matches a queue's failed jobs.
 	Callback string `json:"callback,omitzero"`
-	// Matches dead letters whose task has exactly this name.
+	// Matches dead letters whose task or job has exactly this name.
 	Name string `json:"name,omitzero"`
 	// Matches dead letters with this error text, ignoring the IDs and numbers in it, as
 	// DeadLetterGroup does.
 	Error string `json:"error,omitzero"`
+	// Matches the dead letter of this job.
+	Job string `json:"job,omitzero"`
 	// Maximum number of dead letters per page or request.
 	Limit int `json:"limit,omitzero"`
 }
@@ -1175,7 +1312,7 @@ type ListJobsOptions struct {
 	// Matches jobs with exactly this name.
 	Name string `json:"name,omitzero"`
 	// Matches jobs that have all of these labels. Each is key=value for an exact match, or
-	// key=prefix* for a prefix match.
+	// key=prefix* for a prefix match. Uses an index.
 	Label []string `json:"label,omitzero"`
 	// Matches the worker of the job's latest attempt.
 	WorkerID string `json:"worker_id,omitzero"`
@@ -1191,7 +1328,64 @@ type ListJobsOptions struct {
 	// True matches only jobs that have succeeded, failed or been cancelled, and false only the
 	// others. Ignored if state is set.
 	Finished *bool `json:"finished,omitzero"`
+	// Matches jobs with exactly this handler.
+	Handler string `json:"handler,omitzero"`
+	// Matches jobs whose latest error contains this text.
+	Error string `json:"error,omitzero"`
+	// Matches jobs with this concurrency key. Uses an index.
+	ConcurrencyKey string `json:"concurrency_key,omitzero"`
+	// Matches jobs that were created at or after this time.
+	CreatedAfter time.Time `json:"created_after,omitzero"`
+	// Matches jobs that were created before this time.
+	CreatedBefore time.Time `json:"created_before,omitzero"`
+	// Matches jobs that finished at or after this time.
+	EndedAfter time.Time `json:"ended_after,omitzero"`
+	// Matches jobs that finished before this time.
+	EndedBefore time.Time `json:"ended_before,omitzero"`
 	// Page size. Default: 100.
+	Limit int `json:"limit,omitzero"`
+}
+
+func (v ListJobsOptions) MarshalJSON() (data []byte, err error) {
+	type plain ListJobsOptions
+	w := struct {
+		*plain
+		CreatedAfter  timestamp `json:"created_after,omitzero"`
+		CreatedBefore timestamp `json:"created_before,omitzero"`
+		EndedAfter    timestamp `json:"ended_after,omitzero"`
+		EndedBefore   timestamp `json:"ended_before,omitzero"`
+	}{plain: (*plain)(&v)}
+	w.CreatedAfter = timestamp(v.CreatedAfter)
+	w.CreatedBefore = timestamp(v.CreatedBefore)
+	w.EndedAfter = timestamp(v.EndedAfter)
+	w.EndedBefore = timestamp(v.EndedBefore)
+	return marshal(w)
+}
+
+func (v *ListJobsOptions) UnmarshalJSON(data []byte) error {
+	type plain ListJobsOptions
+	w := struct {
+		*plain
+		CreatedAfter  timestamp `json:"created_after,omitzero"`
+		CreatedBefore timestamp `json:"created_before,omitzero"`
+		EndedAfter    timestamp `json:"ended_after,omitzero"`
+		EndedBefore   timestamp `json:"ended_before,omitzero"`
+	}{plain: (*plain)(v)}
+	err := json.Unmarshal(data, &w)
+	v.CreatedAfter = time.Time(w.CreatedAfter)
+	v.CreatedBefore = time.Time(w.CreatedBefore)
+	v.EndedAfter = time.Time(w.EndedAfter)
+	v.EndedBefore = time.Time(w.EndedBefore)
+	return err
+}
+
+// ListQueueKeysOptions holds the optional parameters of [Client.ListQueueKeys].
+type ListQueueKeysOptions struct {
+	// If set, returns only this key.
+	Key string `json:"key,omitzero"`
+	// Returns only keys that have overrides.
+	Overridden *bool `json:"overridden,omitzero"`
+	// Maximum number of keys. Default: 100; the maximum is 1,000.
 	Limit int `json:"limit,omitzero"`
 }
 
@@ -1485,7 +1679,8 @@ type NewJob struct {
 	// Name for display and filtering. It need not be unique.
 	Name    string  `json:"name,omitzero"`
 	Command Command `json:"command,omitzero"`
-	// Name of a function registered with the worker. Cannot be combined with command or container.
+	// Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
+	// command or container.
 	Handler string `json:"handler,omitzero"`
 	// Input of the handler, or standard input of the command. Encoded like a task's payload. A
 	// []byte is sent as binary data.
@@ -1507,7 +1702,8 @@ type NewJob struct {
 	Priority int `json:"priority,omitzero"`
 	// The resources that a worker must have free to run the job.
 	Resources *Resources `json:"resources,omitzero"`
-	// Default: the queue's retry policy.
+	// Default: the queue's retry policy. Without one, a handler is retried for at least 24 hours,
+	// and a command or container gets three attempts.
 	Retry *RetryPolicy `json:"retry,omitzero"`
 	// How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the queue's
 	// lease.
@@ -1525,8 +1721,8 @@ type NewJob struct {
 	// key:KEY in place of an ID.
 	Key string `json:"key,omitzero"`
 	// Groups jobs for fair queueing: different keys are served round-robin. The queue's
-	// concurrency_per_key limits how many jobs with the same key run at once. The key may be at
-	// most 256 bytes long.
+	// concurrency_per_key, rate_limit_per_key and ordered apply to the jobs with the same key. The
+	// key may be at most 256 bytes long.
 	ConcurrencyKey string `json:"concurrency_key,omitzero"`
 	// Media type of the payload, such as application/json.
 	ContentType string `json:"content_type,omitzero"`
@@ -1534,6 +1730,12 @@ type NewJob struct {
 	// X-Correlation-Id header, else the job ID.
 	CorrelationID string     `json:"correlation_id,omitzero"`
 	OnConflict    OnConflict `json:"on_conflict,omitzero"`
+	// No attempt starts later than this after the job's first due time. The job then fails with the
+	// class expired. Default: the job never expires.
+	ExpiresAfter time.Duration `json:"expires_after,omitzero"`
+	// Where to send a copy of the job's dead letter. Empty sends none. Default: the queue's
+	// setting.
+	DeadLetters *string `json:"dead_letters,omitzero"`
 }
 
 func (v NewJob) MarshalJSON() (data []byte, err error) {
@@ -1546,6 +1748,7 @@ func (v NewJob) MarshalJSON() (data []byte, err error) {
 		Due           timestamp `json:"due,omitzero"`
 		Lease         duration  `json:"lease,omitzero"`
 		Timeout       duration  `json:"timeout,omitzero"`
+		ExpiresAfter  duration  `json:"expires_after,omitzero"`
 	}{plain: (*plain)(&v)}
 	if w.Payload, w.PayloadBase64, err = splitValue(v.Payload); err != nil {
 		return nil, err
@@ -1554,6 +1757,7 @@ func (v NewJob) MarshalJSON() (data []byte, err error) {
 	w.Due = timestamp(v.Due)
 	w.Lease = duration(v.Lease)
 	w.Timeout = duration(v.Timeout)
+	w.ExpiresAfter = duration(v.ExpiresAfter)
 	return marshal(w)
 }
 
@@ -1567,6 +1771,7 @@ func (v *NewJob) UnmarshalJSON(data []byte) error {
 		Due           timestamp `json:"due,omitzero"`
 		Lease         duration  `json:"lease,omitzero"`
 		Timeout       duration  `json:"timeout,omitzero"`
+		ExpiresAfter  duration  `json:"expires_after,omitzero"`
 	}{plain: (*plain)(v)}
 	err := json.Unmarshal(data, &w)
 	if value := joinValue(w.Payload, w.PayloadBase64); !value.IsZero() {
@@ -1576,6 +1781,7 @@ func (v *NewJob) UnmarshalJSON(data []byte) error {
 	v.Due = time.Time(w.Due)
 	v.Lease = time.Duration(w.Lease)
 	v.Timeout = time.Duration(w.Timeout)
+	v.ExpiresAfter = time.Duration(w.ExpiresAfter)
 	return err
 }
 
@@ -1643,6 +1849,9 @@ type NewSchedule struct {
 	Retry *RetryPolicy `json:"retry,omitzero"`
 	// URL that receives a copy of the dead letter if all attempts of an occurrence fail.
 	DeadLetters string `json:"dead_letters,omitzero"`
+	// No attempt starts later than this after an occurrence's first due time. The occurrence then
+	// fails with the class expired. At most one year. Default: occurrences never expire.
+	ExpiresAfter time.Duration `json:"expires_after,omitzero"`
 	// With callback: the payload to deliver, encoded like a task's payload. A []byte is sent as
 	// binary data.
 	Payload any `json:"payload,omitzero"`
@@ -1703,6 +1912,7 @@ func (v NewSchedule) MarshalJSON() (data []byte, err error) {
 	type plain NewSchedule
 	w := struct {
 		*plain
+		ExpiresAfter  duration  `json:"expires_after,omitzero"`
 		Payload       Value     `json:"payload,omitzero"`
 		PayloadBase64 []byte    `json:"payload_base64,omitzero"`
 		Every         duration  `json:"every,omitzero"`
@@ -1712,6 +1922,7 @@ func (v NewSchedule) MarshalJSON() (data []byte, err error) {
 		Until         timestamp `json:"until,omitzero"`
 		Grace         duration  `json:"grace,omitzero"`
 	}{plain: (*plain)(&v)}
+	w.ExpiresAfter = duration(v.ExpiresAfter)
 	if w.Payload, w.PayloadBase64, err = splitValue(v.Payload); err != nil {
 		return nil, err
 	}
@@ -1728,6 +1939,7 @@ func (v *NewSchedule) UnmarshalJSON(data []byte) error {
 	type plain NewSchedule
 	w := struct {
 		*plain
+		ExpiresAfter  duration  `json:"expires_after,omitzero"`
 		Payload       Value     `json:"payload,omitzero"`
 		PayloadBase64 []byte    `json:"payload_base64,omitzero"`
 		Every         duration  `json:"every,omitzero"`
@@ -1738,6 +1950,7 @@ func (v *NewSchedule) UnmarshalJSON(data []byte) error {
 		Grace         duration  `json:"grace,omitzero"`
 	}{plain: (*plain)(v)}
 	err := json.Unmarshal(data, &w)
+	v.ExpiresAfter = time.Duration(w.ExpiresAfter)
 	if value := joinValue(w.Payload, w.PayloadBase64); !value.IsZero() {
 		v.Payload = value
 	}
@@ -1795,6 +2008,9 @@ type NewTask struct {
 	// the key. Paths accept key:KEY in place of an ID.
 	Key        string     `json:"key,omitzero"`
 	OnConflict OnConflict `json:"on_conflict,omitzero"`
+	// No attempt starts later than this after an occurrence's first due time. The occurrence then
+	// fails with the class expired. At most one year. Default: occurrences never expire.
+	ExpiresAfter time.Duration `json:"expires_after,omitzero"`
 	// buffer_one (the default) or allow. The other values require a schedule.
 	Overlap OverlapPolicy `json:"overlap,omitzero"`
 }
@@ -1810,6 +2026,7 @@ func (v NewTask) MarshalJSON() (data []byte, err error) {
 		Due            timestamp `json:"due,omitzero"`
 		IdempotencyTTL duration  `json:"idempotency_ttl,omitzero"`
 		Until          timestamp `json:"until,omitzero"`
+		ExpiresAfter   duration  `json:"expires_after,omitzero"`
 	}{plain: (*plain)(&v)}
 	if w.Payload, w.PayloadBase64, err = splitValue(v.Payload); err != nil {
 		return nil, err
@@ -1819,6 +2036,7 @@ func (v NewTask) MarshalJSON() (data []byte, err error) {
 	w.Due = timestamp(v.Due)
 	w.IdempotencyTTL = duration(v.IdempotencyTTL)
 	w.Until = timestamp(v.Until)
+	w.ExpiresAfter = duration(v.ExpiresAfter)
 	return marshal(w)
 }
 
@@ -1833,6 +2051,7 @@ func (v *NewTask) UnmarshalJSON(data []byte) error {
 		Due            timestamp `json:"due,omitzero"`
 		IdempotencyTTL duration  `json:"idempotency_ttl,omitzero"`
 		Until          timestamp `json:"until,omitzero"`
+		ExpiresAfter   duration  `json:"expires_after,omitzero"`
 	}{plain: (*plain)(v)}
 	err := json.Unmarshal(data, &w)
 	if value := joinValue(w.Payload, w.PayloadBase64); !value.IsZero() {
@@ -1843,6 +2062,7 @@ func (v *NewTask) UnmarshalJSON(data []byte) error {
 	v.Due = time.Time(w.Due)
 	v.IdempotencyTTL = time.Duration(w.IdempotencyTTL)
 	v.Until = time.Time(w.Until)
+	v.ExpiresAfter = time.Duration(w.ExpiresAfter)
 	return err
 }
 
@@ -1867,10 +2087,10 @@ type Occurrence struct {
 	// Occurrence number, starting at 0.
 	Occurrence int64             `json:"occurrence"`
 	Outcome    OccurrenceOutcome `json:"outcome"`
-	Due        time.Time         `json:"due"`
+	Due        time.Time         `json:"due,omitzero"`
 	// When the last attempt was dispatched. Unset if none was, or if the task was cancelled.
 	Dispatched time.Time       `json:"dispatched,omitzero"`
-	Ended      time.Time       `json:"ended"`
+	Ended      time.Time       `json:"ended,omitzero"`
 	Attempts   int             `json:"attempts"`
 	Failure    *AttemptFailure `json:"failure,omitzero"`
 	// Number of consecutive occurrences that this entry covers, starting at occurrence.
@@ -1884,6 +2104,9 @@ type Occurrence struct {
 	// Due time of the last occurrence that this entry covers. Unset if it covers only one, or if
 	// the time is unknown.
 	LastDue time.Time `json:"last_due,omitzero"`
+	// Set if the occurrence belongs to an earlier definition of the schedule: the ID of that
+	// definition's task. Each definition numbers its occurrences from 0.
+	Task string `json:"task,omitzero"`
 }
 
 func (v Occurrence) MarshalJSON() (data []byte, err error) {
@@ -1957,6 +2180,17 @@ const (
 	OnConflictKeep    OnConflict = "keep"
 	OnConflictReplace OnConflict = "replace"
 	OnConflictReject  OnConflict = "reject"
+)
+
+// What happens to the jobs of a registered worker that has stopped sending heartbeats.
+//
+// - requeue: A lease lasts at most three of the worker's heartbeat intervals.
+// - wait: A lease lasts the job's full lease.
+type OnWorkerDead string
+
+const (
+	OnWorkerDeadRequeue OnWorkerDead = "requeue"
+	OnWorkerDeadWait    OnWorkerDead = "wait"
 )
 
 // How to handle an occurrence that becomes due while the previous one is in flight or being
@@ -2182,7 +2416,8 @@ type Queue struct {
 	Name     string        `json:"name"`
 	Settings QueueSettings `json:"settings"`
 	Counts   QueueCounts   `json:"counts"`
-	// When the oldest pending job was submitted. Absent if no job is pending.
+	// When the job that has waited longest became due. Absent if no pending job is due. Comes from
+	// a sample if the jobs have many different concurrency keys or handlers.
 	Oldest time.Time `json:"oldest,omitzero"`
 }
 
@@ -2197,24 +2432,37 @@ type QueueCounts struct {
 	Cancelled int64 `json:"cancelled"`
 }
 
+// QueueKey is a concurrency key of a queue.
+type QueueKey struct {
+	Key string `json:"key"`
+	// Number of jobs that are scheduled, queued or retrying.
+	Pending int64 `json:"pending"`
+	Running int64 `json:"running"`
+	// Absent if the key follows the queue's settings.
+	Overrides *KeyOverrides `json:"overrides,omitzero"`
+	// Why no further job with this key can start now. Absent if one can.
+	WaitingOn *WaitingOn `json:"waiting_on,omitzero"`
+}
+
 // QueueSettings is the settings of a queue. In a request, absent fields are left unchanged. In
 // a response, all fields are set.
 type QueueSettings struct {
-	// Number of partitions, from 1 to 64. Default: 1, which keeps the jobs in strict order. Cannot
-	// be changed after the queue is created.
+	// Number of partitions, from 1 to 64. Default: 1. Cannot be changed after the queue is created.
 	Partitions int `json:"partitions,omitzero"`
-	// Number of priority levels, from 1 to 100. Default: 10.
+	// Number of priority levels, from 1 to 100. Default: 10, or 1 with ordered.
 	Priorities int `json:"priorities,omitzero"`
 	// Lease duration for jobs that do not set one, from 100 ms to one day. Default: 30 seconds. A
 	// change affects only jobs submitted afterwards.
 	Lease time.Duration `json:"lease,omitzero"`
-	// Retry policy for jobs that do not set one. Default: three attempts, with backoff starting at
-	// one second. A change affects only jobs submitted afterwards.
+	// Retry policy for jobs that do not set one. If it is absent, the namespace's or server's
+	// policy applies. By default, that retries a handler for at least 24 hours, and gives a
+	// command, container or workflow step three attempts. A change affects only jobs submitted
+	// afterwards.
 	Retry *RetryPolicy `json:"retry,omitzero"`
 	// Maximum number of claims per rate_period. Claims are evenly spaced, and the limit is divided
 	// equally among the partitions. 0 means no limit.
 	RateLimit *int `json:"rate_limit,omitzero"`
-	// The period for rate_limit. Default: one second.
+	// The period for rate_limit and rate_limit_per_key. Default: one second.
 	RatePeriod time.Duration `json:"rate_period,omitzero"`
 	// Maximum number of running jobs per concurrency key. 0, the default, means no limit.
 	ConcurrencyPerKey *int `json:"concurrency_per_key,omitzero"`
@@ -2223,13 +2471,28 @@ type QueueSettings struct {
 	// A paused queue accepts jobs but leases none to workers.
 	Paused *bool `json:"paused,omitzero"`
 	// How long finished jobs are retained with their results and logs. Default: one day. They are
-	// always retained for at least one minute.
+	// always retained for at least one minute. Dead letters have their own retention.
 	Keep time.Duration `json:"keep,omitzero"`
 	// Size limit for finished jobs, above which the oldest are removed early. Default: 256 MiB.
 	KeepBytes int64 `json:"keep_bytes,omitzero"`
 	// Size limit for the queue's job logs on each node, above which the oldest are removed early.
 	// Default: 1 GiB.
 	LogBytes int64 `json:"log_bytes,omitzero"`
+	// Maximum number of running jobs. Requires a queue with one partition. 0, the default, means no
+	// limit.
+	Concurrency *int `json:"concurrency,omitzero"`
+	// Maximum number of claims per rate_period for each concurrency key. Claims are evenly spaced.
+	// 0, the default, means no limit.
+	RateLimitPerKey *int `json:"rate_limit_per_key,omitzero"`
+	// Runs the jobs of a client that have the same concurrency key one at a time and in order, also
+	// across retries. Jobs cannot have a priority or resources. A change affects only jobs
+	// submitted afterwards.
+	Ordered *bool `json:"ordered,omitzero"`
+	// Default: requeue.
+	OnWorkerDead OnWorkerDead `json:"on_worker_dead,omitzero"`
+	// Where to send a copy of each dead letter, for jobs that name no destination. Empty removes
+	// the setting. Responses omit the credentials. A change affects only jobs submitted afterwards.
+	DeadLetters *string `json:"dead_letters,omitzero"`
 }
 
 func (v QueueSettings) MarshalJSON() (data []byte, err error) {
@@ -2261,6 +2524,17 @@ func (v *QueueSettings) UnmarshalJSON(data []byte) error {
 	return err
 }
 
+// What the delay of a release applies to.
+//
+// - job: Only this job.
+// - key: All jobs of the queue that have this job's concurrency key.
+type ReleaseScope string
+
+const (
+	ReleaseScopeJob ReleaseScope = "job"
+	ReleaseScopeKey ReleaseScope = "key"
+)
+
 type wireReplayResult struct {
 	Replayed []ReplayedDeadLetter `json:"replayed"`
 	Next     string               `json:"next,omitzero"`
@@ -2273,9 +2547,13 @@ type ReplayedDeadLetter struct {
 	// no longer existed. A one-time task keeps its ID, unless another task now holds its key.
 	// Deliveries always carry the original task ID and occurrence number.
 	Task string `json:"task,omitzero"`
+	// Instead of task: the ID of the failed job, which is queued again.
+	Job string `json:"job,omitzero"`
+	// Why a job's dead letter was kept: another job holds its key, or a quota is reached.
+	Error string `json:"error,omitzero"`
 }
 
-// Reschedule is a new due time for a job or run that has not started. Set exactly one field.
+// Reschedule is a new due time for a run that has not started. Set exactly one field.
 type Reschedule struct {
 	// Delay from now until the due time.
 	Delay *time.Duration `json:"delay,omitzero"`
@@ -2324,13 +2602,13 @@ type Resources struct {
 
 // Retry policy.
 type RetryPolicy struct {
-	// Maximum number of attempts, including the first. If the last one fails, the occurrence
+	// Maximum number of attempts, including the first. If the last one fails, the occurrence or job
 	// becomes a dead letter.
 	Attempts int     `json:"attempts"`
 	Backoff  Backoff `json:"backoff,omitzero"`
 	// Delay before the first retry. Default: 1s.
 	Interval time.Duration `json:"interval,omitzero"`
-	// Maximum delay between attempts. Default: 1h.
+	// Maximum delay between attempts. Default: 1h, or 7d if interval is longer than 1h.
 	IntervalMax time.Duration `json:"interval_max,omitzero"`
 	// Maximum random increase of each delay, in percent. Default: 20 for a callback with
 	// exponential backoff, else 0.
@@ -2397,6 +2675,13 @@ type Run struct {
 	MayControl bool `json:"may_control"`
 	// The first 16 steps that are waiting for a signal, a step token or an approval.
 	WaitingFor []WaitingStep `json:"waiting_for"`
+	// Why the run is scheduled, queued or paused. Absent in any other state.
+	WaitingOn *WaitingOn `json:"waiting_on,omitzero"`
+	// The client that cancelled the run.
+	CancelledBy string `json:"cancelled_by,omitzero"`
+	// The due time of the task or schedule occurrence that started the run or its ancestor. 0 if
+	// there is none.
+	ScheduledFor time.Time `json:"scheduled_for,omitzero"`
 }
 
 // Request to apply an action to all runs that match a filter.
@@ -2607,6 +2892,13 @@ type Schedule struct {
 	LastFailure *AttemptFailure `json:"last_failure,omitzero"`
 	// The reason given when the task was paused.
 	PauseNote string `json:"pause_note,omitzero"`
+	// How long after its first due time an occurrence expires. Unset if occurrences never expire.
+	ExpiresAfter time.Duration `json:"expires_after,omitzero"`
+	// What the task waits for. Absent while an attempt is in flight, and once the task has
+	// finished.
+	WaitingOn *WaitingOn `json:"waiting_on,omitzero"`
+	// The client that cancelled the task, or that ended it by replacing it.
+	CancelledBy string `json:"cancelled_by,omitzero"`
 }
 
 func (v Schedule) MarshalJSON() (data []byte, err error) {
@@ -2619,6 +2911,7 @@ func (v Schedule) MarshalJSON() (data []byte, err error) {
 		Grace         duration `json:"grace,omitzero"`
 		Payload       Value    `json:"payload,omitzero"`
 		PayloadBase64 []byte   `json:"payload_base64,omitzero"`
+		ExpiresAfter  duration `json:"expires_after,omitzero"`
 	}{plain: (*plain)(&v)}
 	w.Every = duration(v.Every)
 	w.Phase = duration(v.Phase)
@@ -2627,6 +2920,7 @@ func (v Schedule) MarshalJSON() (data []byte, err error) {
 	if w.Payload, w.PayloadBase64, err = splitValue(v.Payload); err != nil {
 		return nil, err
 	}
+	w.ExpiresAfter = duration(v.ExpiresAfter)
 	return marshal(w)
 }
 
@@ -2640,6 +2934,7 @@ func (v *Schedule) UnmarshalJSON(data []byte) error {
 		Grace         duration `json:"grace,omitzero"`
 		Payload       Value    `json:"payload,omitzero"`
 		PayloadBase64 []byte   `json:"payload_base64,omitzero"`
+		ExpiresAfter  duration `json:"expires_after,omitzero"`
 	}{plain: (*plain)(v)}
 	err := json.Unmarshal(data, &w)
 	v.Every = time.Duration(w.Every)
@@ -2649,6 +2944,7 @@ func (v *Schedule) UnmarshalJSON(data []byte) error {
 	if value := joinValue(w.Payload, w.PayloadBase64); !value.IsZero() {
 		v.Payload = value
 	}
+	v.ExpiresAfter = time.Duration(w.ExpiresAfter)
 	return err
 }
 
@@ -2683,10 +2979,11 @@ type Step struct {
 	State  StepState `json:"state"`
 	// Why the step ended in its state, or what it is waiting for. For a pending approval, the
 	// prompt.
-	Reason   string    `json:"reason,omitzero"`
-	Started  time.Time `json:"started,omitzero"`
-	Ended    time.Time `json:"ended,omitzero"`
-	Attempts int       `json:"attempts"`
+	Reason  string    `json:"reason,omitzero"`
+	Started time.Time `json:"started,omitzero"`
+	Ended   time.Time `json:"ended,omitzero"`
+	// Number of attempts. While the step is running, this includes the current or upcoming one.
+	Attempts int `json:"attempts"`
 	// Present only with outputs=true.
 	Output Value `json:"output,omitzero"`
 	// The internal task that executes the step. To list the step's jobs, filter the jobs by this
@@ -2704,6 +3001,13 @@ type Step struct {
 	MayDecide bool `json:"may_decide"`
 	// If this step is a compensation: the ID of the step that it undoes.
 	Compensates string `json:"compensates,omitzero"`
+	// Why the step is not executing. Absent if its callback or job is executing, or if it has
+	// finished. During a backoff, it includes the time of the next attempt.
+	WaitingOn *WaitingOn `json:"waiting_on,omitzero"`
+	// The limit on attempts of a running callback, job or child run.
+	AttemptsMax int `json:"attempts_max,omitzero"`
+	// The error of a running step's latest failed attempt.
+	LastError string `json:"last_error,omitzero"`
 }
 
 // Request to complete a step that is waiting on a step token.
@@ -2747,10 +3051,40 @@ type StepJob struct {
 	// User name or numeric ID to run the command as. Default: the worker's user.
 	User      string     `json:"user,omitzero"`
 	Container *Container `json:"container,omitzero"`
+	// Key-value pairs for filtering jobs.
+	Labels map[string]string `json:"labels,omitzero"`
 	// From 0 to the queue's priorities minus 1. Higher priorities run first.
 	Priority int `json:"priority,omitzero"`
 	// The resources that a worker must have free to run the job.
 	Resources *Resources `json:"resources,omitzero"`
+	// Groups jobs for fair queueing: different keys are served round-robin. The queue's
+	// concurrency_per_key, rate_limit_per_key and ordered apply to the jobs with the same key. The
+	// key may be at most 256 bytes long.
+	ConcurrencyKey string `json:"concurrency_key,omitzero"`
+	// No attempt starts later than this after the job's first due time. The job then fails with the
+	// class expired. Default: the job never expires.
+	ExpiresAfter time.Duration `json:"expires_after,omitzero"`
+}
+
+func (v StepJob) MarshalJSON() (data []byte, err error) {
+	type plain StepJob
+	w := struct {
+		*plain
+		ExpiresAfter duration `json:"expires_after,omitzero"`
+	}{plain: (*plain)(&v)}
+	w.ExpiresAfter = duration(v.ExpiresAfter)
+	return marshal(w)
+}
+
+func (v *StepJob) UnmarshalJSON(data []byte) error {
+	type plain StepJob
+	w := struct {
+		*plain
+		ExpiresAfter duration `json:"expires_after,omitzero"`
+	}{plain: (*plain)(v)}
+	err := json.Unmarshal(data, &w)
+	v.ExpiresAfter = time.Duration(w.ExpiresAfter)
+	return err
 }
 
 // StepState is the lifecycle state of a step.
@@ -2827,6 +3161,13 @@ type Task struct {
 	LastFailure *AttemptFailure `json:"last_failure,omitzero"`
 	// The reason given when the task was paused.
 	PauseNote string `json:"pause_note,omitzero"`
+	// How long after its first due time an occurrence expires. Unset if occurrences never expire.
+	ExpiresAfter time.Duration `json:"expires_after,omitzero"`
+	// What the task waits for. Absent while an attempt is in flight, and once the task has
+	// finished.
+	WaitingOn *WaitingOn `json:"waiting_on,omitzero"`
+	// The client that cancelled the task, or that ended it by replacing it.
+	CancelledBy string `json:"cancelled_by,omitzero"`
 	// The job that the task submits, instead of a payload.
 	Job *JobTemplate `json:"job,omitzero"`
 }
@@ -2838,11 +3179,13 @@ func (v Task) MarshalJSON() (data []byte, err error) {
 		Payload       Value    `json:"payload,omitzero"`
 		PayloadBase64 []byte   `json:"payload_base64,omitzero"`
 		Every         duration `json:"every,omitzero"`
+		ExpiresAfter  duration `json:"expires_after,omitzero"`
 	}{plain: (*plain)(&v)}
 	if w.Payload, w.PayloadBase64, err = splitValue(v.Payload); err != nil {
 		return nil, err
 	}
 	w.Every = duration(v.Every)
+	w.ExpiresAfter = duration(v.ExpiresAfter)
 	return marshal(w)
 }
 
@@ -2853,12 +3196,14 @@ func (v *Task) UnmarshalJSON(data []byte) error {
 		Payload       Value    `json:"payload,omitzero"`
 		PayloadBase64 []byte   `json:"payload_base64,omitzero"`
 		Every         duration `json:"every,omitzero"`
+		ExpiresAfter  duration `json:"expires_after,omitzero"`
 	}{plain: (*plain)(v)}
 	err := json.Unmarshal(data, &w)
 	if value := joinValue(w.Payload, w.PayloadBase64); !value.IsZero() {
 		v.Payload = value
 	}
 	v.Every = time.Duration(w.Every)
+	v.ExpiresAfter = time.Duration(w.ExpiresAfter)
 	return err
 }
 
@@ -3153,6 +3498,44 @@ type TriggerResult struct {
 	Due time.Time `json:"due"`
 }
 
+// Why an unfinished task, job or step is not running. It is computed when the item is read.
+type WaitingOn struct {
+	Reason WaitingReason `json:"reason"`
+	// When the wait ends. Unset if that is not known.
+	Until time.Time `json:"until,omitzero"`
+	// The details, for a person to read. The wording may change.
+	Message string `json:"message,omitzero"`
+}
+
+// What the item waits for.
+//
+// - due_time: It is not due yet.
+// - backoff: An attempt has failed, and the next one is not due yet.
+// - no_worker: No worker is free to take it.
+// - no_handler: No worker of its queue has its handler.
+// - paused: The item is paused, or its queue, concurrency key, destination or run is.
+// - rate_limit: A rate limit holds it back, or a worker has blocked its concurrency key.
+// - concurrency: A limit on how much may run or be queued at once is reached.
+// - order: Another item must finish first.
+// - resources: No worker of its queue has the resources that it requires.
+// - signal: It waits for a signal, a token or an approval.
+// - child: It waits for a job, run or child step that it has started.
+type WaitingReason string
+
+const (
+	WaitingReasonDueTime     WaitingReason = "due_time"
+	WaitingReasonBackoff     WaitingReason = "backoff"
+	WaitingReasonNoWorker    WaitingReason = "no_worker"
+	WaitingReasonNoHandler   WaitingReason = "no_handler"
+	WaitingReasonPaused      WaitingReason = "paused"
+	WaitingReasonRateLimit   WaitingReason = "rate_limit"
+	WaitingReasonConcurrency WaitingReason = "concurrency"
+	WaitingReasonOrder       WaitingReason = "order"
+	WaitingReasonResources   WaitingReason = "resources"
+	WaitingReasonSignal      WaitingReason = "signal"
+	WaitingReasonChild       WaitingReason = "child"
+)
+
 // WaitingStep is a step that is waiting for a client's request.
 type WaitingStep struct {
 	// The step's ID.
@@ -3210,6 +3593,7 @@ type wireWorkerProfile struct {
 	Host              string        `json:"host,omitzero"`
 	Queues            []string      `json:"queues,omitzero"`
 	HeartbeatInterval time.Duration `json:"heartbeat_interval,omitzero"`
+	Handlers          []string      `json:"handlers,omitzero"`
 }
 
 func (v wireWorkerProfile) MarshalJSON() (data []byte, err error) {

@@ -341,6 +341,10 @@ pub fn move_job_to_payload(task: &mut proto::Task) -> Result<(), Invalid> {
         return Err(Invalid::new("payload: cannot be given with job; use job.payload"));
     }
     check_job_of_task(job)?;
+    // Only the job of a workflow step has its own expiry.
+    if job.expires_after_ms > 0 {
+        return Err(Invalid::new("job.expires_after_ms: not allowed; set it on the task"));
+    }
     let job = task.job.take().unwrap_or_default();
     set_job_payload(task, *job);
     Ok(())
@@ -351,7 +355,6 @@ fn check_job_of_task(job: &proto::NewJob) -> Result<(), Invalid> {
     for (field, is_set) in [
         ("delay_ms", job.delay_ms > 0),
         ("due_ms", job.due_ms > 0),
-        ("expires_after_ms", job.expires_after_ms > 0),
         ("retry", job.retry.is_some()),
         ("dlq", job.dlq.is_some()),
         ("idempotency_key", !job.idempotency_key.is_empty()),

@@ -206,6 +206,7 @@ fn simulated_jobs_keep_invariants() {
     // This seed migrates slots. Each job checker fails by itself if it had nothing to check.
     let outcome = run_and_assert_holds(JOBS_SEED, &Plan::from_seed(JOBS_SEED));
     assert!(count(&outcome, "jobs", "acknowledged") > 0, "the seed should run jobs");
+    assert!(count(&outcome, "expiry", "tasks") > 0, "the seed should expire a task");
     assert_reproducible(&outcome);
 }
 

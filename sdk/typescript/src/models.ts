@@ -66,7 +66,7 @@ export type JobAttemptState = "running" | "succeeded" | "failed" | "released" | 
 /**
  * The lifecycle state of a job.
  *
- * - `queued`: Due, and waiting for a worker or for the previous holder of its key.
+ * - `queued`: Due, and on its first attempt. `waitingOn` says why it has not started.
  * - `scheduled`: Not due yet, and on its first attempt.
  * - `retrying`: Waiting for the next attempt after a failure.
  */
@@ -103,6 +103,14 @@ export type OccurrenceReason = "missed" | "overlap" | "paused" | "over_cap" | "s
  * - `reject`: Fails with `conflict`.
  */
 export type OnConflict = "keep" | "replace" | "reject";
+
+/**
+ * What happens to the jobs of a registered worker that has stopped sending heartbeats.
+ *
+ * - `requeue`: A lease lasts at most three of the worker's heartbeat intervals.
+ * - `wait`: A lease lasts the job's full `lease`.
+ */
+export type OnWorkerDead = "requeue" | "wait";
 
 /**
  * How the occurrence ended.
@@ -173,11 +181,31 @@ export type StepState = "pending" | "ready" | "running" | "succeeded" | "failed"
  */
 export type TaskState = "scheduled" | "retrying" | "running" | "paused" | "queued" | "succeeded" | "failed" | "cancelled";
 
+/**
+ * What the item waits for.
+ *
+ * - `due_time`: It is not due yet.
+ * - `backoff`: An attempt has failed, and the next one is not due yet.
+ * - `no_worker`: No worker is free to take it.
+ * - `no_handler`: No worker of its queue has its handler.
+ * - `paused`: The item is paused, or its queue, concurrency key, destination or run is.
+ * - `rate_limit`: A rate limit holds it back, or a worker has blocked its concurrency key.
+ * - `concurrency`: A limit on how much may run or be queued at once is reached.
+ * - `order`: Another item must finish first.
+ * - `resources`: No worker of its queue has the resources that it requires.
+ * - `signal`: It waits for a signal, a token or an approval.
+ * - `child`: It waits for a job, run or child step that it has started.
+ */
+export type WaitingReason = "due_time" | "backoff" | "no_worker" | "no_handler" | "paused" | "rate_limit" | "concurrency" | "order" | "resources" | "signal" | "child";
+
 /** How to authenticate to a broker: with `username` and `password`, `token`, `nkey`, or nothing. */
 export interface BrokerCredentials {
   username?: string;
   password?: string;
-  /** `plain` (the default), or for Kafka `scram-sha-256` or `scram-sha-512`. */
+  /**
+   * `plain`, or for Kafka `scram-sha-256` or `scram-sha-512`. Default: the destination's
+   * current mechanism, or else `plain`.
+   */
   mechanism?: string;
   /** NATS only. */
   token?: string;
@@ -303,20 +331,23 @@ export interface DeadLetterFilter {
   task?: string;
   /** Filter by the failure class of the last attempt, such as `refused` or `timeout`. */
   class?: string;
-  /** Matches dead letters whose task name starts with this text. */
+  /** Matches dead letters whose task or job name starts with this text. */
   namePrefix?: string;
   /**
-   * Matches dead letters with exactly this callback URL, as returned in
-   * `DeadLetterGroup.callback`.
+   * Matches dead letters with exactly this callback URL. A URL without a path, as in
+   * `DeadLetterGroup.callback`, matches every path. `queue://NAME` matches a queue's failed
+   * jobs.
    */
   callback?: string;
-  /** Matches dead letters whose task has exactly this name. */
+  /** Matches dead letters whose task or job has exactly this name. */
   name?: string;
   /**
    * Matches dead letters with this error text, ignoring the IDs and numbers in it, as
    * `DeadLetterGroup` does.
    */
   error?: string;
+  /** Matches the dead letter of this job. */
+  job?: string;
 }
 
 /**
@@ -336,7 +367,7 @@ export interface DestinationSettings {
   timeout?: Duration;
   /** Maximum number of attempts per `ratePeriod`, evenly spaced. 0, the default, means no limit. */
   rateLimit?: number;
-  /** The period for `rateLimit`. Default: one second. */
+  /** The period for `rate_limit`. Default: one second. */
   ratePeriod?: Duration;
   /** Maximum number of attempts in flight. 0, the default, means no limit. */
   concurrency?: number;
@@ -380,13 +411,30 @@ export interface EventFilter {
   label?: string | readonly string[];
 }
 
+/** Changes to a job. Absent fields are left unchanged. */
+export interface JobChange {
+  /** New due time. Set at most one of `due` and `delay`. */
+  due?: Instant;
+  /** New due time relative to now. */
+  delay?: Duration;
+  /** Media type of the new payload. Only with `payload`. */
+  contentType?: string;
+  /** From 0 to the queue's `priorities` minus 1. */
+  priority?: number;
+  /**
+   * New input of the handler or command. Encoded like a task's payload. A string, bytes or any
+   * JSON value.
+   */
+  payload?: unknown;
+}
+
 /** Selects the items that match all given fields. */
 export interface JobFilter {
   queue?: string;
   /**
    * The lifecycle state of a job.
    *
-   * - `queued`: Due, and waiting for a worker or for the previous holder of its key.
+   * - `queued`: Due, and on its first attempt. `waitingOn` says why it has not started.
    * - `scheduled`: Not due yet, and on its first attempt.
    * - `retrying`: Waiting for the next attempt after a failure.
    */
@@ -397,7 +445,7 @@ export interface JobFilter {
   name?: string;
   /**
    * Matches jobs that have all of these labels. Each is `key=value` for an exact match, or
-   * `key=prefix*` for a prefix match.
+   * `key=prefix*` for a prefix match. Uses an index.
    */
   label?: string | readonly string[];
   /** Matches the worker of the job's latest attempt. */
@@ -416,6 +464,20 @@ export interface JobFilter {
    * others. Ignored if `state` is set.
    */
   finished?: boolean;
+  /** Matches jobs with exactly this handler. */
+  handler?: string;
+  /** Matches jobs whose latest error contains this text. */
+  error?: string;
+  /** Matches jobs with this concurrency key. Uses an index. */
+  concurrencyKey?: string;
+  /** Matches jobs that were created at or after this time. */
+  createdAfter?: Instant;
+  /** Matches jobs that were created before this time. */
+  createdBefore?: Instant;
+  /** Matches jobs that finished at or after this time. */
+  endedAfter?: Instant;
+  /** Matches jobs that finished before this time. */
+  endedBefore?: Instant;
 }
 
 /**
@@ -430,8 +492,8 @@ export interface JobTemplate {
   /** A command for `sh -c`, or an array of a program and its arguments. */
   command?: string | readonly string[];
   /**
-   * Name of a function registered with the worker. Cannot be combined with `command` or
-   * `container`.
+   * Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
+   * `command` or `container`.
    */
   handler?: string;
   /**
@@ -461,14 +523,24 @@ export interface JobTemplate {
   timeout?: Duration;
   /**
    * Groups jobs for fair queueing: different keys are served round-robin. The queue's
-   * `concurrencyPerKey` limits how many jobs with the same key run at once. The key may be at
-   * most 256 bytes long.
+   * `concurrencyPerKey`, `rateLimitPerKey` and `ordered` apply to the jobs with the same key.
+   * The key may be at most 256 bytes long.
    */
   concurrencyKey?: string;
   /** Media type of the payload, such as `application/json`. */
   contentType?: string;
   /** An ID of the client's choice that links the task to related work. */
   correlationId?: string;
+}
+
+/** Settings of one concurrency key that replace those of its queue. */
+export interface KeyOverrides {
+  /** Replaces the queue's `concurrencyPerKey`. 0 means no limit. */
+  concurrency?: number;
+  /** Replaces the queue's `rateLimitPerKey`. 0 means no limit. */
+  rateLimit?: number;
+  /** No job with this key is leased. */
+  paused?: boolean;
 }
 
 /** A job to create: a command, a container, a handler call, or only a payload. */
@@ -480,8 +552,8 @@ export interface NewJob {
   /** A command for `sh -c`, or an array of a program and its arguments. */
   command?: string | readonly string[];
   /**
-   * Name of a function registered with the worker. Cannot be combined with `command` or
-   * `container`.
+   * Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
+   * `command` or `container`.
    */
   handler?: string;
   /**
@@ -509,7 +581,10 @@ export interface NewJob {
   priority?: number;
   /** The resources that a worker must have free to run the job. */
   resources?: Resources;
-  /** Default: the queue's retry policy. */
+  /**
+   * Default: the queue's retry policy. Without one, a handler is retried for at least 24 hours,
+   * and a command or container gets three attempts.
+   */
   retry?: Retry;
   /**
    * How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the
@@ -532,8 +607,8 @@ export interface NewJob {
   key?: string;
   /**
    * Groups jobs for fair queueing: different keys are served round-robin. The queue's
-   * `concurrencyPerKey` limits how many jobs with the same key run at once. The key may be at
-   * most 256 bytes long.
+   * `concurrencyPerKey`, `rateLimitPerKey` and `ordered` apply to the jobs with the same key.
+   * The key may be at most 256 bytes long.
    */
   concurrencyKey?: string;
   /** Media type of the payload, such as `application/json`. */
@@ -553,6 +628,16 @@ export interface NewJob {
    * - `reject`: Fails with `conflict`.
    */
   onConflict?: OnConflict;
+  /**
+   * No attempt starts later than this after the job's first due time. The job then fails with
+   * the class `expired`. Default: the job never expires.
+   */
+  expiresAfter?: Duration;
+  /**
+   * Where to send a copy of the job's dead letter. Empty sends none. Default: the queue's
+   * setting.
+   */
+  deadLetters?: string;
   /** W3C Trace Context header of the trace that the job's attempts belong to. */
   traceparent?: string;
 }
@@ -613,6 +698,11 @@ export interface NewSchedule {
   retry?: Retry;
   /** URL that receives a copy of the dead letter if all attempts of an occurrence fail. */
   deadLetters?: string;
+  /**
+   * No attempt starts later than this after an occurrence's first due time. The occurrence then
+   * fails with the class `expired`. At most one year. Default: occurrences never expire.
+   */
+  expiresAfter?: Duration;
   /**
    * With `callback`: the payload to deliver, encoded like a task's payload. A string, bytes or
    * any JSON value.
@@ -780,6 +870,11 @@ export interface NewTask {
    * - `reject`: Fails with `conflict`.
    */
   onConflict?: OnConflict;
+  /**
+   * No attempt starts later than this after an occurrence's first due time. The occurrence then
+   * fails with the class `expired`. At most one year. Default: occurrences never expire.
+   */
+  expiresAfter?: Duration;
   /** `buffer_one` (the default) or `allow`. The other values require a schedule. */
   overlap?: Overlap;
 }
@@ -790,11 +885,11 @@ export interface NewTask {
  */
 export interface QueueSettings {
   /**
-   * Number of partitions, from 1 to 64. Default: 1, which keeps the jobs in strict order.
-   * Cannot be changed after the queue is created.
+   * Number of partitions, from 1 to 64. Default: 1. Cannot be changed after the queue is
+   * created.
    */
   partitions?: number;
-  /** Number of priority levels, from 1 to 100. Default: 10. */
+  /** Number of priority levels, from 1 to 100. Default: 10, or 1 with `ordered`. */
   priorities?: number;
   /**
    * Lease duration for jobs that do not set one, from 100 ms to one day. Default: 30 seconds. A
@@ -802,8 +897,10 @@ export interface QueueSettings {
    */
   lease?: Duration;
   /**
-   * Retry policy for jobs that do not set one. Default: three attempts, with backoff starting
-   * at one second. A change affects only jobs submitted afterwards.
+   * Retry policy for jobs that do not set one. If it is absent, the namespace's or server's
+   * policy applies. By default, that retries a handler for at least 24 hours, and gives a
+   * command, container or workflow step three attempts. A change affects only jobs submitted
+   * afterwards.
    */
   retry?: Retry;
   /**
@@ -811,7 +908,7 @@ export interface QueueSettings {
    * divided equally among the partitions. 0 means no limit.
    */
   rateLimit?: number;
-  /** The period for `rateLimit`. Default: one second. */
+  /** The period for `rate_limit` and `rateLimitPerKey`. Default: one second. */
   ratePeriod?: Duration;
   /** Maximum number of running jobs per concurrency key. 0, the default, means no limit. */
   concurrencyPerKey?: number;
@@ -821,7 +918,7 @@ export interface QueueSettings {
   paused?: boolean;
   /**
    * How long finished jobs are retained with their results and logs. Default: one day. They are
-   * always retained for at least one minute.
+   * always retained for at least one minute. Dead letters have their own retention.
    */
   keep?: Duration;
   /** Size limit for finished jobs, above which the oldest are removed early. Default: 256 MiB. */
@@ -831,6 +928,30 @@ export interface QueueSettings {
    * Default: 1 GiB.
    */
   logBytes?: number;
+  /**
+   * Maximum number of running jobs. Requires a queue with one partition. 0, the default, means
+   * no limit.
+   */
+  concurrency?: number;
+  /**
+   * Maximum number of claims per `ratePeriod` for each concurrency key. Claims are evenly
+   * spaced. 0, the default, means no limit.
+   */
+  rateLimitPerKey?: number;
+  /**
+   * Runs the jobs of a client that have the same concurrency key one at a time and in order,
+   * also across retries. Jobs cannot have a priority or resources. A change affects only jobs
+   * submitted afterwards.
+   */
+  ordered?: boolean;
+  /** Default: `requeue`. */
+  onWorkerDead?: OnWorkerDead;
+  /**
+   * Where to send a copy of each dead letter, for jobs that name no destination. Empty removes
+   * the setting. Responses omit the credentials. A change affects only jobs submitted
+   * afterwards.
+   */
+  deadLetters?: string;
 }
 
 /**
@@ -847,15 +968,15 @@ export interface Resources {
 /** Retry policy. */
 export interface Retry {
   /**
-   * Maximum number of attempts, including the first. If the last one fails, the occurrence
-   * becomes a dead letter.
+   * Maximum number of attempts, including the first. If the last one fails, the occurrence or
+   * job becomes a dead letter.
    */
   attempts: number;
   /** How the delay between attempts grows. */
   backoff?: Backoff;
   /** Delay before the first retry. Default: 1s. */
   interval?: Duration;
-  /** Maximum delay between attempts. Default: 1h. */
+  /** Maximum delay between attempts. Default: 1h, or 7d if `interval` is longer than 1h. */
   intervalMax?: Duration;
   /**
    * Maximum random increase of each delay, in percent. Default: 20 for a callback with
@@ -935,10 +1056,23 @@ export interface StepJob {
   user?: string;
   /** A container for the worker to run. */
   container?: Container;
+  /** Key-value pairs for filtering jobs. */
+  labels?: Record<string, string>;
   /** From 0 to the queue's `priorities` minus 1. Higher priorities run first. */
   priority?: number;
   /** The resources that a worker must have free to run the job. */
   resources?: Resources;
+  /**
+   * Groups jobs for fair queueing: different keys are served round-robin. The queue's
+   * `concurrencyPerKey`, `rateLimitPerKey` and `ordered` apply to the jobs with the same key.
+   * The key may be at most 256 bytes long.
+   */
+  concurrencyKey?: string;
+  /**
+   * No attempt starts later than this after the job's first due time. The job then fails with
+   * the class `expired`. Default: the job never expires.
+   */
+  expiresAfter?: Duration;
 }
 
 /** Selects the items that match all given fields. */
@@ -1181,8 +1315,12 @@ export interface DeadLetter {
   /** W3C trace context of the request that created the task or job. */
   traceparent: string | undefined;
   id: string;
-  /** ID of the task that the occurrence belongs to. */
-  task: string;
+  /** ID of the task that the occurrence belongs to. Unset for a failed job. */
+  task: string | undefined;
+  /** ID of the failed job. Its queue is the `callback`. Unset for the dead letter of a task. */
+  job: string | undefined;
+  /** The failed job's handler, if it has one. */
+  handler: string | undefined;
   client: string;
   name: string | undefined;
   labels: Record<string, string>;
@@ -1202,7 +1340,7 @@ export interface DeadLetter {
   callback: CallbackDetails | undefined;
   /** Retry policy. */
   retry: Retry | undefined;
-  /** The task's destination for a copy of the dead letter. */
+  /** The task's or job's destination for a copy of the dead letter. */
   destination: string | undefined;
   /**
    * Status of the copy sent to `destination`: unset if there is no copy, `in progress`
@@ -1210,8 +1348,8 @@ export interface DeadLetter {
    * was given up.
    */
   copy: string | undefined;
-  /** The job that the task submits, instead of a payload. */
-  job: JobTemplate | undefined;
+  /** The job that the task could not submit, instead of a payload. */
+  jobTemplate: JobTemplate | undefined;
 }
 
 /**
@@ -1232,7 +1370,7 @@ export interface Destination {
   timeout: string | undefined;
   /** Maximum number of attempts per `ratePeriod`, evenly spaced. 0, the default, means no limit. */
   rateLimit: number;
-  /** The period for `rateLimit`. Default: one second. */
+  /** The period for `rate_limit`. Default: one second. */
   ratePeriod: string;
   /** Maximum number of attempts in flight. 0, the default, means no limit. */
   concurrency: number;
@@ -1336,7 +1474,7 @@ export interface EventRun {
 export interface Failure {
   /**
    * The failure class. One of `refused`, `timeout`, `bad_status`, `bad_response`, `broken`,
-   * `unreachable`, `too_large`, `circuit_open`, `forbidden`, `overdue`.
+   * `unreachable`, `too_large`, `circuit_open`, `forbidden`, `overdue`, `expired`.
    */
   class: string;
   /** Human-readable error message. */
@@ -1365,7 +1503,7 @@ export interface Job {
   /**
    * The lifecycle state of a job.
    *
-   * - `queued`: Due, and waiting for a worker or for the previous holder of its key.
+   * - `queued`: Due, and on its first attempt. `waitingOn` says why it has not started.
    * - `scheduled`: Not due yet, and on its first attempt.
    * - `retrying`: Waiting for the next attempt after a failure.
    */
@@ -1377,8 +1515,8 @@ export interface Job {
   /** A command for `sh -c`, or an array of a program and its arguments. */
   command: string | string[] | undefined;
   /**
-   * Name of a function registered with the worker. Cannot be combined with `command` or
-   * `container`.
+   * Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
+   * `command` or `container`.
    */
   handler: string | undefined;
   /** The complete environment of the command. Nothing is inherited from the worker. */
@@ -1404,6 +1542,10 @@ export interface Job {
    */
   attempt: number;
   attemptsMax: number;
+  /**
+   * How long a claim or heartbeat reserves the job. While the job runs, this is the duration of
+   * its current lease, which is shorter if the worker's `heartbeat_interval` limits it.
+   */
   lease: string;
   timeout: string | undefined;
   idempotencyKey: string | undefined;
@@ -1418,6 +1560,23 @@ export interface Job {
   mayControl: boolean;
   /** The workflow run whose step submitted the job, if any. Retry the run instead of the job. */
   run: string | undefined;
+  /** Why the job is not running. Absent if it is running or has finished. */
+  waitingOn: WaitingOn | undefined;
+  /** No attempt starts after this time. Unset if the job does not expire. */
+  expiresAt: Date | undefined;
+  /** Why the job failed. Absent in any other state. */
+  failure: Failure | undefined;
+  /** The failed job's dead letter. Unset if its workflow run holds the failure instead. */
+  deadLetter: string | undefined;
+  /** The client that cancelled the job. */
+  cancelledBy: string | undefined;
+  /** If a schedule submitted the job, or started its run: the due time of that occurrence. */
+  scheduledFor: Date | undefined;
+  /**
+   * Where a copy of the job's dead letter goes, without credentials. Absent in lists and
+   * leases.
+   */
+  deadLetters: string | undefined;
   /**
    * Most recent progress reported by a heartbeat of any attempt. A string, bytes or any JSON
    * value.
@@ -1492,10 +1651,10 @@ export interface Occurrence {
    * - `merged`: Merged into the next occurrence.
    */
   outcome: Outcome;
-  due: Date;
+  due: Date | undefined;
   /** When the last attempt was dispatched. Unset if none was, or if the task was cancelled. */
   dispatched: Date | undefined;
-  ended: Date;
+  ended: Date | undefined;
   attempts: number;
   /** The reason that an attempt failed. */
   failure: Failure | undefined;
@@ -1523,6 +1682,11 @@ export interface Occurrence {
    * the time is unknown.
    */
   lastDue: Date | undefined;
+  /**
+   * Set if the occurrence belongs to an earlier definition of the schedule: the ID of that
+   * definition's task. Each definition numbers its occurrences from 0.
+   */
+  task: string | undefined;
 }
 
 /** Result of pausing or resuming a task. */
@@ -1591,7 +1755,10 @@ export interface Queue {
   settings: QueueSettings;
   /** The number of jobs in each state. Finished jobs count only while they are retained. */
   counts: QueueCounts;
-  /** When the oldest pending job was submitted. Absent if no job is pending. */
+  /**
+   * When the job that has waited longest became due. Absent if no pending job is due. Comes
+   * from a sample if the jobs have many different concurrency keys or handlers.
+   */
   oldest: Date | undefined;
 }
 
@@ -1605,6 +1772,18 @@ export interface QueueCounts {
   cancelled: number;
 }
 
+/** A concurrency key of a queue. */
+export interface QueueKey {
+  key: string;
+  /** Number of jobs that are scheduled, queued or retrying. */
+  pending: number;
+  running: number;
+  /** Absent if the key follows the queue's settings. */
+  overrides: KeyOverrides | undefined;
+  /** Why no further job with this key can start now. Absent if one can. */
+  waitingOn: WaitingOn | undefined;
+}
+
 /** The result of replaying one dead letter. */
 export interface Replayed {
   id: string;
@@ -1614,6 +1793,10 @@ export interface Replayed {
    * key. Deliveries always carry the original task ID and occurrence number.
    */
   task: string | undefined;
+  /** Instead of `task`: the ID of the failed job, which is queued again. */
+  job: string | undefined;
+  /** Why a job's dead letter was kept: another job holds its key, or a quota is reached. */
+  error: string | undefined;
 }
 
 /** Result of rescheduling a job or run. */
@@ -1675,6 +1858,15 @@ export interface Run {
   mayControl: boolean;
   /** The first 16 steps that are waiting for a signal, a step token or an approval. */
   waitingFor: WaitingStep[];
+  /** Why the run is scheduled, queued or paused. Absent in any other state. */
+  waitingOn: WaitingOn | undefined;
+  /** The client that cancelled the run. */
+  cancelledBy: string | undefined;
+  /**
+   * The due time of the task or schedule occurrence that started the run or its ancestor. 0 if
+   * there is none.
+   */
+  scheduledFor: Date | undefined;
 }
 
 /**
@@ -1759,6 +1951,7 @@ export interface RunStep {
   reason: string | undefined;
   started: Date | undefined;
   ended: Date | undefined;
+  /** Number of attempts. While the step is running, this includes the current or upcoming one. */
   attempts: number;
   /** Present only with `outputs=true`. */
   output: any;
@@ -1779,6 +1972,15 @@ export interface RunStep {
   mayDecide: boolean;
   /** If this step is a compensation: the ID of the step that it undoes. */
   compensates: string | undefined;
+  /**
+   * Why the step is not executing. Absent if its callback or job is executing, or if it has
+   * finished. During a backoff, it includes the time of the next attempt.
+   */
+  waitingOn: WaitingOn | undefined;
+  /** The limit on attempts of a running callback, job or child run. */
+  attemptsMax: number | undefined;
+  /** The error of a running step's latest failed attempt. */
+  lastError: string | undefined;
 }
 
 /** A schedule and its current state. It has exactly one of `callback`, `job` and `workflow`. */
@@ -1830,6 +2032,15 @@ export interface Schedule {
   lastFailure: Failure | undefined;
   /** The reason given when the task was paused. */
   pauseNote: string | undefined;
+  /** How long after its first due time an occurrence expires. Unset if occurrences never expire. */
+  expiresAfter: string | undefined;
+  /**
+   * What the task waits for. Absent while an attempt is in flight, and once the task has
+   * finished.
+   */
+  waitingOn: WaitingOn | undefined;
+  /** The client that cancelled the task, or that ended it by replacing it. */
+  cancelledBy: string | undefined;
   /** Can be passed on to store or preview a schedule. */
   timetable: Timetable;
 }
@@ -1953,6 +2164,15 @@ export interface Task {
   lastFailure: Failure | undefined;
   /** The reason given when the task was paused. */
   pauseNote: string | undefined;
+  /** How long after its first due time an occurrence expires. Unset if occurrences never expire. */
+  expiresAfter: string | undefined;
+  /**
+   * What the task waits for. Absent while an attempt is in flight, and once the task has
+   * finished.
+   */
+  waitingOn: WaitingOn | undefined;
+  /** The client that cancelled the task, or that ended it by replacing it. */
+  cancelledBy: string | undefined;
   /** The job that the task submits, instead of a payload. */
   job: JobTemplate | undefined;
 }
@@ -1998,6 +2218,30 @@ export interface Updated {
   version: number;
   /** Next due time; absent while paused. */
   due: Date | undefined;
+}
+
+/** Why an unfinished task, job or step is not running. It is computed when the item is read. */
+export interface WaitingOn {
+  /**
+   * What the item waits for.
+   *
+   * - `due_time`: It is not due yet.
+   * - `backoff`: An attempt has failed, and the next one is not due yet.
+   * - `no_worker`: No worker is free to take it.
+   * - `no_handler`: No worker of its queue has its handler.
+   * - `paused`: The item is paused, or its queue, concurrency key, destination or run is.
+   * - `rate_limit`: A rate limit holds it back, or a worker has blocked its concurrency key.
+   * - `concurrency`: A limit on how much may run or be queued at once is reached.
+   * - `order`: Another item must finish first.
+   * - `resources`: No worker of its queue has the resources that it requires.
+   * - `signal`: It waits for a signal, a token or an approval.
+   * - `child`: It waits for a job, run or child step that it has started.
+   */
+  reason: WaitingReason;
+  /** When the wait ends. Unset if that is not known. */
+  until: Date | undefined;
+  /** The details, for a person to read. The wording may change. */
+  message: string | undefined;
 }
 
 /** A step that is waiting for a client's request. */

@@ -273,8 +273,9 @@ export interface paths {
         options?: never;
         head?: never;
         /**
-         * Reschedule a job
-         * @description Fails with `too_late` if the job has started or finished.
+         * Change a job
+         * @description Changes the due time, payload or priority. Fails with `too_late` if the job is running or has
+         *     finished.
          */
         patch: operations["update_job"];
         trace?: never;
@@ -753,8 +754,8 @@ export interface paths {
         };
         /**
          * List active alarms
-         * @description Every client gets alarms about missing leaders and paused delivery. Task and quota alarms are
-         *     limited to what the caller may read. Node alarms are returned only to administrators of all
+         * @description Every client gets alarms about missing leaders and paused delivery. Task, job and quota alarms
+         *     are limited to what the caller may read. Node alarms are returned only to administrators of all
          *     namespaces.
          */
         get: operations["list_alarms"];
@@ -1416,8 +1417,8 @@ export interface paths {
         put?: never;
         /**
          * Retry a job
-         * @description Resets the job's attempt count. Fails with `conflict` unless the job has failed or been
-         *     cancelled.
+         * @description A failed or cancelled job gets its full number of attempts again, and stops being a dead letter.
+         *     A `retrying` job skips its backoff. Fails with `conflict` in any other state.
          */
         post: operations["retry_job"];
         delete?: never;
@@ -1515,6 +1516,47 @@ export interface paths {
         /** Remove the pending jobs of a queue */
         post: operations["purge_queue"];
         delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/queues/{name}/keys": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the concurrency keys with the longest backlogs */
+        get: operations["list_queue_keys"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/queues/{name}/keys/{key}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        /**
+         * Override the limits of a concurrency key
+         * @description Replaces any earlier overrides of the key. Running jobs continue.
+         */
+        put: operations["put_queue_key"];
+        post?: never;
+        /**
+         * Remove the overrides of a concurrency key
+         * @description Also ends a block that a worker has put on the key.
+         */
+        delete: operations["delete_queue_key"];
         options?: never;
         head?: never;
         patch?: never;
@@ -2579,7 +2621,7 @@ export interface components {
             text: string;
             /** @description Recommended action */
             advice: string;
-            /** @description Affected node ID or quota name */
+            /** @description Affected node ID, queue name or quota name */
             subject?: string | null;
         };
         /**
@@ -2607,9 +2649,11 @@ export interface components {
          *     - `incomplete`: Some shards did not respond, so other alarms may be missing from the list.
          *     - `budget_exhausted`: A node's budget for a shared resource has rejected a namespace's work, or
          *       has kept it waiting.
+         *     - `no_handler`: Jobs have been due for more than a minute, and their queue's active workers lack
+         *       their handler.
          * @enum {string}
          */
-        AlarmKind: "no_leader" | "paused" | "quorum_lost" | "node_down" | "node_stalled" | "store_corrupt" | "disk_low" | "compaction_behind" | "clock_skew" | "relaying" | "under_replicated" | "too_few_nodes" | "replicas_diverged" | "no_controller" | "overdue" | "dead_letters" | "backup_failing" | "quota" | "incomplete" | "budget_exhausted";
+        AlarmKind: "no_leader" | "paused" | "quorum_lost" | "node_down" | "node_stalled" | "store_corrupt" | "disk_low" | "compaction_behind" | "clock_skew" | "relaying" | "under_replicated" | "too_few_nodes" | "replicas_diverged" | "no_controller" | "overdue" | "dead_letters" | "backup_failing" | "quota" | "incomplete" | "budget_exhausted" | "no_handler";
         /**
          * @description The urgency of an alarm. The most urgent value is the lowest.
          * @enum {string}
@@ -2673,6 +2717,7 @@ export interface components {
             delay?: components["schemas"]["Duration"] | null;
             /** @description Only with `fail`: the stack trace. At most 8 KiB are stored. */
             stack?: string | null;
+            scope?: components["schemas"]["ReleaseScope"] | null;
             /** @description Result as any JSON value, up to 64 KiB. */
             result?: unknown;
             /** @description Base64 alternative to `result`, for binary data. */
@@ -2691,7 +2736,7 @@ export interface components {
         AttemptFailure: {
             /**
              * @description The failure class. One of `refused`, `timeout`, `bad_status`, `bad_response`, `broken`,
-             *     `unreachable`, `too_large`, `circuit_open`, `forbidden`, `overdue`.
+             *     `unreachable`, `too_large`, `circuit_open`, `forbidden`, `overdue`, `expired`.
              */
             class: string;
             /** @description Human-readable error message. */
@@ -2787,7 +2832,10 @@ export interface components {
         BrokerCredentials: {
             username?: string | null;
             password?: string | null;
-            /** @description `plain` (the default), or for Kafka `scram-sha-256` or `scram-sha-512`. */
+            /**
+             * @description `plain`, or for Kafka `scram-sha-256` or `scram-sha-512`. Default: the destination's current
+             *     mechanism, or else `plain`.
+             */
             mechanism?: string | null;
             /** @description NATS only. */
             token?: string | null;
@@ -3072,8 +3120,12 @@ export interface components {
         /** @description An occurrence whose attempts all failed. */
         DeadLetter: components["schemas"]["Payload"] & {
             id: string;
-            /** @description ID of the task that the occurrence belongs to. */
-            task: string;
+            /** @description ID of the task that the occurrence belongs to. Unset for a failed job. */
+            task?: string | null;
+            /** @description ID of the failed job. Its queue is the `callback`. Unset for the dead letter of a task. */
+            job?: string | null;
+            /** @description The failed job's handler, if it has one. */
+            handler?: string;
             client: string;
             name?: string;
             labels: {
@@ -3095,7 +3147,7 @@ export interface components {
             failure?: components["schemas"]["AttemptFailure"] | null;
             callback?: components["schemas"]["CallbackDetails"] | null;
             retry?: components["schemas"]["RetryPolicy"] | null;
-            /** @description The task's destination for a copy of the dead letter. */
+            /** @description The task's or job's destination for a copy of the dead letter. */
             destination?: string;
             /**
              * @description Status of the copy sent to `destination`: unset if there is no copy, `in progress` (followed
@@ -3103,7 +3155,7 @@ export interface components {
              *     up.
              */
             copy?: string;
-            job?: components["schemas"]["JobTemplate"] | null;
+            job_template?: components["schemas"]["JobTemplate"] | null;
         };
         /** @description Selects dead letters in the request's namespace. */
         DeadLetterFilter: {
@@ -3118,20 +3170,23 @@ export interface components {
             task?: string | null;
             /** @description Filter by the failure class of the last attempt, such as `refused` or `timeout`. */
             class?: string | null;
-            /** @description Matches dead letters whose task name starts with this text. */
+            /** @description Matches dead letters whose task or job name starts with this text. */
             name_prefix?: string | null;
             /**
-             * @description Matches dead letters with exactly this callback URL, as returned in
-             *     `DeadLetterGroup.callback`.
+             * @description Matches dead letters with exactly this callback URL. A URL without a path, as in
+             *     `DeadLetterGroup.callback`, matches every path. `queue://NAME` matches a queue's failed
+             *     jobs.
              */
             callback?: string | null;
-            /** @description Matches dead letters whose task has exactly this name. */
+            /** @description Matches dead letters whose task or job has exactly this name. */
             name?: string | null;
             /**
              * @description Matches dead letters with this error text, ignoring the IDs and numbers in it, as
              *     `DeadLetterGroup` does.
              */
             error?: string | null;
+            /** @description Matches the dead letter of this job. */
+            job?: string | null;
             /**
              * Format: int32
              * @description Maximum number of dead letters per page or request.
@@ -3142,7 +3197,7 @@ export interface components {
         };
         /** @description The dead letters that share a `class` and `callback`. Filter by both to list them. */
         DeadLetterGroup: {
-            /** @description The callback URL, without credentials. */
+            /** @description The callback URL, without its credentials, path and query. */
             callback: string;
             /** Format: int64 */
             count: number;
@@ -3152,7 +3207,7 @@ export interface components {
             example: string;
             /**
              * @description The failure class. One of `refused`, `timeout`, `bad_status`, `bad_response`, `broken`,
-             *     `unreachable`, `too_large`, `circuit_open`, `forbidden`, `overdue`.
+             *     `unreachable`, `too_large`, `circuit_open`, `forbidden`, `overdue`, `expired`.
              */
             class: string;
             /** @description Error message of the `example` dead letter. */
@@ -3476,7 +3531,7 @@ export interface components {
             /**
              * @description The failure class of a task's attempt. One of `refused`, `timeout`, `bad_status`,
              *     `bad_response`, `broken`, `unreachable`, `too_large`, `circuit_open`, `forbidden`,
-             *     `overdue`.
+             *     `overdue`, `expired`.
              */
             error_class?: string;
             /**
@@ -3560,8 +3615,8 @@ export interface components {
             };
             command?: components["schemas"]["JobCommand"] | null;
             /**
-             * @description Name of a function registered with the worker. Cannot be combined with `command` or
-             *     `container`.
+             * @description Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
+             *     `command` or `container`.
              */
             handler?: string;
             /** @description The complete environment of the command. Nothing is inherited from the worker. */
@@ -3586,6 +3641,10 @@ export interface components {
             attempt: number;
             /** Format: int32 */
             attempts_max: number;
+            /**
+             * @description How long a claim or heartbeat reserves the job. While the job runs, this is the duration of
+             *     its current lease, which is shorter if the worker's `heartbeat_interval` limits it.
+             */
             lease: components["schemas"]["Duration"];
             timeout?: components["schemas"]["Duration"] | null;
             idempotency_key?: string;
@@ -3600,6 +3659,16 @@ export interface components {
             may_control: boolean;
             /** @description The workflow run whose step submitted the job, if any. Retry the run instead of the job. */
             run?: string;
+            waiting_on?: components["schemas"]["WaitingOn"] | null;
+            expires_at?: components["schemas"]["Timestamp"] | null;
+            failure?: components["schemas"]["AttemptFailure"] | null;
+            /** @description The failed job's dead letter. Unset if its workflow run holds the failure instead. */
+            dead_letter?: string | null;
+            /** @description The client that cancelled the job. */
+            cancelled_by?: string;
+            scheduled_for?: components["schemas"]["Timestamp"] | null;
+            /** @description Where a copy of the job's dead letter goes, without credentials. Absent in lists and leases. */
+            dead_letters?: string | null;
             /** @description Most recent progress reported by a heartbeat of any attempt. */
             progress?: unknown;
             /** @description The progress in base64, if it is neither JSON nor text. */
@@ -3684,6 +3753,27 @@ export interface components {
             /** @description Whether a worker may still be executing the job. No further attempt follows. */
             in_flight: boolean;
         };
+        /**
+         * @description Changes to a job. Absent fields are left unchanged.
+         * @example {
+         *       "delay": "10m",
+         *       "priority": 5
+         *     }
+         */
+        JobChange: {
+            due?: components["schemas"]["Timestamp"] | null;
+            delay?: components["schemas"]["Duration"] | null;
+            /** @description Media type of the new payload. Only with `payload`. */
+            content_type?: string | null;
+            /**
+             * Format: uint32
+             * @description From 0 to the queue's `priorities` minus 1.
+             */
+            priority?: number | null;
+            /** @description New input of the handler or command. Encoded like a task's payload. */
+            payload?: unknown;
+            payload_base64?: string | null;
+        };
         /** @description Request to claim jobs without waiting for any. */
         JobClaim: {
             /** @description 1 to 32 queue names, in order of preference. The queues need not exist yet. */
@@ -3721,7 +3811,7 @@ export interface components {
             name?: string | null;
             /**
              * @description Matches jobs that have all of these labels. Each is `key=value` for an exact match, or
-             *     `key=prefix*` for a prefix match.
+             *     `key=prefix*` for a prefix match. Uses an index.
              */
             label?: string[];
             /** @description Matches the worker of the job's latest attempt. */
@@ -3740,6 +3830,16 @@ export interface components {
              *     others. Ignored if `state` is set.
              */
             finished?: boolean | null;
+            /** @description Matches jobs with exactly this handler. */
+            handler?: string | null;
+            /** @description Matches jobs whose latest error contains this text. */
+            error?: string | null;
+            /** @description Matches jobs with this concurrency key. Uses an index. */
+            concurrency_key?: string | null;
+            created_after?: components["schemas"]["Timestamp"] | null;
+            created_before?: components["schemas"]["Timestamp"] | null;
+            ended_after?: components["schemas"]["Timestamp"] | null;
+            ended_before?: components["schemas"]["Timestamp"] | null;
         };
         /** @description A range of an attempt's log. */
         JobLog: {
@@ -3786,7 +3886,7 @@ export interface components {
         /**
          * @description The lifecycle state of a job.
          *
-         *     - `queued`: Due, and waiting for a worker or for the previous holder of its key.
+         *     - `queued`: Due, and on its first attempt. `waiting_on` says why it has not started.
          *     - `scheduled`: Not due yet, and on its first attempt.
          *     - `retrying`: Waiting for the next attempt after a failure.
          * @enum {string}
@@ -3803,8 +3903,8 @@ export interface components {
             name?: string | null;
             command?: components["schemas"]["JobCommand"] | null;
             /**
-             * @description Name of a function registered with the worker. Cannot be combined with `command` or
-             *     `container`.
+             * @description Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
+             *     `command` or `container`.
              */
             handler?: string | null;
             payload?: unknown;
@@ -3831,8 +3931,8 @@ export interface components {
             timeout?: components["schemas"]["Duration"] | null;
             /**
              * @description Groups jobs for fair queueing: different keys are served round-robin. The queue's
-             *     `concurrency_per_key` limits how many jobs with the same key run at once. The key may be at
-             *     most 256 bytes long.
+             *     `concurrency_per_key`, `rate_limit_per_key` and `ordered` apply to the jobs with the same
+             *     key. The key may be at most 256 bytes long.
              */
             concurrency_key?: string | null;
             /** @description Media type of the payload, such as `application/json`. */
@@ -3848,6 +3948,27 @@ export interface components {
              *     being the last.
              */
             next?: string | null;
+        };
+        /**
+         * @description Settings of one concurrency key that replace those of its queue.
+         * @example {
+         *       "concurrency": 10,
+         *       "rate_limit": 100
+         *     }
+         */
+        KeyOverrides: {
+            /**
+             * Format: uint32
+             * @description Replaces the queue's `concurrency_per_key`. 0 means no limit.
+             */
+            concurrency?: number | null;
+            /**
+             * Format: uint32
+             * @description Replaces the queue's `rate_limit_per_key`. 0 means no limit.
+             */
+            rate_limit?: number | null;
+            /** @description No job with this key is leased. */
+            paused?: boolean;
         };
         /** @description The number of tasks that have a label, by state. */
         LabelCount: {
@@ -4130,8 +4251,8 @@ export interface components {
             name?: string | null;
             command?: components["schemas"]["JobCommand"] | null;
             /**
-             * @description Name of a function registered with the worker. Cannot be combined with `command` or
-             *     `container`.
+             * @description Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
+             *     `command` or `container`.
              */
             handler?: string | null;
             /** @description Input of the handler, or standard input of the command. Encoded like a task's payload. */
@@ -4176,8 +4297,8 @@ export interface components {
             key?: string | null;
             /**
              * @description Groups jobs for fair queueing: different keys are served round-robin. The queue's
-             *     `concurrency_per_key` limits how many jobs with the same key run at once. The key may be at
-             *     most 256 bytes long.
+             *     `concurrency_per_key`, `rate_limit_per_key` and `ordered` apply to the jobs with the same
+             *     key. The key may be at most 256 bytes long.
              */
             concurrency_key?: string | null;
             /** @description Media type of the payload, such as `application/json`. */
@@ -4188,6 +4309,12 @@ export interface components {
              */
             correlation_id?: string | null;
             on_conflict?: components["schemas"]["OnConflict"] | null;
+            expires_after?: components["schemas"]["Duration"] | null;
+            /**
+             * @description Where to send a copy of the job's dead letter. Empty sends none. Default: the queue's
+             *     setting.
+             */
+            dead_letters?: string | null;
         };
         /**
          * @description A batch of jobs for one queue
@@ -4290,6 +4417,7 @@ export interface components {
             retry?: components["schemas"]["RetryPolicy"] | null;
             /** @description URL that receives a copy of the dead letter if all attempts of an occurrence fail. */
             dead_letters?: string | null;
+            expires_after?: components["schemas"]["Duration"] | null;
             /** @description With `callback`: the payload to deliver, encoded like a task's payload. */
             payload?: unknown;
             /** @description Base64 alternative to `payload`, for binary data. */
@@ -4419,6 +4547,7 @@ export interface components {
              */
             key?: string | null;
             on_conflict?: components["schemas"]["OnConflict"] | null;
+            expires_after?: components["schemas"]["Duration"] | null;
             overlap?: components["schemas"]["OverlapPolicy"] | null;
         };
         /** @description A batch of tasks to create */
@@ -4529,9 +4658,9 @@ export interface components {
              */
             occurrence: number;
             outcome: components["schemas"]["OccurrenceOutcome"];
-            due: components["schemas"]["Timestamp"];
+            due?: components["schemas"]["Timestamp"] | null;
             dispatched?: components["schemas"]["Timestamp"] | null;
-            ended: components["schemas"]["Timestamp"];
+            ended?: components["schemas"]["Timestamp"] | null;
             /** Format: int32 */
             attempts: number;
             failure?: components["schemas"]["AttemptFailure"] | null;
@@ -4544,6 +4673,11 @@ export interface components {
             spread?: components["schemas"]["Duration"] | null;
             fired?: components["schemas"]["Timestamp"] | null;
             last_due?: components["schemas"]["Timestamp"] | null;
+            /**
+             * @description Set if the occurrence belongs to an earlier definition of the schedule: the ID of that
+             *     definition's task. Each definition numbers its occurrences from 0.
+             */
+            task?: string;
         };
         /**
          * @description How the occurrence ended.
@@ -4580,6 +4714,14 @@ export interface components {
          * @enum {string}
          */
         OnConflict: "keep" | "replace" | "reject";
+        /**
+         * @description What happens to the jobs of a registered worker that has stopped sending heartbeats.
+         *
+         *     - `requeue`: A lease lasts at most three of the worker's heartbeat intervals.
+         *     - `wait`: A lease lasts the job's full `lease`.
+         * @enum {string}
+         */
+        OnWorkerDead: "requeue" | "wait";
         /**
          * @description How to handle an occurrence that becomes due while the previous one is in flight or being
          *     retried. The default lets one occurrence wait.
@@ -4818,6 +4960,24 @@ export interface components {
             /** Format: int64 */
             cancelled: number;
         };
+        /** @description A concurrency key of a queue. */
+        QueueKey: {
+            key: string;
+            /**
+             * Format: int64
+             * @description Number of jobs that are scheduled, queued or retrying.
+             */
+            pending: number;
+            /** Format: int64 */
+            running: number;
+            overrides?: components["schemas"]["KeyOverrides"] | null;
+            waiting_on?: components["schemas"]["WaitingOn"] | null;
+        };
+        /** @description Concurrency keys of a queue. */
+        QueueKeys: {
+            /** @description The longest backlog first. */
+            keys: components["schemas"]["QueueKey"][];
+        };
         /**
          * @description Request to claim jobs from one queue.
          * @example {
@@ -4863,13 +5023,13 @@ export interface components {
         QueueSettings: {
             /**
              * Format: int32
-             * @description Number of partitions, from 1 to 64. Default: 1, which keeps the jobs in strict order. Cannot
-             *     be changed after the queue is created.
+             * @description Number of partitions, from 1 to 64. Default: 1. Cannot be changed after the queue is
+             *     created.
              */
             partitions?: number | null;
             /**
              * Format: int32
-             * @description Number of priority levels, from 1 to 100. Default: 10.
+             * @description Number of priority levels, from 1 to 100. Default: 10, or 1 with `ordered`.
              */
             priorities?: number | null;
             lease?: components["schemas"]["Duration"] | null;
@@ -4905,6 +5065,31 @@ export interface components {
              *     Default: 1 GiB.
              */
             log_bytes?: number | null;
+            /**
+             * Format: uint32
+             * @description Maximum number of running jobs. Requires a queue with one partition. 0, the default, means
+             *     no limit.
+             */
+            concurrency?: number | null;
+            /**
+             * Format: uint32
+             * @description Maximum number of claims per `rate_period` for each concurrency key. Claims are evenly
+             *     spaced. 0, the default, means no limit.
+             */
+            rate_limit_per_key?: number | null;
+            /**
+             * @description Runs the jobs of a client that have the same concurrency key one at a time and in order,
+             *     also across retries. Jobs cannot have a priority or resources. A change affects only jobs
+             *     submitted afterwards.
+             */
+            ordered?: boolean | null;
+            on_worker_dead?: components["schemas"]["OnWorkerDead"] | null;
+            /**
+             * @description Where to send a copy of each dead letter, for jobs that name no destination. Empty removes
+             *     the setting. Responses omit the credentials. A change affects only jobs submitted
+             *     afterwards.
+             */
+            dead_letters?: string | null;
         };
         /** @description All queues in a namespace, sorted by name. */
         Queues: {
@@ -5009,6 +5194,14 @@ export interface components {
              */
             shards: number;
         };
+        /**
+         * @description What the delay of a release applies to.
+         *
+         *     - `job`: Only this job.
+         *     - `key`: All jobs of the queue that have this job's concurrency key.
+         * @enum {string}
+         */
+        ReleaseScope: "job" | "key";
         /** @description Result of a replay. */
         ReplayResult: {
             replayed: components["schemas"]["ReplayedDeadLetter"][];
@@ -5027,6 +5220,10 @@ export interface components {
              *     Deliveries always carry the original task ID and occurrence number.
              */
             task?: string | null;
+            /** @description Instead of `task`: the ID of the failed job, which is queued again. */
+            job?: string | null;
+            /** @description Why a job's dead letter was kept: another job holds its key, or a quota is reached. */
+            error?: string | null;
         };
         /** @description One replica of a Raft group. */
         Replica: {
@@ -5116,7 +5313,7 @@ export interface components {
             leases: components["schemas"]["Lease"][];
         };
         /**
-         * @description A new due time for a job or run that has not started. Set exactly one field
+         * @description A new due time for a run that has not started. Set exactly one field
          * @example {
          *       "delay": "10m"
          *     }
@@ -5157,8 +5354,8 @@ export interface components {
         RetryPolicy: {
             /**
              * Format: int32
-             * @description Maximum number of attempts, including the first. If the last one fails, the occurrence
-             *     becomes a dead letter
+             * @description Maximum number of attempts, including the first. If the last one fails, the occurrence or
+             *     job becomes a dead letter
              */
             attempts: number;
             backoff?: components["schemas"]["Backoff"];
@@ -5236,6 +5433,10 @@ export interface components {
             may_control: boolean;
             /** @description The first 16 steps that are waiting for a signal, a step token or an approval. */
             waiting_for: components["schemas"]["WaitingStep"][];
+            waiting_on?: components["schemas"]["WaitingOn"] | null;
+            /** @description The client that cancelled the run. */
+            cancelled_by?: string;
+            scheduled_for?: components["schemas"]["Timestamp"] | null;
         };
         /**
          * @description Request to apply an action to all runs that match a filter
@@ -5446,6 +5647,10 @@ export interface components {
             last_failure?: components["schemas"]["AttemptFailure"] | null;
             /** @description The reason given when the task was paused. */
             pause_note?: string;
+            expires_after?: components["schemas"]["Duration"] | null;
+            waiting_on?: components["schemas"]["WaitingOn"] | null;
+            /** @description The client that cancelled the task, or that ended it by replacing it. */
+            cancelled_by?: string;
         };
         /**
          * @description Effect of the request on the schedule
@@ -5518,7 +5723,10 @@ export interface components {
             reason?: string;
             started?: components["schemas"]["Timestamp"] | null;
             ended?: components["schemas"]["Timestamp"] | null;
-            /** Format: int32 */
+            /**
+             * Format: int32
+             * @description Number of attempts. While the step is running, this includes the current or upcoming one.
+             */
             attempts: number;
             /** @description Present only with `outputs=true`. */
             output?: unknown;
@@ -5542,6 +5750,14 @@ export interface components {
             may_decide: boolean;
             /** @description If this step is a compensation: the ID of the step that it undoes. */
             compensates?: string;
+            waiting_on?: components["schemas"]["WaitingOn"] | null;
+            /**
+             * Format: int32
+             * @description The limit on attempts of a running callback, job or child run.
+             */
+            attempts_max?: number | null;
+            /** @description The error of a running step's latest failed attempt. */
+            last_error?: string;
         };
         /**
          * @description Request to complete a step that is waiting on a step token.
@@ -5692,6 +5908,10 @@ export interface components {
             last_failure?: components["schemas"]["AttemptFailure"] | null;
             /** @description The reason given when the task was paused. */
             pause_note?: string;
+            expires_after?: components["schemas"]["Duration"] | null;
+            waiting_on?: components["schemas"]["WaitingOn"] | null;
+            /** @description The client that cancelled the task, or that ended it by replacing it. */
+            cancelled_by?: string;
             job?: components["schemas"]["JobTemplate"] | null;
         };
         /** @description One try to deliver an occurrence. */
@@ -6007,6 +6227,30 @@ export interface components {
             /** @description With `each`: the usage of up to 1,000 clients that have a role or quota in the namespace. */
             clients?: components["schemas"]["Usage"][];
         };
+        /** @description Why an unfinished task, job or step is not running. It is computed when the item is read. */
+        WaitingOn: {
+            reason: components["schemas"]["WaitingReason"];
+            until?: components["schemas"]["Timestamp"] | null;
+            /** @description The details, for a person to read. The wording may change. */
+            message?: string;
+        };
+        /**
+         * @description What the item waits for.
+         *
+         *     - `due_time`: It is not due yet.
+         *     - `backoff`: An attempt has failed, and the next one is not due yet.
+         *     - `no_worker`: No worker is free to take it.
+         *     - `no_handler`: No worker of its queue has its handler.
+         *     - `paused`: The item is paused, or its queue, concurrency key, destination or run is.
+         *     - `rate_limit`: A rate limit holds it back, or a worker has blocked its concurrency key.
+         *     - `concurrency`: A limit on how much may run or be queued at once is reached.
+         *     - `order`: Another item must finish first.
+         *     - `resources`: No worker of its queue has the resources that it requires.
+         *     - `signal`: It waits for a signal, a token or an approval.
+         *     - `child`: It waits for a job, run or child step that it has started.
+         * @enum {string}
+         */
+        WaitingReason: "due_time" | "backoff" | "no_worker" | "no_handler" | "paused" | "rate_limit" | "concurrency" | "order" | "resources" | "signal" | "child";
         /** @description A step that is waiting for a client's request. */
         WaitingStep: {
             /** @description The step's ID. */
@@ -6103,9 +6347,14 @@ export interface components {
             version?: string;
             /** @description The worker's host name, at most 128 bytes. */
             host?: string;
-            /** @description The queues that the worker polls, at most 32. Informational only. */
+            /** @description The queues that the worker polls, at most 32. They are used only to explain why a job waits. */
             queues?: string[];
             heartbeat_interval?: components["schemas"]["Duration"] | null;
+            /**
+             * @description The handlers that the worker has, at most 16 KiB in total. It then gets no other jobs. The
+             *     empty name stands for jobs without a handler. Default: the worker gets every job.
+             */
+            handlers?: string[];
         };
         /**
          * @description Final reports for several attempts, and optionally a claim for the next jobs
@@ -6850,20 +7099,23 @@ export interface operations {
                 task?: string;
                 /** @description Filter by the failure class of the last attempt, such as `refused` or `timeout`. */
                 class?: string;
-                /** @description Matches dead letters whose task name starts with this text. */
+                /** @description Matches dead letters whose task or job name starts with this text. */
                 name_prefix?: string;
                 /**
-                 * @description Matches dead letters with exactly this callback URL, as returned in
-                 *     `DeadLetterGroup.callback`.
+                 * @description Matches dead letters with exactly this callback URL. A URL without a path, as in
+                 *     `DeadLetterGroup.callback`, matches every path. `queue://NAME` matches a queue's failed
+                 *     jobs.
                  */
                 callback?: string;
-                /** @description Matches dead letters whose task has exactly this name. */
+                /** @description Matches dead letters whose task or job has exactly this name. */
                 name?: string;
                 /**
                  * @description Matches dead letters with this error text, ignoring the IDs and numbers in it, as
                  *     `DeadLetterGroup` does.
                  */
                 error?: string;
+                /** @description Matches the dead letter of this job. */
+                job?: string;
                 /** @description Maximum number of dead letters per page or request. */
                 limit?: number;
                 /** @description `next` from the previous response; use the same filter. */
@@ -7251,7 +7503,7 @@ export interface operations {
                 name?: string;
                 /**
                  * @description Matches jobs that have all of these labels. Each is `key=value` for an exact match, or
-                 *     `key=prefix*` for a prefix match.
+                 *     `key=prefix*` for a prefix match. Uses an index.
                  */
                 label?: string[];
                 /** @description Matches the worker of the job's latest attempt. */
@@ -7270,6 +7522,20 @@ export interface operations {
                  *     others. Ignored if `state` is set.
                  */
                 finished?: boolean;
+                /** @description Matches jobs with exactly this handler. */
+                handler?: string;
+                /** @description Matches jobs whose latest error contains this text. */
+                error?: string;
+                /** @description Matches jobs with this concurrency key. Uses an index. */
+                concurrency_key?: string;
+                /** @description Matches jobs that were created at or after this time. */
+                created_after?: components["schemas"]["Timestamp"];
+                /** @description Matches jobs that were created before this time. */
+                created_before?: components["schemas"]["Timestamp"];
+                /** @description Matches jobs that finished at or after this time. */
+                ended_after?: components["schemas"]["Timestamp"];
+                /** @description Matches jobs that finished before this time. */
+                ended_before?: components["schemas"]["Timestamp"];
                 /** @description Page size. Default: 100. */
                 limit?: number;
                 /** @description `next` from the previous page; use the same filter. */
@@ -7497,11 +7763,11 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["Reschedule"];
+                "application/json": components["schemas"]["JobChange"];
             };
         };
         responses: {
-            /** @description The job was rescheduled */
+            /** @description The job was changed */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -9716,20 +9982,23 @@ export interface operations {
                 task?: string;
                 /** @description Filter by the failure class of the last attempt, such as `refused` or `timeout`. */
                 class?: string;
-                /** @description Matches dead letters whose task name starts with this text. */
+                /** @description Matches dead letters whose task or job name starts with this text. */
                 name_prefix?: string;
                 /**
-                 * @description Matches dead letters with exactly this callback URL, as returned in
-                 *     `DeadLetterGroup.callback`.
+                 * @description Matches dead letters with exactly this callback URL. A URL without a path, as in
+                 *     `DeadLetterGroup.callback`, matches every path. `queue://NAME` matches a queue's failed
+                 *     jobs.
                  */
                 callback?: string;
-                /** @description Matches dead letters whose task has exactly this name. */
+                /** @description Matches dead letters whose task or job has exactly this name. */
                 name?: string;
                 /**
                  * @description Matches dead letters with this error text, ignoring the IDs and numbers in it, as
                  *     `DeadLetterGroup` does.
                  */
                 error?: string;
+                /** @description Matches the dead letter of this job. */
+                job?: string;
                 /** @description Maximum number of dead letters per page or request. */
                 limit?: number;
                 /** @description `next` from the previous response; use the same filter. */
@@ -10223,7 +10492,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The outcomes of past occurrences of the task that currently has this name */
+            /** @description The outcomes of past occurrences, including the last ones of earlier definitions */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -11112,6 +11381,159 @@ export interface operations {
                 content: {
                     "application/json": components["schemas"]["QueuePurged"];
                 };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    list_queue_keys: {
+        parameters: {
+            query?: {
+                /** @description If set, returns only this key. */
+                key?: string;
+                /** @description Returns only keys that have overrides. */
+                overridden?: boolean;
+                /** @description Maximum number of keys. Default: 100; the maximum is 1,000. */
+                limit?: number;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the queue.
+                 * @example mail
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The keys, with the longest backlog first */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["QueueKeys"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    put_queue_key: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the queue.
+                 * @example mail
+                 */
+                name: string;
+                /**
+                 * @description The concurrency key.
+                 * @example customer-17
+                 */
+                key: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["KeyOverrides"];
+            };
+        };
+        responses: {
+            /** @description The key. The overrides are in effect */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["QueueKey"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    delete_queue_key: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the queue.
+                 * @example mail
+                 */
+                name: string;
+                /**
+                 * @description The concurrency key.
+                 * @example customer-17
+                 */
+                key: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The key follows the queue's settings */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
             };
             307: components["responses"]["TemporaryRedirect"];
             400: components["responses"]["BadRequest"];

@@ -6,7 +6,7 @@ import { parseTime } from "./times.js";
 
 type Wire = components["schemas"];
 
-export const DURATION_FIELDS = ["delay", "every", "grace", "idempotencyTtl", "interval", "intervalMax", "keep", "lease", "phase", "ratePeriod", "spread", "timeout"];
+export const DURATION_FIELDS = ["delay", "every", "expiresAfter", "grace", "idempotencyTtl", "interval", "intervalMax", "keep", "lease", "phase", "ratePeriod", "spread", "timeout"];
 
 export const OBJECT_FIELDS = ["callback", "container", "credentials", "job", "resources", "retry", "tls", "workflow"];
 
@@ -52,6 +52,14 @@ export function parseJobTemplate(wire: Wire["JobTemplate"]): models.JobTemplate 
   return parsed;
 }
 
+export function parseKeyOverrides(wire: Wire["KeyOverrides"]): models.KeyOverrides {
+  const parsed: models.KeyOverrides = {};
+  if (wire.concurrency != null) parsed.concurrency = wire.concurrency;
+  if (wire.rate_limit != null) parsed.rateLimit = wire.rate_limit;
+  if (wire.paused != null) parsed.paused = wire.paused;
+  return parsed;
+}
+
 export function parseQueueSettings(wire: Wire["QueueSettings"]): models.QueueSettings {
   const parsed: models.QueueSettings = {};
   if (wire.partitions != null) parsed.partitions = wire.partitions;
@@ -66,6 +74,11 @@ export function parseQueueSettings(wire: Wire["QueueSettings"]): models.QueueSet
   if (wire.keep != null) parsed.keep = wire.keep;
   if (wire.keep_bytes != null) parsed.keepBytes = wire.keep_bytes;
   if (wire.log_bytes != null) parsed.logBytes = wire.log_bytes;
+  if (wire.concurrency != null) parsed.concurrency = wire.concurrency;
+  if (wire.rate_limit_per_key != null) parsed.rateLimitPerKey = wire.rate_limit_per_key;
+  if (wire.ordered != null) parsed.ordered = wire.ordered;
+  if (wire.on_worker_dead != null) parsed.onWorkerDead = wire.on_worker_dead;
+  if (wire.dead_letters != null) parsed.deadLetters = wire.dead_letters;
   return parsed;
 }
 
@@ -159,7 +172,9 @@ export function parseDeadLetter(wire: Wire["DeadLetter"]): models.DeadLetter {
     correlationId: wire.correlation_id ?? undefined,
     traceparent: wire.traceparent ?? undefined,
     id: wire.id,
-    task: wire.task,
+    task: wire.task ?? undefined,
+    job: wire.job ?? undefined,
+    handler: wire.handler ?? undefined,
     client: wire.client,
     name: wire.name ?? undefined,
     labels: wire.labels,
@@ -172,7 +187,7 @@ export function parseDeadLetter(wire: Wire["DeadLetter"]): models.DeadLetter {
     retry: wire.retry == null ? undefined : parseRetry(wire.retry),
     destination: wire.destination ?? undefined,
     copy: wire.copy ?? undefined,
-    job: wire.job == null ? undefined : parseJobTemplate(wire.job),
+    jobTemplate: wire.job_template == null ? undefined : parseJobTemplate(wire.job_template),
   };
 }
 
@@ -276,6 +291,13 @@ export function parseJob(wire: Wire["Job"]): models.Job {
     task: wire.task ?? undefined,
     mayControl: wire.may_control,
     run: wire.run ?? undefined,
+    waitingOn: wire.waiting_on == null ? undefined : parseWaitingOn(wire.waiting_on),
+    expiresAt: wire.expires_at == null ? undefined : parseTime(wire.expires_at),
+    failure: wire.failure == null ? undefined : parseFailure(wire.failure),
+    deadLetter: wire.dead_letter ?? undefined,
+    cancelledBy: wire.cancelled_by ?? undefined,
+    scheduledFor: wire.scheduled_for == null ? undefined : parseTime(wire.scheduled_for),
+    deadLetters: wire.dead_letters ?? undefined,
     progress: binaryOr(wire.progress_base64, wire.progress),
     lastAttempt: wire.last_attempt == null ? undefined : parseJobAttempt(wire.last_attempt),
     correlationId: wire.correlation_id ?? wire.id,
@@ -305,9 +327,9 @@ export function parseOccurrence(wire: Wire["Occurrence"]): models.Occurrence {
   return {
     occurrence: wire.occurrence,
     outcome: wire.outcome,
-    due: parseTime(wire.due),
+    due: wire.due == null ? undefined : parseTime(wire.due),
     dispatched: wire.dispatched == null ? undefined : parseTime(wire.dispatched),
-    ended: parseTime(wire.ended),
+    ended: wire.ended == null ? undefined : parseTime(wire.ended),
     attempts: wire.attempts,
     failure: wire.failure == null ? undefined : parseFailure(wire.failure),
     count: wire.count,
@@ -315,6 +337,7 @@ export function parseOccurrence(wire: Wire["Occurrence"]): models.Occurrence {
     spread: wire.spread ?? undefined,
     fired: wire.fired == null ? undefined : parseTime(wire.fired),
     lastDue: wire.last_due == null ? undefined : parseTime(wire.last_due),
+    task: wire.task ?? undefined,
   };
 }
 
@@ -367,10 +390,22 @@ export function parseQueueCounts(wire: Wire["QueueCounts"]): models.QueueCounts 
   };
 }
 
+export function parseQueueKey(wire: Wire["QueueKey"]): models.QueueKey {
+  return {
+    key: wire.key,
+    pending: wire.pending,
+    running: wire.running,
+    overrides: wire.overrides == null ? undefined : parseKeyOverrides(wire.overrides),
+    waitingOn: wire.waiting_on == null ? undefined : parseWaitingOn(wire.waiting_on),
+  };
+}
+
 export function parseReplayed(wire: Wire["ReplayedDeadLetter"]): models.Replayed {
   return {
     id: wire.id,
     task: wire.task ?? undefined,
+    job: wire.job ?? undefined,
+    error: wire.error ?? undefined,
   };
 }
 
@@ -411,6 +446,9 @@ export function parseRun(wire: Wire["Run"]): models.Run {
     maySignal: wire.may_signal,
     mayControl: wire.may_control,
     waitingFor: wire.waiting_for.map((item) => parseWaitingStep(item)),
+    waitingOn: wire.waiting_on == null ? undefined : parseWaitingOn(wire.waiting_on),
+    cancelledBy: wire.cancelled_by ?? undefined,
+    scheduledFor: wire.scheduled_for == null ? undefined : parseTime(wire.scheduled_for),
   };
 }
 
@@ -466,6 +504,9 @@ export function parseRunStep(wire: Wire["Step"]): models.RunStep {
     finally: wire.finally,
     mayDecide: wire.may_decide,
     compensates: wire.compensates ?? undefined,
+    waitingOn: wire.waiting_on == null ? undefined : parseWaitingOn(wire.waiting_on),
+    attemptsMax: wire.attempts_max ?? undefined,
+    lastError: wire.last_error ?? undefined,
   };
 }
 
@@ -493,6 +534,9 @@ export function parseSchedule(wire: Wire["Schedule"]): models.Schedule {
     deadLetters: wire.dead_letters ?? undefined,
     lastFailure: wire.last_failure == null ? undefined : parseFailure(wire.last_failure),
     pauseNote: wire.pause_note ?? undefined,
+    expiresAfter: wire.expires_after ?? undefined,
+    waitingOn: wire.waiting_on == null ? undefined : parseWaitingOn(wire.waiting_on),
+    cancelledBy: wire.cancelled_by ?? undefined,
     timetable: parseTimetable(wire),
   };
 }
@@ -564,6 +608,9 @@ export function parseTask(wire: Wire["Task"]): models.Task {
     deadLetters: wire.dead_letters ?? undefined,
     lastFailure: wire.last_failure == null ? undefined : parseFailure(wire.last_failure),
     pauseNote: wire.pause_note ?? undefined,
+    expiresAfter: wire.expires_after ?? undefined,
+    waitingOn: wire.waiting_on == null ? undefined : parseWaitingOn(wire.waiting_on),
+    cancelledBy: wire.cancelled_by ?? undefined,
     job: wire.job == null ? undefined : parseJobTemplate(wire.job),
   };
 }
@@ -593,6 +640,14 @@ export function parseUpdated(wire: Wire["TaskUpdated"]): models.Updated {
   return {
     version: wire.version,
     due: wire.due == null ? undefined : parseTime(wire.due),
+  };
+}
+
+export function parseWaitingOn(wire: Wire["WaitingOn"]): models.WaitingOn {
+  return {
+    reason: wire.reason,
+    until: wire.until == null ? undefined : parseTime(wire.until),
+    message: wire.message ?? undefined,
   };
 }
 

@@ -96,6 +96,7 @@ async fn task_expires_at_paused_destination() {
 #[tokio::test(start_paused = true)]
 async fn job_of_task_expires_in_its_queue() {
     let fixture = start().await;
+    tokio::spawn(crate::jobs::maintenance::run(fixture.service.clone()));
     let id = create(&fixture, expiring("queue://mail")).await;
     assert_eq!(reason(&fixture, &id).await, Some(Reason::Child));
     assert_expires(&fixture, &id).await;
@@ -137,14 +138,14 @@ async fn deferred_attempt_starts_no_run_after_its_expiry() {
     let text = r#"{"steps": [{"id": "a", "sleep": "0s"}]}"#.to_owned();
     let put = proto::PutWorkflowRequest { name: "w".into(), text, ..Default::default() };
     fixture.call(&fixture.client(), put).await.unwrap();
-    let task = Task {
+    let task = || Task {
         delay_ms: 5_000,
         expires_after_ms: 500,
         payload: "{}".into(),
         ..expiring("workflow://w")
     };
     for _ in 0..5 {
-        fixture.call(&fixture.client(), task.clone()).await.unwrap();
+        fixture.call(&fixture.client(), task()).await.unwrap();
     }
     let quota = Some(proto::Quota { registrations_per_second: 1, ..Default::default() });
     let put = proto::PutQuotaRequest { quota, ..Default::default() };

@@ -725,6 +725,8 @@ fn feed_records_each_job_and_attempt_that_ends() {
             }
             if !old.state.has_ended() && new.is_none_or(|job| job.state.has_ended()) {
                 expected.push((id, "job"));
+                let dead_letter = new.and_then(|job| job.dead_letter_id);
+                expected.extend(dead_letter.map(|_| (id, "dead letter")));
             }
         }
         let added = records(&shard.rows).split_off(recorded);

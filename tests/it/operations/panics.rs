@@ -89,8 +89,7 @@ const ON_DEMAND: [(&str, [&str; 3]); 4] = [
 const FIRE_ARGS: [&str; 3] = ["fire", "--tasks", "10"];
 /// Components that support panic injection but have no test here. `dispatch::tests::panics` covers
 /// the timer driver.
-const UNTESTED: [&str; 4] =
-    ["timer driver", "task advancement", "unsent attempt settlement", "job waiter"];
+const UNTESTED: [&str; 3] = ["timer driver", "task advancement", "unsent attempt settlement"];
 
 #[track_caller]
 fn assert_panic_exits(component: &str, flags: &[&str]) {

@@ -138,6 +138,7 @@ pub fn example() -> History {
         .claimed(1_600, 1, &[2, 4])
         .job_call_ok(1_700, complete(1, 2), JobCallResult::Stale)
         .completed(1_800, 1, 4)
+        .task_read(1_900, &[State::Succeeded])
         .final_jobs(2_000, [succeeded(1, &[2, 4]), succeeded(2, &[3]), task_job(3, 0)])
         .history()
 }

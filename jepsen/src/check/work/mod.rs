@@ -32,7 +32,7 @@ const ALL: [(Checker, &[&str]); 12] = [
     (ordered::check, &["behind_a_retry"]),
     (limits::check, &["contended"]),
     (dead_workers::check, &["requeued"]),
-    (expiry::check, &["expired", "tasks"]),
+    (expiry::check, &["expired"]),
     (waiters::check, &["occurrences", "steps"]),
 ];
 

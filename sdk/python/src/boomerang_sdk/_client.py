@@ -36,14 +36,17 @@ from .models import (
     EventRun,
     Job,
     JobAttempt,
+    JobChange,
     JobFilter,
     JobOptions,
+    KeyOverrides,
     NewJob,
     NewTask,
     Occurrence,
     Paused,
     Preview,
     Queue,
+    QueueKey,
     QueueSettings,
     Replayed,
     Rescheduled,
@@ -388,9 +391,10 @@ class Boomerang:
     def replay_dead_letters(
         self, ids: Optional[Sequence[str]] = None, *, filter: DeadLetterFilter = {}, all: bool = False
     ) -> list[Replayed]:
-        """Turns dead letters back into tasks that are due now, with their attempts reset.
+        """Turns dead letters back into tasks or jobs that are due now, with their attempts reset.
 
-        Pass `ids`, a non-empty `filter`, or `all=True`.
+        Pass `ids`, a non-empty `filter`, or `all=True`. If a result has an `error`, its dead letter
+        was kept.
         """
         results: list[Replayed] = []
         for response in self._dead_letter_requests("/v1/dead-letters/replay", ids, filter, all):
@@ -441,11 +445,9 @@ class Boomerang:
         response = self._request("GET", resource_path("jobs", id, "/attempts"), query={"queue": queue})
         return [JobAttempt.of(item) for item in response["attempts"]]
 
-    def update_job(
-        self, id: str, *, delay: Optional[Duration] = None, due: Optional[Instant] = None, queue: Optional[str] = None
-    ) -> Rescheduled:
-        """Changes a job's due time. Raises `TooLate` once the job has started."""
-        body = _requests.to_wire({"delay": delay, "due": due})
+    def update_job(self, id: str, *, queue: Optional[str] = None, **fields: Unpack[JobChange]) -> Rescheduled:
+        """Updates the given fields. Raises `TooLate` if the job is running or has finished."""
+        body = _requests.to_wire(fields)
         return Rescheduled.of(self._request("PATCH", resource_path("jobs", id), body, query={"queue": queue}))
 
     def cancel_job(self, id: str, *, queue: Optional[str] = None) -> Cancelled:
@@ -457,9 +459,9 @@ class Boomerang:
         return Cancelled.of(self._request("POST", path, query={"queue": queue}, idempotent=not is_key(id)))
 
     def retry_job(self, id: str, *, queue: Optional[str] = None) -> Retried:
-        """Requeues a failed or cancelled job immediately, with its attempts reset.
+        """Makes a job due now. A failed or cancelled job gets all its attempts again.
 
-        Raises `Conflict` if the job is in any other state.
+        A `retrying` job skips its backoff. Raises `Conflict` if the job is in any other state.
         """
         return Retried.of(self._request("POST", resource_path("jobs", id, "/retry"), query={"queue": queue}))
 
@@ -505,6 +507,27 @@ class Boomerang:
     def delete_queue(self, name: str) -> None:
         """Deletes an empty queue. Raises `Conflict` if it has jobs, including finished ones."""
         self._request("DELETE", resource_path("queues", name))
+
+    def list_queue_keys(
+        self, name: str, *, key: Optional[str] = None, overridden: bool = False, limit: Optional[int] = None
+    ) -> list[QueueKey]:
+        """Returns a queue's concurrency keys, with the longest backlog first.
+
+        key: return only this key.
+        overridden: return only keys that have overrides.
+        limit: 1 to 1,000. Default: 100.
+        """
+        query = {"key": key, "overridden": overridden, "limit": limit}
+        response = self._request("GET", resource_path("queues", name, "/keys"), query=query)
+        return [QueueKey.of(item) for item in response["keys"]]
+
+    def put_queue_key(self, name: str, key: str, **overrides: Unpack[KeyOverrides]) -> QueueKey:
+        """Overrides the queue's limits for one concurrency key. Replaces its earlier overrides."""
+        return QueueKey.of(self._request("PUT", _requests.queue_key_path(name, key), _requests.to_wire(overrides), idempotent=True))
+
+    def delete_queue_key(self, name: str, key: str) -> None:
+        """Removes a concurrency key's overrides, and ends a block that a worker has put on it."""
+        self._request("DELETE", _requests.queue_key_path(name, key))
 
     def drain_worker(self, id: str, *, terminate: bool = False) -> None:
         """Lets a worker finish its current jobs and gives it no new ones.

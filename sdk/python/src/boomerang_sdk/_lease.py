@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Callable, Mapping, Optional
 from . import _output, _tracing
 from ._concurrency import Executor, Interruptible, Monitor
 from ._http import Traffic
-from ._output import JobFailure, Stopped, StopReason
+from ._output import JobFailure, JobRelease, Stopped, StopReason
 from ._requests import resource_path
 from ._retries import backoff, log
 from ._times import Duration, to_seconds
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 _FLUSH_TIMEOUT = 5.0
 # Minimum seconds between heartbeats that are sent early to report progress.
 _PROGRESS_INTERVAL = 0.5
+# Without a delay, this worker would claim the job again immediately.
+_UNKNOWN_HANDLER_DELAY = "5s"
 
 
 class Lease:
@@ -153,12 +155,12 @@ class Lease:
                 self._started = True
             self.check()
             if name not in handlers:
-                raise JobFailure(f"this worker has no handler '{name}'")
+                raise JobRelease(f"this worker has no handler '{name}'", delay=_UNKNOWN_HANDLER_DELAY)
             with self._handler, _tracing.continue_trace(self.job.traceparent):
                 report = _output.completion(handlers[name](self.job, self))
         except BaseException as error:
             report = _output.failure(error, self.stopped)
-            if not self.stopped and not isinstance(error, JobFailure):
+            if not self.stopped and not isinstance(error, (JobFailure, JobRelease)):
                 self._logger.exception("job %s: handler failed", self.job.id)
         with self._state:
             self._finished = True

@@ -21,6 +21,7 @@ from ._client import Boomerang
 from ._concurrency import Background, Executor, Monitor
 from ._http import Traffic
 from ._lease import Lease
+from ._load import LoadMeter
 from ._requests import BATCH_BYTES_MAX, encode, resource_path
 from ._retries import backoff, log
 from ._times import Duration, duration_to_wire, to_seconds
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
 
 # The node's limit on the jobs that one request claims or reports.
 _JOBS_PER_REQUEST = 256
+# The node's limit on the names of a worker's handlers, each with 8 bytes of overhead.
+_HANDLERS_BYTES_MAX = 16 << 10
 _REPORTS_IN_FLIGHT = 2
 # Longer than the 2 s for which the node lets a slow report delay the jobs that it has claimed.
 # Heartbeats keep the finished jobs' leases alive meanwhile.
@@ -63,19 +66,24 @@ class Worker:
         concurrency: int = 1,
         id: Optional[str] = None,
         capacity: Resources = {},
+        load_max: int = 90,
         version: str = "",
         heartbeat_interval: Duration = "10s",
         poll_wait: Duration = "2s",
     ) -> None:
         """
         handlers: functions by handler name. The name `""` handles jobs that specify no handler.
+            The worker gets no other jobs.
         queues: 1 to 32 queue names, in order of preference.
         concurrency: maximum number of jobs that run at once.
         id: a unique worker ID. Default: a random one.
         capacity: the total resources available to jobs, and the worker's labels.
+        load_max: while the machine's CPU or memory use is above this percentage, the worker claims
+            no job that declares CPU or memory. 100 turns this off. Works only on Linux.
         version: your program's version, displayed in the worker list.
         heartbeat_interval: time between heartbeats, for the worker and for each job. It also bounds
-            how long a cancellation goes unnoticed. Jobs with short leases use a shorter interval.
+            how long a cancellation goes unnoticed. A lease lasts at most three intervals, unless
+            the queue's `on_worker_dead` is `wait`. Shorter leases are extended more often.
         poll_wait: long-poll timeout, at most 50 s. Shutdown waits for the current poll, because
             aborting it could lose a job that was just claimed, which would use up one attempt.
         """
@@ -83,6 +91,8 @@ class Worker:
         self._poll_wait = to_seconds(poll_wait, "poll_wait")
         if concurrency < 1 or self._poll_wait <= 0:
             raise ValueError("concurrency and poll_wait must be greater than 0")
+        if not 1 <= load_max <= 100:
+            raise ValueError("load_max must be a percentage from 1 to 100")
         if not inspect.iscoroutinefunction(self.run) and any(map(inspect.iscoroutinefunction, handlers.values())):
             raise TypeError("the blocking worker cannot run coroutine handlers: use the async worker")
         self.id = id or f"python-{secrets.token_hex(6)}"
@@ -92,12 +102,15 @@ class Worker:
         self._concurrency = concurrency
         self._capacity: Mapping[str, Any] = capacity
         self._has_resources = any(name in capacity for name in _RESOURCES)
+        self._load = LoadMeter(load_max if self._has_resources else 100)
+        handlers_bytes = sum(len(name.encode()) + 8 for name in handlers)
         self._registration = {
             "capacity": capacity,
             "slots": concurrency,
             "version": version,
             "host": socket.gethostname()[:128],
             "queues": self._queues,
+            "handlers": list(handlers) if handlers_bytes <= _HANDLERS_BYTES_MAX else [],
             "heartbeat_interval": duration_to_wire(heartbeat_interval, "heartbeat_interval"),
         }
         self._state = Monitor()
@@ -202,7 +215,7 @@ class Worker:
         try:
             if self._registered:
                 with self._state.lock:
-                    status = {**self._used_resources(), "jobs": [lease.job.id for lease in self._leases]}
+                    status = {**self._used_resources(), **self._load.usage(), "jobs": [lease.job.id for lease in self._leases]}
                 instructions = self._send("POST", "/heartbeat", status)
             else:
                 instructions = self._send("PUT", "", self._registration)
@@ -244,6 +257,8 @@ class Worker:
             return None
         self._reserved_slots += slots
         free = {name: max(0, self._capacity.get(name, 0) - used) for name, used in self._used_resources().items()}
+        if self._has_resources and self._load.is_overloaded():
+            free = dict.fromkeys(_RESOURCES, 0)
         return {"queues": self._queues, "slots": slots, "free": {**self._capacity, **free}}
 
     def _start_jobs(self, claim: Optional[Mapping[str, Any]], claimed: list[_wire.Lease], sent_at: float) -> None:

@@ -47,10 +47,12 @@ __all__ = [
     "Job",
     "JobAttempt",
     "JobAttemptState",
+    "JobChange",
     "JobFilter",
     "JobOptions",
     "JobState",
     "JobTemplate",
+    "KeyOverrides",
     "Missed",
     "NewJob",
     "NewRun",
@@ -59,6 +61,7 @@ __all__ = [
     "Occurrence",
     "OccurrenceReason",
     "OnConflict",
+    "OnWorkerDead",
     "Outcome",
     "Overlap",
     "Paused",
@@ -67,6 +70,7 @@ __all__ = [
     "PullPolicy",
     "Queue",
     "QueueCounts",
+    "QueueKey",
     "QueueSettings",
     "Replayed",
     "Rescheduled",
@@ -100,13 +104,15 @@ __all__ = [
     "Timetable",
     "Triggered",
     "Updated",
+    "WaitingOn",
+    "WaitingReason",
     "WaitingStep",
     "WorkflowNode",
     "WorkflowTarget",
 ]
 
 
-DURATION_FIELDS = ["delay", "every", "grace", "idempotency_ttl", "interval", "interval_max", "keep", "lease", "phase", "rate_period", "spread", "timeout"]
+DURATION_FIELDS = ["delay", "every", "expires_after", "grace", "idempotency_ttl", "interval", "interval_max", "keep", "lease", "phase", "rate_period", "spread", "timeout"]
 OBJECT_FIELDS = ["callback", "container", "credentials", "job", "resources", "retry", "tls", "workflow"]
 
 
@@ -170,7 +176,7 @@ JobAttemptState = Literal["running", "succeeded", "failed", "released", "expired
 JobState = Literal["queued", "running", "succeeded", "failed", "cancelled", "scheduled", "retrying"]
 """The lifecycle state of a job.
 
-- `queued`: Due, and waiting for a worker or for the previous holder of its key.
+- `queued`: Due, and on its first attempt. `waiting_on` says why it has not started.
 - `scheduled`: Not due yet, and on its first attempt.
 - `retrying`: Waiting for the next attempt after a failure.
 """
@@ -202,6 +208,13 @@ that item.
 - `replace`: Replaces the item's content and due time, and keeps its ID. If the item has
 already started, it finishes, and a new item with a new ID follows it.
 - `reject`: Fails with `conflict`.
+"""
+
+OnWorkerDead = Literal["requeue", "wait"]
+"""What happens to the jobs of a registered worker that has stopped sending heartbeats.
+
+- `requeue`: A lease lasts at most three of the worker's heartbeat intervals.
+- `wait`: A lease lasts the job's full `lease`.
 """
 
 Outcome = Literal["unknown", "succeeded", "failed", "cancelled", "skipped", "merged"]
@@ -268,6 +281,22 @@ occurrence.
 destination or the previous holder of its key.
 """
 
+WaitingReason = Literal["due_time", "backoff", "no_worker", "no_handler", "paused", "rate_limit", "concurrency", "order", "resources", "signal", "child"]
+"""What the item waits for.
+
+- `due_time`: It is not due yet.
+- `backoff`: An attempt has failed, and the next one is not due yet.
+- `no_worker`: No worker is free to take it.
+- `no_handler`: No worker of its queue has its handler.
+- `paused`: The item is paused, or its queue, concurrency key, destination or run is.
+- `rate_limit`: A rate limit holds it back, or a worker has blocked its concurrency key.
+- `concurrency`: A limit on how much may run or be queued at once is reached.
+- `order`: Another item must finish first.
+- `resources`: No worker of its queue has the resources that it requires.
+- `signal`: It waits for a signal, a token or an approval.
+- `child`: It waits for a job, run or child step that it has started.
+"""
+
 
 class BrokerCredentials(TypedDict, total=False):
     """How to authenticate to a broker: with `username` and `password`, `token`, `nkey`, or
@@ -277,7 +306,9 @@ class BrokerCredentials(TypedDict, total=False):
     username: Optional[str]
     password: Optional[str]
     mechanism: Optional[str]
-    """`plain` (the default), or for Kafka `scram-sha-256` or `scram-sha-512`."""
+    """`plain`, or for Kafka `scram-sha-256` or `scram-sha-512`. Default: the destination's
+    current mechanism, or else `plain`.
+    """
     token: Optional[str]
     """NATS only."""
     nkey: Optional[str]
@@ -401,16 +432,19 @@ DeadLetterFilter = TypedDict(
         "task": str,
         # Filter by the failure class of the last attempt, such as `refused` or `timeout`.
         "class": str,
-        # Matches dead letters whose task name starts with this text.
+        # Matches dead letters whose task or job name starts with this text.
         "name_prefix": str,
-        # Matches dead letters with exactly this callback URL, as returned in
-        # `DeadLetterGroup.callback`.
+        # Matches dead letters with exactly this callback URL. A URL without a path, as in
+        # `DeadLetterGroup.callback`, matches every path. `queue://NAME` matches a queue's failed
+        # jobs.
         "callback": str,
-        # Matches dead letters whose task has exactly this name.
+        # Matches dead letters whose task or job has exactly this name.
         "name": str,
         # Matches dead letters with this error text, ignoring the IDs and numbers in it, as
         # `DeadLetterGroup` does.
         "error": str,
+        # Matches the dead letter of this job.
+        "job": str,
     },
     total=False,
 )
@@ -478,6 +512,23 @@ class EventFilter(TypedDict, total=False):
     """
 
 
+class JobChange(TypedDict, total=False):
+    """Changes to a job. Absent fields are left unchanged."""
+
+    due: Optional[Instant]
+    """New due time. Set at most one of `due` and `delay`."""
+    delay: Optional[Duration]
+    """New due time relative to now."""
+    content_type: Optional[str]
+    """Media type of the new payload. Only with `payload`."""
+    priority: Optional[int]
+    """From 0 to the queue's `priorities` minus 1."""
+    payload: Any
+    """New input of the handler or command. Encoded like a task's payload. A string, bytes or any
+    JSON value.
+    """
+
+
 class JobFilter(TypedDict, total=False):
     """Selects the items that match all given fields."""
 
@@ -485,7 +536,7 @@ class JobFilter(TypedDict, total=False):
     state: JobState
     """The lifecycle state of a job.
 
-    - `queued`: Due, and waiting for a worker or for the previous holder of its key.
+    - `queued`: Due, and on its first attempt. `waiting_on` says why it has not started.
     - `scheduled`: Not due yet, and on its first attempt.
     - `retrying`: Waiting for the next attempt after a failure.
     """
@@ -495,7 +546,7 @@ class JobFilter(TypedDict, total=False):
     """Matches jobs with exactly this name."""
     label: Union[str, Sequence[str]]
     """Matches jobs that have all of these labels. Each is `key=value` for an exact match, or
-    `key=prefix*` for a prefix match.
+    `key=prefix*` for a prefix match. Uses an index.
     """
     worker_id: str
     """Matches the worker of the job's latest attempt."""
@@ -512,6 +563,20 @@ class JobFilter(TypedDict, total=False):
     """True matches only jobs that have succeeded, failed or been cancelled, and false only the
     others. Ignored if `state` is set.
     """
+    handler: str
+    """Matches jobs with exactly this handler."""
+    error: str
+    """Matches jobs whose latest error contains this text."""
+    concurrency_key: str
+    """Matches jobs with this concurrency key. Uses an index."""
+    created_after: Instant
+    """Matches jobs that were created at or after this time."""
+    created_before: Instant
+    """Matches jobs that were created before this time."""
+    ended_after: Instant
+    """Matches jobs that finished at or after this time."""
+    ended_before: Instant
+    """Matches jobs that finished before this time."""
 
 
 class JobTemplate(TypedDict, total=False):
@@ -526,8 +591,8 @@ class JobTemplate(TypedDict, total=False):
     command: Union[str, Sequence[str]]
     """A command for `sh -c`, or an array of a program and its arguments."""
     handler: str
-    """Name of a function registered with the worker. Cannot be combined with `command` or
-    `container`.
+    """Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
+    `command` or `container`.
     """
     payload: Any
     """Input of the handler, or standard input of the command. Encoded like a task's payload. A
@@ -554,13 +619,24 @@ class JobTemplate(TypedDict, total=False):
     """Time limit for one attempt, at most one year. Default: no limit."""
     concurrency_key: str
     """Groups jobs for fair queueing: different keys are served round-robin. The queue's
-    `concurrency_per_key` limits how many jobs with the same key run at once. The key may be
-    at most 256 bytes long.
+    `concurrency_per_key`, `rate_limit_per_key` and `ordered` apply to the jobs with the same
+    key. The key may be at most 256 bytes long.
     """
     content_type: str
     """Media type of the payload, such as `application/json`."""
     correlation_id: str
     """An ID of the client's choice that links the task to related work."""
+
+
+class KeyOverrides(TypedDict, total=False):
+    """Settings of one concurrency key that replace those of its queue."""
+
+    concurrency: int
+    """Replaces the queue's `concurrency_per_key`. 0 means no limit."""
+    rate_limit: int
+    """Replaces the queue's `rate_limit_per_key`. 0 means no limit."""
+    paused: bool
+    """No job with this key is leased."""
 
 
 class NewJob(TypedDict, total=False):
@@ -573,8 +649,8 @@ class NewJob(TypedDict, total=False):
     command: Optional[Union[str, Sequence[str]]]
     """A command for `sh -c`, or an array of a program and its arguments."""
     handler: Optional[str]
-    """Name of a function registered with the worker. Cannot be combined with `command` or
-    `container`.
+    """Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
+    `command` or `container`.
     """
     payload: Any
     """Input of the handler, or standard input of the command. Encoded like a task's payload. A
@@ -600,7 +676,9 @@ class NewJob(TypedDict, total=False):
     resources: Optional[Resources]
     """The resources that a worker must have free to run the job."""
     retry: Optional[Retry]
-    """Default: the queue's retry policy."""
+    """Default: the queue's retry policy. Without one, a handler is retried for at least 24
+    hours, and a command or container gets three attempts.
+    """
     lease: Optional[Duration]
     """How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the
     queue's `lease`.
@@ -619,8 +697,8 @@ class NewJob(TypedDict, total=False):
     """
     concurrency_key: Optional[str]
     """Groups jobs for fair queueing: different keys are served round-robin. The queue's
-    `concurrency_per_key` limits how many jobs with the same key run at once. The key may be
-    at most 256 bytes long.
+    `concurrency_per_key`, `rate_limit_per_key` and `ordered` apply to the jobs with the same
+    key. The key may be at most 256 bytes long.
     """
     content_type: Optional[str]
     """Media type of the payload, such as `application/json`."""
@@ -636,6 +714,14 @@ class NewJob(TypedDict, total=False):
     - `replace`: Replaces the item's content and due time, and keeps its ID. If the item has
     already started, it finishes, and a new item with a new ID follows it.
     - `reject`: Fails with `conflict`.
+    """
+    expires_after: Optional[Duration]
+    """No attempt starts later than this after the job's first due time. The job then fails with
+    the class `expired`. Default: the job never expires.
+    """
+    dead_letters: Optional[str]
+    """Where to send a copy of the job's dead letter. Empty sends none. Default: the queue's
+    setting.
     """
 
 
@@ -695,6 +781,10 @@ class NewSchedule(TypedDict, total=False):
     """Retry policy of each occurrence. The default depends on the kind of target."""
     dead_letters: Optional[str]
     """URL that receives a copy of the dead letter if all attempts of an occurrence fail."""
+    expires_after: Optional[Duration]
+    """No attempt starts later than this after an occurrence's first due time. The occurrence
+    then fails with the class `expired`. At most one year. Default: occurrences never expire.
+    """
     payload: Any
     """With `callback`: the payload to deliver, encoded like a task's payload. A string, bytes or
     any JSON value.
@@ -845,6 +935,10 @@ class NewTask(TypedDict, total=False):
     already started, it finishes, and a new item with a new ID follows it.
     - `reject`: Fails with `conflict`.
     """
+    expires_after: Optional[Duration]
+    """No attempt starts later than this after an occurrence's first due time. The occurrence
+    then fails with the class `expired`. At most one year. Default: occurrences never expire.
+    """
     overlap: Optional[Overlap]
     """`buffer_one` (the default) or `allow`. The other values require a schedule."""
 
@@ -855,25 +949,27 @@ class QueueSettings(TypedDict, total=False):
     """
 
     partitions: int
-    """Number of partitions, from 1 to 64. Default: 1, which keeps the jobs in strict order.
-    Cannot be changed after the queue is created.
+    """Number of partitions, from 1 to 64. Default: 1. Cannot be changed after the queue is
+    created.
     """
     priorities: int
-    """Number of priority levels, from 1 to 100. Default: 10."""
+    """Number of priority levels, from 1 to 100. Default: 10, or 1 with `ordered`."""
     lease: Duration
     """Lease duration for jobs that do not set one, from 100 ms to one day. Default: 30 seconds.
     A change affects only jobs submitted afterwards.
     """
     retry: Retry
-    """Retry policy for jobs that do not set one. Default: three attempts, with backoff starting
-    at one second. A change affects only jobs submitted afterwards.
+    """Retry policy for jobs that do not set one. If it is absent, the namespace's or server's
+    policy applies. By default, that retries a handler for at least 24 hours, and gives a
+    command, container or workflow step three attempts. A change affects only jobs submitted
+    afterwards.
     """
     rate_limit: int
     """Maximum number of claims per `rate_period`. Claims are evenly spaced, and the limit is
     divided equally among the partitions. 0 means no limit.
     """
     rate_period: Duration
-    """The period for `rate_limit`. Default: one second."""
+    """The period for `rate_limit` and `rate_limit_per_key`. Default: one second."""
     concurrency_per_key: int
     """Maximum number of running jobs per concurrency key. 0, the default, means no limit."""
     max_length: int
@@ -882,13 +978,33 @@ class QueueSettings(TypedDict, total=False):
     """A paused queue accepts jobs but leases none to workers."""
     keep: Duration
     """How long finished jobs are retained with their results and logs. Default: one day. They
-    are always retained for at least one minute.
+    are always retained for at least one minute. Dead letters have their own retention.
     """
     keep_bytes: int
     """Size limit for finished jobs, above which the oldest are removed early. Default: 256 MiB."""
     log_bytes: int
     """Size limit for the queue's job logs on each node, above which the oldest are removed
     early. Default: 1 GiB.
+    """
+    concurrency: int
+    """Maximum number of running jobs. Requires a queue with one partition. 0, the default, means
+    no limit.
+    """
+    rate_limit_per_key: int
+    """Maximum number of claims per `rate_period` for each concurrency key. Claims are evenly
+    spaced. 0, the default, means no limit.
+    """
+    ordered: bool
+    """Runs the jobs of a client that have the same concurrency key one at a time and in order,
+    also across retries. Jobs cannot have a priority or resources. A change affects only jobs
+    submitted afterwards.
+    """
+    on_worker_dead: OnWorkerDead
+    """Default: `requeue`."""
+    dead_letters: str
+    """Where to send a copy of each dead letter, for jobs that name no destination. Empty removes
+    the setting. Responses omit the credentials. A change affects only jobs submitted
+    afterwards.
     """
 
 
@@ -905,8 +1021,8 @@ class Resources(TypedDict, total=False):
 
 class _RetryRequired(TypedDict):
     attempts: int
-    """Maximum number of attempts, including the first. If the last one fails, the occurrence
-    becomes a dead letter.
+    """Maximum number of attempts, including the first. If the last one fails, the occurrence or
+    job becomes a dead letter.
     """
 
 
@@ -918,7 +1034,7 @@ class Retry(_RetryRequired, total=False):
     interval: Duration
     """Delay before the first retry. Default: 1s."""
     interval_max: Duration
-    """Maximum delay between attempts. Default: 1h."""
+    """Maximum delay between attempts. Default: 1h, or 7d if `interval` is longer than 1h."""
     jitter_percent: int
     """Maximum random increase of each delay, in percent. Default: 20 for a callback with
     exponential backoff, else 0.
@@ -994,10 +1110,21 @@ class StepJob(TypedDict, total=False):
     """User name or numeric ID to run the command as. Default: the worker's user."""
     container: Optional[Container]
     """A container for the worker to run."""
+    labels: Optional[Mapping[str, str]]
+    """Key-value pairs for filtering jobs."""
     priority: Optional[int]
     """From 0 to the queue's `priorities` minus 1. Higher priorities run first."""
     resources: Optional[Resources]
     """The resources that a worker must have free to run the job."""
+    concurrency_key: Optional[str]
+    """Groups jobs for fair queueing: different keys are served round-robin. The queue's
+    `concurrency_per_key`, `rate_limit_per_key` and `ordered` apply to the jobs with the same
+    key. The key may be at most 256 bytes long.
+    """
+    expires_after: Optional[Duration]
+    """No attempt starts later than this after the job's first due time. The job then fails with
+    the class `expired`. Default: the job never expires.
+    """
 
 
 class TaskFilter(TypedDict, total=False):
@@ -1216,6 +1343,10 @@ class TaskOptions(TypedDict, total=False):
     already started, it finishes, and a new item with a new ID follows it.
     - `reject`: Fails with `conflict`.
     """
+    expires_after: Optional[Duration]
+    """No attempt starts later than this after an occurrence's first due time. The occurrence
+    then fails with the class `expired`. At most one year. Default: occurrences never expire.
+    """
     overlap: Optional[Overlap]
     """`buffer_one` (the default) or `allow`. The other values require a schedule."""
 
@@ -1230,8 +1361,8 @@ class JobOptions(TypedDict, total=False):
     command: Optional[Union[str, Sequence[str]]]
     """A command for `sh -c`, or an array of a program and its arguments."""
     handler: Optional[str]
-    """Name of a function registered with the worker. Cannot be combined with `command` or
-    `container`.
+    """Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
+    `command` or `container`.
     """
     env: Optional[Mapping[str, str]]
     """The complete environment of the command. Nothing is inherited from the worker."""
@@ -1253,7 +1384,9 @@ class JobOptions(TypedDict, total=False):
     resources: Optional[Resources]
     """The resources that a worker must have free to run the job."""
     retry: Optional[Retry]
-    """Default: the queue's retry policy."""
+    """Default: the queue's retry policy. Without one, a handler is retried for at least 24
+    hours, and a command or container gets three attempts.
+    """
     lease: Optional[Duration]
     """How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the
     queue's `lease`.
@@ -1272,8 +1405,8 @@ class JobOptions(TypedDict, total=False):
     """
     concurrency_key: Optional[str]
     """Groups jobs for fair queueing: different keys are served round-robin. The queue's
-    `concurrency_per_key` limits how many jobs with the same key run at once. The key may be
-    at most 256 bytes long.
+    `concurrency_per_key`, `rate_limit_per_key` and `ordered` apply to the jobs with the same
+    key. The key may be at most 256 bytes long.
     """
     content_type: Optional[str]
     """Media type of the payload, such as `application/json`."""
@@ -1289,6 +1422,14 @@ class JobOptions(TypedDict, total=False):
     - `replace`: Replaces the item's content and due time, and keeps its ID. If the item has
     already started, it finishes, and a new item with a new ID follows it.
     - `reject`: Fails with `conflict`.
+    """
+    expires_after: Optional[Duration]
+    """No attempt starts later than this after the job's first due time. The job then fails with
+    the class `expired`. Default: the job never expires.
+    """
+    dead_letters: Optional[str]
+    """Where to send a copy of the job's dead letter. Empty sends none. Default: the queue's
+    setting.
     """
 
 
@@ -1341,6 +1482,10 @@ class ScheduleOptions(TypedDict, total=False):
     """Retry policy of each occurrence. The default depends on the kind of target."""
     dead_letters: Optional[str]
     """URL that receives a copy of the dead letter if all attempts of an occurrence fail."""
+    expires_after: Optional[Duration]
+    """No attempt starts later than this after an occurrence's first due time. The occurrence
+    then fails with the class `expired`. At most one year. Default: occurrences never expire.
+    """
     payload: Any
     """With `callback`: the payload to deliver, encoded like a task's payload. A string, bytes or
     any JSON value.
@@ -1541,8 +1686,12 @@ class DeadLetter:
     traceparent: Optional[str]
     """W3C trace context of the request that created the task or job."""
     id: str
-    task: str
-    """ID of the task that the occurrence belongs to."""
+    task: Optional[str]
+    """ID of the task that the occurrence belongs to. Unset for a failed job."""
+    job: Optional[str]
+    """ID of the failed job. Its queue is the `callback`. Unset for the dead letter of a task."""
+    handler: Optional[str]
+    """The failed job's handler, if it has one."""
     client: str
     name: Optional[str]
     labels: dict[str, str]
@@ -1562,14 +1711,14 @@ class DeadLetter:
     retry: Optional[Retry]
     """Retry policy."""
     destination: Optional[str]
-    """The task's destination for a copy of the dead letter."""
+    """The task's or job's destination for a copy of the dead letter."""
     copy: Optional[str]
     """Status of the copy sent to `destination`: unset if there is no copy, `in progress`
     (followed by the last error, if any) until it is delivered, `delivered`, or the error if
     it was given up.
     """
-    job: Optional[JobTemplate]
-    """The job that the task submits, instead of a payload."""
+    job_template: Optional[JobTemplate]
+    """The job that the task could not submit, instead of a payload."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> DeadLetter:
@@ -1579,7 +1728,9 @@ class DeadLetter:
             "correlation_id": wire.get("correlation_id"),
             "traceparent": wire.get("traceparent"),
             "id": wire["id"],
-            "task": wire["task"],
+            "task": wire.get("task"),
+            "job": wire.get("job"),
+            "handler": wire.get("handler"),
             "client": wire["client"],
             "name": wire.get("name"),
             "labels": wire["labels"],
@@ -1592,7 +1743,7 @@ class DeadLetter:
             "retry": None if wire.get("retry") is None else _parse_Retry(wire["retry"]),
             "destination": wire.get("destination"),
             "copy": wire.get("copy"),
-            "job": None if wire.get("job") is None else _parse_JobTemplate(wire["job"]),
+            "job_template": None if wire.get("job_template") is None else _parse_JobTemplate(wire["job_template"]),
         })
 
 
@@ -1781,7 +1932,7 @@ class Failure:
 
     kind: str
     """The failure class. One of `refused`, `timeout`, `bad_status`, `bad_response`, `broken`,
-    `unreachable`, `too_large`, `circuit_open`, `forbidden`, `overdue`.
+    `unreachable`, `too_large`, `circuit_open`, `forbidden`, `overdue`, `expired`.
     """
     error: str
     """Human-readable error message."""
@@ -1821,7 +1972,7 @@ class Job:
     state: JobState
     """The lifecycle state of a job.
 
-    - `queued`: Due, and waiting for a worker or for the previous holder of its key.
+    - `queued`: Due, and on its first attempt. `waiting_on` says why it has not started.
     - `scheduled`: Not due yet, and on its first attempt.
     - `retrying`: Waiting for the next attempt after a failure.
     """
@@ -1832,8 +1983,8 @@ class Job:
     command: Optional[Union[str, list[str]]]
     """A command for `sh -c`, or an array of a program and its arguments."""
     handler: Optional[str]
-    """Name of a function registered with the worker. Cannot be combined with `command` or
-    `container`.
+    """Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
+    `command` or `container`.
     """
     env: dict[str, str]
     """The complete environment of the command. Nothing is inherited from the worker."""
@@ -1857,6 +2008,9 @@ class Job:
     """
     attempts_max: int
     lease: timedelta
+    """How long a claim or heartbeat reserves the job. While the job runs, this is the duration
+    of its current lease, which is shorter if the worker's `heartbeat_interval` limits it.
+    """
     timeout: Optional[timedelta]
     idempotency_key: Optional[str]
     key: Optional[str]
@@ -1869,6 +2023,22 @@ class Job:
     """
     run: Optional[str]
     """The workflow run whose step submitted the job, if any. Retry the run instead of the job."""
+    waiting_on: Optional[WaitingOn]
+    """Why the job is not running. Absent if it is running or has finished."""
+    expires_at: Optional[datetime]
+    """No attempt starts after this time. Unset if the job does not expire."""
+    failure: Optional[Failure]
+    """Why the job failed. Absent in any other state."""
+    dead_letter: Optional[str]
+    """The failed job's dead letter. Unset if its workflow run holds the failure instead."""
+    cancelled_by: Optional[str]
+    """The client that cancelled the job."""
+    scheduled_for: Optional[datetime]
+    """If a schedule submitted the job, or started its run: the due time of that occurrence."""
+    dead_letters: Optional[str]
+    """Where a copy of the job's dead letter goes, without credentials. Absent in lists and
+    leases.
+    """
     progress: Any
     """Most recent progress reported by a heartbeat of any attempt. A string, bytes or any JSON
     value.
@@ -1917,6 +2087,13 @@ class Job:
             "task": wire.get("task"),
             "may_control": wire["may_control"],
             "run": wire.get("run"),
+            "waiting_on": None if wire.get("waiting_on") is None else WaitingOn.of(wire["waiting_on"]),
+            "expires_at": None if wire.get("expires_at") is None else parse_timestamp(wire["expires_at"]),
+            "failure": None if wire.get("failure") is None else Failure.of(wire["failure"]),
+            "dead_letter": wire.get("dead_letter"),
+            "cancelled_by": wire.get("cancelled_by"),
+            "scheduled_for": None if wire.get("scheduled_for") is None else parse_timestamp(wire["scheduled_for"]),
+            "dead_letters": wire.get("dead_letters"),
             "progress": decode_field(wire, "progress"),
             "last_attempt": None if wire.get("last_attempt") is None else JobAttempt.of(wire["last_attempt"]),
             "correlation_id": wire.get("correlation_id") or wire["id"],
@@ -1999,10 +2176,10 @@ class Occurrence:
     `reason`.
     - `merged`: Merged into the next occurrence.
     """
-    due: datetime
+    due: Optional[datetime]
     dispatched: Optional[datetime]
     """When the last attempt was dispatched. Unset if none was, or if the task was cancelled."""
-    ended: datetime
+    ended: Optional[datetime]
     attempts: int
     failure: Optional[Failure]
     """The reason that an attempt failed."""
@@ -2027,15 +2204,19 @@ class Occurrence:
     """Due time of the last occurrence that this entry covers. Unset if it covers only one, or if
     the time is unknown.
     """
+    task: Optional[str]
+    """Set if the occurrence belongs to an earlier definition of the schedule: the ID of that
+    definition's task. Each definition numbers its occurrences from 0.
+    """
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Occurrence:
         return _construct(cls, {
             "occurrence": wire["occurrence"],
             "outcome": wire["outcome"],
-            "due": parse_timestamp(wire["due"]),
+            "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
             "dispatched": None if wire.get("dispatched") is None else parse_timestamp(wire["dispatched"]),
-            "ended": parse_timestamp(wire["ended"]),
+            "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
             "attempts": wire["attempts"],
             "failure": None if wire.get("failure") is None else Failure.of(wire["failure"]),
             "count": wire["count"],
@@ -2043,6 +2224,7 @@ class Occurrence:
             "spread": None if wire.get("spread") is None else parse_duration(wire["spread"]),
             "fired": None if wire.get("fired") is None else parse_timestamp(wire["fired"]),
             "last_due": None if wire.get("last_due") is None else parse_timestamp(wire["last_due"]),
+            "task": wire.get("task"),
         })
 
 
@@ -2146,7 +2328,9 @@ class Queue:
     counts: QueueCounts
     """The number of jobs in each state. Finished jobs count only while they are retained."""
     oldest: Optional[datetime]
-    """When the oldest pending job was submitted. Absent if no job is pending."""
+    """When the job that has waited longest became due. Absent if no pending job is due. Comes
+    from a sample if the jobs have many different concurrency keys or handlers.
+    """
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Queue:
@@ -2181,6 +2365,30 @@ class QueueCounts:
 
 
 @dataclass(frozen=True)
+class QueueKey:
+    """A concurrency key of a queue."""
+
+    key: str
+    pending: int
+    """Number of jobs that are scheduled, queued or retrying."""
+    running: int
+    overrides: Optional[KeyOverrides]
+    """Absent if the key follows the queue's settings."""
+    waiting_on: Optional[WaitingOn]
+    """Why no further job with this key can start now. Absent if one can."""
+
+    @classmethod
+    def of(cls, wire: Mapping[str, Any]) -> QueueKey:
+        return _construct(cls, {
+            "key": wire["key"],
+            "pending": wire["pending"],
+            "running": wire["running"],
+            "overrides": None if wire.get("overrides") is None else _parse_KeyOverrides(wire["overrides"]),
+            "waiting_on": None if wire.get("waiting_on") is None else WaitingOn.of(wire["waiting_on"]),
+        })
+
+
+@dataclass(frozen=True)
 class Replayed:
     """The result of replaying one dead letter."""
 
@@ -2190,12 +2398,18 @@ class Replayed:
     letter no longer existed. A one-time task keeps its ID, unless another task now holds its
     key. Deliveries always carry the original task ID and occurrence number.
     """
+    job: Optional[str]
+    """Instead of `task`: the ID of the failed job, which is queued again."""
+    error: Optional[str]
+    """Why a job's dead letter was kept: another job holds its key, or a quota is reached."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Replayed:
         return _construct(cls, {
             "id": wire["id"],
             "task": wire.get("task"),
+            "job": wire.get("job"),
+            "error": wire.get("error"),
         })
 
 
@@ -2274,6 +2488,14 @@ class Run:
     """
     waiting_for: list[WaitingStep]
     """The first 16 steps that are waiting for a signal, a step token or an approval."""
+    waiting_on: Optional[WaitingOn]
+    """Why the run is scheduled, queued or paused. Absent in any other state."""
+    cancelled_by: Optional[str]
+    """The client that cancelled the run."""
+    scheduled_for: Optional[datetime]
+    """The due time of the task or schedule occurrence that started the run or its ancestor. 0 if
+    there is none.
+    """
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Run:
@@ -2300,6 +2522,9 @@ class Run:
             "may_signal": wire["may_signal"],
             "may_control": wire["may_control"],
             "waiting_for": [WaitingStep.of(item) for item in wire["waiting_for"]],
+            "waiting_on": None if wire.get("waiting_on") is None else WaitingOn.of(wire["waiting_on"]),
+            "cancelled_by": wire.get("cancelled_by"),
+            "scheduled_for": None if wire.get("scheduled_for") is None else parse_timestamp(wire["scheduled_for"]),
         })
 
 
@@ -2422,6 +2647,7 @@ class RunStep:
     started: Optional[datetime]
     ended: Optional[datetime]
     attempts: int
+    """Number of attempts. While the step is running, this includes the current or upcoming one."""
     output: Any
     """Present only with `outputs=true`."""
     task: Optional[str]
@@ -2440,6 +2666,14 @@ class RunStep:
     """Whether the step is a pending approval that the caller may approve or reject."""
     compensates: Optional[str]
     """If this step is a compensation: the ID of the step that it undoes."""
+    waiting_on: Optional[WaitingOn]
+    """Why the step is not executing. Absent if its callback or job is executing, or if it has
+    finished. During a backoff, it includes the time of the next attempt.
+    """
+    attempts_max: Optional[int]
+    """The limit on attempts of a running callback, job or child run."""
+    last_error: Optional[str]
+    """The error of a running step's latest failed attempt."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> RunStep:
@@ -2461,6 +2695,9 @@ class RunStep:
             "finally_": wire["finally"],
             "may_decide": wire["may_decide"],
             "compensates": wire.get("compensates"),
+            "waiting_on": None if wire.get("waiting_on") is None else WaitingOn.of(wire["waiting_on"]),
+            "attempts_max": wire.get("attempts_max"),
+            "last_error": wire.get("last_error"),
         })
 
 
@@ -2512,6 +2749,16 @@ class Schedule:
     """Why the last attempt failed, if the task is being retried or has failed."""
     pause_note: Optional[str]
     """The reason given when the task was paused."""
+    expires_after: Optional[timedelta]
+    """How long after its first due time an occurrence expires. Unset if occurrences never
+    expire.
+    """
+    waiting_on: Optional[WaitingOn]
+    """What the task waits for. Absent while an attempt is in flight, and once the task has
+    finished.
+    """
+    cancelled_by: Optional[str]
+    """The client that cancelled the task, or that ended it by replacing it."""
     timetable: Timetable
     """Can be passed on to store or preview a schedule."""
 
@@ -2540,6 +2787,9 @@ class Schedule:
             "dead_letters": wire.get("dead_letters"),
             "last_failure": None if wire.get("last_failure") is None else Failure.of(wire["last_failure"]),
             "pause_note": wire.get("pause_note"),
+            "expires_after": None if wire.get("expires_after") is None else parse_duration(wire["expires_after"]),
+            "waiting_on": None if wire.get("waiting_on") is None else WaitingOn.of(wire["waiting_on"]),
+            "cancelled_by": wire.get("cancelled_by"),
             "timetable": _parse_Timetable(wire),
         })
 
@@ -2705,6 +2955,16 @@ class Task:
     """Why the last attempt failed, if the task is being retried or has failed."""
     pause_note: Optional[str]
     """The reason given when the task was paused."""
+    expires_after: Optional[timedelta]
+    """How long after its first due time an occurrence expires. Unset if occurrences never
+    expire.
+    """
+    waiting_on: Optional[WaitingOn]
+    """What the task waits for. Absent while an attempt is in flight, and once the task has
+    finished.
+    """
+    cancelled_by: Optional[str]
+    """The client that cancelled the task, or that ended it by replacing it."""
     job: Optional[JobTemplate]
     """The job that the task submits, instead of a payload."""
 
@@ -2741,6 +3001,9 @@ class Task:
             "dead_letters": wire.get("dead_letters"),
             "last_failure": None if wire.get("last_failure") is None else Failure.of(wire["last_failure"]),
             "pause_note": wire.get("pause_note"),
+            "expires_after": None if wire.get("expires_after") is None else parse_duration(wire["expires_after"]),
+            "waiting_on": None if wire.get("waiting_on") is None else WaitingOn.of(wire["waiting_on"]),
+            "cancelled_by": wire.get("cancelled_by"),
             "job": None if wire.get("job") is None else _parse_JobTemplate(wire["job"]),
         })
 
@@ -2817,6 +3080,39 @@ class Updated:
         return _construct(cls, {
             "version": wire["version"],
             "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
+        })
+
+
+@dataclass(frozen=True)
+class WaitingOn:
+    """Why an unfinished task, job or step is not running. It is computed when the item is read."""
+
+    reason: WaitingReason
+    """What the item waits for.
+
+    - `due_time`: It is not due yet.
+    - `backoff`: An attempt has failed, and the next one is not due yet.
+    - `no_worker`: No worker is free to take it.
+    - `no_handler`: No worker of its queue has its handler.
+    - `paused`: The item is paused, or its queue, concurrency key, destination or run is.
+    - `rate_limit`: A rate limit holds it back, or a worker has blocked its concurrency key.
+    - `concurrency`: A limit on how much may run or be queued at once is reached.
+    - `order`: Another item must finish first.
+    - `resources`: No worker of its queue has the resources that it requires.
+    - `signal`: It waits for a signal, a token or an approval.
+    - `child`: It waits for a job, run or child step that it has started.
+    """
+    until: Optional[datetime]
+    """When the wait ends. Unset if that is not known."""
+    message: Optional[str]
+    """The details, for a person to read. The wording may change."""
+
+    @classmethod
+    def of(cls, wire: Mapping[str, Any]) -> WaitingOn:
+        return _construct(cls, {
+            "reason": wire["reason"],
+            "until": None if wire.get("until") is None else parse_timestamp(wire["until"]),
+            "message": wire.get("message"),
         })
 
 
@@ -2944,6 +3240,17 @@ def _parse_JobTemplate(wire: Mapping[str, Any]) -> JobTemplate:
     return parsed
 
 
+def _parse_KeyOverrides(wire: Mapping[str, Any]) -> KeyOverrides:
+    parsed: KeyOverrides = {}
+    if wire.get("concurrency") is not None:
+        parsed["concurrency"] = wire["concurrency"]
+    if wire.get("rate_limit") is not None:
+        parsed["rate_limit"] = wire["rate_limit"]
+    if wire.get("paused") is not None:
+        parsed["paused"] = wire["paused"]
+    return parsed
+
+
 def _parse_QueueSettings(wire: Mapping[str, Any]) -> QueueSettings:
     parsed: QueueSettings = {}
     if wire.get("partitions") is not None:
@@ -2970,6 +3277,16 @@ def _parse_QueueSettings(wire: Mapping[str, Any]) -> QueueSettings:
         parsed["keep_bytes"] = wire["keep_bytes"]
     if wire.get("log_bytes") is not None:
         parsed["log_bytes"] = wire["log_bytes"]
+    if wire.get("concurrency") is not None:
+        parsed["concurrency"] = wire["concurrency"]
+    if wire.get("rate_limit_per_key") is not None:
+        parsed["rate_limit_per_key"] = wire["rate_limit_per_key"]
+    if wire.get("ordered") is not None:
+        parsed["ordered"] = wire["ordered"]
+    if wire.get("on_worker_dead") is not None:
+        parsed["on_worker_dead"] = wire["on_worker_dead"]
+    if wire.get("dead_letters") is not None:
+        parsed["dead_letters"] = wire["dead_letters"]
     return parsed
 
 

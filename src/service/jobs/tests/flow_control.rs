@@ -42,11 +42,11 @@ fn now_ms(fixture: &Fixture) -> u64 {
 
 /// Claims every job that is available now.
 async fn claim_all(fixture: &Fixture) -> Vec<Lease> {
-    fixture.poll(poll_request(1_000, 0)).await
+    fixture.poll(poll_request(256, 0)).await
 }
 
 async fn claim_as(fixture: &Fixture, worker_id: &str, wait_ms: u64) -> Vec<Lease> {
-    let request = PollQueuesRequest { worker_id: worker_id.into(), ..poll_request(1_000, wait_ms) };
+    let request = PollQueuesRequest { worker_id: worker_id.into(), ..poll_request(256, wait_ms) };
     fixture.poll(request).await
 }
 
@@ -495,7 +495,7 @@ async fn no_job_is_missed_while_the_shard_time_is_ahead() {
     fixture.submit_as(&node.client(), &queue, [delayed(1_000), delayed(2_000)].concat()).await;
     node.advance_shard_time(3_000).await;
     fixture.submit_as(&node.client(), &queue, [named("last")]).await;
-    let request = PollQueuesRequest { queues: vec![queue], ..poll_request(1_000, 5_000) };
+    let request = PollQueuesRequest { queues: vec![queue], ..poll_request(256, 5_000) };
     let mut claimed = 0;
     while claimed < 261 {
         let leases = fixture.poll(request.clone()).await;
