@@ -23,9 +23,10 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-/// Number of webhooks put in flight before the stall. One node may receive most of them, so this is
-/// just within the in-flight limit of a node with 20,000 file descriptors.
-const WEBHOOKS: usize = 5_000;
+/// Number of webhooks put in flight before the stall. One node may receive most of them and of the
+/// later tasks, so all together are within the in-flight limit of a node with 20,000 file
+/// descriptors.
+const WEBHOOKS: usize = 3_800;
 /// One client may use only half of the available in-flight capacity. This many clients together can
 /// use nearly all of it.
 const CLIENTS: usize = 16;
