@@ -50,7 +50,7 @@ const MIB: usize = 1024 * 1024;
 /// the state's memtable is larger; see [`BULK_COMPACTION`].
 const WRITE_BUFFERS: usize = 4;
 const WRITE_BUFFERS_PER_FAMILY_MAX: i32 = 4;
-/// Block cache size until the state is read often.
+/// Block cache size unless the state is read often.
 const SMALL_CACHE_BYTES: usize = 4 * MIB;
 /// Cache space for data blocks once the state is read often. Indexes and filters get additional
 /// space.
@@ -642,6 +642,8 @@ impl Engine for RocksEngine {
         tuning.workload.update(&self.traffic, elapsed, self.compaction_behind());
         if tuning.workload.is_read_often {
             self.resize_cache();
+        } else if tuning.workload.is_quiet() {
+            self.cache.clone().set_capacity(SMALL_CACHE_BYTES.min(self.limits.cache_bytes_max));
         }
         let needed_bytes = self.reclaimer.as_ref().map_or(0, Reclaimer::compaction_space);
         let is_paused = !has_space_to_compact(self.db.path(), needed_bytes);
@@ -1298,6 +1300,8 @@ mod tests {
             cached_bytes(1) > 2 * SMALL_CACHE_BYTES,
             "the cache should grow if the rows were read within a second"
         );
+        assert!(cached_bytes(60) > 2 * SMALL_CACHE_BYTES, "a quiet minute should keep the cache");
+        assert!(cached_bytes(60) <= SMALL_CACHE_BYTES, "two quiet minutes should shrink it");
     }
 
     #[test]

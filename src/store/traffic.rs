@@ -2,7 +2,7 @@
 //!
 //! Frequent compactions and cached indexes make reads cheap, but are wasted while tasks are only
 //! being created. So during a *bulk load* (many puts, few reads or deletes), compactions are
-//! rarer and merge more files at once. The cache grows to hold the indexes only when the state is
+//! rarer and merge more files at once. The cache grows to hold the indexes only while the state is
 //! read often.
 
 use std::sync::atomic::AtomicU64;
@@ -21,6 +21,9 @@ const BULK_PAUSE_MAX: Duration = Duration::from_millis(1_500);
 /// Read rate at which caching indexes is worth the memory. Below it, reads cost little even if they
 /// all miss the cache.
 const FREQUENT_READS_PER_SECOND: f64 = 1_000.0;
+/// Caching indexes stops after this long without frequent reads. It is longer than a minute, so that
+/// tasks that are due every minute keep the cache.
+const QUIET_AFTER: Duration = Duration::from_secs(90);
 
 /// Counts since the last [`Workload::update`].
 #[derive(Default)]
@@ -48,11 +51,17 @@ pub(crate) struct Workload {
     /// Time until the bulk load is considered over, unless it continues.
     bulk_remaining: Duration,
     pub is_read_often: bool,
+    /// Time since the state was last read often.
+    since_frequent_reads: Duration,
 }
 
 impl Workload {
     pub fn is_bulk_load(&self) -> bool {
         !self.bulk_remaining.is_zero()
+    }
+
+    pub fn is_quiet(&self) -> bool {
+        self.since_frequent_reads >= QUIET_AFTER
     }
 
     /// Reclassifies the workload from the counts in `traffic`, and resets them. `elapsed` is the
@@ -66,6 +75,8 @@ impl Workload {
         let per_second = |count: u64| count as f64 / elapsed.as_secs_f64().max(1.0);
         let mostly_puts = puts >= BULK_PUTS_PER_READ * (reads + deletes);
         self.is_read_often = !mostly_puts && per_second(reads) >= FREQUENT_READS_PER_SECOND;
+        self.since_frequent_reads =
+            if self.is_read_often { Duration::ZERO } else { self.since_frequent_reads + elapsed };
         if mostly_puts && per_second(puts) >= BULK_ROWS_PER_SECOND {
             self.bulk_remaining = BULK_PAUSE_MAX;
         } else if !compaction_behind {

@@ -48,6 +48,8 @@ STALL_SECONDS = 60
 SETTLED_CPU = 0.1
 SETTLE_SECONDS = 5
 SETTLE_SECONDS_MAX = 40
+# The store shrinks its block cache after this long without frequent reads.
+CACHE_SHRINK_SECONDS = 90
 
 
 class Node:
@@ -186,6 +188,10 @@ def check(description, result, is_met, goal):
 async def check_memory(node, idle_mb):
     resident, anonymous = await node.settled_memory_mb()
     idle_resident, idle_anonymous = idle_mb
+    if resident - idle_resident > MEMORY_GOAL_MB:
+        print(f"  {resident - idle_resident:.0f} MB more than idle; waiting for the block cache to shrink")
+        await asyncio.sleep(CACHE_SHRINK_SECONDS)
+        resident, anonymous = await node.settled_memory_mb()
     print(f"  anonymous memory: {anonymous:.0f} MB, {anonymous - idle_anonymous:.0f} MB more than idle")
     growth = resident - idle_resident
     result = f"{resident:.0f} MB, {growth:.0f} MB more than idle"
