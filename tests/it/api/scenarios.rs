@@ -102,7 +102,8 @@ impl Scenario {
         let mut paths = vec![root.clone()];
         let mut scenarios = Vec::new();
         while let Some(path) = paths.pop() {
-            if path.is_dir() {
+            // The scenarios in `steps` need a job framework, which the Rust client does not have.
+            if path.is_dir() && path != root.join("steps") {
                 paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
             } else if path.extension().is_some_and(|extension| extension == "json") {
                 let file: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
