@@ -52,6 +52,7 @@ use boomerang_core::{
     InstantMs, NamespaceId, Outcome, Owner, Policy, Protocol, Secret, Tags, TaskId,
 };
 use boomerang_faults::Fault;
+use boomerang_schema::rows::job_steps::ParentCall;
 use boomerang_schema::rows::workflows::Delegation;
 use boomerang_schema::rows::{Notification, Waiter};
 use boomerang_schema::sealing::{Keyring, SealingError};
@@ -225,6 +226,8 @@ pub struct JobOrigin {
     pub is_occurrence: bool,
     /// If set, the attempt only delivers this notification.
     pub notification: Option<Notification>,
+    /// Set if the job is a child job.
+    pub call: Option<ParentCall>,
 }
 
 /// Data that a step's job or child run inherits from the step's workflow run.

@@ -812,7 +812,8 @@ impl Dispatcher {
             | TaskKind::Timetable(_)
             | TaskKind::Run(_)
             | TaskKind::CancelJob(_)
-            | TaskKind::Notify(_) => None,
+            | TaskKind::Notify(_)
+            | TaskKind::Call(_) => None,
         };
         let step = step_origin(&task);
         let step_namespace = step.map(|_| task.owner.namespace);
@@ -829,6 +830,7 @@ impl Dispatcher {
                 waiter: Waiter { task: id, occurrence, attempt, dispatched_ms: now_ms },
                 is_occurrence: task.is_recurring() || task.parent_task().is_some(),
                 notification,
+                call: task.kind.call(),
             })
         });
         let delivery = Delivery {

@@ -273,6 +273,7 @@ fn finishes_work(request: &Payload) -> bool {
         Payload::HeartbeatJobRequest(_)
             | Payload::HeartbeatWorkerRequest(_)
             | Payload::FinishJobRequest(_)
+            | Payload::RecordJobStepsRequest(_)
             | Payload::CompleteStepRequest(_)
             | Payload::CancellationRequest(_)
             | Payload::CancelTasksRequest(_)

@@ -298,9 +298,12 @@ impl Survey<'_> {
     }
 
     fn check_jobs(&mut self, group: GroupId) -> Result<(), Problem> {
-        let expiries = table::JobDeadline::range(group).kind(DeadlineKind::Expiry);
-        if let Some((key, ())) = expiries.first(&self.node.store)? {
-            self.add_due(key.at_ms, || format!("job {} to expire", key.id));
+        for (kind, event) in [(DeadlineKind::Expiry, "expire"), (DeadlineKind::Cleanup, "clean up")]
+        {
+            let deadlines = table::JobDeadline::range(group).kind(kind);
+            if let Some((key, ())) = deadlines.first(&self.node.store)? {
+                self.add_due(key.at_ms, || format!("job {} to {event}", key.id));
+            }
         }
         let partitions = table::QueuePartition::range(group).all_rows(&self.node.store)?;
         for (table::QueuePartition { partition }, row) in partitions {

@@ -233,6 +233,9 @@ handlers! {
     PollQueuesRequest: long_poll(jobs::poll::poll), response: large;
     HeartbeatJobRequest: callback(jobs::leases::heartbeat);
     FinishJobRequest: callback(jobs::leases::finish);
+    RecordJobStepsRequest: callback(jobs::steps::record), response: jobs::steps::response_bytes;
+    ListJobStepsRequest: spawned(jobs::steps::list), response: large;
+    SignalJobRequest: spawned(jobs::steps::signal);
     AppendJobLogRequest: callback(jobs::logs::requests::append);
     ReadJobLogRequest: long_poll(jobs::logs::requests::read), response: large;
 

@@ -174,6 +174,7 @@ impl TaskTargets {
             waiter: None,
             scheduled_for_ms: scheduled_for_ms(origin, delivery),
             next_occurrence_ms: None,
+            call: origin.call,
         };
         // A job is cancelled by submitting it as already cancelled. If no job has the key, the
         // cancelled job takes it, which blocks a late submission of the real job.
@@ -890,6 +891,7 @@ mod tests {
             waiter: Some(Waiter { task, occurrence: 0, attempt: 1, dispatched_ms: 1 }),
             scheduled_for_ms: 0,
             next_occurrence_ms: None,
+            call: None,
         };
         let job = NewJob { idempotency_key: format!("{task}/0/1"), ..Default::default() };
         let targets = TaskTargets { service: fixture.service.clone() };

@@ -95,8 +95,12 @@ impl Shard<'_, '_> {
     ) -> Result<(), StoreError> {
         let now_ms = self.meta.now_ms;
         let (key, superseded) = job_keys(id, task, cursor);
-        let target =
-            CancelJobOf { task: delivered_as(id, task, cursor.occurrence).0, key, superseded };
+        let target = CancelJobOf {
+            task: delivered_as(id, task, cursor.occurrence).0,
+            key,
+            superseded,
+            call: task.kind.call(),
+        };
         let cancellation_id =
             TaskId::new(now_ms, id.slot(), deterministic_random(id, cursor.occurrence, 0));
         let copy = one_shot_copy(task, TaskKind::CancelJob(target.into()), now_ms);

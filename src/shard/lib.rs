@@ -718,7 +718,9 @@ fn first_attempt(due_ms: InstantMs, occurrence: u64) -> CursorRow {
 /// The task ID and occurrence that the receiver sees. For a child task, the ID is its parent's.
 pub fn delivered_as(id: TaskId, task: &TaskRow, occurrence: u64) -> (TaskId, u64) {
     match &task.kind {
-        TaskKind::Created | TaskKind::Run(_) | TaskKind::Notify(_) => (id, occurrence),
+        TaskKind::Created | TaskKind::Run(_) | TaskKind::Notify(_) | TaskKind::Call(_) => {
+            (id, occurrence)
+        }
         TaskKind::ChildTask { task, occurrence, .. } => (*task, *occurrence),
         TaskKind::Copy(copy) => (copy.dead_letter_id.task, copy.occurrence),
         TaskKind::Timetable(timetable) => (timetable.backfills.unwrap_or(id), occurrence),
@@ -737,6 +739,7 @@ pub fn job_keys(id: TaskId, task: &TaskRow, cursor: &CursorRow) -> (String, Vec<
     // the original's job.
     let key = match &task.kind {
         TaskKind::Created | TaskKind::Notify(_) => key,
+        TaskKind::Call(call) => format!("{}/{}/1", call.job, call.step),
         TaskKind::Run(workflow_kind) => match **workflow_kind {
             WorkflowTaskKind::Deliver(StepTask { cancels: Some((task, attempt)), .. }) => {
                 format!("{task}/0/{attempt}")
@@ -766,9 +769,11 @@ pub fn job_keys(id: TaskId, task: &TaskRow, cursor: &CursorRow) -> (String, Vec<
 /// from the timetable.
 pub fn delivered_due(task: &TaskRow, cursor: &CursorRow) -> InstantMs {
     match &task.kind {
-        TaskKind::Created | TaskKind::Run(_) | TaskKind::CancelJob(_) | TaskKind::Notify(_) => {
-            occurrence_due(task, cursor.occurrence)
-        }
+        TaskKind::Created
+        | TaskKind::Run(_)
+        | TaskKind::CancelJob(_)
+        | TaskKind::Notify(_)
+        | TaskKind::Call(_) => occurrence_due(task, cursor.occurrence),
         TaskKind::ChildTask { due_ms, .. } => *due_ms,
         TaskKind::Copy(copy) => copy.due_ms,
         TaskKind::Timetable(_) => {

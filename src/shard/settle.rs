@@ -50,6 +50,10 @@ impl Shard<'_, '_> {
             }
             return Ok(Reply::Settled);
         }
+        if let TaskKind::Call(call) = &task.kind {
+            self.remove(id, &task, &cursor)?;
+            return self.settle_call(call, outcome).map(|()| Reply::Settled);
+        }
         // If the attempt ran as a job, the reported attempt count includes the job's retries in its
         // queue. The stored cursor does not count them.
         let reported_cursor =

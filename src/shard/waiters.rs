@@ -44,7 +44,20 @@ impl Shard<'_, '_> {
         target: TaskId,
     ) -> Result<(), StoreError> {
         self.set_submitted(id, task, cursor, cursor.due_ms, Parking::Awaiting(target));
-        self.annotate_step(id, task, Some(target), String::new())
+        self.link_target(id, task, target)
+    }
+
+    /// Shows the job or run in the step that has started it, if there is one.
+    fn link_target(
+        &mut self,
+        id: TaskId,
+        task: &TaskRow,
+        target: TaskId,
+    ) -> Result<(), StoreError> {
+        match &task.kind {
+            TaskKind::Call(call) => self.link_child(call, target),
+            _ => self.annotate_step(id, task, Some(target), String::new()),
+        }
     }
 
     /// Makes the cursor's attempt due again, after half as long as it has waited so far.
@@ -116,35 +129,51 @@ impl Shard<'_, '_> {
         {
             return Ok(());
         }
-        let now_ms = self.meta.now_ms;
-        let mut number = 0;
-        let id = loop {
-            let random = deterministic_random(target, self.entry.index, number);
-            let id = TaskId::new(now_ms, target.slot(), random);
-            if self.task(id)?.is_none() {
-                break id;
-            }
-            number += 1;
-        };
+        let id = self.free_task_id(target, 0)?;
         let callback = Callback::new(protocol, "waiter").expect("it is a valid name");
         let policy = Policy { callback, retry: Retry::default(), dead_letter: None };
-        let task = TaskRow {
+        let kind = TaskKind::Notify(Box::new(notification));
+        let task = self.internal_task(id, (owner, &client), kind, policy, output);
+        self.add(id, &task)
+    }
+
+    /// An unused task ID in the slot of `source`. Different seeds avoid repeated collisions.
+    pub(crate) fn free_task_id(&self, source: TaskId, mut seed: u64) -> Result<TaskId, StoreError> {
+        loop {
+            let random = deterministic_random(source, self.entry.index, seed);
+            let id = TaskId::new(self.meta.now_ms, source.slot(), random);
+            if self.task(id)?.is_none() {
+                return Ok(id);
+            }
+            seed += 1;
+        }
+    }
+
+    /// The row of a task that is due now. The caller must add it under `id`.
+    pub(crate) fn internal_task(
+        &mut self,
+        id: TaskId,
+        (owner, client): (Owner, &ClientId),
+        kind: TaskKind,
+        policy: Policy,
+        payload: Bytes,
+    ) -> TaskRow {
+        TaskRow {
             owner,
-            client,
+            client: client.clone(),
             policy_bytes: policy.bytes(),
             policy: self.add_policy(policy),
-            first_due_ms: now_ms,
+            first_due_ms: self.meta.now_ms,
             first_occurrence: 0,
             recurrence: None,
             version: 1,
             tags: None,
-            kind: TaskKind::Notify(Box::new(notification)),
-            payload: self.add_payload(id, 1, output),
+            kind,
+            payload: self.add_payload(id, 1, payload),
             headers: None,
             schedule: None,
             expires_after_ms: 0,
-        };
-        self.add(id, &task)
+        }
     }
 
     /// Settles the waiter's attempt with the outcome of its job or run.
@@ -160,7 +189,7 @@ impl Shard<'_, '_> {
             return Ok(Reply::Stale);
         };
         if cursor.awaited() != Some(target) {
-            self.annotate_step(id, &task, Some(target), String::new())?;
+            self.link_target(id, &task, target)?;
         }
         self.settle(Settle {
             id,

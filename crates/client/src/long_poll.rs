@@ -60,6 +60,7 @@ mod tests {
         let leases = vec![proto::Lease {
             job: Some(Default::default()),
             token: "1.2".into(),
+            steps: Vec::new(),
             valid_for_ms: 1,
         }];
         let request_id = peer.next().await.unwrap().request_id;

@@ -164,7 +164,7 @@ impl AttemptReport {
 
 /// Encodes untyped bytes as JSON if they parse, else as a string if they are UTF-8, else as base64.
 /// Empty input gives `(None, None)`.
-fn value_or_base64(bytes: &[u8]) -> (Option<Box<RawValue>>, Option<String>) {
+pub(crate) fn value_or_base64(bytes: &[u8]) -> (Option<Box<RawValue>>, Option<String>) {
     match std::str::from_utf8(bytes) {
         Ok("") => (None, None),
         Ok(text) => (serde_json::from_str(text).or_else(|_| to_raw_value(text)).ok(), None),

@@ -2,14 +2,18 @@
 
 use boomerang_core::Invalid;
 use boomerang_wire::proto::finish_job_request::Outcome;
-use boomerang_wire::proto::{FinishJobRequest, HeartbeatJobRequest};
+use boomerang_wire::proto::{self, FinishJobRequest, HeartbeatJobRequest, RecordJobStepsRequest};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::error::ProblemDetails;
+use crate::jobs::value_or_base64;
 use crate::json::{object, optional_object, text_or_base64};
-use crate::{AttemptEnd, AttemptEnded, JobClaim, Lease, LeaseHeartbeat, ToSchema};
+use crate::{
+    AttemptEnd, AttemptEnded, JobClaim, JobStep, Lease, LeaseHeartbeat, LeaseSteps, NewJobStep,
+    StepsRecorded, ToSchema,
+};
 
 /// Returns the bytes to store for a result or progress value. Such values have no content type, so
 /// a JSON string is stored with its quotes: `"7"` must not be read back as `7`.
@@ -54,6 +58,80 @@ impl AttemptEnd {
     }
 }
 
+impl LeaseSteps {
+    pub fn into_message(mut self) -> Result<RecordJobStepsRequest, Invalid> {
+        let steps = steps_to_message(std::mem::take(&mut self.steps))?;
+        Ok(RecordJobStepsRequest { steps, ..self.copy_to_message() })
+    }
+}
+
+fn steps_to_message(steps: Vec<NewJobStep>) -> Result<Vec<proto::NewJobStep>, Invalid> {
+    let convert = |(index, mut step): (usize, NewJobStep)| {
+        let mut job = step.job.take();
+        let queue = job.as_mut().and_then(|job| job.queue.take()).unwrap_or_default();
+        let job = job.map(|job| job.into_message("")).transpose();
+        let job = job.map_err(|error| Invalid::new(format!("steps[{index}].job.{error}")))?;
+        Ok(proto::NewJobStep { queue, job, ..step.copy_to_message() })
+    };
+    steps.into_iter().enumerate().map(convert).collect()
+}
+
+impl From<proto::JobStep> for JobStep {
+    fn from(step: proto::JobStep) -> Self {
+        let (result, result_base64) = value_or_base64(&step.result);
+        Self { result, result_base64, ..Self::copy_from(step) }
+    }
+}
+
+/// Requests to record steps, for one job or several
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"requests": [{
+    "job_id": "01a1fcdf-d301-7000-838b-2ee828ed8c5d",
+    "token": "1.17",
+    "steps": [{"kind": "sleep", "name": "trial", "delay": "14d"}],
+}]}))]
+pub struct StepRequests {
+    #[schema(min_items = 1, max_items = 256)]
+    pub requests: Vec<StepRequest>,
+}
+
+/// A request to record steps of one job
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct StepRequest {
+    pub job_id: String,
+    /// The lease token
+    pub token: String,
+    /// A suspended job wakes when all of these steps have ended
+    #[schema(min_items = 1, max_items = 1000)]
+    pub steps: Vec<NewJobStep>,
+}
+
+impl StepRequest {
+    pub fn into_message(self) -> Result<RecordJobStepsRequest, Invalid> {
+        let Self { job_id, token, steps } = self;
+        Ok(RecordJobStepsRequest { job_id, token, steps: steps_to_message(steps)? })
+    }
+}
+
+/// The result of each request to record steps
+#[derive(Debug, Serialize, ToSchema)]
+pub struct StepResults {
+    /// In request order
+    pub results: Vec<StepResult>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(untagged)]
+pub enum StepResult {
+    Recorded(StepsRecorded),
+    #[schema(title = "RejectedItem")]
+    Rejected {
+        problem: Box<ProblemDetails>,
+    },
+}
+
 /// Final reports for several attempts, and optionally a claim for the next jobs
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -85,6 +163,7 @@ pub enum ReportOutcome {
     Complete,
     Fail,
     Release,
+    Suspend,
 }
 
 impl JobReport {
@@ -93,6 +172,7 @@ impl JobReport {
             ReportOutcome::Complete => Outcome::Complete,
             ReportOutcome::Fail => Outcome::Fail,
             ReportOutcome::Release => Outcome::Release,
+            ReportOutcome::Suspend => Outcome::Suspend,
         };
         self.report.into_message(self.job_id, outcome)
     }

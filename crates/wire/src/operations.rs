@@ -127,6 +127,14 @@ fn idempotent_by_id(id_or_key: &str) -> Effect {
     if id_or_key.starts_with(RunRef::KEY_PREFIX) { NonIdempotent } else { Idempotent }
 }
 
+fn signal_effect(request: &proto::SignalJobRequest) -> Effect {
+    if request.idempotency_key.is_empty() {
+        NonIdempotent
+    } else {
+        idempotent_by_id(&request.job_id)
+    }
+}
+
 /// Implements the status accessors for one response type. Some types have no `detail` field.
 macro_rules! impl_response {
     ($response:ty $(, $without_detail:ident)?) => {
@@ -364,6 +372,9 @@ operations! {
     PollQueuesRequest => PollQueuesResponse, NonIdempotent, Work, Any;
     HeartbeatJobRequest => HeartbeatJobResponse, Idempotent, Work, context.job(&request.job_id, Write);
     FinishJobRequest => FinishJobResponse, Idempotent, Work, context.job(&request.job_id, Write);
+    RecordJobStepsRequest => RecordJobStepsResponse, Idempotent, Work, context.job(&request.job_id, Write);
+    ListJobStepsRequest => ListJobStepsResponse, ReadOnly, Connect, context.job(&request.job_id, Read);
+    SignalJobRequest => SignalJobResponse, signal_effect(request), Change, context.job(&request.job_id, Write);
     AppendJobLogRequest => AppendJobLogResponse, Idempotent, Work, Any;
     ReadJobLogRequest => ReadJobLogResponse, ReadOnly, Read, Any;
     PutQueueRequest => PutQueueResponse, Idempotent, Operate, Any;

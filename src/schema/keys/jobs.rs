@@ -27,10 +27,12 @@ pub enum DeadlineKind {
     Lease,
     /// A waiting job expires.
     Expiry,
+    /// A job that has ended cancels its children, or the steps of a removed job are deleted.
+    Cleanup,
 }
 
 impl DeadlineKind {
-    pub const ALL: [Self; 2] = [Self::Lease, Self::Expiry];
+    pub const ALL: [Self; 3] = [Self::Lease, Self::Expiry, Self::Cleanup];
 }
 
 /// Inverts an ID's bits so that newer IDs sort first. Inverting twice restores the ID.

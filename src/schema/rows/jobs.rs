@@ -12,6 +12,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use super::job_steps::{JobSteps, ParentCall, Suspension};
 use super::{COUNTED_ROW_BYTES, Waiter};
 use crate::keys::jobs::{DeadlineKind, Hash};
 
@@ -49,6 +50,8 @@ pub struct JobSpec {
     pub retry_until_ms: Option<InstantMs>,
     /// The attempt to notify when the job ends.
     pub waiter: Option<Waiter>,
+    /// Set for a child job.
+    pub parent: Option<Box<ParentCall>>,
 }
 
 impl JobSpec {
@@ -89,6 +92,7 @@ pub enum KeyKind {
     Application = 1,
     Concurrency = 2,
     Lane = 3,
+    Step = 4,
 }
 
 impl KeyKind {
@@ -151,6 +155,8 @@ pub struct JobRow {
     pub cancelled_by: Option<ClientId>,
     /// The number of the job's notification tasks.
     pub pending_notifications: u32,
+    /// `None` until the job has a step or a signal.
+    pub steps: Option<Box<JobSteps>>,
 }
 
 impl JobRow {
@@ -161,12 +167,62 @@ impl JobRow {
     pub fn counted_bytes(&self) -> u64 {
         let indexes = self.other_idempotency_keys.len() + self.spec.tags.labels().len();
         let row = self.spec.bytes() + self.progress.len() + indexes * COUNTED_ROW_BYTES;
-        self.input_bytes + self.attempt_bytes + row as u64
+        self.input_bytes + self.attempt_bytes + self.step_bytes() + row as u64
+    }
+
+    pub fn step_count(&self) -> u32 {
+        let count = self.steps.as_ref().map_or(0, |steps| steps.entries.len());
+        u32::try_from(count).expect("the number of steps is limited")
+    }
+
+    pub fn step_bytes(&self) -> u64 {
+        self.steps.as_ref().map_or(0, |steps| steps.bytes)
+    }
+
+    pub fn has_pending_calls(&self) -> bool {
+        self.steps.as_ref().is_some_and(|steps| steps.pending_calls().next().is_some())
+    }
+
+    pub fn suspension(&self) -> Suspension {
+        self.steps.as_ref().map_or(Suspension::None, |steps| steps.suspension)
+    }
+
+    /// Whether the job waits for one of its steps to end.
+    pub fn is_suspended(&self, now_ms: InstantMs) -> bool {
+        match self.suspension() {
+            Suspension::None => false,
+            Suspension::UntilDue => self.due_ms > now_ms,
+            Suspension::Indefinite => true,
+        }
+    }
+
+    /// Whether the job can be claimed once it is due.
+    pub fn is_in_lane(&self) -> bool {
+        self.state == JobState::Waiting
+            && !self.is_follower
+            && self.suspension() != Suspension::Indefinite
+    }
+
+    /// Whether the running attempt has exceeded the job's timeout.
+    pub fn has_timed_out(&self, now_ms: InstantMs) -> bool {
+        self.running().is_some_and(|attempt| {
+            (1..=now_ms.saturating_sub(attempt.started_ms)).contains(&self.spec.timeout_ms)
+        })
+    }
+
+    /// Whether the worker must stop the running attempt.
+    pub fn must_stop(&self, now_ms: InstantMs) -> bool {
+        self.cancelling || self.has_timed_out(now_ms)
+    }
+
+    /// Whether internal tasks refer to the job, so that it must not be removed yet.
+    pub fn is_referenced(&self) -> bool {
+        self.pending_notifications > 0 || self.has_pending_calls()
     }
 
     /// Whether the job has an [`EndedRow`], so that the queue's retention applies to it.
     pub fn is_removable(&self) -> bool {
-        self.state.has_ended() && self.dead_letter_id.is_none() && self.pending_notifications == 0
+        self.state.has_ended() && self.dead_letter_id.is_none() && !self.is_referenced()
     }
 
     pub fn flow(&self) -> Flow {
@@ -187,14 +243,18 @@ impl JobRow {
     pub fn set_first_due(&mut self, due_ms: InstantMs) {
         let after_ms = self.spec.expires_after_ms;
         self.due_ms = due_ms;
-        self.expires_ms = (after_ms > 0).then(|| due_ms.saturating_add(after_ms));
+        let has_recorded_steps = self.steps.as_ref().is_some_and(|steps| steps.requests > 0);
+        self.expires_ms =
+            (after_ms > 0 && !has_recorded_steps).then(|| due_ms.saturating_add(after_ms));
     }
 
     /// The first time at which the job's state changes without a request.
     pub fn deadline(&self) -> Option<(DeadlineKind, InstantMs)> {
         match self.running() {
             Some(attempt) => Some((DeadlineKind::Lease, attempt.lease_until_ms)),
-            None if self.state.has_ended() => None,
+            None if self.state.has_ended() => {
+                self.has_pending_calls().then_some((DeadlineKind::Cleanup, self.ended_ms))
+            }
             None => self.expires_ms.map(|at_ms| (DeadlineKind::Expiry, at_ms.saturating_add(1))),
         }
     }
@@ -304,6 +364,8 @@ pub enum Report {
     /// Fail without further attempts.
     FailPermanently,
     Release,
+    /// Release the job until one of its pending steps ends.
+    Suspend,
 }
 
 /// An attempt's output. Not stored if empty.

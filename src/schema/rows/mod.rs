@@ -4,6 +4,7 @@
 
 pub mod destinations;
 pub mod feed;
+pub mod job_steps;
 pub mod jobs;
 pub mod lineage;
 pub mod logouts;
@@ -28,6 +29,7 @@ use schedules::{StoredTimetable, TimetableCursor, TimetableHistory};
 use serde::{Deserialize, Serialize};
 use workflows::WorkflowTaskKind;
 
+use self::job_steps::ParentCall;
 use crate::error::StoreError;
 use crate::format::{Format, TestField};
 use crate::keys::{HISTORY_BUCKET_MS, HistoryId};
@@ -216,12 +218,14 @@ pub enum TaskKind {
     CancelJob(Box<CancelJobOf>),
     /// Reports the end of a job or workflow run to its waiter. The payload is the output.
     Notify(Box<Notification>),
+    /// Starts a child job and waits for it.
+    Call(Box<ParentCall>),
 }
 
 impl TaskKind {
     /// Whether the task is hidden, so that clients can neither list nor change it.
     pub fn is_internal(&self) -> bool {
-        matches!(self, Self::Copy(_) | Self::Run(_) | Self::CancelJob(_) | Self::Notify(_))
+        !matches!(self, Self::Created | Self::ChildTask { .. } | Self::Timetable(_))
     }
 
     /// Whether the task exists to cancel a job or workflow run that another task or step started.
@@ -234,6 +238,15 @@ impl TaskKind {
         if let Self::Notify(notification) = self { Some(notification) } else { None }
     }
 
+    /// The call whose child job the task starts or cancels.
+    pub fn call(&self) -> Option<ParentCall> {
+        match self {
+            Self::Call(call) => Some(**call),
+            Self::CancelJob(cancellation) => cancellation.call,
+            _ => None,
+        }
+    }
+
     pub fn workflow_kind(&self) -> Option<WorkflowTaskKind> {
         if let Self::Run(workflow_kind) = self { Some(**workflow_kind) } else { None }
     }
@@ -243,7 +256,7 @@ impl TaskKind {
     /// task is enough to end the run. The copy of a dead letter ends with its dead letter instead.
     pub fn is_indexed_by_client(&self) -> bool {
         !self.is_cancellation()
-            && !matches!(self, Self::Copy(_) | Self::Notify(_))
+            && !matches!(self, Self::Copy(_) | Self::Notify(_) | Self::Call(_))
             && matches!(self.workflow_kind(), None | Some(WorkflowTaskKind::Continue))
     }
 }
@@ -258,6 +271,8 @@ pub struct CancelJobOf {
     /// Idempotency keys of the jobs of earlier occurrences, which this task cancels too. The
     /// cancelled task's attempt was supposed to cancel those jobs, but may not have done so yet.
     pub superseded: Vec<String>,
+    /// Set if the job is a child job.
+    pub call: Option<ParentCall>,
 }
 
 /// The attempt that waits for a job or workflow run.

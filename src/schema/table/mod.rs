@@ -45,6 +45,7 @@ use crate::keys::workflows::StepRef;
 use crate::keys::{HistoryId, Key, KeyRange, RowKey, TagKind};
 use crate::rows::destinations::*;
 use crate::rows::feed::*;
+use crate::rows::job_steps::{JobStepRow, RemovedStepsRow};
 use crate::rows::jobs::*;
 use crate::rows::lineage::*;
 use crate::rows::logouts::*;
@@ -215,6 +216,9 @@ rows! {
     /// An attempt's result and the end of its log.
     JobOutput [31]: job_output(id: TaskId, claim: u32) -> OutputRow,
         POINT | OPAQUE, slot = id.slot();
+    JobStep [113]: job_step(id: TaskId, number: u32) -> JobStepRow,
+        POINT | OPAQUE, slot = id.slot();
+    RemovedSteps [114]: removed_steps(id: TaskId) -> RemovedStepsRow, POINT, slot = id.slot();
     Lane [33]: lane(partition: Partition, lane: Hash) -> LaneRow, POINT, slot = partition.slot;
     /// The state of a concurrency key that has unfinished jobs, overrides or a recent claim.
     ConcurrencyKey [34]: concurrency_key(partition: Partition, hash: Hash) -> ConcurrencyKeyRow,

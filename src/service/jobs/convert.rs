@@ -5,7 +5,8 @@ use boomerang_core::{
     Callback, Headers, InstantMs, Invalid, JobState, Policy, QueueName, QueueSettings, Resources,
     Retry, Tags, TaskId,
 };
-use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobRow, JobSpec};
+use boomerang_schema::rows::job_steps::Suspension;
+use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobRow, JobSpec, Report};
 use boomerang_shard::jobs::NewJob;
 use boomerang_wire::convert::{failure_to, headers_from, headers_to, retry_from};
 use boomerang_wire::proto;
@@ -109,6 +110,7 @@ pub(crate) fn job_from_proto(
         scheduled_for_ms: 0,
         retry_until_ms: None,
         waiter: None,
+        parent: None,
     };
     Ok(NewJob {
         spec,
@@ -156,6 +158,8 @@ pub(crate) fn job_to_proto(
     let correlation_id = correlation_id(id, &job);
     let failure = job.failure().filter(|_| job.state == JobState::Failed);
     let lease_ms = job.running().map_or(job.spec.lease_ms, |attempt| attempt.lease_ms);
+    let step_count = job.step_count();
+    let due_ms = shown_due_ms(&job);
     let spec = job.spec;
     proto::Job {
         job_id: id.to_string(),
@@ -168,7 +172,7 @@ pub(crate) fn job_to_proto(
         priority: spec.priority.into(),
         resources: Some(resources_to_proto(spec.resources)),
         created_ms: id.created_at(),
-        due_ms: job.due_ms,
+        due_ms,
         ended_ms: job.ended_ms,
         attempt: job.attempt,
         attempts_max: spec.retry.attempts_max,
@@ -195,7 +199,14 @@ pub(crate) fn job_to_proto(
         dead_letter_id: job.dead_letter_id.map(|id| id.to_string()).unwrap_or_default(),
         cancelled_by: job.cancelled_by.map(|client| client.to_string()).unwrap_or_default(),
         scheduled_for_ms: spec.scheduled_for_ms,
+        step_count,
+        parent: spec.parent.map(|call| call.job.to_string()).unwrap_or_default(),
     }
+}
+
+/// 0 if the job waits for a signal or a child without a timeout.
+pub(super) fn shown_due_ms(job: &JobRow) -> InstantMs {
+    if job.suspension() == Suspension::Indefinite { 0 } else { job.due_ms }
 }
 
 fn check_input(input: &proto::JobInput) -> Result<(), Invalid> {
@@ -222,10 +233,11 @@ fn check_input(input: &proto::JobInput) -> Result<(), Invalid> {
     Err(Invalid::new(reason))
 }
 
-/// The state that clients see. A job becomes due without a write, so the three states of a waiting
+/// The state that clients see. A job becomes due without a write, so the states of a waiting
 /// job are derived from the time.
 pub(crate) fn state_to_proto(id: TaskId, job: &JobRow, now_ms: InstantMs) -> job::State {
     match job.state {
+        JobState::Waiting if job.is_suspended(now_ms) => job::State::Waiting,
         JobState::Waiting if job.attempt > 1 => job::State::Retrying,
         // The shard's time, from which the ID was made, can be slightly ahead of this node's clock.
         JobState::Waiting if job.due_ms > now_ms.max(id.created_at()) => job::State::Scheduled,
@@ -242,6 +254,9 @@ pub(super) fn attempt_to_proto(attempt: JobAttemptRow) -> proto::JobAttempt {
         JobAttemptState::Running => job_attempt::State::Running,
         JobAttemptState::Succeeded => job_attempt::State::Succeeded,
         JobAttemptState::Failed => job_attempt::State::Failed,
+        JobAttemptState::Released if attempt.report == Some(Report::Suspend) => {
+            job_attempt::State::Suspended
+        }
         JobAttemptState::Released => job_attempt::State::Released,
         JobAttemptState::Expired => job_attempt::State::Expired,
         JobAttemptState::TimedOut => job_attempt::State::TimedOut,

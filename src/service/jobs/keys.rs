@@ -24,11 +24,19 @@ use crate::problem::Problem;
 
 const PREFIX: &str = "key:";
 
+/// Which job a key refers to while a replacement waits for a job that has started.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeyTarget {
+    Latest,
+    Started,
+}
+
 /// Returns the ID of the caller's job that a key refers to. Any other text is returned unchanged.
 pub(super) async fn resolve(
     service: &Arc<Service>,
     session: &Arc<Session>,
     id_or_key: String,
+    target: KeyTarget,
 ) -> Result<String, Problem> {
     let Some(text) = id_or_key.strip_prefix(PREFIX) else { return Ok(id_or_key) };
     let (name, key) = text
@@ -45,8 +53,11 @@ pub(super) async fn resolve(
     let queue = Queue::existing(&service.node, namespace, &name)?;
     let partition = partition_of_key(key, queue.settings.partitions).unwrap_or(0);
     let action = Action::FindKey(key.to_owned());
-    let found = Box::pin(queue.call(service, session, partition, action)).await?.job_id;
-    if found.is_empty() {
+    let found = Box::pin(queue.call(service, session, partition, action)).await?;
+    if target == KeyTarget::Started && !found.first_job_id.is_empty() {
+        return Ok(found.first_job_id);
+    }
+    if found.job_id.is_empty() {
         let text = format!(
             "job not found: client '{}' has no job with key '{key}' in queue '{name}'. Check the \
              key and the queue. A key refers only to the caller's own jobs, while the queue \
@@ -55,7 +66,7 @@ pub(super) async fn resolve(
         );
         return Err(Problem::new(Code::NotFound, text));
     }
-    Ok(found)
+    Ok(found.job_id)
 }
 
 /// The field of `request` that names its job, if that field holds a key.
@@ -65,6 +76,8 @@ pub(crate) fn job_key_in(request: &mut Payload) -> Option<&mut String> {
         Payload::CancelJobRequest(request) => &mut request.job_id,
         Payload::RetryJobRequest(request) => &mut request.job_id,
         Payload::UpdateJobRequest(request) => &mut request.job_id,
+        Payload::SignalJobRequest(request) => &mut request.job_id,
+        Payload::ListJobStepsRequest(request) => &mut request.job_id,
         _ => return None,
     };
     id_or_key.starts_with(PREFIX).then_some(id_or_key)
@@ -76,8 +89,11 @@ pub(crate) async fn route(
     session: Arc<Session>,
     mut request: Box<Payload>,
 ) -> AnyResponse {
+    // The job that has started may be waiting for the signal, and its replacement for that job.
+    let is_signal = matches!(*request, Payload::SignalJobRequest(_));
+    let target = if is_signal { KeyTarget::Started } else { KeyTarget::Latest };
     let field = job_key_in(&mut request).expect("the request has a key");
-    *field = Box::pin(resolve(&service, &session, std::mem::take(field))).await?;
+    *field = Box::pin(resolve(&service, &session, std::mem::take(field), target)).await?;
     let group = service.node.slots().group_of(job_id(field)?.slot());
     call_leader(&service, &session, group, request).await
 }

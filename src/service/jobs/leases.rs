@@ -11,6 +11,7 @@ use boomerang_wire::proto::{
 };
 
 use super::check_field_size;
+use super::convert::shown_due_ms;
 use super::read::{change_job, lease};
 use super::state::propose;
 use crate::Service;
@@ -61,7 +62,7 @@ fn extended(reply: JobReply) -> HeartbeatJobResponse {
     }
 }
 
-/// Ends an attempt with the outcome that its worker reports: complete, fail or release.
+/// Ends an attempt with the outcome that its worker reports: complete, fail, release or suspend.
 pub(crate) async fn finish(
     service: &Service,
     session: Arc<Session>,
@@ -81,8 +82,12 @@ fn validate_finish(
         Outcome::Fail if request.permanent => Report::FailPermanently,
         Outcome::Fail => Report::Fail,
         Outcome::Release => Report::Release,
+        Outcome::Suspend if request.delay_ms.is_some() => {
+            return Err(Problem::invalid("delay_ms: is not allowed when suspending a job"));
+        }
+        Outcome::Suspend => Report::Suspend,
         Outcome::Unspecified => {
-            return Err(Problem::invalid("outcome: must be COMPLETE, FAIL or RELEASE"));
+            return Err(Problem::invalid("outcome: must be COMPLETE, FAIL, RELEASE or SUSPEND"));
         }
     };
     let blocks_key = request.scope() == Scope::Key;
@@ -113,6 +118,6 @@ fn validate_finish(
 }
 
 fn finished(job: &JobRow, state: job::State, changed: bool) -> FinishJobResponse {
-    let due_ms = if job.state == JobState::Waiting { job.due_ms } else { 0 };
+    let due_ms = if job.state == JobState::Waiting { shown_due_ms(job) } else { 0 };
     FinishJobResponse { state: state.into(), due_ms, duplicate: !changed, ..Default::default() }
 }

@@ -277,7 +277,7 @@ fn state_ranges(request: &ListJobsRequest, partitions: &Partitions) -> (Vec<Shar
 fn matches_state(request: &ListJobsRequest, state: JobState) -> bool {
     match request.state() {
         job::State::Any => request.finished.is_none_or(|finished| finished == state.has_ended()),
-        job::State::Scheduled | job::State::Queued | job::State::Retrying => {
+        job::State::Scheduled | job::State::Queued | job::State::Retrying | job::State::Waiting => {
             state == JobState::Waiting
         }
         job::State::Running => state == JobState::Running,

@@ -46,7 +46,7 @@ const DEAD_WORKER_RETENTION_MS: u64 = 3_600_000;
 pub(crate) async fn run(service: Arc<Service>) {
     let service = &*service;
     let node = &*service.node;
-    let [leases, expiries] = DeadlineKind::ALL.map(|kind| {
+    let [leases, expiries, cleanups] = DeadlineKind::ALL.map(|kind| {
         let handle = move |group| handle_deadlines(service, group, kind);
         for_each_led_shard(node, DEADLINE_CHECK_INTERVAL, handle)
     });
@@ -55,7 +55,7 @@ pub(crate) async fn run(service: Arc<Service>) {
     let rechecked = Rechecked::default();
     let recheck = |group| recheck_waiters(node, group, &rechecked);
     let waiters = for_each_led_shard(node, TRIM_INTERVAL, recheck);
-    tokio::join!(leases, expiries, trimming, keys, waiters, watch_workers(service));
+    tokio::join!(leases, expiries, cleanups, trimming, keys, waiters, watch_workers(service));
 }
 
 /// Runs `work` periodically for each shard that this node leads. A stuck shard does not delay the
@@ -148,8 +148,8 @@ async fn handle_deadlines_in_range(
                         spans::end_attempt(node, id, &job);
                     }
                 }
-                // The lease did not expire. For example, a lease granted by an earlier leader gets
-                // a grace period for clock skew. Check the lease again on the next tick.
+                // The deadline may remain: a cleanup takes several requests, and a lease from an
+                // earlier leader gets a grace period for clock skew. Check it on the next tick.
                 _ => next_ms = next_ms.min(at_ms),
             }
         }

@@ -690,6 +690,7 @@ impl PartitionContext {
             // Without an input, the job's slot has moved away. The lease then expires.
             let Some(input) = input else { continue };
             spans::start_attempt(node, id, &mut job, &queue.name);
+            let steps = super::steps::leased_steps(node, *group, id, &job)?;
             let full_lease_ms = job.spec.lease_ms;
             let job = proto::Job {
                 input: Some(input),
@@ -700,6 +701,7 @@ impl PartitionContext {
                 token: job.attempts[0].token.clone(),
                 valid_for_ms: waited_ms + lease_ms - 1,
                 job: Some(job),
+                steps,
             });
         }
         Ok(leases)

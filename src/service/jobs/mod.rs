@@ -29,6 +29,7 @@ pub(crate) mod ready;
 mod recheck;
 mod spans;
 pub(crate) mod state;
+pub(crate) mod steps;
 pub(crate) mod submit;
 #[cfg(test)]
 mod tests;

@@ -121,8 +121,10 @@ pub(crate) async fn handle(
             let hash = KeyKind::Application.hash_key(&key).unwrap_or_default();
             let row = Key::job_key(group, partition, hash, client).read(&service.node.store)?;
             service.node.check_still_owned(group, partition.slot)?;
-            response.job_id =
-                row.and_then(|row| row.latest()).map(|id| id.to_string()).unwrap_or_default();
+            let row = row.unwrap_or_default();
+            response.job_id = row.latest().map(|id| id.to_string()).unwrap_or_default();
+            response.first_job_id =
+                row.unfinished.first().map(ToString::to_string).unwrap_or_default();
         }
         Action::PutKey(put) => {
             let (queue, group, number) = find_open(service, session, &request).await?;

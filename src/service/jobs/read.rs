@@ -7,7 +7,7 @@ use boomerang_base::events::{Audience, Details, EventType, Subject};
 use boomerang_core::{GroupId, Headers, Invalid, JobState, Permission, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{Key, RowKey};
-use boomerang_schema::rows::jobs::{JobAttemptState, JobInputRow, JobRow};
+use boomerang_schema::rows::jobs::{JobAttemptState, JobInputRow, JobRow, Report};
 use boomerang_shard::jobs::{JobRejection, JobReply, JobRequest, Lease};
 use boomerang_wire::convert::redacted_dead_letter;
 use boomerang_wire::problems::Code;
@@ -17,6 +17,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::convert::{attempt_to_proto, correlation_id, job_to_proto, state_to_proto};
+use super::keys::KeyTarget;
 use super::state::{propose, read_from_leader, rejection_to_problem};
 use super::waiting::WaitReasons;
 use super::{WAIT_SLICE, keys, millis, spans, wait_duration};
@@ -148,7 +149,8 @@ pub(crate) async fn wait(
     session: &Arc<Session>,
     request: GetJobRequest,
 ) -> Result<GetJobResponse, Problem> {
-    let job_id = Box::pin(keys::resolve(service, session, request.job_id)).await?;
+    let job_id =
+        Box::pin(keys::resolve(service, session, request.job_id, KeyTarget::Latest)).await?;
     let job = get(service, session, GetJobRequest { job_id, ..request }).await?;
     Ok(GetJobResponse { job: Some(job), ..Default::default() })
 }
@@ -255,6 +257,9 @@ pub(super) fn report_state_change(node: &Node, id: TaskId, job: &JobRow) {
     let (event_type, counter) = match job.state {
         JobState::Waiting if attempt.is_none() => {
             (EventType::Created, Some(&metrics.jobs_submitted))
+        }
+        JobState::Waiting if attempt.is_some_and(|last| last.report == Some(Report::Suspend)) => {
+            (EventType::Changed, None)
         }
         JobState::Waiting => (EventType::Retried, None),
         JobState::Running => (EventType::Dispatched, Some(&metrics.jobs_claimed)),

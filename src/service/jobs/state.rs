@@ -103,6 +103,19 @@ pub(crate) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> P
             Code::Conflict,
             format!("the job is a step of workflow run {run}; retry that run instead"),
         ),
+        JobRejection::OwnedByParent(parent) => Problem::new(
+            Code::Conflict,
+            format!("the job is a child of job {parent}; retry that job instead"),
+        ),
+        JobRejection::Suspended => Problem::new(
+            Code::Conflict,
+            "the job is waiting for one of its steps; send the signal that it waits for, or change \
+             its due time if it has one",
+        ),
+        JobRejection::StepLimit(limit, resource) => Problem::invalid(format!(
+            "steps: a job may store at most {limit} {resource}; move some work to child jobs, or \
+             store references to large values"
+        )),
         JobRejection::Closed => Problem::overloaded(
             "a queue deletion is in progress; nothing was stored, retry the request",
             BUSY_RETRY_AFTER,
@@ -124,10 +137,13 @@ fn holder(request: &JobRequest) -> Option<Holder> {
     Some(match request {
         JobRequest::Submit(submit) => submit.owner.into(),
         JobRequest::Claim(claim) => claim.holder.into(),
-        JobRequest::Heartbeat(lease, _) | JobRequest::Finish(lease, _) => lease.holder.into(),
+        JobRequest::Heartbeat(lease, _)
+        | JobRequest::Finish(lease, _)
+        | JobRequest::RecordSteps(lease, _) => lease.holder.into(),
         JobRequest::Worker(owner, ..) | JobRequest::CreateQueue(owner, ..) => (*owner).into(),
         JobRequest::Cancel(_, access_scope, _)
         | JobRequest::Retry(_, access_scope)
+        | JobRequest::Signal(_, access_scope, _)
         | JobRequest::Update(_, access_scope, _) => (*access_scope).into(),
         JobRequest::Purge(partition, ..) | JobRequest::Close(partition, _) => {
             partition.namespace.into()

@@ -11,6 +11,7 @@ use boomerang_core::{
 };
 use boomerang_schema::codec;
 use boomerang_schema::rows::Waiter;
+use boomerang_schema::rows::job_steps::ParentCall;
 use boomerang_schema::rows::jobs::KeyKind;
 use boomerang_shard::jobs::{
     JobRejection, JobReply, JobRequest, NewJob, Submit, SubmitOutcome, Submitted,
@@ -87,6 +88,8 @@ pub(crate) struct TaskOrigin {
     pub scheduled_for_ms: InstantMs,
     /// The job's default retries end at this time.
     pub next_occurrence_ms: Option<InstantMs>,
+    /// Set if the job is a child job.
+    pub call: Option<ParentCall>,
 }
 
 /// The request that stores `jobs` in one partition.
@@ -294,11 +297,12 @@ pub(crate) async fn store(
     for job in &mut jobs {
         let reservation = quota.take_task(|| job.bytes());
         if let Some(origin) = origin {
-            job.spec.task = task;
+            job.spec.task = task.filter(|_| origin.call.is_none());
+            job.spec.parent = origin.call.map(Box::new);
             job.spec.run = run;
             job.spec.author = origin.author;
             job.spec.waiter = origin.waiter;
-            job.spec.scheduled_for_ms = origin.scheduled_for_ms;
+            job.spec.scheduled_for_ms = origin.call.map_or(origin.scheduled_for_ms, |_| 0);
             job.spec.retry_until_ms =
                 origin.next_occurrence_ms.filter(|_| settings.retry.is_none());
             job.is_precancelled = origin.waiter.is_none();

@@ -7,6 +7,8 @@ use boomerang_core::{
 };
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{Hash, LanePosition};
+use boomerang_schema::rows::Parking;
+use boomerang_schema::rows::job_steps::JobStepKind;
 use boomerang_schema::rows::jobs::{
     ApplicationKeyRow, Flow, JobRow, KeyHolderRow, KeyKind, LaneSpec, Order, WaitingRow, WorkerRow,
 };
@@ -89,6 +91,43 @@ fn behind(id: TaskId) -> WaitingOn {
     waiting_on(Reason::Order, None, format!("job {id} must finish first"))
 }
 
+/// The step that a suspended job waits for. Of several, a signal matters most to the reader.
+fn pending_step(
+    node: &Node,
+    group: GroupId,
+    id: TaskId,
+    job: &JobRow,
+) -> Result<Option<WaitingOn>, StoreError> {
+    let Some(steps) = &job.steps else { return Ok(None) };
+    let now_ms = node.clock.now_ms();
+    let pending = steps.pending().filter(|(.., step)| step.until_ms.is_none_or(|ms| ms > now_ms));
+    let Some((number, ..)) = pending.min_by_key(|(_, kind, step)| {
+        (*kind != JobStepKind::Wait, *kind != JobStepKind::Call, step.until_ms)
+    }) else {
+        return Ok(None);
+    };
+    let Some(step) = Key::job_step(group, id, number).read(&node.store)? else { return Ok(None) };
+    let name = &step.name;
+    let (reason, message) = match (step.kind, step.child, step.task) {
+        (JobStepKind::Wait, ..) => (Reason::Signal, format!("the job waits for signal '{name}'")),
+        (JobStepKind::Call, Some(child), _) => {
+            let count = steps.pending_calls().count();
+            (Reason::Child, format!("child job {child} has not finished ({count} in all)"))
+        }
+        (JobStepKind::Call, None, Some(task)) => {
+            let cursor = Key::cursor(group, task).read(&node.store)?;
+            match cursor.map(|cursor| cursor.parking) {
+                Some(Parking::Deferred(cause)) => {
+                    (Reason::Child, format!("step '{name}': {cause}"))
+                }
+                _ => (Reason::Child, format!("step '{name}' has not started its child job yet")),
+            }
+        }
+        _ => (Reason::DueTime, format!("the job sleeps in step '{name}'")),
+    };
+    Ok(Some(waiting_on(reason, step.until_ms, message)))
+}
+
 /// Explains the jobs of one request, and remembers what they have in common.
 pub(crate) struct WaitReasons<'a> {
     node: &'a Node,
@@ -112,6 +151,9 @@ impl<'a> WaitReasons<'a> {
         let node = self.node;
         if job.state != JobState::Waiting {
             return Ok(None);
+        }
+        if job.is_suspended(node.clock.now_ms()) {
+            return Ok(pending_step(node, group, id, job)?);
         }
         // The shard's time, from which the ID was made, can be slightly ahead of this node's clock.
         if job.due_ms > node.clock.now_ms().max(id.created_at()) {

@@ -128,7 +128,7 @@ pub struct Quotas {
     /// number of the last request.
     request_lock: tokio::sync::Mutex<u64>,
     coordinator: Coordinator,
-    /// The owners that use more than twice their byte quota, as of the last poll.
+    /// The owners that use more than twice their task or byte quota, as of the last poll.
     far_over_quota: RwLock<BTreeSet<Owner>>,
 }
 
@@ -261,7 +261,12 @@ impl Quotas {
         self.by_owner.read().keys().copied().collect()
     }
 
-    /// Whether the owner uses more than twice its byte quota.
+    /// Whether any owner is [far over its quota](Self::is_far_over_quota).
+    pub(crate) fn has_far_over_quota(&self) -> bool {
+        !self.far_over_quota.read().is_empty()
+    }
+
+    /// Whether the owner uses more than twice its task or byte quota.
     pub(crate) fn is_far_over_quota(&self, owner: Owner) -> bool {
         self.far_over_quota.read().contains(&owner)
     }

@@ -9,6 +9,7 @@ use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::jobs::{Hash, LanePosition};
 use boomerang_schema::keys::{Key, RowKey};
+use boomerang_schema::rows::job_steps::Suspension;
 use boomerang_schema::rows::jobs::{
     DelayedRow, EndedRow, HandlerId, JobRow, KeyHolderRow, KeyKind, LaneRow, LaneSpec, Order,
     PartitionRow, WaitingRow,
@@ -34,7 +35,9 @@ fn lane_spec(job: &JobRow) -> LaneSpec {
 }
 
 fn waiting_row(job: &JobRow) -> WaitingRow {
-    let variable_bytes = job.input_bytes + (job.spec.bytes() + job.progress.len()) as u64;
+    let step_bytes = job.steps.as_ref().map_or(0, |steps| steps.leased_bytes());
+    let variable_bytes =
+        job.input_bytes + step_bytes + (job.spec.bytes() + job.progress.len()) as u64;
     WaitingRow {
         bytes: LEASE_OVERHEAD_BYTES + variable_bytes,
         handler: HandlerId::new(&job.spec.handler),
@@ -43,7 +46,10 @@ fn waiting_row(job: &JobRow) -> WaitingRow {
 }
 
 fn retained_bytes(job: &JobRow) -> u64 {
-    job.input_bytes + job.attempt_bytes + (job.spec.bytes() + job.progress.len()) as u64
+    job.input_bytes
+        + job.attempt_bytes
+        + job.step_bytes()
+        + (job.spec.bytes() + job.progress.len()) as u64
 }
 
 impl Shard<'_, '_> {
@@ -139,22 +145,23 @@ impl Shard<'_, '_> {
     }
 
     /// Stores a change that leaves the job in its state, but may affect whether it is removable.
-    pub(super) fn amend_job(
+    pub(super) fn amend_job<T>(
         &mut self,
         id: TaskId,
         job: &mut JobRow,
-        change: impl FnOnce(&mut Self, &mut JobRow) -> Result<(), StoreError>,
-    ) -> Result<(), StoreError> {
-        if job.state.has_ended() {
+        change: impl FnOnce(&mut Self, &mut JobRow) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let has_ended = job.state.has_ended();
+        if has_ended {
             self.index_job(id, job, -1)?;
-            change(self, job)?;
+        }
+        let result = change(self, job)?;
+        if has_ended {
             self.append_if_removable(job)?;
             self.index_job(id, job, 1)?;
-        } else {
-            change(self, job)?;
         }
         self.rows.put(Key::job(self.group, id), job);
-        Ok(())
+        Ok(result)
     }
 
     /// Gives the job the last position in the removal order.
@@ -177,12 +184,16 @@ impl Shard<'_, '_> {
             job.cancelled_by = None;
         }
         job.is_follower = false;
+        if let Some(steps) = &mut job.steps {
+            steps.suspension = Suspension::None;
+        }
         self.release_job_key(id, job, true)?;
         let is_discarded = job.spec.task.is_none()
             && job.spec.tags.labels().iter().any(|(key, _)| key == DISCARD_LABEL);
-        // A workflow run holds the failures of its steps.
+        // A workflow run holds the failures of its steps, and a job those of its children.
         if job.state == JobState::Failed
             && job.spec.run.is_none()
+            && job.spec.parent.is_none()
             && !is_discarded
             && !Fault::DropJobDeadLetter.is_on()
         {
@@ -238,7 +249,7 @@ impl Shard<'_, '_> {
         {
             self.emit_unblocked(partition, flow.key);
         }
-        if is_running || job.is_follower {
+        if !job.is_in_lane() {
             return Ok(());
         }
         self.index_in_lane(id, job, change)

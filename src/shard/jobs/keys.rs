@@ -95,7 +95,7 @@ impl Shard<'_, '_> {
     }
 
     /// Removes `old` so that `job` can be stored under its ID. `job` inherits its idempotency keys,
-    /// so that repeating an earlier request does not undo the replacement.
+    /// so that repeating an earlier request does not undo the replacement, and its signals.
     pub(super) fn replace_job(
         &mut self,
         id: TaskId,
@@ -106,6 +106,7 @@ impl Shard<'_, '_> {
         self.index_job_tags(id, &old, -1);
         self.rows.delete(Key::job_input(self.group, id));
         job.is_follower = old.is_follower;
+        job.steps = old.steps;
         job.other_idempotency_keys = old.other_idempotency_keys;
         if let Some(key) = KeyKind::Idempotency.hash_key(&old.spec.idempotency_key) {
             self.add_job_idempotency_key(id, job, key);

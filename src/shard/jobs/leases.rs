@@ -17,9 +17,11 @@ use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::DeadlineKind;
+use boomerang_schema::rows::job_steps::Suspension;
 use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobRow, Order, Report};
 use bytes::Bytes;
 
+use super::steps::suspend;
 use super::{ClaimJobs, Finish, JobEffect, JobRejection, JobReply, Lease};
 use crate::Shard;
 use crate::settle::deterministic_random;
@@ -35,12 +37,6 @@ impl Lease {
     fn matches_attempt(&self, attempt: &JobAttemptRow) -> bool {
         attempt.token == self.token && attempt.holder == self.holder.client
     }
-}
-
-fn has_timed_out(job: &JobRow, at_ms: InstantMs) -> bool {
-    job.running().is_some_and(|attempt| {
-        (1..=at_ms.saturating_sub(attempt.started_ms)).contains(&job.spec.timeout_ms)
-    })
 }
 
 /// Whether the job waits for an attempt that may no longer start.
@@ -63,9 +59,9 @@ impl Shard<'_, '_> {
         let token = self.fence();
         let mut claimed = Vec::with_capacity(claim.jobs.len());
         for (&id, &number) in claim.jobs.iter().zip(&claim.numbers) {
-            let Some(mut job) = self.job(id)?.filter(|job| {
-                job.state == JobState::Waiting && !job.is_follower && job.number == number
-            }) else {
+            let Some(mut job) =
+                self.job(id)?.filter(|job| job.is_in_lane() && job.number == number)
+            else {
                 continue;
             };
             if has_expired(&job, now_ms) {
@@ -83,6 +79,10 @@ impl Shard<'_, '_> {
             let last_claim = self.archive_last_attempt(id, &mut job)?;
             let lease_ms = job.spec.lease_ms.min(claim.lease_ms_max.unwrap_or(u64::MAX));
             job.state = JobState::Running;
+            if let Some(steps) = &mut job.steps {
+                steps.suspension = Suspension::None;
+                steps.has_unseen_end = false;
+            }
             job.attempt_bytes += ATTEMPT_BYTES;
             job.last_attempt = Some(JobAttemptRow {
                 claim: last_claim + 1,
@@ -175,18 +175,19 @@ impl Shard<'_, '_> {
         })
     }
 
+    /// Returns the job if the lease is valid.
+    pub(super) fn leased_job(&self, lease: Lease) -> Result<Option<JobRow>, StoreError> {
+        Ok(self.job_for_lease(lease)?.filter(|job| self.is_lease_valid(lease, job)))
+    }
+
     pub(super) fn heartbeat(
         &mut self,
         lease: Lease,
         progress: Option<Bytes>,
     ) -> Result<JobReply, StoreError> {
-        let Some(mut job) =
-            self.job_for_lease(lease)?.filter(|job| self.is_lease_valid(lease, job))
-        else {
-            return Ok(STALE);
-        };
+        let Some(mut job) = self.leased_job(lease)? else { return Ok(STALE) };
         let now_ms = self.meta.now_ms;
-        let cancel = job.cancelling || has_timed_out(&job, now_ms);
+        let cancel = job.must_stop(now_ms);
         let attempt = job.last_attempt.as_mut().expect("the lease is valid");
         let until_ms =
             attempt.lease_until_ms.max(if cancel { 0 } else { now_ms + attempt.lease_ms });
@@ -224,7 +225,7 @@ impl Shard<'_, '_> {
         let id = lease.id;
         let now_ms = self.meta.now_ms;
         self.unindex_job(id, &job)?;
-        let failure_state = if has_timed_out(&job, now_ms) {
+        let failure_state = if job.has_timed_out(now_ms) {
             JobAttemptState::TimedOut
         } else {
             JobAttemptState::Failed
@@ -244,6 +245,7 @@ impl Shard<'_, '_> {
             Report::Release => {
                 (JobAttemptState::Released, Some(requested_due_ms.unwrap_or(job.due_ms)))
             }
+            Report::Suspend => (JobAttemptState::Released, Some(suspend(&mut job, now_ms))),
             Report::FailPermanently => (failure_state, None),
             Report::Fail => {
                 let next = job.spec.retry.next_due(
@@ -281,7 +283,12 @@ impl Shard<'_, '_> {
 
     pub(super) fn handle_job_deadline(&mut self, id: TaskId) -> Result<JobReply, StoreError> {
         let now_ms = self.meta.now_ms;
-        let Some(mut job) = self.job(id)? else { return Ok(JobReply::Changed(0)) };
+        let Some(mut job) = self.job(id)? else {
+            return self.continue_step_removal(id).map(|()| JobReply::Changed(0));
+        };
+        if job.state.has_ended() {
+            return self.cancel_calls(id, job).map(|()| JobReply::Changed(0));
+        }
         if has_expired(&job, now_ms) {
             self.expire_job(id, &mut job)?;
             return Ok(JobReply::Job { job: Box::new(job), changed: true });
@@ -301,7 +308,7 @@ impl Shard<'_, '_> {
         // Keep the due time, so that the job keeps its queue position and the next poll gets it.
         let next_due_ms =
             (job.attempt < job.spec.retry.attempts_max && !job.cancelling).then_some(job.due_ms);
-        let state = if has_timed_out(&job, now_ms) {
+        let state = if job.has_timed_out(now_ms) {
             JobAttemptState::TimedOut
         } else {
             JobAttemptState::Expired

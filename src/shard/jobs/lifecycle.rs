@@ -6,6 +6,7 @@ use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::Hash;
+use boomerang_schema::rows::job_steps::Suspension;
 use boomerang_schema::rows::jobs::{JobInputRow, JobRow, KeyHolderRow, KeyKind, Order};
 use boomerang_wire::convert::job_input_with_payload;
 use bytes::Bytes;
@@ -32,6 +33,10 @@ impl Shard<'_, '_> {
             JobRequest::Claim(claim) => self.claim(claim),
             JobRequest::Heartbeat(lease, progress) => self.heartbeat(lease, progress),
             JobRequest::Finish(lease, finish) => self.finish(lease, finish),
+            JobRequest::RecordSteps(lease, steps) => self.record_steps(lease, steps),
+            JobRequest::Signal(id, access_scope, signal) => {
+                self.control_job(id, access_scope, |shard, job| shard.signal_job(id, job, signal))
+            }
             JobRequest::Cancel(id, access_scope, by) => {
                 self.control_job(id, access_scope, |shard, job| shard.cancel_job(id, job, &by))
             }
@@ -124,6 +129,11 @@ impl Shard<'_, '_> {
                 return Ok(Err(JobRejection::InUse));
             }
             let mut outcome = SubmitOutcome::Duplicate;
+            if let Some(call) = &spec.parent
+                && !self.rejoin_parent(id, &mut job, call, is_precancelled)?
+            {
+                return Ok(Ok(Submitted { id, job, outcome }));
+            }
             if let Some(waiter) = spec.waiter {
                 self.attach_job_waiter(id, &mut job, waiter)?;
             } else if is_precancelled && self.stop_job(id, &mut job, None)? {
@@ -162,7 +172,9 @@ impl Shard<'_, '_> {
             return Ok(Err(JobRejection::OverQuota));
         }
         let waiting = self.partition_mut(partition)?.counts[JobState::Waiting as usize];
-        if replaced.is_none() && !is_precancelled && (1..=waiting).contains(&submit.length_max) {
+        // A queue that is full of suspended parents must still accept their children.
+        let is_limited = replaced.is_none() && !is_precancelled && spec.parent.is_none();
+        if is_limited && (1..=waiting).contains(&submit.length_max) {
             let description = "pending jobs in this partition (max_length)";
             return Ok(Err(JobRejection::Limit(submit.length_max, description)));
         }
@@ -195,6 +207,7 @@ impl Shard<'_, '_> {
             dead_letter_id: None,
             cancelled_by: None,
             pending_notifications: 0,
+            steps: None,
         };
         let now_ms = self.meta.now_ms;
         job.set_first_due(if due_ms > 0 { due_ms } else { now_ms.saturating_add(delay_ms) });
@@ -298,10 +311,16 @@ impl Shard<'_, '_> {
         if job.order != Order::None && priority.is_some_and(|priority| priority > 0) {
             return Ok(JobReply::Rejected(JobRejection::Ordered));
         }
+        if due.is_some() && job.suspension() == Suspension::Indefinite {
+            return Ok(JobReply::Rejected(JobRejection::Suspended));
+        }
         self.unindex_job(id, &job)?;
         if let Some(due_ms) = due.map(|due| due.at(self.meta.now_ms)) {
             job.number = self.next_number(job.partition)?;
             match job.has_started() {
+                true if job.suspension() == Suspension::UntilDue => {
+                    self.move_timeout(id, &mut job, due_ms)?;
+                }
                 true => job.due_ms = due_ms,
                 false => job.set_first_due(due_ms),
             }
@@ -347,6 +366,9 @@ impl Shard<'_, '_> {
         payload: Option<Bytes>,
     ) -> Result<JobReply, StoreError> {
         let now_ms = self.meta.now_ms;
+        if job.is_suspended(now_ms) {
+            return Ok(JobReply::Rejected(JobRejection::Suspended));
+        }
         if job.state == JobState::Waiting && job.has_started() {
             let due = (job.due_ms > now_ms).then_some(Due::In(0));
             return self.update_job(id, job, JobChange { due, ..JobChange::default() });
@@ -357,30 +379,43 @@ impl Shard<'_, '_> {
         if let Some(run) = job.spec.run {
             return Ok(JobReply::Rejected(JobRejection::OwnedByRun(run)));
         }
+        if let Some(call) = &job.spec.parent {
+            return Ok(JobReply::Rejected(JobRejection::OwnedByParent(call.job)));
+        }
         if let Some(holder) = self.job_key_holder(job.partition, job.owner, &job.spec.key)? {
             return Ok(JobReply::Rejected(JobRejection::KeyHeld(holder)));
         }
-        self.acquire_job_key(id, &job)?;
-        self.unindex_job(id, &job)?;
-        job = JobRow {
-            state: JobState::Waiting,
-            number: self.next_number(job.partition)?,
-            attempt: 1,
-            ended_ms: 0,
-            order: if job.order == Order::None { Order::None } else { Order::Queued },
-            is_expired: false,
-            dead_letter_id: None,
-            cancelled_by: None,
-            ..job
-        };
+        self.restart_job(id, &mut job, payload)?;
+        Ok(JobReply::Job { job: Box::new(job), changed: true })
+    }
+
+    /// Requeues a failed or cancelled job, which keeps its steps. Its key must be free.
+    pub(super) fn restart_job(
+        &mut self,
+        id: TaskId,
+        job: &mut JobRow,
+        payload: Option<Bytes>,
+    ) -> Result<(), StoreError> {
+        self.acquire_job_key(id, job)?;
+        self.unindex_job(id, job)?;
+        job.state = JobState::Waiting;
+        job.number = self.next_number(job.partition)?;
+        job.attempt = 1;
+        job.ended_ms = 0;
+        job.order = if job.order == Order::None { Order::None } else { Order::Queued };
+        job.is_expired = false;
+        job.dead_letter_id = None;
+        job.cancelled_by = None;
         job.spec.retry_until_ms = None;
-        job.set_first_due(now_ms);
+        if let Some(steps) = &mut job.steps {
+            steps.replays = steps.replays.saturating_add(1);
+        }
+        job.set_first_due(self.meta.now_ms);
         job.update_lane();
         if let Some(payload) = payload {
-            self.replace_job_payload(id, &mut job, payload)?;
+            self.replace_job_payload(id, job, payload)?;
         }
-        self.store_job(id, &mut job)?;
-        Ok(JobReply::Job { job: Box::new(job), changed: true })
+        self.store_job(id, job)
     }
 
     /// Adjusts a job after a clock repair. Times that the shard derived from the old clock may now
@@ -409,6 +444,7 @@ impl Shard<'_, '_> {
             attempt.started_ms = attempt.started_ms.min(now_ms);
             attempt.ended_ms = attempt.ended_ms.min(now_ms);
         }
+        self.rewind_steps(id, &mut job)?;
         self.store_job(id, &mut job).map(|()| JobReply::Changed(1))
     }
 
@@ -423,9 +459,7 @@ impl Shard<'_, '_> {
             let Some(mut job) = self.job(id)?.filter(|job| job.state == state) else { continue };
             if state.has_ended() {
                 purged += u64::from(self.discard_job(id, job)?);
-            } else if state == JobState::Running
-                || job.spec.waiter.is_some()
-                || job.pending_notifications > 0
+            } else if state == JobState::Running || job.spec.waiter.is_some() || job.is_referenced()
             {
                 purged += u64::from(self.stop_job(id, &mut job, Some(by))?);
             } else {
@@ -470,6 +504,7 @@ impl Shard<'_, '_> {
         for key in idempotency_key.iter().chain(&job.other_idempotency_keys) {
             self.rows.delete(holder_key(self.group, job.partition, &job.spec, *key));
         }
+        self.remove_steps(id, job);
         self.release_job_key(id, job, false)?;
         self.index_job_tags(id, job, -1);
         self.rows.delete(Key::job_input(self.group, id));

@@ -23,11 +23,13 @@
 //! - [`concurrency_keys`]: the limits, overrides and backlog of each concurrency key
 //! - [`keys`]: application keys, replacement and followers
 //! - [`leases`]: claim, heartbeat, finish and expire
+//! - [`steps`] and [`calls`]: stored results, sleeps, signals and child jobs
 //! - [`waiters`]: notifying the task that waits for a job
 //! - [`indexes`]: rows derived from a job's state
 //! - [`registry`]: queues and workers, stored in the system shard
 //! - [`deletion`]: deleting an empty queue without losing a concurrent submission
 
+mod calls;
 mod concurrency_keys;
 pub(crate) mod deletion;
 mod indexes;
@@ -35,6 +37,7 @@ mod keys;
 mod leases;
 mod lifecycle;
 mod registry;
+mod steps;
 #[cfg(test)]
 pub(crate) mod tests;
 mod waiters;
@@ -45,6 +48,7 @@ use boomerang_core::{
 };
 use boomerang_schema::keys::jobs::{DeadlineKind, Hash, LanePosition};
 use boomerang_schema::rows::AuditRow;
+use boomerang_schema::rows::job_steps::JobStepRow;
 use boomerang_schema::rows::jobs::{
     ConcurrencyKeyRow, Drain, EndedRow, JobRow, JobSpec, KeyOverrides, OutputRow, Report,
     WaitingRow, WorkerLoad, WorkerProfile,
@@ -53,7 +57,9 @@ use boomerang_schema::rows::workflows::OnConflict;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+pub use self::calls::Call;
 pub(crate) use self::concurrency_keys::CachedKeys;
+pub use self::steps::{NewStep, Signal, StepAction, short_hash};
 
 /// A job with this label does not become a dead letter, unless a task has submitted it. It marks a
 /// Faktory job with `retry: 0`.
@@ -77,8 +83,8 @@ pub enum JobRequest {
     Cancel(TaskId, AccessScope, ClientId),
     /// Requeues a failed or cancelled job, or ends the backoff of a job that has started.
     Retry(TaskId, AccessScope),
-    /// Expires the lease of a running job, or a waiting job itself. Does nothing if the job's
-    /// [deadline](JobRow::deadline) has not passed.
+    /// Expires the lease of a running job, or a waiting job itself, or continues the cleanup of a
+    /// finished or removed job. Does nothing if the [deadline](JobRow::deadline) has not passed.
     Deadline(TaskId),
     /// Removes a batch of the oldest finished jobs that are past their retention.
     Trim(Partition, Retention),
@@ -107,6 +113,9 @@ pub enum JobRequest {
     /// Deletes the row of a concurrency key if its [expiry](ConcurrencyKeyRow::expiry_ms) has
     /// passed.
     ExpireKey(Partition, Hash),
+    /// Stores the steps that the job does not have yet: all of them or none.
+    RecordSteps(Lease, Vec<NewStep>),
+    Signal(TaskId, AccessScope, Signal),
 }
 
 /// The editable fields of a job. `None` leaves a field unchanged.
@@ -268,6 +277,8 @@ impl JobRequest {
             Self::Claim(ClaimJobs { jobs, .. }) | Self::Purge(_, _, jobs, _) => jobs,
             Self::Heartbeat(Lease { id, .. }, _)
             | Self::Finish(Lease { id, .. }, _)
+            | Self::RecordSteps(Lease { id, .. }, _)
+            | Self::Signal(id, ..)
             | Self::Cancel(id, ..)
             | Self::Retry(id, _)
             | Self::Update(id, ..)
@@ -291,6 +302,10 @@ impl JobRequest {
             Self::Submit(submit) => submit.jobs.iter().map(NewJob::bytes).sum(),
             Self::Heartbeat(_, progress) => progress.as_ref().map_or(0, Bytes::len),
             Self::Finish(_, finish) => finish.output.bytes() + finish.error.len(),
+            Self::RecordSteps(_, steps) => {
+                JOB_REFERENCE_BYTES + steps.iter().map(NewStep::bytes).sum::<usize>()
+            }
+            Self::Signal(.., signal) => JOB_REFERENCE_BYTES + signal.payload.len(),
             Self::Worker(..) => WORKER_ROW_BYTES,
             Self::Update(.., change) => {
                 JOB_REFERENCE_BYTES + change.payload.as_ref().map_or(0, Bytes::len)
@@ -301,7 +316,12 @@ impl JobRequest {
 
     /// Whether the request adds work. A node that is overloaded or low on disk space may reject it.
     pub fn is_new_work(&self) -> bool {
-        matches!(self, Self::Submit(_) | Self::Retry(..))
+        match self {
+            Self::RecordSteps(_, steps) => {
+                steps.iter().any(|step| matches!(step.action, StepAction::Call(_)))
+            }
+            _ => matches!(self, Self::Submit(_) | Self::Retry(..)),
+        }
     }
 }
 
@@ -324,6 +344,11 @@ pub enum JobReply {
     Job {
         job: Box<JobRow>,
         changed: bool,
+    },
+    /// The stored state of each step, in request order. `cancel` is as in `Extended`.
+    Steps {
+        rows: Vec<JobStepRow>,
+        cancel: bool,
     },
     /// Number of jobs, queues or workers that were changed or removed.
     Changed(u64),
@@ -373,6 +398,12 @@ pub enum JobRejection {
     Ordered,
     /// The job cannot be retried, because it belongs to a step of this workflow run.
     OwnedByRun(TaskId),
+    /// The job cannot be retried, because it is a child of this job.
+    OwnedByParent(TaskId),
+    /// The job waits for a step, which the request cannot end.
+    Suspended,
+    /// Like `Limit`, for what one job may store.
+    StepLimit(u64, &'static str),
     OverQuota,
     /// A limit was reached. Contains the limit and a description of what it counts.
     Limit(u64, &'static str),

@@ -421,6 +421,7 @@ fn random_job(rng: &mut StdRng) -> NewJob {
         scheduled_for_ms: task.map_or(0, |_| 1),
         retry_until_ms: task.map(|_| rng.random_range(0..500_000u64)),
         waiter: task.map(|task| Waiter { task, occurrence: 1, attempt: 1, dispatched_ms: 1 }),
+        parent: None,
     };
     let on_conflict =
         *[OnConflict::Keep, OnConflict::Replace, OnConflict::Replace, OnConflict::Reject]

@@ -21,8 +21,9 @@ impl Shard<'_, '_> {
     ) -> Result<(), StoreError> {
         let Some(waiter) = job.spec.waiter.take() else { return Ok(()) };
         let attempt = job.last_attempt.as_ref();
+        let is_step = job.spec.run.is_some() || job.spec.parent.is_some();
         let output = match attempt {
-            Some(attempt) if job.state == JobState::Succeeded && job.spec.run.is_some() => {
+            Some(attempt) if job.state == JobState::Succeeded && is_step => {
                 let row = self.rows.get(&Key::job_output(self.group, id, attempt.claim))?;
                 row.unwrap_or_default().result
             }
@@ -64,10 +65,10 @@ impl Shard<'_, '_> {
         })
     }
 
-    /// Removes a finished job, or only its dead letter if it has a pending notification. Returns
+    /// Removes a finished job, or only its dead letter if the job is still referenced. Returns
     /// whether the job was removed.
     pub(crate) fn discard_job(&mut self, id: TaskId, mut job: JobRow) -> Result<bool, StoreError> {
-        if job.pending_notifications == 0 {
+        if !job.is_referenced() {
             return self.remove_job(id, &job).map(|()| true);
         }
         self.amend_job(id, &mut job, |shard, job| {

@@ -62,6 +62,7 @@ pub fn attempt_text(attempt: &JobAttempt) -> String {
         JobAttemptState::Succeeded => "succeeded",
         JobAttemptState::Failed => "failed",
         JobAttemptState::Released => "was released",
+        JobAttemptState::Suspended => "suspended the job",
         JobAttemptState::Expired => "lost its lease",
         JobAttemptState::TimedOut => "timed out",
         JobAttemptState::Cancelled => "was cancelled",

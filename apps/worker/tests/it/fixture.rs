@@ -63,6 +63,7 @@ impl NodeState {
                         job: Some(job),
                         token: "1.7".into(),
                         valid_for_ms: self.extend_lease(),
+                        steps: Vec::new(),
                     }
                 });
                 Payload::PollQueuesResponse(proto::PollQueuesResponse {

@@ -268,3 +268,11 @@ impl From<proto::AttemptFailure> for AttemptFailure {
         }
     }
 }
+
+#[derive(Debug, Clone, Default, Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub struct SignalPath {
+    /// Signal name, as specified by the waiting step.
+    #[param(example = "collected")]
+    pub signal: String,
+}

@@ -519,6 +519,11 @@ pub struct Job {
     /// Where a copy of the job's dead letter goes, without credentials. Absent in lists and leases.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead_letters: Option<String>,
+    /// Number of the job's steps, including signals that it has not waited for yet.
+    pub step_count: u32,
+    /// ID of the job that has called this one, if any. Retry that job instead of this one.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub parent: String,
     /// Most recent progress reported by a heartbeat of any attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Value>)]
@@ -574,10 +579,191 @@ impl Job {
             cancelled_by: message.cancelled_by,
             scheduled_for: Instant::unless_zero(message.scheduled_for_ms),
             dead_letters: convert::dlq_destination(message.dlq),
+            step_count: message.step_count,
+            parent: message.parent,
             progress: Default::default(),
             progress_base64: Default::default(),
             last_attempt: Default::default(),
             payload: Default::default(),
+        }
+    }
+}
+
+/// A durable step of a job. Its kind, name and occurrence identify it.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct JobStep {
+    pub kind: JobStepKind,
+    pub name: String,
+    /// Counts the job's steps of this kind and name, starting at 1.
+    pub occurrence: u32,
+    pub state: JobStepState,
+    pub started: Instant,
+    /// Unset while the step is pending.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ended: Option<Instant>,
+    /// When a sleep ends or a wait times out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub until: Option<Instant>,
+    /// Why the child job has failed.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub error: String,
+    /// ID of the child job, once it has been created.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub child: String,
+    /// The function's result, the signal's payload, or the child job's result.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Value>)]
+    pub result: Option<Box<RawValue>>,
+    /// The result in base64, if it is neither JSON nor text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub result_base64: Option<String>,
+}
+
+impl JobStep {
+    pub(crate) fn copy_from(message: proto::JobStep) -> Self {
+        Self {
+            kind: JobStepKind::from_number(message.kind).unwrap_or_default(),
+            name: message.name,
+            occurrence: message.occurrence,
+            state: JobStepState::from_number(message.state).unwrap_or_default(),
+            started: Instant(message.started_ms),
+            ended: Instant::unless_zero(message.ended_ms),
+            until: Instant::unless_zero(message.until_ms),
+            error: message.error,
+            child: message.child,
+            result: Default::default(),
+            result_base64: Default::default(),
+        }
+    }
+}
+
+/// What a step does.
+///
+/// - `run`: Stores the result of a function that the worker has executed.
+/// - `sleep`: Waits until a time.
+/// - `wait`: Waits for the signal that has the step's name.
+/// - `call`: Starts a child job and waits for it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum JobStepKind {
+    #[default]
+    Run,
+    Sleep,
+    Wait,
+    Call,
+}
+
+impl JobStepKind {
+    /// Converts a number of [`proto::job_step::Kind`].
+    pub fn from_number(number: i32) -> Option<Self> {
+        match number {
+            1 => Some(Self::Run),
+            2 => Some(Self::Sleep),
+            3 => Some(Self::Wait),
+            4 => Some(Self::Call),
+            _ => None,
+        }
+    }
+
+    /// Converts to a number of [`proto::job_step::Kind`].
+    pub fn number(self) -> i32 {
+        match self {
+            Self::Run => 1,
+            Self::Sleep => 2,
+            Self::Wait => 3,
+            Self::Call => 4,
+        }
+    }
+}
+
+impl From<proto::job_step::Kind> for JobStepKind {
+    fn from(value: proto::job_step::Kind) -> Self {
+        Self::from_number(value.into()).unwrap_or_default()
+    }
+}
+
+/// The state or outcome of a step.
+///
+/// - `pending`: The step has not ended. Record it again to get its current state.
+/// - `failed`: The child job has failed or was cancelled.
+/// - `timed_out`: No signal arrived before the timeout.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum JobStepState {
+    #[default]
+    Pending,
+    Succeeded,
+    Failed,
+    TimedOut,
+}
+
+impl JobStepState {
+    /// Converts a number of [`proto::job_step::State`].
+    pub fn from_number(number: i32) -> Option<Self> {
+        match number {
+            0 => Some(Self::Pending),
+            1 => Some(Self::Succeeded),
+            2 => Some(Self::Failed),
+            3 => Some(Self::TimedOut),
+            _ => None,
+        }
+    }
+
+    /// Converts to a number of [`proto::job_step::State`].
+    pub fn number(self) -> i32 {
+        match self {
+            Self::Pending => 0,
+            Self::Succeeded => 1,
+            Self::Failed => 2,
+            Self::TimedOut => 3,
+        }
+    }
+}
+
+impl From<proto::job_step::State> for JobStepState {
+    fn from(value: proto::job_step::State) -> Self {
+        Self::from_number(value.into()).unwrap_or_default()
+    }
+}
+
+/// A page of a job's steps.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct JobSteps {
+    pub steps: Vec<JobStep>,
+    /// `cursor` for the next page; absent on the last page. A page may be short or empty without
+    /// being the last.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
+}
+
+impl From<proto::ListJobStepsResponse> for JobSteps {
+    fn from(message: proto::ListJobStepsResponse) -> Self {
+        Self {
+            steps: message.steps.into_iter().map(JobStep::from).collect(),
+            next: convert::non_empty(message.next_token),
+        }
+    }
+}
+
+/// A signal for a job.
+#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"payload": {"by": "transfer"}}))]
+pub struct JobSignal {
+    /// Becomes the result of the wait. Up to 64 KiB.
+    #[serde(default, deserialize_with = "keep_null")]
+    #[schema(value_type = Option<Value>)]
+    pub payload: Option<Box<RawValue>>,
+    /// The job ignores later signals with the same name and idempotency key. At most 256 bytes.
+    pub idempotency_key: Option<String>,
+}
+
+impl JobSignal {
+    pub fn into_message(self) -> proto::SignalJobRequest {
+        proto::SignalJobRequest {
+            payload: convert::json_text(self.payload),
+            idempotency_key: self.idempotency_key.unwrap_or_default(),
+            ..Default::default()
         }
     }
 }
@@ -682,6 +868,7 @@ impl From<proto::waiting_on::Reason> for WaitingReason {
 /// - `queued`: Due, and on its first attempt. `waiting_on` says why it has not started.
 /// - `scheduled`: Not due yet, and on its first attempt.
 /// - `retrying`: Waiting for the next attempt after a failure.
+/// - `waiting`: Suspended until a sleep ends, a signal arrives or its child jobs finish.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum JobState {
@@ -693,6 +880,7 @@ pub enum JobState {
     Cancelled,
     Scheduled,
     Retrying,
+    Waiting,
 }
 
 impl JobState {
@@ -706,6 +894,7 @@ impl JobState {
             5 => Some(Self::Cancelled),
             6 => Some(Self::Scheduled),
             7 => Some(Self::Retrying),
+            8 => Some(Self::Waiting),
             _ => None,
         }
     }
@@ -720,6 +909,7 @@ impl JobState {
             Self::Cancelled => 5,
             Self::Scheduled => 6,
             Self::Retrying => 7,
+            Self::Waiting => 8,
         }
     }
 }
@@ -792,6 +982,7 @@ impl JobAttempt {
 /// - `released`: The worker returned the job to the queue.
 /// - `expired`: The lease expired.
 /// - `timed_out`: The attempt exceeded the job's `timeout`.
+/// - `suspended`: The worker suspended the job until a step ends.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum JobAttemptState {
@@ -803,6 +994,7 @@ pub enum JobAttemptState {
     Expired,
     TimedOut,
     Cancelled,
+    Suspended,
 }
 
 impl JobAttemptState {
@@ -816,6 +1008,7 @@ impl JobAttemptState {
             5 => Some(Self::Expired),
             6 => Some(Self::TimedOut),
             7 => Some(Self::Cancelled),
+            8 => Some(Self::Suspended),
             _ => None,
         }
     }
@@ -830,6 +1023,7 @@ impl JobAttemptState {
             Self::Expired => 5,
             Self::TimedOut => 6,
             Self::Cancelled => 7,
+            Self::Suspended => 8,
         }
     }
 }
@@ -1618,6 +1812,9 @@ pub struct Lease {
     /// The lease is valid for at least this many milliseconds. Measure them on the worker's clock
     /// from when the poll was sent, not from when the response arrived.
     pub valid_for_ms: u64,
+    /// The job's stored steps. If there are fewer than the job's `step_count`, list them instead.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub steps: Vec<JobStep>,
 }
 
 impl std::fmt::Debug for Lease {
@@ -1625,6 +1822,7 @@ impl std::fmt::Debug for Lease {
         f.debug_struct("Lease")
             .field("job", &self.job)
             .field("valid_for_ms", &self.valid_for_ms)
+            .field("steps", &self.steps)
             .finish_non_exhaustive()
     }
 }
@@ -1635,6 +1833,7 @@ impl From<proto::Lease> for Lease {
             job: Job::from(message.job.unwrap_or_default()),
             token: message.token,
             valid_for_ms: message.valid_for_ms,
+            steps: message.steps.into_iter().map(JobStep::from).collect(),
         }
     }
 }
@@ -1688,6 +1887,90 @@ impl From<proto::HeartbeatJobResponse> for LeaseExtended {
         Self {
             valid_for_ms: message.valid_for_ms,
             lease_until: Instant(message.lease_until_ms),
+            cancel: message.cancel,
+        }
+    }
+}
+
+/// Request to record steps of a job.
+#[derive(Clone, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"steps": [{"kind": "run", "name": "charge", "result": true}], "token": "1.17"}))]
+pub struct LeaseSteps {
+    /// The lease token.
+    pub token: String,
+    /// A suspended job wakes when all of these steps have ended.
+    #[serde(default)]
+    #[schema(min_items = 1, max_items = 1000)]
+    pub steps: Vec<NewJobStep>,
+}
+
+impl std::fmt::Debug for LeaseSteps {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LeaseSteps").field("steps", &self.steps).finish_non_exhaustive()
+    }
+}
+
+impl LeaseSteps {
+    pub(crate) fn copy_to_message(self) -> proto::RecordJobStepsRequest {
+        proto::RecordJobStepsRequest { token: self.token, ..Default::default() }
+    }
+}
+
+/// A step to record.
+#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewJobStep {
+    pub kind: JobStepKind,
+    /// 1 to 128 bytes. For a wait, the name of the signal.
+    pub name: String,
+    /// How often the attempt has used this kind and name, including this step. Default: 1.
+    #[schema(format = "uint32")]
+    pub occurrence: Option<u32>,
+    /// Only for a run: its result, up to 64 KiB.
+    #[serde(default, deserialize_with = "keep_null")]
+    #[schema(value_type = Option<Value>)]
+    pub result: Option<Box<RawValue>>,
+    /// Only for a run: how long the function took.
+    pub elapsed: Option<Span>,
+    /// The duration of a sleep, or the timeout of a wait. Set at most one of `delay` and `due`.
+    pub delay: Option<Span>,
+    /// When a sleep ends or a wait times out.
+    pub due: Option<Instant>,
+    /// Only for a call: the child job, which also gets its parent's labels. It cannot have `key`,
+    /// `idempotency_key` or `dead_letters`.
+    #[serde(default, deserialize_with = "optional_object")]
+    pub job: Option<NewJob>,
+}
+
+impl NewJobStep {
+    pub(crate) fn copy_to_message(self) -> proto::NewJobStep {
+        proto::NewJobStep {
+            kind: self.kind.number(),
+            name: self.name,
+            occurrence: self.occurrence.unwrap_or_default(),
+            result: convert::json_text(self.result),
+            elapsed_ms: self.elapsed.map(|value| value.0).unwrap_or_default(),
+            delay_ms: self.delay.map(|value| value.0),
+            due_ms: self.due.map(|value| value.0.max(1)).unwrap_or_default(),
+            ..Default::default()
+        }
+    }
+}
+
+/// The stored state of recorded steps.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct StepsRecorded {
+    /// The stored state of each step, in request order. If one is pending, suspend the job.
+    pub steps: Vec<JobStep>,
+    /// The job was cancelled or has timed out. Stop the job and report a failure.
+    pub cancel: bool,
+}
+
+impl From<proto::RecordJobStepsResponse> for StepsRecorded {
+    fn from(message: proto::RecordJobStepsResponse) -> Self {
+        Self {
+            steps: message.steps.into_iter().map(JobStep::from).collect(),
             cancel: message.cancel,
         }
     }

@@ -237,14 +237,6 @@ impl QueryParams for RunQuery {
 
 #[derive(Debug, Clone, Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
-pub struct SignalPath {
-    /// Signal name, as specified by the waiting step.
-    #[param(example = "collected")]
-    pub signal: String,
-}
-
-#[derive(Debug, Clone, Default, Deserialize, IntoParams)]
-#[into_params(parameter_in = Path)]
 pub struct StepPath {
     /// Step ID.
     #[param(example = "review")]

@@ -911,6 +911,9 @@ pub struct PartitionResponse {
     pub job_id: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "10")]
     pub keys: ::prost::alloc::vec::Vec<super::QueueKey>,
+    /// With `find_key`: the oldest unfinished job, or empty if there is none.
+    #[prost(string, tag = "11")]
+    pub first_job_id: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "20")]
     pub missing_handlers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }

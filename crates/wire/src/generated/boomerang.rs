@@ -544,7 +544,7 @@ pub struct BoomerangEnvelope {
     pub request_id: u64,
     #[prost(
         oneof = "boomerang_envelope::Payload",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 180, 181, 182, 183, 184, 185, 186, 187, 188, 189, 190, 191, 192, 193, 194, 195, 196, 197, 210, 211, 212, 213, 214, 215, 216, 217"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 180, 181, 182, 183, 184, 185, 186, 187, 188, 189, 190, 191, 192, 193, 194, 195, 196, 197, 210, 211, 212, 213, 214, 215, 216, 217, 218, 219, 220, 221, 222, 223"
     )]
     pub payload: ::core::option::Option<boomerang_envelope::Payload>,
 }
@@ -924,6 +924,18 @@ pub mod boomerang_envelope {
         ListQueueKeysRequest(super::ListQueueKeysRequest),
         #[prost(message, tag = "217")]
         ListQueueKeysResponse(super::ListQueueKeysResponse),
+        #[prost(message, tag = "218")]
+        RecordJobStepsRequest(super::RecordJobStepsRequest),
+        #[prost(message, tag = "219")]
+        RecordJobStepsResponse(super::RecordJobStepsResponse),
+        #[prost(message, tag = "220")]
+        ListJobStepsRequest(super::ListJobStepsRequest),
+        #[prost(message, tag = "221")]
+        ListJobStepsResponse(super::ListJobStepsResponse),
+        #[prost(message, tag = "222")]
+        SignalJobRequest(super::SignalJobRequest),
+        #[prost(message, tag = "223")]
+        SignalJobResponse(super::SignalJobResponse),
     }
 }
 /// Machine-readable error details. Which fields are set depends on the response's status.
@@ -5741,6 +5753,12 @@ pub struct Job {
     /// Where a copy of the job's dead letter goes, without credentials. Absent in lists and leases.
     #[prost(message, optional, tag = "34")]
     pub dlq: ::core::option::Option<DlqPolicy>,
+    /// Number of the job's steps, including signals that it has not waited for yet.
+    #[prost(uint32, tag = "35")]
+    pub step_count: u32,
+    /// ID of the job that has called this one, if any. Retry that job instead of this one.
+    #[prost(string, tag = "36")]
+    pub parent: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `Job`.
 pub mod job {
@@ -5771,6 +5789,8 @@ pub mod job {
         Scheduled = 6,
         /// Waiting for the next attempt after a failure.
         Retrying = 7,
+        /// Suspended until a sleep ends, a signal arrives or its child jobs finish.
+        Waiting = 8,
     }
     impl State {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -5787,6 +5807,7 @@ pub mod job {
                 Self::Cancelled => "CANCELLED",
                 Self::Scheduled => "SCHEDULED",
                 Self::Retrying => "RETRYING",
+                Self::Waiting => "WAITING",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -5800,6 +5821,7 @@ pub mod job {
                 "CANCELLED" => Some(Self::Cancelled),
                 "SCHEDULED" => Some(Self::Scheduled),
                 "RETRYING" => Some(Self::Retrying),
+                "WAITING" => Some(Self::Waiting),
                 _ => None,
             }
         }
@@ -5970,6 +5992,8 @@ pub mod job_attempt {
         /// The attempt exceeded the job's `timeout_ms`.
         TimedOut = 6,
         Cancelled = 7,
+        /// The worker suspended the job until a step ends.
+        Suspended = 8,
     }
     impl State {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -5986,6 +6010,7 @@ pub mod job_attempt {
                 Self::Expired => "EXPIRED",
                 Self::TimedOut => "TIMED_OUT",
                 Self::Cancelled => "CANCELLED",
+                Self::Suspended => "SUSPENDED",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -5999,6 +6024,7 @@ pub mod job_attempt {
                 "EXPIRED" => Some(Self::Expired),
                 "TIMED_OUT" => Some(Self::TimedOut),
                 "CANCELLED" => Some(Self::Cancelled),
+                "SUSPENDED" => Some(Self::Suspended),
                 _ => None,
             }
         }
@@ -6258,6 +6284,9 @@ pub struct Lease {
     /// when the poll was sent, not from when the response arrived.
     #[prost(uint64, tag = "3")]
     pub valid_for_ms: u64,
+    /// The job's stored steps. If there are fewer than the job's `step_count`, list them instead.
+    #[prost(message, repeated, tag = "4")]
+    pub steps: ::prost::alloc::vec::Vec<JobStep>,
 }
 /// Extends a job lease to the job's `lease_ms` from now. The response is sent once the extension is
 /// replicated.
@@ -6359,6 +6388,8 @@ pub mod finish_job_request {
         /// Returns the job to the queue without consuming an attempt. Without a delay, the job keeps its
         /// position in the queue.
         Release = 3,
+        /// Like `RELEASE`, but until one of the job's pending steps ends.
+        Suspend = 4,
     }
     impl Outcome {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -6371,6 +6402,7 @@ pub mod finish_job_request {
                 Self::Complete => "COMPLETE",
                 Self::Fail => "FAIL",
                 Self::Release => "RELEASE",
+                Self::Suspend => "SUSPEND",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -6380,6 +6412,7 @@ pub mod finish_job_request {
                 "COMPLETE" => Some(Self::Complete),
                 "FAIL" => Some(Self::Fail),
                 "RELEASE" => Some(Self::Release),
+                "SUSPEND" => Some(Self::Suspend),
                 _ => None,
             }
         }
@@ -6444,6 +6477,258 @@ pub struct FinishJobResponse {
     /// An earlier request already finished this attempt.
     #[prost(bool, tag = "5")]
     pub duplicate: bool,
+}
+/// A durable step of a job. Its kind, name and occurrence identify it.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobStep {
+    #[prost(enumeration = "job_step::Kind", tag = "1")]
+    pub kind: i32,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Counts the job's steps of this kind and name, starting at 1.
+    #[prost(uint32, tag = "3")]
+    pub occurrence: u32,
+    #[prost(enumeration = "job_step::State", tag = "4")]
+    pub state: i32,
+    #[prost(uint64, tag = "5")]
+    pub started_ms: u64,
+    /// Unset while the step is pending.
+    #[prost(uint64, tag = "6")]
+    pub ended_ms: u64,
+    /// When a sleep ends or a wait times out.
+    #[prost(uint64, tag = "7")]
+    pub until_ms: u64,
+    /// The function's result, the signal's payload, or the child job's result.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub result: ::prost::bytes::Bytes,
+    /// Why the child job has failed.
+    #[prost(string, tag = "9")]
+    pub error: ::prost::alloc::string::String,
+    /// ID of the child job, once it has been created.
+    #[prost(string, tag = "10")]
+    pub child: ::prost::alloc::string::String,
+}
+/// Nested message and enum types in `JobStep`.
+pub mod job_step {
+    /// What a step does.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Kind {
+        Unspecified = 0,
+        /// Stores the result of a function that the worker has executed.
+        Run = 1,
+        /// Waits until a time.
+        Sleep = 2,
+        /// Waits for the signal that has the step's name.
+        Wait = 3,
+        /// Starts a child job and waits for it.
+        Call = 4,
+    }
+    impl Kind {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "KIND_UNSPECIFIED",
+                Self::Run => "RUN",
+                Self::Sleep => "SLEEP",
+                Self::Wait => "WAIT",
+                Self::Call => "CALL",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "KIND_UNSPECIFIED" => Some(Self::Unspecified),
+                "RUN" => Some(Self::Run),
+                "SLEEP" => Some(Self::Sleep),
+                "WAIT" => Some(Self::Wait),
+                "CALL" => Some(Self::Call),
+                _ => None,
+            }
+        }
+    }
+    /// The state or outcome of a step.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        /// The step has not ended. Record it again to get its current state.
+        Pending = 0,
+        Succeeded = 1,
+        /// The child job has failed or was cancelled.
+        Failed = 2,
+        /// No signal arrived before the timeout.
+        TimedOut = 3,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Pending => "PENDING",
+                Self::Succeeded => "SUCCEEDED",
+                Self::Failed => "FAILED",
+                Self::TimedOut => "TIMED_OUT",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "PENDING" => Some(Self::Pending),
+                "SUCCEEDED" => Some(Self::Succeeded),
+                "FAILED" => Some(Self::Failed),
+                "TIMED_OUT" => Some(Self::TimedOut),
+                _ => None,
+            }
+        }
+    }
+}
+/// A step to record.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NewJobStep {
+    #[prost(enumeration = "job_step::Kind", tag = "1")]
+    pub kind: i32,
+    /// 1 to 128 bytes. For a wait, the name of the signal.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// How often the attempt has used this kind and name, including this step. Default: 1.
+    #[prost(uint32, tag = "3")]
+    pub occurrence: u32,
+    /// Only for a run: its result as JSON, at most 64 KiB.
+    #[prost(string, tag = "4")]
+    pub result: ::prost::alloc::string::String,
+    /// Only for a run: how long the function took.
+    #[prost(uint64, tag = "5")]
+    pub elapsed_ms: u64,
+    /// The duration of a sleep, or the timeout of a wait. Set at most one of `delay_ms` and `due_ms`.
+    #[prost(uint64, optional, tag = "6")]
+    pub delay_ms: ::core::option::Option<u64>,
+    /// When a sleep ends or a wait times out.
+    #[prost(uint64, tag = "7")]
+    pub due_ms: u64,
+    /// Only for a call: the child's queue. Empty means `default`.
+    #[prost(string, tag = "8")]
+    pub queue: ::prost::alloc::string::String,
+    /// Only for a call: the child job, which also gets its parent's labels. It cannot have a `key`, an
+    /// `idempotency_key` or a dead-letter destination.
+    #[prost(message, optional, tag = "9")]
+    pub job: ::core::option::Option<NewJob>,
+}
+/// Stores the steps that a leased job does not have yet: all of them or none. A new step resets the
+/// job's attempt count. Safe to retry.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RecordJobStepsRequest {
+    #[prost(string, tag = "1")]
+    pub job_id: ::prost::alloc::string::String,
+    /// The lease token.
+    #[prost(string, tag = "2")]
+    pub token: ::prost::alloc::string::String,
+    /// A suspended job wakes when all of these steps have ended.
+    #[prost(message, repeated, tag = "3")]
+    pub steps: ::prost::alloc::vec::Vec<NewJobStep>,
+}
+/// The result of a `RecordJobStepsRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RecordJobStepsResponse {
+    /// `CONFLICT` with `detail.stale_lease` if the worker has lost the lease. Nothing was stored.
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    /// The stored state of each step, in request order. If one is pending, suspend the job.
+    #[prost(message, repeated, tag = "3")]
+    pub steps: ::prost::alloc::vec::Vec<JobStep>,
+    /// The job was cancelled or has timed out. Stop the job and report a failure.
+    #[prost(bool, tag = "4")]
+    pub cancel: bool,
+}
+/// Lists the steps of a job in the order in which they were stored.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListJobStepsRequest {
+    #[prost(string, tag = "1")]
+    pub job_id: ::prost::alloc::string::String,
+    /// Page size. 0 means 100; the maximum is 1,000.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+    /// `next_token` from the previous response. Empty for the first page.
+    #[prost(string, tag = "3")]
+    pub next_token: ::prost::alloc::string::String,
+}
+/// A page of a job's steps.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListJobStepsResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, repeated, tag = "3")]
+    pub steps: ::prost::alloc::vec::Vec<JobStep>,
+    /// Token for the next page. Empty on the last page.
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+}
+/// Sends a signal to an unfinished job. It ends the job's next wait with that name.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SignalJobRequest {
+    #[prost(string, tag = "1")]
+    pub job_id: ::prost::alloc::string::String,
+    /// The signal's name, 1 to 128 bytes.
+    #[prost(string, tag = "2")]
+    pub signal: ::prost::alloc::string::String,
+    /// JSON that becomes the result of the wait, at most 64 KiB.
+    #[prost(string, tag = "3")]
+    pub payload: ::prost::alloc::string::String,
+    /// The job ignores later signals with the same name and idempotency key. At most 256 bytes.
+    #[prost(string, tag = "4")]
+    pub idempotency_key: ::prost::alloc::string::String,
+}
+/// The result of a `SignalJobRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SignalJobResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
 }
 /// Part of a job log. The log of an attempt is a single byte sequence, in which each chunk comes
 /// from either standard output or standard error.

@@ -1644,7 +1644,7 @@ pub mod workers_client {
                 .insert(GrpcMethod::new("boomerang.v1.Workers", "HeartbeatJob"));
             self.inner.unary(req, path, codec).await
         }
-        /// Completes, fails or releases a leased job.
+        /// Completes, fails, releases or suspends a leased job.
         pub async fn finish_job(
             &mut self,
             request: impl tonic::IntoRequest<super::super::FinishJobRequest>,
@@ -1667,6 +1667,81 @@ pub mod workers_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("boomerang.v1.Workers", "FinishJob"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Stores durable steps of a leased job.
+        pub async fn record_job_steps(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::RecordJobStepsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::RecordJobStepsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Workers/RecordJobSteps",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Workers", "RecordJobSteps"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the steps of a job.
+        pub async fn list_job_steps(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::ListJobStepsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::ListJobStepsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Workers/ListJobSteps",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Workers", "ListJobSteps"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Sends a signal to a job.
+        pub async fn signal_job(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::SignalJobRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::SignalJobResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Workers/SignalJob",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Workers", "SignalJob"));
             self.inner.unary(req, path, codec).await
         }
         /// Appends output to the log of an attempt.

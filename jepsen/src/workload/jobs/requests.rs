@@ -209,7 +209,10 @@ async fn send(client: &impl Transport, job_call: JobCall) -> Result<JobCallResul
             // The response to a duplicate request may carry the due time set by a later attempt.
             let has_own_due_time = matches!(
                 response.state(),
-                job::State::Scheduled | job::State::Queued | job::State::Retrying
+                job::State::Scheduled
+                    | job::State::Queued
+                    | job::State::Retrying
+                    | job::State::Waiting
             ) && !response.duplicate;
             JobCallResult::Finished { due_ms: if has_own_due_time { response.due_ms } else { 0 } }
         }
@@ -345,7 +348,9 @@ fn view(job: Option<proto::Job>) -> Result<JobView, ClientError> {
     let job = job.ok_or_else(|| missing("the job"))?;
     let state = match job.state() {
         job::State::Any => return Err(missing("the job state")),
-        job::State::Scheduled | job::State::Queued | job::State::Retrying => State::Waiting,
+        job::State::Scheduled | job::State::Queued | job::State::Retrying | job::State::Waiting => {
+            State::Waiting
+        }
         job::State::Running => State::Running,
         job::State::Succeeded => State::Succeeded,
         job::State::Failed => State::Failed,

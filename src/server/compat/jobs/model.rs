@@ -76,9 +76,11 @@ pub(super) fn parse_status(status: &str) -> Option<job_attempt::State> {
 
 fn job_status(job: &proto::Job) -> &'static str {
     match job.state() {
-        job::State::Any | job::State::Scheduled | job::State::Queued | job::State::Retrying => {
-            "pending"
-        }
+        job::State::Any
+        | job::State::Scheduled
+        | job::State::Queued
+        | job::State::Retrying
+        | job::State::Waiting => "pending",
         job::State::Running => "running",
         job::State::Succeeded => "success",
         job::State::Failed => "failed",

@@ -57,6 +57,8 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
     get_job,
     cancel_job,
     retry_job,
+    list_job_steps,
+    signal_job,
     list_queues,
     put_queue,
     get_queue,
@@ -69,6 +71,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
     delete_queue_key,
     poll_queues,
     heartbeat_job,
+    record_job_steps,
     append_job_log,
     list_workers,
     register_worker,
@@ -122,7 +125,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
 /// The operations whose request body is optional.
 #[cfg(test)]
 pub(super) const WITH_OPTIONAL_BODY: &[&str] =
-    &["cancel_run", "retry_run", "signal_run", "approve_step", "reject_step"];
+    &["signal_job", "cancel_run", "retry_run", "signal_run", "approve_step", "reject_step"];
 
 /// List tasks
 ///
@@ -924,6 +927,57 @@ async fn retry_job(
     Ok(json_response(StatusCode::OK, &JobRetried::from(response)))
 }
 
+/// List the steps of a job
+///
+/// Returns them in the order in which they were stored. The worker that holds the job's lease may
+/// also list them.
+#[endpoint(
+    get, path = "/v1/jobs/{id}/steps", tag = "jobs",
+    params(JobPath, JobQuery, Page),
+    responses((status = 200, description = "A page of steps", body = JobSteps))
+)]
+async fn list_job_steps(
+    caller: HttpCaller,
+    Path(job_path): Path<JobPath>,
+    mut query: QueryString,
+) -> Result<Response, Failure> {
+    let page: Page = query.take()?;
+    let job_query: JobQuery = query.parse()?;
+    let mut request = proto::ListJobStepsRequest::default();
+    request.job_id = job_path.id;
+    request.job_id = convert::job_reference(request.job_id, job_query.queue)?;
+    request.limit = convert::page_limit(page.limit)?;
+    request.next_token = page.cursor.unwrap_or_default();
+    let response = caller.call(request).await?;
+    Ok(json_response(StatusCode::OK, &JobSteps::from(response)))
+}
+
+/// Send a signal to a job
+///
+/// Each signal ends one wait with its name. If the job is not waiting for it yet, the signal is
+/// stored until it is. Fails with `too_late` if the job has finished.
+#[endpoint(
+    post, path = "/v1/jobs/{id}/signals/{signal}", tag = "jobs",
+    params(JobPath, SignalPath, JobQuery),
+    request_body = JobSignal,
+    responses((status = 204, description = "The signal was stored"))
+)]
+async fn signal_job(
+    caller: HttpCaller,
+    Path(job_path): Path<JobPath>,
+    Path(signal_path): Path<SignalPath>,
+    query: QueryString,
+    OptionalJson(job_signal): OptionalJson<JobSignal>,
+) -> Result<StatusCode, Failure> {
+    let job_query: JobQuery = query.parse()?;
+    let mut request = job_signal.into_message();
+    request.job_id = job_path.id;
+    request.signal = signal_path.signal;
+    request.job_id = convert::job_reference(request.job_id, job_query.queue)?;
+    caller.call(request).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
 /// List queues
 #[endpoint(
     get, path = "/v1/queues", tag = "queues",
@@ -1155,6 +1209,28 @@ async fn heartbeat_job(
     request.job_id = lease_path.id;
     let response = caller.call(request).await?;
     Ok(json_response(StatusCode::OK, &LeaseExtended::from(response)))
+}
+
+/// Record steps of a job
+///
+/// Stores the steps that the job does not have yet, and returns the stored state of each. If one is
+/// pending, suspend the job. Safe to retry. Fails with `stale_lease` if this worker no longer holds
+/// the job.
+#[endpoint(
+    post, path = "/v1/jobs/{id}/steps", tag = "leases",
+    params(LeasePath),
+    request_body = LeaseSteps,
+    responses((status = 200, description = "The steps, as replicated", body = StepsRecorded))
+)]
+async fn record_job_steps(
+    caller: HttpCaller,
+    Path(lease_path): Path<LeasePath>,
+    Json(lease_steps): Json<LeaseSteps>,
+) -> Result<Response, Failure> {
+    let mut request = lease_steps.into_message()?;
+    request.job_id = lease_path.id;
+    let response = caller.call(request).await?;
+    Ok(json_response(StatusCode::OK, &StepsRecorded::from(response)))
 }
 
 /// Append to the log of a job's attempt

@@ -5,13 +5,14 @@ use std::time::Duration;
 use axum::response::Response;
 use boomerang_model::{
     AttemptEnd, AttemptEnded, JobClaim, LeasePath, Leases, QueuePath, QueuePoll, ReportItem,
-    ReportResults, WorkerPath, WorkerReport,
+    ReportResults, StepRequests, StepResult, StepResults, WorkerPath, WorkerReport,
 };
 use boomerang_openapi::endpoint;
 use boomerang_service::problem::Problem;
 use boomerang_wire::proto::PollQueuesRequest;
 use boomerang_wire::proto::finish_job_request::Outcome;
 use futures::StreamExt;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use tokio_util::sync::CancellationToken;
 
@@ -47,9 +48,9 @@ pub(super) async fn poll_queue(
 
 /// Report attempts and claim the next jobs
 ///
-/// Each report acts like `complete`, `fail` or `release`, succeeds or fails on its own, and is safe
-/// to retry. The claim runs at the same time, and does not wait for jobs. If it fails, `leases` is
-/// empty; an ordinary poll returns the reason.
+/// Each report acts like `complete`, `fail`, `release` or `suspend`, succeeds or fails on its own,
+/// and is safe to retry. The claim runs at the same time, and does not wait for jobs. If it fails,
+/// `leases` is empty; an ordinary poll returns the reason.
 #[endpoint(
     post, path = "/v1/workers/{id}/report", tag = "leases",
     params(WorkerPath), request_body = WorkerReport,
@@ -105,6 +106,35 @@ pub(super) async fn report_jobs(
         Err(failure) => ReportItem::Rejected { problem: Box::new(failure.into()) },
     });
     Ok(ok(&ReportResults { results: results.collect(), leases }))
+}
+
+/// Record steps of several jobs
+///
+/// Each request acts like `POST /v1/jobs/{id}/steps`, succeeds or fails on its own, and is safe to
+/// retry.
+#[endpoint(
+    post, path = "/v1/jobs/steps", tag = "leases", request_body = StepRequests,
+    responses((status = 200, description = "The result of each request", body = StepResults))
+)]
+pub(super) async fn record_steps_of_jobs(
+    caller: HttpCaller,
+    Json(StepRequests { requests }): Json<StepRequests>,
+) -> Result<Response, Failure> {
+    if !(1..=REPORTS_MAX).contains(&requests.len()) {
+        return Err(Failure::invalid(format!("requests: must contain 1 to {REPORTS_MAX} entries")));
+    }
+    let caller = &caller.without_redirect();
+    let results = requests.into_iter().map(|request| async move {
+        let recorded = match request.into_message() {
+            Ok(request) => caller.call(request).await,
+            Err(invalid) => Err(invalid.into()),
+        };
+        match recorded {
+            Ok(recorded) => StepResult::Recorded(recorded.into()),
+            Err(failure) => StepResult::Rejected { problem: Box::new(failure.into()) },
+        }
+    });
+    Ok(ok(&StepResults { results: join_all(results).await }))
 }
 
 async fn finish(
@@ -165,4 +195,22 @@ pub(super) async fn release_job(
     Json(end): Json<AttemptEnd>,
 ) -> Result<Response, Failure> {
     finish(&caller, job.id, Outcome::Release, end).await
+}
+
+/// Suspend a job
+///
+/// Ends the attempt without using it up. The job is `waiting` until one of its pending steps ends.
+/// It is due immediately if one has ended during the attempt, or if none is pending.
+#[endpoint(
+    post, path = "/v1/jobs/{id}/suspend", tag = "leases",
+    params(LeasePath),
+    request_body(content = AttemptEnd, example = json!({"token": "1.17"})),
+    responses((status = 200, description = "The attempt has ended", body = AttemptEnded))
+)]
+pub(super) async fn suspend_job(
+    caller: HttpCaller,
+    Path(job): Path<LeasePath>,
+    Json(end): Json<AttemptEnd>,
+) -> Result<Response, Failure> {
+    finish(&caller, job.id, Outcome::Suspend, end).await
 }

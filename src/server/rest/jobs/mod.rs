@@ -35,7 +35,9 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
     leases::complete_job,
     leases::fail_job,
     leases::release_job,
-    leases::report_jobs
+    leases::suspend_job,
+    leases::report_jobs,
+    leases::record_steps_of_jobs
 ];
 
 fn queue_name(name: Option<&str>) -> Result<QueueName, Failure> {

@@ -16,6 +16,7 @@ use super::local::check_append;
 use super::{BYTES_MAX, LogId, length, replicas};
 use crate::Service;
 use crate::auth::sessions::Session;
+use crate::jobs::keys::KeyTarget;
 use crate::jobs::{keys, read};
 use crate::operation::Respond;
 use crate::problem::Problem;
@@ -109,7 +110,8 @@ pub(crate) async fn read(
     // Any node can serve this request, so the job lookup must not redirect the client to the job's
     // leader. An internal session is never redirected.
     let session = Arc::new(Session::internal(session.caller.clone(), None, session.limits));
-    request.job_id = Box::pin(keys::resolve(service, &session, request.job_id)).await?;
+    request.job_id =
+        Box::pin(keys::resolve(service, &session, request.job_id, KeyTarget::Latest)).await?;
     let deadline = Instant::now() + Duration::from_millis(request.wait_ms);
     loop {
         let (response, log) = read_once(service, &session, &request).await?;

@@ -323,6 +323,23 @@ impl Client {
         Ok(response.into())
     }
 
+    /// List the steps of a job.
+    ///
+    /// Returns them in the order in which they were stored. The worker that holds the job's lease
+    /// may also list them.
+    pub fn list_job_steps(&self, id: &str) -> Listing<JobStep> {
+        let mut request = proto::ListJobStepsRequest::default();
+        request.job_id = id.to_owned();
+        self.listing(
+            move |limit, cursor| proto::ListJobStepsRequest {
+                limit: limit,
+                next_token: cursor,
+                ..request.clone()
+            },
+            |page| (convert_all(page.steps), page.next_token),
+        )
+    }
+
     /// List queues.
     pub async fn list_queues(&self) -> Result<Vec<Queue>> {
         let request = proto::ListQueuesRequest::default();

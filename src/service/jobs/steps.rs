@@ -1,0 +1,353 @@
+//! Records and lists the durable steps of a job, and sends signals to it.
+
+use std::sync::Arc;
+
+use boomerang_core::{
+    Callback, Due, GroupId, Invalid, Owner, Permission, Policy, Protocol, QueueName, Retry, Tags,
+    TaskId, check_limit,
+};
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::{Key, RowKey};
+use boomerang_schema::rows::job_steps::{
+    CALL_DEPTH_MAX, JobStepKind, JobStepRow, JobStepState, JobSteps,
+};
+use boomerang_schema::rows::jobs::{JobRow, Order};
+use boomerang_shard::jobs::{
+    Call, JobRejection, JobReply, JobRequest, Lease, NewStep, Signal, StepAction, short_hash,
+};
+use boomerang_wire::convert::{headers_from, retry_from, task_for_job};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{
+    self, JobStep, ListJobStepsRequest, ListJobStepsResponse, NewJobStep, RecordJobStepsRequest,
+    RecordJobStepsResponse, SignalJobRequest, SignalJobResponse, job_step,
+};
+use prost::Message;
+
+use super::convert::{KEY_BYTES_MAX, correlation_id, job_from_proto};
+use super::read::{is_visible, job_id, lease};
+use super::state::{propose, propose_and_wait, rejection_to_problem};
+use super::{check_field_size, queues};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::node::Node;
+use crate::operation::Respond;
+use crate::problem::Problem;
+use crate::routing::pages::page_budget;
+
+const NAME_BYTES_MAX: usize = 128;
+
+/// Stores the steps that the job does not have yet, and returns the stored state of each.
+pub(crate) async fn record(
+    service: &Service,
+    session: Arc<Session>,
+    request: RecordJobStepsRequest,
+    respond: Respond<RecordJobStepsResponse>,
+) {
+    let (lease, steps) = match validate_steps(service, &session, request) {
+        Ok(validated) => validated,
+        Err(problem) => return respond(Err(problem)),
+    };
+    let to_response = |reply| {
+        let JobReply::Steps { rows, cancel } = reply else {
+            unreachable!("unexpected reply to recording steps: {reply:?}")
+        };
+        let steps = rows.into_iter().map(step_to_proto).collect();
+        RecordJobStepsResponse { steps, cancel, ..Default::default() }
+    };
+    let group = service.node.slots().group_of(lease.id.slot());
+    let request = JobRequest::RecordSteps(lease, steps);
+    propose(&service.node, group, request, move |reply| respond(reply.map(to_response))).await;
+}
+
+/// The response repeats the request's steps. A wait or a call may return a result of its own.
+pub(crate) fn response_bytes(request: &RecordJobStepsRequest, _: usize) -> usize {
+    let has_result = |step: &NewJobStep| step.kind() != job_step::Kind::Run;
+    request.encoded_len()
+        + request.steps.len() * JobStepRow::OVERHEAD_BYTES
+        + if request.steps.iter().any(has_result) { JobSteps::RESULT_BYTES_MAX } else { 0 }
+}
+
+fn validate_steps(
+    service: &Service,
+    session: &Session,
+    request: RecordJobStepsRequest,
+) -> Result<(Lease, Vec<NewStep>), Problem> {
+    let node = &service.node;
+    let lease = lease(session, &request.job_id, &request.token)?;
+    if request.steps.is_empty() {
+        return Err(Problem::invalid("steps: must not be empty"));
+    }
+    check_limit("steps", request.steps.len(), JobSteps::COUNT_MAX, "entries")?;
+    let has_calls = request.steps.iter().any(|step| step.kind() == job_step::Kind::Call);
+    if has_calls {
+        // Otherwise a client that may only work on jobs could run any command on other workers.
+        session.caller.check(Permission::Create)?;
+    }
+    let mut parent = None;
+    if has_calls || service.quotas.has_far_over_quota() {
+        let group = node.slots().group_of(lease.id.slot());
+        let job = Key::job(group, lease.id).read(&node.store)?;
+        node.check_still_owned(group, lease.id.slot())?;
+        let job = job.filter(|job| job.owner.namespace == lease.holder.namespace);
+        let job = job.ok_or_else(|| rejection_to_problem(JobRejection::StaleLease, group))?;
+        check_quota(service, job.owner)?;
+        parent = Some((lease.id, job));
+    }
+    let validate = |(index, step): (usize, NewJobStep)| {
+        step_from_proto(node, session, parent.as_ref(), step).map_err(|problem| Problem {
+            text: format!("steps[{index}].{}", problem.text),
+            ..problem
+        })
+    };
+    Ok((lease, request.steps.into_iter().enumerate().map(validate).collect::<Result<_, _>>()?))
+}
+
+/// Jobs may need steps and signals to finish, and so to free their quota. These are therefore
+/// accepted until the usage is twice the quota.
+fn check_quota(service: &Service, owner: Owner) -> Result<(), Problem> {
+    if owner.usage_owners().iter().any(|owner| service.quotas.is_far_over_quota(*owner)) {
+        let text = "quota exceeded: the job's client or namespace uses more than twice its quota of \
+                    tasks or bytes; purge finished jobs, or raise the quota";
+        return Err(Problem::new(Code::LimitReached, text));
+    }
+    Ok(())
+}
+
+fn check_name(field: &str, name: &str) -> Result<(), Invalid> {
+    if name.is_empty() || name.chars().any(char::is_control) {
+        return Err(Invalid::new(format!("{field}: must not be empty or have control characters")));
+    }
+    check_field_size(field, name.len(), NAME_BYTES_MAX)
+}
+
+/// `parent` is the job that records the step. It is required for a call.
+fn step_from_proto(
+    node: &Node,
+    session: &Session,
+    parent: Option<&(TaskId, JobRow)>,
+    step: NewJobStep,
+) -> Result<NewStep, Problem> {
+    use job_step::Kind;
+
+    let kind = step.kind();
+    let NewJobStep { name, occurrence, result, elapsed_ms, delay_ms, due_ms, queue, job, .. } =
+        step;
+    check_name("name", &name)?;
+    check_field_size("result", result.len(), JobSteps::RESULT_BYTES_MAX)?;
+    let is_timed = matches!(kind, Kind::Sleep | Kind::Wait);
+    for (field, is_set, is_allowed) in [
+        ("result", !result.is_empty(), kind == Kind::Run),
+        ("elapsed_ms", elapsed_ms > 0, kind == Kind::Run),
+        ("delay_ms", delay_ms.is_some(), is_timed),
+        ("due_ms", due_ms > 0, is_timed),
+        ("job", job.is_some() || !queue.is_empty(), kind == Kind::Call),
+    ] {
+        if is_set && !is_allowed {
+            return Err(Problem::invalid(format!("{field}: is not allowed in this kind of step")));
+        }
+    }
+    let due = node.due(session, delay_ms, due_ms)?;
+    let action = match (kind, due, job.zip(parent)) {
+        (Kind::Run, ..) => StepAction::Run { result: result.into(), elapsed_ms },
+        (Kind::Sleep, Some(due), _) => StepAction::Sleep(due),
+        (Kind::Wait, timeout, _) => StepAction::Wait(timeout),
+        (Kind::Call, _, Some((job, parent))) => {
+            let call = call_from_proto(node, session, parent, &queue, job)
+                .map_err(|problem| Problem { text: format!("job.{}", problem.text), ..problem })?;
+            StepAction::Call(Box::new(call))
+        }
+        (Kind::Sleep, ..) => return Err(Problem::invalid("delay_ms: a sleep needs it or due_ms")),
+        (Kind::Call, ..) => return Err(Problem::invalid("job: is required in a call")),
+        (Kind::Unspecified, ..) => {
+            return Err(Problem::invalid("kind: must be run, sleep, wait or call"));
+        }
+    };
+    Ok(NewStep { name, occurrence: occurrence.max(1), action })
+}
+
+/// Identifies the jobs of one client that run one at a time in an ordered queue.
+fn place(queue: &QueueName, concurrency_key: &str) -> u64 {
+    short_hash(&format!("{queue}/{concurrency_key}"))
+}
+
+fn call_from_proto(
+    node: &Node,
+    session: &Session,
+    (parent_id, parent): &(TaskId, JobRow),
+    queue: &str,
+    mut job: proto::NewJob,
+) -> Result<Call, Problem> {
+    for (field, is_set) in [
+        ("key", !job.key.is_empty()),
+        ("idempotency_key", !job.idempotency_key.is_empty()),
+        ("dlq", job.dlq.is_some()),
+    ] {
+        if is_set {
+            return Err(Problem::invalid(format!(
+                "{field}: is not allowed in a child job, which its step identifies and whose \
+                 failure goes to its parent"
+            )));
+        }
+    }
+    for (key, value) in parent.spec.tags.labels() {
+        job.labels.entry(key.clone()).or_insert_with(|| value.clone());
+    }
+    let headers = job.headers.get_or_insert_default();
+    if headers.correlation_id.is_empty() {
+        headers.correlation_id = correlation_id(*parent_id, parent);
+    }
+    if headers.traceparent.is_empty() {
+        let inherited = parent.spec.headers.as_ref().and_then(|headers| headers.traceparent());
+        headers.traceparent = inherited.unwrap_or_default().to_owned();
+    }
+    let queue: QueueName = if queue.is_empty() { "default" } else { queue }.parse()?;
+    let settings = queues::settings(node, parent.owner.namespace, &queue)?.unwrap_or_default();
+    let task = task_for_job(queue.as_str(), &job);
+    let child = job_from_proto(node, session, &settings, job)?;
+
+    let mut parent_place = None;
+    if parent.order != Order::None {
+        let group = node.slots().group_of(parent_id.slot());
+        let parent_queue = queues::of_partition(node, group, parent.partition)?;
+        parent_place = Some(place(&parent_queue.name, &parent.spec.concurrency_key));
+    }
+    let ancestors = parent.spec.parent.as_ref().map(|call| call.ancestors).unwrap_or_default();
+    let ancestors = ancestors.with(parent_place).ok_or_else(|| {
+        Problem::invalid(format!("handler: calls may be nested at most {CALL_DEPTH_MAX} deep"))
+    })?;
+    if settings.ordered && ancestors.holds(place(&queue, &child.spec.concurrency_key)) {
+        return Err(Problem::invalid(format!(
+            "concurrency_key: the child would wait forever behind its own ancestor in the ordered \
+             queue '{queue}'; use another key or queue"
+        )));
+    }
+    let callback = Callback::new(Protocol::Queue, queue.as_str())?;
+    let retry = task.retry.as_ref().map_or(Ok(Retry::UNSET), retry_from)?;
+    Ok(Call {
+        policy: Policy { callback, retry, dead_letter: None },
+        due: if child.due_ms > 0 { Due::At(child.due_ms) } else { Due::In(child.delay_ms) },
+        expires_after_ms: task.expires_after_ms,
+        tags: Tags::new(&task.name, task.labels)?,
+        headers: headers_from(task.headers.as_ref())?,
+        payload: task.payload,
+        ancestors,
+    })
+}
+
+pub(crate) async fn signal(
+    service: &Service,
+    session: &Session,
+    request: SignalJobRequest,
+) -> Result<SignalJobResponse, Problem> {
+    let node = &service.node;
+    let SignalJobRequest { job_id: id, signal: name, payload, idempotency_key } = request;
+    let id = job_id(&id)?;
+    check_name("signal", &name)?;
+    check_field_size("payload", payload.len(), JobSteps::RESULT_BYTES_MAX)?;
+    check_field_size("idempotency_key", idempotency_key.len(), KEY_BYTES_MAX)?;
+    let group = node.slots().group_of(id.slot());
+    let access_scope = session.caller.access_scope(Permission::Change);
+    if service.quotas.has_far_over_quota()
+        && let Some(job) = Key::job(group, id).read(&node.store)?
+        && access_scope.contains(job.controller())
+    {
+        check_quota(service, job.owner)?;
+    }
+    let signal = Signal { name, payload: payload.into(), idempotency_key };
+    match propose_and_wait(node, group, JobRequest::Signal(id, access_scope, signal)).await {
+        Ok(_) => Ok(SignalJobResponse::default()),
+        Err(problem) if problem.code == Code::Conflict => {
+            Err(Problem { code: Code::TooLate, ..problem })
+        }
+        Err(problem) => Err(problem),
+    }
+}
+
+pub(crate) async fn list(
+    service: &Service,
+    session: &Session,
+    request: ListJobStepsRequest,
+) -> Result<ListJobStepsResponse, Problem> {
+    let node = &service.node;
+    let id = job_id(&request.job_id)?;
+    let first = match request.next_token.as_str() {
+        "" => 0,
+        token => {
+            token.parse().map_err(|_| Problem::invalid("next_token: is not from this list"))?
+        }
+    };
+    let group = node.slots().group_of(id.slot());
+    let not_found = || rejection_to_problem(JobRejection::NotFound, group);
+    let read = || {
+        let job = Key::job(group, id).read(&node.store)?.filter(|job| is_visible(session, job));
+        let job = job.ok_or_else(not_found)?;
+        let mut budget = page_budget(node, request.limit);
+        let mut response = ListJobStepsResponse::default();
+        for number in first..job.step_count() {
+            let row = Key::job_step(group, id, number).read(&node.store)?.ok_or_else(not_found)?;
+            let step = current_step(&job, row);
+            if !budget.admit(response.steps.len(), &step) {
+                response.next_token = number.to_string();
+                break;
+            }
+            response.steps.push(step);
+        }
+        Ok::<_, Problem>(response)
+    };
+    let response = node.read_record(session.caller.holder(), read).await;
+    node.check_still_owned(group, id.slot())?;
+    response
+}
+
+/// The steps that the lease of a job includes: all of them, or none if they are too large.
+pub(super) fn leased_steps(
+    node: &Node,
+    group: GroupId,
+    id: TaskId,
+    job: &JobRow,
+) -> Result<Vec<JobStep>, StoreError> {
+    let Some(steps) = job.steps.as_ref().filter(|steps| steps.leased_bytes() > 0) else {
+        return Ok(Vec::new());
+    };
+    let keys = (0..job.step_count()).map(|number| Key::job_step(group, id, number));
+    let rows: Vec<_> = RowKey::read_many(keys, &node.store)?.into_iter().flatten().collect();
+    // Signals and children may have added results since the claim.
+    if rows.iter().map(JobStepRow::bytes).sum::<u64>() > steps.bytes {
+        return Ok(Vec::new());
+    }
+    Ok(rows.into_iter().map(|row| current_step(job, row)).collect())
+}
+
+fn current_step(job: &JobRow, row: JobStepRow) -> JobStep {
+    if job.steps.as_ref().is_some_and(|steps| row.is_reopened(steps)) {
+        return step_to_proto(JobStepRow { state: JobStepState::Pending, ended_ms: 0, ..row });
+    }
+    step_to_proto(row)
+}
+
+fn step_to_proto(row: JobStepRow) -> JobStep {
+    let kind = match row.kind {
+        JobStepKind::Run => job_step::Kind::Run,
+        JobStepKind::Sleep => job_step::Kind::Sleep,
+        JobStepKind::Wait => job_step::Kind::Wait,
+        JobStepKind::Call => job_step::Kind::Call,
+    };
+    let state = match row.state {
+        JobStepState::Pending => job_step::State::Pending,
+        JobStepState::Succeeded => job_step::State::Succeeded,
+        JobStepState::Failed => job_step::State::Failed,
+        JobStepState::TimedOut => job_step::State::TimedOut,
+    };
+    JobStep {
+        kind: kind.into(),
+        name: row.name,
+        occurrence: row.occurrence,
+        state: state.into(),
+        started_ms: row.started_ms,
+        ended_ms: row.ended_ms,
+        until_ms: row.until_ms.unwrap_or(0),
+        result: row.result,
+        error: row.error,
+        child: row.child.map(|id| id.to_string()).unwrap_or_default(),
+    }
+}

@@ -1,0 +1,437 @@
+//! Durable steps: stored results, sleeps, and waits for signals. [`super::calls`] adds child jobs.
+//!
+//! A worker *records* a step under its lease, and gets back the step's stored state. If that is
+//! pending, the worker *suspends* the job, which is a release until the first of its steps times
+//! out. A signal or a child can make the job due earlier. The next attempt records the pending step
+//! again, and only then is the end of a sleep or a timeout stored.
+//!
+//! Invariants:
+//!
+//! 1. A step that has ended never changes, except that a replay reopens the calls that have failed.
+//! 2. Each accepted signal is the result of exactly one wait.
+//! 3. If a step ends while the job runs, the job's next suspension ends at once. A wakeup is
+//!    therefore never lost, but may be spurious.
+
+use boomerang_core::{Due, InstantMs, JobState, TaskId};
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::jobs::DeadlineKind;
+use boomerang_schema::rows::job_steps::{
+    JobStepKind, JobStepRow, JobStepState, JobSteps, PendingStep, RemovedStepsRow, StepEntry,
+    Suspension,
+};
+use boomerang_schema::rows::jobs::{JobRow, KeyKind};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::calls::Call;
+use super::{JobEffect, JobRejection, JobReply, Lease};
+use crate::Shard;
+
+/// Maximum number of one job's steps that a request deletes or cancels. A log entry can hold a
+/// thousand such requests, so the job's deadline continues the work.
+pub(super) const CLEANUP_BATCH_STEPS: u32 = 32;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewStep {
+    pub name: String,
+    pub occurrence: u32,
+    pub action: StepAction,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StepAction {
+    Run {
+        result: Bytes,
+        elapsed_ms: u64,
+    },
+    Sleep(Due),
+    /// Contains the timeout.
+    Wait(Option<Due>),
+    Call(Box<Call>),
+}
+
+impl NewStep {
+    pub fn kind(&self) -> JobStepKind {
+        match self.action {
+            StepAction::Run { .. } => JobStepKind::Run,
+            StepAction::Sleep(_) => JobStepKind::Sleep,
+            StepAction::Wait(_) => JobStepKind::Wait,
+            StepAction::Call(_) => JobStepKind::Call,
+        }
+    }
+
+    /// The size of the step's row.
+    fn stored_bytes(&self) -> usize {
+        let result =
+            if let StepAction::Run { result, .. } = &self.action { result.len() } else { 0 };
+        JobStepRow::OVERHEAD_BYTES + self.name.len() + result
+    }
+
+    /// What the step counts toward a log entry's size limit.
+    pub fn bytes(&self) -> usize {
+        self.stored_bytes()
+            + if let StepAction::Call(call) = &self.action { call.bytes() } else { 0 }
+    }
+
+    /// The step's number, if it is stored.
+    fn find_in(&self, steps: &JobSteps) -> Option<u32> {
+        find(steps, self.kind(), short_hash(&self.name), self.occurrence)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Signal {
+    pub name: String,
+    pub payload: Bytes,
+    /// Empty if the signal has none.
+    pub idempotency_key: String,
+}
+
+/// After a collision, a job would confuse two of its own steps.
+pub fn short_hash(text: &str) -> u64 {
+    let hash = KeyKind::Step.hash_key(text).unwrap_or_default();
+    u64::from_be_bytes(*hash.first_chunk().expect("a hash has 16 bytes"))
+}
+
+fn find(steps: &JobSteps, kind: JobStepKind, name_hash: u64, occurrence: u32) -> Option<u32> {
+    let is_match = |entry: &StepEntry| {
+        entry.name_hash == name_hash && entry.occurrence == occurrence && entry.kind == kind
+    };
+    (0..).zip(&steps.entries).find(|(_, entry)| is_match(entry)).map(|(number, _)| number)
+}
+
+fn check_limits(steps: &JobSteps, new_steps: usize, new_bytes: usize) -> Result<(), JobRejection> {
+    if steps.entries.len() + new_steps > JobSteps::COUNT_MAX {
+        return Err(JobRejection::StepLimit(JobSteps::COUNT_MAX as u64, "steps and signals"));
+    }
+    if new_bytes > 0 && steps.bytes + new_bytes as u64 > JobSteps::BYTES_MAX {
+        return Err(JobRejection::StepLimit(JobSteps::BYTES_MAX, "bytes of steps and signals"));
+    }
+    Ok(())
+}
+
+/// The first sleep or wait that times out after `after_ms`, and that time.
+fn next_timeout(steps: &JobSteps, after_ms: InstantMs) -> Option<(InstantMs, u32)> {
+    let timeouts = steps.pending().filter_map(|(number, _, step)| Some((step.until_ms?, number)));
+    timeouts.filter(|(until_ms, _)| *until_ms > after_ms).min()
+}
+
+/// Suspends a job whose attempt is ending, and returns its due time.
+pub(super) fn suspend(job: &mut JobRow, now_ms: InstantMs) -> InstantMs {
+    let started_ms = job.last_attempt.as_ref().map_or(0, |attempt| attempt.started_ms);
+    let Some(steps) = job.steps.as_mut().filter(|steps| !steps.has_unseen_end) else {
+        return now_ms;
+    };
+    // If a step timed out before this attempt and is still pending, the handler no longer asks for
+    // it. It must not wake the job again.
+    if let Some((until_ms, _)) = next_timeout(steps, started_ms) {
+        steps.suspension = Suspension::UntilDue;
+        return until_ms;
+    }
+    if steps.pending().any(|(.., step)| step.until_ms.is_none()) {
+        steps.suspension = Suspension::Indefinite;
+    }
+    now_ms
+}
+
+/// Wakes the job if the last step of `request` has ended. The job must be unindexed.
+pub(super) fn wake(job: &mut JobRow, request: u32, now_ms: InstantMs) {
+    let steps = job.steps.get_or_insert_default();
+    if steps.pending().any(|(.., step)| step.request == request) {
+        return;
+    }
+    steps.has_unseen_end = true;
+    match std::mem::take(&mut steps.suspension) {
+        Suspension::None => {}
+        Suspension::UntilDue => job.due_ms = job.due_ms.min(now_ms),
+        Suspension::Indefinite => job.due_ms = now_ms,
+    }
+}
+
+impl Shard<'_, '_> {
+    pub(super) fn job_step(&self, id: TaskId, number: u32) -> Result<JobStepRow, StoreError> {
+        self.rows.require(&Key::job_step(self.group, id, number))
+    }
+
+    /// Applies a change to the steps of a job in any state, and stores the job.
+    pub(super) fn change_steps<T>(
+        &mut self,
+        id: TaskId,
+        job: &mut JobRow,
+        change: impl FnOnce(&mut Self, &mut JobRow) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        match job.state {
+            JobState::Waiting => {
+                self.unindex_job(id, job)?;
+                let result = change(self, job)?;
+                self.store_job(id, job).map(|()| result)
+            }
+            // No index of a running job depends on its steps.
+            JobState::Running => {
+                self.count_job(job, -1)?;
+                let result = change(self, job)?;
+                self.rows.put(Key::job(self.group, id), job);
+                self.count_job(job, 1).map(|()| result)
+            }
+            _ => self.amend_job(id, job, change),
+        }
+    }
+
+    /// Appends a pending step, and returns its number. The caller then writes the row.
+    fn add_step(steps: &mut JobSteps, row: &JobStepRow) -> u32 {
+        steps.entries.push(StepEntry {
+            kind: row.kind,
+            name_hash: short_hash(&row.name),
+            occurrence: row.occurrence,
+            pending: None,
+            signal_hash: None,
+        });
+        u32::try_from(steps.entries.len() - 1).expect("the number of steps is limited")
+    }
+
+    /// Writes a step whose size was `old_bytes`. Returns its request if it was pending before.
+    pub(super) fn put_job_step(
+        &mut self,
+        id: TaskId,
+        steps: &mut JobSteps,
+        (number, old_bytes): (u32, u64),
+        row: &JobStepRow,
+    ) -> Option<u32> {
+        steps.bytes = steps.bytes + row.bytes() - old_bytes;
+        self.rows.put(Key::job_step(self.group, id, number), row);
+        let entry = &mut steps.entries[number as usize];
+        let request = entry.pending.map(|step| step.request);
+        entry.pending = (row.state == JobStepState::Pending).then_some(PendingStep {
+            request: request.unwrap_or(steps.requests),
+            until_ms: row.until_ms,
+        });
+        request
+    }
+
+    /// Ends a pending sleep or wait whose time has passed. Returns whether it did.
+    fn time_out(&self, row: &mut JobStepRow) -> bool {
+        let is_pending = row.state == JobStepState::Pending;
+        let Some(until_ms) = row.until_ms.filter(|at_ms| is_pending && *at_ms <= self.meta.now_ms)
+        else {
+            return false;
+        };
+        row.ended_ms = until_ms.max(row.started_ms);
+        row.state = match row.kind {
+            JobStepKind::Wait => JobStepState::TimedOut,
+            _ => JobStepState::Succeeded,
+        };
+        true
+    }
+
+    pub(super) fn record_steps(
+        &mut self,
+        lease: Lease,
+        requested: Vec<NewStep>,
+    ) -> Result<JobReply, StoreError> {
+        let Some(mut job) = self.leased_job(lease)? else {
+            return Ok(JobReply::Rejected(JobRejection::StaleLease));
+        };
+        let steps = job.steps.get_or_insert_default();
+        let new: Vec<_> = requested.iter().filter(|step| step.find_in(steps).is_none()).collect();
+        let new_bytes = new.iter().map(|step| step.stored_bytes()).sum();
+        if let Err(rejection) = check_limits(steps, new.len(), new_bytes) {
+            return Ok(JobReply::Rejected(rejection));
+        }
+        let has_new_steps = !new.is_empty();
+        // A small request could otherwise read and return all of the job's results.
+        let mut reply_bytes_left =
+            requested.iter().map(NewStep::stored_bytes).sum::<usize>() + JobSteps::RESULT_BYTES_MAX;
+        let rows = self.change_steps(lease.id, &mut job, |shard, job| {
+            if has_new_steps {
+                job.attempt = 1;
+            }
+            job.expires_ms = None;
+            job.spec.retry_until_ms = None;
+            let mut steps = job.steps.take().unwrap_or_default();
+            steps.requests = steps.requests.saturating_add(1);
+            let mut rows = Vec::with_capacity(requested.len());
+            for step in requested {
+                if reply_bytes_left == 0 && step.find_in(&steps).is_some() {
+                    // The worker suspends the job, and its next attempt reads the step.
+                    steps.has_unseen_end = true;
+                    let now_ms = shard.meta.now_ms;
+                    rows.push(JobStepRow::pending(step.kind(), step.name, step.occurrence, now_ms));
+                    continue;
+                }
+                let row = shard.record_step(lease.id, job, &mut steps, step)?;
+                reply_bytes_left =
+                    reply_bytes_left.saturating_sub(row.result.len() + row.error.len());
+                rows.push(row);
+            }
+            job.steps = Some(steps);
+            Ok(rows)
+        })?;
+        Ok(JobReply::Steps { rows, cancel: job.must_stop(self.meta.now_ms) })
+    }
+
+    fn record_step(
+        &mut self,
+        id: TaskId,
+        job: &JobRow,
+        steps: &mut JobSteps,
+        step: NewStep,
+    ) -> Result<JobStepRow, StoreError> {
+        let now_ms = self.meta.now_ms;
+        let stored = step.find_in(steps);
+        let mut row = JobStepRow::pending(step.kind(), step.name, step.occurrence, now_ms);
+        let mut old_bytes = 0;
+        if let Some(number) = stored {
+            let mut old = self.job_step(id, number)?;
+            old_bytes = old.bytes();
+            if !old.is_reopened(steps) {
+                if self.time_out(&mut old) {
+                    self.put_job_step(id, steps, (number, old_bytes), &old);
+                } else if let Some(pending) = &mut steps.entries[number as usize].pending {
+                    pending.request = steps.requests;
+                }
+                return Ok(old);
+            }
+            row.child = old.child;
+        }
+        let number = stored.unwrap_or_else(|| Self::add_step(steps, &row));
+        match step.action {
+            StepAction::Run { result, elapsed_ms } => {
+                row.state = JobStepState::Succeeded;
+                row.started_ms = now_ms.saturating_sub(elapsed_ms).max(id.created_at().min(now_ms));
+                row.ended_ms = now_ms;
+                row.result = result;
+            }
+            StepAction::Sleep(due) | StepAction::Wait(Some(due)) => {
+                row.until_ms = Some(due.at(now_ms));
+                row.is_delay = matches!(due, Due::In(_));
+                self.time_out(&mut row);
+            }
+            StepAction::Wait(None) => {}
+            StepAction::Call(call) => {
+                row.task = Some(self.start_call(id, job, (number, steps.replays), *call)?);
+            }
+        }
+        self.put_job_step(id, steps, (number, old_bytes), &row);
+        Ok(row)
+    }
+
+    /// Stores a signal as the result of the first wait with its name that has not ended.
+    pub(super) fn signal_job(
+        &mut self,
+        id: TaskId,
+        mut job: JobRow,
+        signal: Signal,
+    ) -> Result<JobReply, StoreError> {
+        let Signal { name, payload, idempotency_key } = signal;
+        let now_ms = self.meta.now_ms;
+        let name_hash = short_hash(&name);
+        let signal_hash = (!idempotency_key.is_empty()).then(|| short_hash(&idempotency_key));
+        let no_steps = JobSteps::default();
+        let steps = job.steps.as_deref().unwrap_or(&no_steps);
+        let mut waits: Vec<_> = (0..)
+            .zip(&steps.entries)
+            .filter(|(_, entry)| entry.kind == JobStepKind::Wait && entry.name_hash == name_hash)
+            .collect();
+        if signal_hash.is_some() && waits.iter().any(|(_, wait)| wait.signal_hash == signal_hash) {
+            return Ok(JobReply::Changed(0));
+        }
+        if job.state.has_ended() {
+            return Ok(JobReply::Rejected(JobRejection::WrongState(job.state)));
+        }
+        waits.sort_by_key(|(_, wait)| wait.occurrence);
+        // A wait whose timeout has passed is skipped, even if that is not stored yet.
+        let is_open = |step: PendingStep| step.until_ms.is_none_or(|until_ms| until_ms > now_ms);
+        let open = waits.iter().find(|(_, wait)| wait.pending.is_some_and(is_open));
+        let open = open.map(|(number, _)| *number);
+        let used = (1..).zip(&waits).take_while(|(next, (_, wait))| wait.occurrence == *next);
+        let occurrence = used.last().map_or(1, |(last, _)| last + 1);
+        let new_bytes = JobStepRow::OVERHEAD_BYTES + name.len() + payload.len();
+        if let Err(rejection) = check_limits(steps, usize::from(open.is_none()), new_bytes) {
+            return Ok(JobReply::Rejected(rejection));
+        }
+        self.change_steps(id, &mut job, |shard, job| {
+            let steps = job.steps.get_or_insert_default();
+            let mut row = match open {
+                Some(number) => shard.job_step(id, number)?,
+                None => JobStepRow::pending(JobStepKind::Wait, name, occurrence, now_ms),
+            };
+            let old_bytes = open.map_or(0, |_| row.bytes());
+            let number = open.unwrap_or_else(|| Self::add_step(steps, &row));
+            row.state = JobStepState::Succeeded;
+            row.ended_ms = now_ms;
+            row.result = payload;
+            steps.entries[number as usize].signal_hash = signal_hash;
+            if let Some(request) = shard.put_job_step(id, steps, (number, old_bytes), &row) {
+                wake(job, request, now_ms);
+            }
+            Ok(JobReply::Changed(1))
+        })
+    }
+
+    /// Moves the sleep or timeout that a job is suspended until. The job must be unindexed.
+    pub(super) fn move_timeout(
+        &mut self,
+        id: TaskId,
+        job: &mut JobRow,
+        to_ms: InstantMs,
+    ) -> Result<(), StoreError> {
+        let started_ms = job.last_attempt.as_ref().map_or(0, |attempt| attempt.started_ms);
+        let Some(steps) = &mut job.steps else { return Ok(()) };
+        if let Some((_, number)) = next_timeout(steps, started_ms) {
+            let until_ms = Some(to_ms.max(started_ms + 1));
+            let row = JobStepRow { until_ms, is_delay: false, ..self.job_step(id, number)? };
+            self.put_job_step(id, steps, (number, row.bytes()), &row);
+        }
+        job.due_ms = next_timeout(steps, started_ms).map_or(to_ms, |(until_ms, _)| until_ms);
+        Ok(())
+    }
+
+    /// After a clock repair, restarts the sleeps and timeouts that started in what is now the
+    /// future. The job must be unindexed.
+    pub(super) fn rewind_steps(&mut self, id: TaskId, job: &mut JobRow) -> Result<(), StoreError> {
+        let now_ms = self.meta.now_ms;
+        let Some(steps) = &mut job.steps else { return Ok(()) };
+        let timed = steps.pending().filter_map(|(number, _, step)| Some((number, step.until_ms?)));
+        for (number, until_ms) in timed.collect::<Vec<_>>() {
+            let mut row = self.job_step(id, number)?;
+            if row.is_delay && row.started_ms > now_ms {
+                row.until_ms = Some(until_ms - (row.started_ms - now_ms));
+                row.started_ms = now_ms;
+                self.put_job_step(id, steps, (number, row.bytes()), &row);
+            }
+        }
+        if steps.suspension == Suspension::UntilDue {
+            job.due_ms = next_timeout(steps, 0).map_or(now_ms, |(until_ms, _)| until_ms);
+        }
+        Ok(())
+    }
+
+    /// Deletes the steps of a job that is being removed, or schedules that if there are many.
+    pub(super) fn remove_steps(&mut self, id: TaskId, job: &JobRow) {
+        let count = job.step_count();
+        if count <= CLEANUP_BATCH_STEPS {
+            return (0..count)
+                .for_each(|step| self.rows.delete(Key::job_step(self.group, id, step)));
+        }
+        let removed_ms = self.meta.now_ms;
+        self.rows.put(Key::removed_steps(self.group, id), &RemovedStepsRow { count, removed_ms });
+        self.rows.put(Key::job_deadline(self.group, DeadlineKind::Cleanup, removed_ms, id), &());
+        self.emit_job_effect(JobEffect::Deadline(DeadlineKind::Cleanup, removed_ms));
+    }
+
+    /// Deletes more of the steps of a removed job.
+    pub(super) fn continue_step_removal(&mut self, id: TaskId) -> Result<(), StoreError> {
+        let group = self.group;
+        let Some(row) = self.rows.get(&Key::removed_steps(group, id))? else { return Ok(()) };
+        let count = row.count.saturating_sub(CLEANUP_BATCH_STEPS);
+        (count..row.count).for_each(|step| self.rows.delete(Key::job_step(group, id, step)));
+        if count > 0 {
+            self.rows.put(Key::removed_steps(group, id), &RemovedStepsRow { count, ..row });
+        } else {
+            self.rows.delete(Key::removed_steps(group, id));
+            self.rows.delete(Key::job_deadline(group, DeadlineKind::Cleanup, row.removed_ms, id));
+        }
+        Ok(())
+    }
+}
