@@ -291,7 +291,11 @@ impl<'h> RecurringTask<'_, 'h> {
                 (*n, observed.last.delivery.due_ms)
             });
             let last_ms = due_ms + count.saturating_sub(n + 1) * self.every_ms;
-            self.missed == Missed::Skip && self.tasks.history.since_start_us(last_ms) < recovered_us
+            let last_us = self.tasks.history.since_start_us(last_ms);
+            // A delay within the lateness limit also makes a task skip its last occurrences.
+            let is_gone = self.tasks.has_final_states && self.task.final_states.is_empty();
+            let is_within_delay = last_ms - due_ms < self.limits.late_us / 1000;
+            self.missed == Missed::Skip && (last_us < recovered_us || is_gone && is_within_delay)
         };
         last.is_some_and(|(n, _)| n + 1 >= count) || may_be_skipped()
     }
