@@ -3,7 +3,6 @@
 use std::cell::Cell;
 use std::str::FromStr;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::{env, fmt};
 
 use crate::Fault;
@@ -14,21 +13,23 @@ pub const FAULTS_VARIABLE: &str = "BOOMERANG_FAULTS";
 pub const PANIC_VARIABLE: &str = "BOOMERANG_PANIC";
 
 static PANICKING_TASK: OnceLock<String> = OnceLock::new();
-static PROCESS_FAULTS: AtomicU64 = AtomicU64::new(0);
+static PROCESS_FAULTS: OnceLock<u128> = OnceLock::new();
 thread_local! {
-    static THREAD_FAULTS: Cell<u64> = const { Cell::new(0) };
+    static THREAD_FAULTS: Cell<u128> = const { Cell::new(0) };
 }
 
-/// Applies both environment variables to the whole process. Call it before starting threads.
+/// Applies both environment variables to the whole process. Call it once, before starting threads.
 /// Fails on an unknown fault name.
 pub fn activate_from_env() -> Result<(), String> {
+    let mut bits = 0;
     for name in
         env::var(FAULTS_VARIABLE).unwrap_or_default().split(',').filter(|name| !name.is_empty())
     {
         let fault: Fault = name.parse().map_err(|error| format!("{FAULTS_VARIABLE}: {error}"))?;
-        PROCESS_FAULTS.fetch_or(fault.bit(), Ordering::Relaxed);
+        bits |= fault.bit();
         eprintln!("warning: injecting fault {fault}");
     }
+    PROCESS_FAULTS.get_or_init(|| bits);
     if let Ok(task) = env::var(PANIC_VARIABLE) {
         PANICKING_TASK.get_or_init(|| task);
     }
@@ -50,11 +51,11 @@ impl Fault {
     /// True if the fault is active on this thread or in the whole process.
     #[inline]
     pub fn is_on(self) -> bool {
-        (THREAD_FAULTS.get() | PROCESS_FAULTS.load(Ordering::Relaxed)) & self.bit() != 0
+        (THREAD_FAULTS.get() | PROCESS_FAULTS.get().copied().unwrap_or(0)) & self.bit() != 0
     }
 
-    fn bit(self) -> u64 {
-        const { assert!(Fault::ALL.len() <= 64) };
+    fn bit(self) -> u128 {
+        const { assert!(Fault::ALL.len() <= 128) };
         1 << self as u32
     }
 }

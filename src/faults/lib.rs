@@ -136,6 +136,16 @@ faults! {
     IgnoreExpiry = "ignore-expiry",
     /// Half of the tasks that wait for a job or workflow run are not notified of its end.
     DropNotification = "drop-notification",
+    /// A job that is claimed again loses its last step, if that is a stored result.
+    ForgetStep = "forget-step",
+    /// A signal that arrives before its wait is acknowledged but not stored.
+    DropEarlySignal = "drop-early-signal",
+    /// A signal or the end of a child does not wake a suspended job.
+    LoseWakeup = "lose-wakeup",
+    /// Recording a pending call again starts a second child.
+    RestartChild = "restart-child",
+    /// A job that has ended does not cancel its children.
+    OrphanChildren = "orphan-children",
     /// A backup snapshots the shards one after another, 100 ms apart and without the write barrier
     /// (`src/service`).
     SkipBackupBarrier = "skip-backup-barrier",

@@ -8,6 +8,7 @@
 //! A job that has ended cancels the children of its pending calls, and is not removed before that.
 
 use boomerang_core::{Due, Headers, JobState, Outcome, Policy, Tags, TaskId};
+use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::job_steps::{
@@ -149,7 +150,7 @@ impl Shard<'_, '_> {
                 {
                     let may_have_child = shard.is_covered_by_watermark(&cursor);
                     shard.remove(task_id, &task, &cursor)?;
-                    if may_have_child {
+                    if may_have_child && !Fault::OrphanChildren.is_on() {
                         shard.add_cancellation_task(task_id, &task, &cursor)?;
                     }
                 }

@@ -17,7 +17,7 @@ use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::DeadlineKind;
-use boomerang_schema::rows::job_steps::Suspension;
+use boomerang_schema::rows::job_steps::{JobStepKind, Suspension};
 use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobRow, Order, Report};
 use bytes::Bytes;
 
@@ -82,6 +82,9 @@ impl Shard<'_, '_> {
             if let Some(steps) = &mut job.steps {
                 steps.suspension = Suspension::None;
                 steps.has_unseen_end = false;
+                if Fault::ForgetStep.is_on() {
+                    steps.entries.pop_if(|entry| entry.kind == JobStepKind::Run);
+                }
             }
             job.attempt_bytes += ATTEMPT_BYTES;
             job.last_attempt = Some(JobAttemptRow {

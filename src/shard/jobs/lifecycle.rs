@@ -119,7 +119,8 @@ impl Shard<'_, '_> {
         } = new_job;
         let idempotency = KeyKind::Idempotency
             .hash_key(&spec.idempotency_key)
-            .filter(|_| !Fault::SkipIdempotency.is_on());
+            .filter(|_| !Fault::SkipIdempotency.is_on())
+            .filter(|_| !Fault::RestartChild.is_on() || spec.parent.is_none());
         let holder = idempotency.map(|hash| holder_key(self.group, partition, &spec, hash));
         if let Some(holder) = &holder
             && let Some(KeyHolderRow(id)) = self.rows.get(holder)?

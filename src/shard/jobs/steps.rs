@@ -13,6 +13,7 @@
 //!    therefore never lost, but may be spurious.
 
 use boomerang_core::{Due, InstantMs, JobState, TaskId};
+use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::DeadlineKind;
@@ -138,7 +139,7 @@ pub(super) fn suspend(job: &mut JobRow, now_ms: InstantMs) -> InstantMs {
 /// Wakes the job if the last step of `request` has ended. The job must be unindexed.
 pub(super) fn wake(job: &mut JobRow, request: u32, now_ms: InstantMs) {
     let steps = job.steps.get_or_insert_default();
-    if steps.pending().any(|(.., step)| step.request == request) {
+    if steps.pending().any(|(.., step)| step.request == request) || Fault::LoseWakeup.is_on() {
         return;
     }
     steps.has_unseen_end = true;
@@ -284,7 +285,8 @@ impl Shard<'_, '_> {
         if let Some(number) = stored {
             let mut old = self.job_step(id, number)?;
             old_bytes = old.bytes();
-            if !old.is_reopened(steps) {
+            let is_restarted = Fault::RestartChild.is_on() && old.task.is_some();
+            if !old.is_reopened(steps) && !is_restarted {
                 if self.time_out(&mut old) {
                     self.put_job_step(id, steps, (number, old_bytes), &old);
                 } else if let Some(pending) = &mut steps.entries[number as usize].pending {
@@ -344,6 +346,9 @@ impl Shard<'_, '_> {
         let is_open = |step: PendingStep| step.until_ms.is_none_or(|until_ms| until_ms > now_ms);
         let open = waits.iter().find(|(_, wait)| wait.pending.is_some_and(is_open));
         let open = open.map(|(number, _)| *number);
+        if open.is_none() && Fault::DropEarlySignal.is_on() {
+            return Ok(JobReply::Changed(1));
+        }
         let used = (1..).zip(&waits).take_while(|(next, (_, wait))| wait.occurrence == *next);
         let occurrence = used.last().map_or(1, |(last, _)| last + 1);
         let new_bytes = JobStepRow::OVERHEAD_BYTES + name.len() + payload.len();
