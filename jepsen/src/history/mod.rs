@@ -23,6 +23,7 @@ use tokio::sync::watch;
 
 pub mod backup;
 pub mod flows;
+pub mod steps;
 pub mod stored;
 pub mod work;
 

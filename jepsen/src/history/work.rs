@@ -6,6 +6,7 @@
 use boomerang_core::Fence;
 use serde::{Deserialize, Serialize};
 
+use super::steps::{StepCall, StepCallResult};
 use super::{Due, TaskId, Token};
 
 /// Job identifier assigned by the cluster.
@@ -75,6 +76,8 @@ pub enum JobCall {
     ListJobs,
     /// Lists all dead letters, after the final reads of tasks and jobs.
     ListDeadLetters,
+    /// An operation on the jobs with steps. `Poll` and `ListJobs` do not return these jobs.
+    Steps(StepCall),
 }
 
 impl JobCall {
@@ -94,6 +97,7 @@ impl JobCall {
             JobCall::GetJob { .. } => "get-job",
             JobCall::ListJobs => "list-jobs",
             JobCall::ListDeadLetters => "list-dead-letters",
+            JobCall::Steps(call) => call.name(),
         }
     }
 }
@@ -174,6 +178,7 @@ pub enum JobCallResult {
     DeadLetters {
         ids: Vec<String>,
     },
+    Steps(StepCallResult),
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -234,6 +239,12 @@ pub enum State {
     Succeeded,
     Failed,
     Cancelled,
+}
+
+impl State {
+    pub fn has_ended(self) -> bool {
+        !matches!(self, State::Waiting | State::Running)
+    }
 }
 
 /// The task occurrence that submitted a job. For a workflow step, the task is an internal one.

@@ -66,6 +66,11 @@ injected_faults! {
     hide_short_lease: HideShortLease, ["leases"], JOBS_SEED, JOB_SEEDS;
     ignore_expiry: IgnoreExpiry, ["expiry"], JOBS_SEED, JOB_SEEDS;
     drop_notification: DropNotification, ["waiters"], JOBS_SEED, JOB_SEEDS;
+    forget_step: ForgetStep, ["job_steps"], JOBS_SEED, JOB_SEEDS;
+    drop_early_signal: DropEarlySignal, ["signals"], JOBS_SEED, JOB_SEEDS;
+    lose_wakeup: LoseWakeup, ["signals"], JOBS_SEED, JOB_SEEDS;
+    restart_child: RestartChild, ["children"], JOBS_SEED, JOB_SEEDS;
+    orphan_children: OrphanChildren, ["children"], JOBS_SEED, JOB_SEEDS;
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Checkers for queues, jobs and workers. [`observed`] groups a history by job, and each checker
-//! has its own module.
+//! Checkers for queues, jobs and workers. [`observed`] groups a history by job. The checkers of
+//! durable steps share a module, and each other checker has its own.
 
 mod dead_letters;
 mod dead_workers;
@@ -15,13 +15,14 @@ mod order;
 mod ordered;
 mod results;
 mod stale;
+mod steps;
 mod waiters;
 
 use super::{Checker, Limits, Verdict, Violation};
 use crate::history::{Call, EventType, History};
 
 /// Each checker, with the counts that must be nonzero for its verdict to be meaningful.
-const ALL: [(Checker, &[&str]); 12] = [
+const ALL: [(Checker, &[&str]); 15] = [
     (jobs::check, &["acknowledged", "accounted"]),
     (leases::check, &["extended", "taken_over"]),
     (stale::check, &["stale_finishes"]),
@@ -34,6 +35,9 @@ const ALL: [(Checker, &[&str]); 12] = [
     (dead_workers::check, &["requeued"]),
     (expiry::check, &["expired"]),
     (waiters::check, &["occurrences", "steps"]),
+    (steps::check_steps, &["acknowledged", "replayed"]),
+    (steps::check_signals, &["acknowledged"]),
+    (steps::check_children, &["returned"]),
 ];
 
 /// Runs all job checkers if the history contains queue operations. If a checker had nothing to

@@ -4,9 +4,11 @@
 //! - [`producer`]: submits jobs with and without keys, and registers tasks that submit jobs
 //! - [`worker`]: polls for jobs and chooses how to handle each lease
 //! - [`requests`]: converts between history types and protobuf messages
+//! - [`steps`]: jobs with steps, signals and children
 
 mod producer;
 mod requests;
+mod steps;
 mod worker;
 
 use std::sync::Arc;
@@ -22,7 +24,7 @@ use rand::{RngExt, SeedableRng};
 use requests::call_recorded;
 use tokio::sync::broadcast;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use worker::WorkerContext;
 
@@ -39,12 +41,18 @@ const ORDERED_QUEUE: &str = "jepsen-ordered";
 const LIMITED_QUEUE: &str = "jepsen-limited";
 /// Has very long leases. Only the registered worker polls it, and goes silent with its jobs.
 const SILENT_QUEUE: &str = "jepsen-silent";
+/// Only the worker of [`steps`] polls it.
+const STEPS_QUEUE: &str = "jepsen-steps";
+const LEASE_MS: u64 = 1_000;
 const REGISTERED_WORKER: &str = "worker-0";
 const PRODUCERS: u32 = 2;
 const POLLERS: u32 = 3;
 /// The configured rate divided by this is the number of producer iterations per second. An
 /// iteration submits about two jobs, and each job causes several more requests.
 const RATE_DIVISOR: u32 = 32;
+/// A job with steps causes dozens of requests, so one starts only once in this many iterations of a
+/// producer.
+const ITERATIONS_PER_PARENT: u32 = 4;
 /// Capacity of the channel that announces leased jobs. A paused worker listens on it to learn when
 /// its job is leased again, and resumes early if the channel overflows.
 const CLAIMS_CAPACITY: usize = 1_024;
@@ -55,11 +63,11 @@ pub(crate) type Connector<D> =
     Box<dyn Fn(usize, bool) -> BoxFuture<'static, Result<D, ClientError>> + Send + Sync>;
 
 /// The queues, in the order in which workers poll them.
-fn queues() -> [Queue; 5] {
+fn queues() -> [Queue; 6] {
     let queue = |name: &str| Queue {
         name: name.to_owned(),
         partitions: 1,
-        lease_ms: 1_000,
+        lease_ms: LEASE_MS,
         rate_period_ms: 800,
         ..Queue::default()
     };
@@ -69,6 +77,7 @@ fn queues() -> [Queue; 5] {
         Queue { ordered: true, ..queue(ORDERED_QUEUE) },
         Queue { concurrency_per_key: 2, ..queue(LINE_QUEUE) },
         Queue { partitions: 4, concurrency_per_key: 1, ..queue(WIDE_QUEUE) },
+        Queue { partitions: 4, ..queue(STEPS_QUEUE) },
     ]
 }
 
@@ -79,6 +88,7 @@ pub(crate) struct JobWorkload<D> {
     context: Arc<WorkerContext<D>>,
     producers: JoinSet<Vec<TaskId>>,
     pollers: JoinSet<()>,
+    step_clients: JoinSet<()>,
     /// The acknowledged tasks of the producers that have stopped.
     tasks: Vec<TaskId>,
 }
@@ -113,6 +123,7 @@ impl<D: Transport + Clone> JobWorkload<D> {
             }
             producers.spawn(producer.run(pause, stop.clone()));
         }
+        let step_poller = admin.fork(connect(0, false).await?);
         let context = Arc::new(WorkerContext {
             requester,
             connect,
@@ -125,7 +136,11 @@ impl<D: Transport + Clone> JobWorkload<D> {
             let rng = StdRng::seed_from_u64(rng.random());
             pollers.spawn(worker::run(context.clone(), number, rng));
         }
-        Ok(Self { admin, context, producers, pollers, tasks: Vec::new() })
+        let worker_rng = StdRng::seed_from_u64(rng.random());
+        pollers.spawn(steps::run_worker(context.clone(), step_poller, worker_rng));
+        let mut step_clients = JoinSet::new();
+        step_clients.spawn(steps::run_clients(context.clone(), pause * ITERATIONS_PER_PARENT, rng));
+        Ok(Self { admin, context, producers, pollers, step_clients, tasks: Vec::new() })
     }
 
     /// Call after `stop` is cancelled.
@@ -136,12 +151,13 @@ impl<D: Transport + Clone> JobWorkload<D> {
     }
 
     /// Waits up to `timeout` for all tasks and jobs to finish, and stops the workers. Reads every
-    /// task, then every job, then the dead letters.
+    /// task, then the jobs with steps, then every other job, then the dead letters.
     pub async fn finish(mut self, timeout: Duration) -> Result<(), WorkloadError> {
         self.wait_for_producers().await;
-        let Self { admin, context, pollers, tasks, .. } = self;
+        let Self { admin, context, pollers, step_clients, tasks, .. } = self;
         // Ignore a timeout: the checkers report unfinished tasks and jobs.
         let deadline = Instant::now() + timeout;
+        let _ = timeout_at(deadline, step_clients.join_all()).await;
         for task in tasks {
             while let JobCallResult::Task(view) =
                 call_with_retry(&admin, JobCall::GetTask { task: task.clone() }).await?
@@ -156,6 +172,7 @@ impl<D: Transport + Clone> JobWorkload<D> {
             all_jobs_finished(admin.client()).await.then_some(()).ok_or(())
         })
         .await;
+        Box::pin(steps::read_all(&admin, deadline)).await?;
         context.stop.cancel();
         pollers.join_all().await;
         if let JobCallResult::Listed { jobs } = call_with_retry(&admin, JobCall::ListJobs).await? {

@@ -12,7 +12,7 @@ use boomerang_wire::responses::ResponseMessage as _;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::{REGISTERED_WORKER, SILENT_QUEUE, queues};
+use super::{REGISTERED_WORKER, SILENT_QUEUE, STEPS_QUEUE, queues, steps};
 use crate::history::work::{
     JobCall, JobCallResult, JobRun, JobView, Key, Lease, Origin, Outcome, State, TaskView,
 };
@@ -27,7 +27,7 @@ const CHILD_WORKFLOW: &str = "jepsen-child";
 /// Lease duration of every fifth submitted job. It outlasts a leader election and exceeds the
 /// checkers' tolerance for clock skew.
 const LONG_LEASE_MS: u64 = 4_000;
-const POLL_WAIT_MS: u64 = 1_000;
+pub(super) const POLL_WAIT_MS: u64 = 1_000;
 /// Maximum jobs leased per poll. Producers submit bursts of more jobs than this, so leasing a burst
 /// takes more than one poll.
 const POLL_SLOTS: u32 = 2;
@@ -172,6 +172,7 @@ async fn send(client: &impl Transport, job_call: JobCall) -> Result<JobCallResul
         }
         JobCall::Poll { worker } => {
             let mut queues = queues().map(|queue| queue.name).to_vec();
+            queues.retain(|queue| queue != STEPS_QUEUE);
             queues.retain(|queue| queue != SILENT_QUEUE || worker == REGISTERED_WORKER);
             let request = proto::PollQueuesRequest {
                 queues,
@@ -226,22 +227,9 @@ async fn send(client: &impl Transport, job_call: JobCall) -> Result<JobCallResul
             }
         }
         JobCall::ListJobs => {
-            let mut jobs = Vec::new();
-            let mut next_token = String::new();
-            loop {
-                let page = client
-                    .send(proto::ListJobsRequest {
-                        limit: PAGE_SIZE,
-                        next_token,
-                        ..Default::default()
-                    })
-                    .await?;
-                jobs.extend(page.jobs.into_iter().map(|job| job.job_id));
-                next_token = page.next_token;
-                if next_token.is_empty() {
-                    break JobCallResult::Listed { jobs };
-                }
-            }
+            let mut jobs = list_jobs(client, "").await?;
+            jobs.retain(|job| job.queue != STEPS_QUEUE);
+            JobCallResult::Listed { jobs: jobs.into_iter().map(|job| job.job_id).collect() }
         }
         JobCall::ListDeadLetters => {
             let mut ids = Vec::new();
@@ -259,7 +247,33 @@ async fn send(client: &impl Transport, job_call: JobCall) -> Result<JobCallResul
                 }
             }
         }
+        JobCall::Steps(call) => {
+            JobCallResult::Steps(Box::pin(steps::requests::send(client, call)).await?)
+        }
     })
+}
+
+/// Lists the jobs of `queue`, or of all queues if it is empty.
+pub(super) async fn list_jobs(
+    client: &impl Transport,
+    queue: &str,
+) -> Result<Vec<proto::Job>, ClientError> {
+    let mut jobs = Vec::new();
+    let mut next_token = String::new();
+    loop {
+        let request = proto::ListJobsRequest {
+            queue: queue.to_owned(),
+            limit: PAGE_SIZE,
+            next_token,
+            ..Default::default()
+        };
+        let page = client.send(request).await?;
+        jobs.extend(page.jobs);
+        next_token = page.next_token;
+        if next_token.is_empty() {
+            return Ok(jobs);
+        }
+    }
 }
 
 fn workflow(name: &str, step: Value) -> proto::PutWorkflowRequest {
@@ -344,9 +358,8 @@ fn is_expiry(failure: Option<&proto::AttemptFailure>) -> bool {
     failure.is_some_and(|failure| failure.class() == proto::FailureClass::Expired)
 }
 
-fn view(job: Option<proto::Job>) -> Result<JobView, ClientError> {
-    let job = job.ok_or_else(|| missing("the job"))?;
-    let state = match job.state() {
+pub(super) fn job_state(job: &proto::Job) -> Result<State, ClientError> {
+    Ok(match job.state() {
         job::State::Any => return Err(missing("the job state")),
         job::State::Scheduled | job::State::Queued | job::State::Retrying | job::State::Waiting => {
             State::Waiting
@@ -355,7 +368,12 @@ fn view(job: Option<proto::Job>) -> Result<JobView, ClientError> {
         job::State::Succeeded => State::Succeeded,
         job::State::Failed => State::Failed,
         job::State::Cancelled => State::Cancelled,
-    };
+    })
+}
+
+fn view(job: Option<proto::Job>) -> Result<JobView, ClientError> {
+    let job = job.ok_or_else(|| missing("the job"))?;
+    let state = job_state(&job)?;
     let mut runs = Vec::new();
     for run in &job.attempts {
         let result = String::from_utf8_lossy(&run.result).into_owned();
@@ -398,10 +416,10 @@ fn origin(job: &proto::Job) -> Option<Origin> {
     Some(Origin { task, occurrence: parts.next()?.parse().ok()? })
 }
 
-fn fence(token: &str) -> Result<Fence, ClientError> {
+pub(super) fn fence(token: &str) -> Result<Fence, ClientError> {
     token.parse().map_err(|_| missing("a valid lease token"))
 }
 
-fn missing(field: &str) -> ClientError {
+pub(super) fn missing(field: &str) -> ClientError {
     ClientError::Protocol(format!("response is missing {field}"))
 }

@@ -21,7 +21,7 @@ use crate::workload::flows::requests::Transport;
 use crate::workload::requester::Requester;
 
 /// Delay after a failed request or an empty poll.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a worker works on a job. It is long enough that a paused worker, which resumes when its
 /// job is leased again, reports while the new lease holder is still working.
 const JOB_DURATION: Duration = Duration::from_millis(150);
