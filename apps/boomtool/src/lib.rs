@@ -141,6 +141,10 @@ impl ToolError {
                     "set --addr to the node's TCP port, by default 9973; the HTTP port is for the \
                      REST API and the panel"
                 }
+                io::ErrorKind::InvalidData => {
+                    "the TLS handshake failed; check that the node uses TLS, that --ca is its CA, \
+                     and that its certificate names the host in --addr"
+                }
                 _ => "is a node running? start one with: boomerang dev",
             },
             ToolError::Client(ClientError::Timeout { .. }) => {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_client::api::ReleaseScope;
+use boomerang_core::causes::error_chain;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{Headers, NamespaceName};
 use boomerang_wire::problems::Code;
@@ -266,7 +267,7 @@ impl Attempt<'_> {
                 warn!(%error, "job lease lost");
             }
             Err(error) => {
-                warn!(%error, "job heartbeat failed");
+                warn!(error = %error_chain(&error), "job heartbeat failed");
                 return false;
             }
         }

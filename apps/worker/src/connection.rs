@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_client::{Client, ClientError, Options};
+use boomerang_client::{Client, ClientError, Credentials, Options};
 use boomerang_core::JitteredBackoff;
+use boomerang_core::causes::error_chain;
 use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use tokio::sync::Mutex;
@@ -39,11 +40,19 @@ impl Connection {
         let mut backoff = Backoff::up_to(Duration::from_secs(1));
         loop {
             match self.call(request.clone()).await {
-                Err(error) if !is_permanent(&error) => tracing::debug!(%error, "retrying request"),
+                Err(error) if !is_permanent(&error) || self.may_get_new_token(&error) => {
+                    tracing::debug!(error = %error_chain(&error), "retrying request");
+                }
                 response => return response,
             }
             backoff.wait().await;
         }
+    }
+
+    /// Whether a retry can succeed once the token file has been updated.
+    fn may_get_new_token(&self, error: &ClientError) -> bool {
+        error.code() == Some(Code::Unauthorized)
+            && matches!(self.options.credentials, Credentials::TokenFile(_))
     }
 
     pub async fn disconnect(&self) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use boomerang_client::{ClientError, Options};
 use boomerang_core::Invalid;
+use boomerang_core::causes::error_chain;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use tokio::sync::watch;
@@ -145,7 +146,7 @@ impl Worker {
             if is_permanent(&error) {
                 return Err(error);
             }
-            warn!(%error, "worker registration failed; retrying");
+            warn!(error = %error_chain(&error), "worker registration failed; retrying");
             backoff.wait().await;
         }
         info!(
@@ -312,7 +313,7 @@ impl Worker {
                         .await;
                 }
                 Err(error) => {
-                    warn!(%error, "poll failed");
+                    warn!(error = %error_chain(&error), "poll failed");
                     self.stopping.run_until_cancelled(backoff.wait()).await;
                 }
             }

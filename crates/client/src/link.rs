@@ -337,7 +337,9 @@ pub(super) async fn dial_address(
             // No request was in flight, so report a connect failure rather than a lost connection.
             Err(ClientError::ConnectionLost { address, reason }) => Err(ClientError::connect(
                 &address,
-                io::Error::other(format!("{reason} during the handshake")),
+                io::Error::other(format!(
+                    "{reason} during the handshake; check that the TLS settings match the node's"
+                )),
             )),
             Err(error) => Err(error),
         }

@@ -2,8 +2,9 @@
 //!
 //! `boomtool` uses the same defaults. `Client::connect` validates the options.
 
-use std::fmt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fmt, fs, io};
 
 use boomerang_core::{Callback, ClientId, Invalid, NamespaceName, Retry};
 use boomerang_wire::{self, convert, proto};
@@ -25,6 +26,9 @@ pub enum Credentials {
     },
     /// An API key or a JSON Web Token. The token identifies the client.
     Token(String),
+    /// A file that holds a token. It is read for each new session, so the token can be replaced
+    /// with another one of the same client before it expires.
+    TokenFile(PathBuf),
     /// The client certificate in [`Options::tls`]. The certificate identifies the client.
     #[cfg(feature = "tls")]
     Certificate,
@@ -36,6 +40,7 @@ impl fmt::Debug for Credentials {
         match self {
             Credentials::Password { client_id, .. } => write!(f, "Password({client_id})"),
             Credentials::Token(_) => f.write_str("Token"),
+            Credentials::TokenFile(path) => write!(f, "TokenFile({})", path.display()),
             #[cfg(feature = "tls")]
             Credentials::Certificate => f.write_str("Certificate"),
         }
@@ -158,17 +163,18 @@ impl Options {
     }
 
     /// Builds the handshake. With `redirects`, the node redirects requests for shards that it does
-    /// not lead, instead of forwarding them.
-    pub(super) fn handshake(&self, redirects: bool) -> proto::AuthHandshake {
+    /// not lead, instead of forwarding them. Fails if the token file is unusable.
+    pub(super) fn handshake(&self, redirects: bool) -> io::Result<proto::AuthHandshake> {
         let (client_id, password, token) = match &self.credentials {
             Credentials::Password { client_id, password } => {
                 (client_id.to_string(), password.clone(), String::new())
             }
             Credentials::Token(token) => (String::new(), String::new(), token.clone()),
+            Credentials::TokenFile(path) => (String::new(), String::new(), read_token(path)?),
             #[cfg(feature = "tls")]
             Credentials::Certificate => Default::default(),
         };
-        proto::AuthHandshake {
+        Ok(proto::AuthHandshake {
             client_id,
             password,
             token,
@@ -178,7 +184,17 @@ impl Options {
             protocol: boomerang_wire::PROTOCOL,
             redirects,
             namespace: self.namespace.as_ref().map(NamespaceName::to_string).unwrap_or_default(),
-        }
+        })
+    }
+}
+
+fn read_token(path: &Path) -> io::Result<String> {
+    let name = path.display();
+    let text = fs::read_to_string(path)
+        .map_err(|error| io::Error::other(format!("cannot read token file {name}: {error}")))?;
+    match text.trim() {
+        "" => Err(io::Error::other(format!("token file {name} is empty"))),
+        token => Ok(token.to_owned()),
     }
 }
 
@@ -206,6 +222,14 @@ mod tests {
             ),
         ] {
             assert!(invalid.validate().unwrap_err().to_string().contains(field), "{field}");
+        }
+    }
+
+    #[test]
+    fn unusable_token_file_is_named() {
+        for (path, reason) in [("/dev/null", "is empty"), ("/missing/token", "cannot read")] {
+            let error = read_token(Path::new(path)).unwrap_err().to_string();
+            assert!(error.contains(path) && error.contains(reason), "{error}");
         }
     }
 

@@ -61,9 +61,11 @@ pub(super) struct ClusterInfo {
 
 /// Opens a session on the connection, replacing any previous one.
 pub(super) async fn open(connection: &Connection, options: &Options) -> Result<(), ClientError> {
-    let response = connection
-        .call(Payload::AuthHandshake(options.handshake(!connection.session().forwards)))
-        .await?;
+    // Not a permanent error, because a token file can be missing or empty while it is replaced.
+    let handshake = options
+        .handshake(!connection.session().forwards)
+        .map_err(|error| ClientError::connect(connection.address(), error))?;
+    let response = connection.call(Payload::AuthHandshake(handshake)).await?;
     check(&response)?;
     let Payload::AuthResponse(response) = response else {
         return Err(ClientError::Protocol("wrong response type for a handshake".into()));

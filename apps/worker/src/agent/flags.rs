@@ -40,6 +40,11 @@ pub(super) struct Flags {
     /// read the command line
     #[arg(long, env = "BOOMERANG_WORKER_TOKEN", value_name = "KEY", hide_env_values = true)]
     pub token: Option<String>,
+    /// File that holds an API key or a JSON Web Token; it is read again when the token expires or
+    /// is revoked
+    #[arg(long, env = "BOOMERANG_WORKER_TOKEN_FILE", value_name = "FILE")]
+    #[arg(conflicts_with = "token")]
+    pub token_file: Option<PathBuf>,
     /// Client to log in as if no token or certificate is given
     #[arg(long, env = "BOOMERANG_WORKER_CLIENT", value_name = "ID", default_value = ClientId::ADMIN)]
     pub client: ClientId,
@@ -190,10 +195,15 @@ impl Flags {
             (None, None, None) => self.tls.then(Tls::with_system_roots).transpose()?,
             _ => return Err("--cert and --key must be used together".into()),
         };
-        let credentials = match (self.token.clone(), self.password.clone()) {
-            (Some(token), _) => Credentials::Token(token),
-            (None, None) if self.cert.is_some() => Credentials::Certificate,
-            (None, password) => Credentials::Password {
+        let credentials = match (&self.token_file, self.token.clone(), self.password.clone()) {
+            (Some(path), ..) => {
+                // The worker would retry a wrong path forever.
+                read(path)?;
+                Credentials::TokenFile(path.clone())
+            }
+            (None, Some(token), _) => Credentials::Token(token),
+            (None, None, None) if self.cert.is_some() => Credentials::Certificate,
+            (None, None, password) => Credentials::Password {
                 client_id: self.client.clone(),
                 password: password.unwrap_or_default(),
             },

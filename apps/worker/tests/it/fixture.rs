@@ -25,6 +25,8 @@ pub struct NodeState {
     pub ignore_reports: bool,
     /// Number of worker registrations that fail before one succeeds.
     pub failing_registrations: u32,
+    /// If set, other tokens are rejected, and their sessions have expired.
+    pub valid_token: Option<String>,
     pub lease_end: Option<Instant>,
     pub poll: proto::PollQueuesRequest,
     /// The profile of the latest registration.
@@ -43,9 +45,18 @@ impl NodeState {
         self.lease_ms
     }
 
-    fn respond(&mut self, request: Payload) -> Option<Payload> {
+    fn respond(&mut self, session: &str, request: Payload) -> Option<Payload> {
+        let valid_session = format!("session-{}", self.valid_token.as_deref().unwrap_or_default());
         Some(match request {
-            Payload::AuthHandshake(_) => fake::handshake_response("session", 0),
+            Payload::AuthHandshake(handshake) => match &self.valid_token {
+                Some(token) if *token != handshake.token => {
+                    fake::handshake_rejection(Status::Unauthorized, "token: has expired")
+                }
+                _ => fake::handshake_response(&valid_session, 0),
+            },
+            _ if self.valid_token.is_some() && session != valid_session => {
+                fake::rejection(Status::SessionExpired, "the session has expired")
+            }
             Payload::HeartbeatWorkerRequest(_) if self.failing_registrations > 0 => {
                 self.failing_registrations -= 1;
                 fake::rejection(Status::Error, "not yet")
@@ -132,7 +143,9 @@ impl Fixture {
                 tokio::spawn(async move {
                     while let Some(request) = peer.next().await {
                         let mut response = None;
-                        node.send_modify(|node| response = node.respond(request.payload.unwrap()));
+                        let session = request.session_id;
+                        let payload = request.payload.unwrap();
+                        node.send_modify(|node| response = node.respond(&session, payload));
                         if let Some(response) = response {
                             peer.send(request.request_id, response).await;
                         }
@@ -165,6 +178,7 @@ impl Fixture {
                 profile: node.profile.take(),
                 failing_registrations: node.failing_registrations,
                 ignore_reports: node.ignore_reports,
+                valid_token: node.valid_token.take(),
                 ..Default::default()
             }
         });
@@ -179,6 +193,14 @@ impl Fixture {
             self.read("log"),
             self.node.borrow().stderr
         );
+    }
+
+    pub async fn wait_for_log(&self, text: &str) {
+        let deadline = Instant::now() + TIMEOUT;
+        while !self.read("log").contains(text) {
+            assert!(Instant::now() < deadline, "the log lacks {text:?}: {}", self.read("log"));
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
     }
 
     pub async fn finished(&self) -> proto::FinishJobRequest {

@@ -2,6 +2,7 @@
 //! node, see the server's `tests/it/jobs/agent.rs`.
 
 mod commands;
+mod connection;
 mod containers;
 mod fixture;
 mod library;
