@@ -380,3 +380,37 @@ fn cli_json_equals_rest_response() {
         steps["steps"]
     );
 }
+
+#[test]
+fn waiting_job_is_inspected_and_signalled() {
+    let fixture = Fixture::start();
+    let id = fixture.submit("--handler h");
+    let lease = fixture.claim("ann");
+    // More steps than one page holds.
+    let charge = |occurrence| proto::NewJobStep {
+        kind: proto::job_step::Kind::Run.into(),
+        name: "charge".into(),
+        occurrence,
+        result: r#""receipt""#.into(),
+        ..Default::default()
+    };
+    let mut steps: Vec<_> = (1..=101).map(charge).collect();
+    let kind = proto::job_step::Kind::Wait.into();
+    steps.push(proto::NewJobStep { kind, name: "paid".into(), ..Default::default() });
+    fixture.call(proto::RecordJobStepsRequest {
+        job_id: id.clone(),
+        token: lease.1.clone(),
+        steps,
+    });
+    fixture.finish(lease, Outcome::Suspend, None);
+
+    fixture.assert_prints("job list --state waiting", &[id.as_str(), "waiting", "signal"]);
+    fixture.assert_prints(&format!("job get {id}"), &["step_count", "signal 'paid'"]);
+    fixture.assert_prints(&format!("job attempts {id} --state suspended"), &["ann"]);
+    fixture.assert_prints(&format!("job steps {id}"), &["KIND", "receipt", "paid", "pending"]);
+
+    fixture.assert_prints(&format!("job signal {id} paid --payload [17]"), &["signalled"]);
+    let steps = fixture.json(&format!("job steps {id}"));
+    assert_eq!(steps.len(), 102);
+    assert_eq!(steps[101]["result"], json!([17]));
+}

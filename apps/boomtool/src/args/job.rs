@@ -70,9 +70,31 @@ Examples:
         #[arg(
             long,
             value_name = "STATE",
-            value_parser = choice::<JobAttemptState>(["running", "succeeded", "failed", "released", "expired", "timed_out", "cancelled"])
+            value_parser = choice::<JobAttemptState>(["running", "succeeded", "failed", "released", "suspended", "expired", "timed_out", "cancelled"])
         )]
         state: Option<JobAttemptState>,
+    },
+    /// List a job's durable steps, in the order in which they were stored
+    #[command(after_help = "\
+Examples:
+  boomtool job steps key:order-17 --queue orders
+  boomtool job steps 0190b2c4-... --json | jq .result")]
+    Steps(JobId),
+    /// Send a signal to a job; it is buffered until the job waits for it
+    #[command(after_help = "\
+Examples:
+  boomtool job signal key:order-17 paid --queue orders --payload '{\"by\": \"transfer\"}'")]
+    Signal {
+        #[command(flatten)]
+        job: JobId,
+        /// Signal name
+        signal: String,
+        /// Signal payload; becomes the result of the job's wait
+        #[arg(long, value_name = "JSON", default_value = "null")]
+        payload: String,
+        /// The job ignores later signals with the same name and idempotency key
+        #[arg(long, value_name = "KEY", value_parser = NonEmptyStringValueParser::new())]
+        idempotency_key: Option<String>,
     },
     /// Print the output of a job
     #[command(
@@ -126,7 +148,7 @@ Examples:
     /// Retry failed, cancelled or retrying jobs now
     ///
     /// A failed or cancelled job gets a full set of attempts. A retrying job skips its backoff.
-    /// Without --state, filters select failed jobs.
+    /// Without --state, filters select failed jobs. To retry a failed child job, retry its parent.
     #[command(after_help = "\
 Examples:
   boomtool job retry key:order-17 --queue mail
@@ -336,7 +358,7 @@ pub struct JobFilter {
     #[arg(
         long,
         value_name = "STATE",
-        value_parser = choice::<JobState>(["scheduled", "queued", "running", "retrying", "succeeded", "failed", "cancelled"])
+        value_parser = choice::<JobState>(["scheduled", "queued", "running", "waiting", "retrying", "succeeded", "failed", "cancelled"])
     )]
     state: Option<JobState>,
     #[command(flatten)]

@@ -1,11 +1,13 @@
-//! Formats jobs and their attempts as text.
+//! Formats jobs, their attempts and their steps as text.
 
 use indicatif::HumanBytes;
 
 use crate::display::{
     CELL_WIDTH, elapsed, join, name_of, non_empty, optional, printable, row, truncate,
 };
-use boomerang_client::api::{Container, Job, JobAttempt, JobAttemptState, JobCommand, Resources};
+use boomerang_client::api::{
+    Container, Job, JobAttempt, JobAttemptState, JobCommand, JobStep, Resources,
+};
 
 pub const JOB_TITLES: &[&str] = &[
     "JOB",
@@ -22,6 +24,8 @@ pub const JOB_TITLES: &[&str] = &[
 ];
 pub const ATTEMPT_TITLES: &[&str] =
     &["ATTEMPT", "CLAIM", "STATE", "WORKER", "STARTED", "TOOK", "EXIT", "ERROR"];
+pub const STEP_TITLES: &[&str] =
+    &["KIND", "NAME", "OCCURRENCE", "STATE", "STARTED", "TOOK", "UNTIL", "CHILD", "RESULT"];
 
 pub fn job_row(job: &Job) -> Vec<String> {
     let latest = job.last_attempt.as_ref();
@@ -52,6 +56,26 @@ pub fn attempt_row(attempt: &JobAttempt) -> Vec<String> {
         elapsed(Some(attempt.started), attempt.ended),
         optional(attempt.report.exit_code),
         truncate(&attempt.report.error, CELL_WIDTH),
+    ]
+}
+
+/// The last column has the error of a failed step.
+pub fn step_row(step: &JobStep) -> Vec<String> {
+    let outcome = [
+        non_empty(&step.error).map(str::to_owned),
+        step.result.as_ref().map(|json| json.get().to_owned()),
+        step.result_base64.as_ref().map(|base64| format!("base64:{base64}")),
+    ];
+    row![
+        name_of(step.kind),
+        step.name,
+        step.occurrence,
+        name_of(step.state),
+        step.started,
+        elapsed(Some(step.started), step.ended),
+        optional(step.until),
+        step.child,
+        truncate(&join(outcome, " "), CELL_WIDTH),
     ]
 }
 

@@ -79,8 +79,12 @@ async fn fetch(client: &Client, id: &str) -> Result<(Job, Vec<JobAttempt>), Clie
 
 fn start_text(job: &Job, attempts: &[JobAttempt], attempt: &JobAttempt) -> String {
     let previous = attempts.iter().find(|previous| previous.claim < attempt.claim);
-    let action = match previous.filter(|previous| previous.worker_id != attempt.worker_id) {
-        Some(previous) if previous.state != JobAttemptState::Failed => {
+    let action = match previous {
+        Some(previous) if previous.state == JobAttemptState::Suspended => "resumed the job".into(),
+        Some(previous)
+            if previous.worker_id != attempt.worker_id
+                && previous.state != JobAttemptState::Failed =>
+        {
             format!("takes over from {}", previous.worker_id)
         }
         _ => "started the job".to_owned(),
@@ -111,6 +115,8 @@ async fn await_claim(client: &Client, job: &Job, claim: u32) -> Result<(), Clien
         let name = &job.queue;
         let reason = if job.state == JobState::Running {
             format!("claim {claim} has not started")
+        } else if let (JobState::Waiting, Some(waiting_on)) = (job.state, &job.waiting_on) {
+            printable(&waiting_on.message)
         } else if let Some(due) = future_due {
             format!("the job is due at {due}")
         } else if client.get_queue(name).await.is_ok_and(|queue| queue::is_paused(&queue)) {

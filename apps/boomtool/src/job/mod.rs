@@ -1,7 +1,7 @@
-//! `boomtool job`: create, get, list, attempts, logs, update, cancel, retry.
+//! `boomtool job`: create, get, list, attempts, steps, signal, logs, update, cancel, retry.
 //!
 //! - `logs`: printing and following job logs
-//! - `display`: text formatting of jobs and attempts
+//! - `display`: text formatting of jobs, attempts and steps
 
 pub mod display;
 mod logs;
@@ -12,11 +12,11 @@ use super::display::{created_text, text_block};
 use super::output::note;
 use super::{Context, ToolError, payload};
 use boomerang_client::Client;
-use boomerang_client::api::{JobChange, Payload};
+use boomerang_client::api::{JobChange, JobSignal, Payload};
 use boomerang_model::convert::job_reference;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::start_bulk_change_request::Filter;
-use display::{ATTEMPT_TITLES, JOB_TITLES, attempt_row, job_row};
+use display::{ATTEMPT_TITLES, JOB_TITLES, STEP_TITLES, attempt_row, job_row, step_row};
 
 pub(super) async fn run(command: JobCommand, context: &Context) -> Result<(), ToolError> {
     let client = &context.connect().await?;
@@ -37,6 +37,18 @@ pub(super) async fn run(command: JobCommand, context: &Context) -> Result<(), To
                     format!("stack of attempt {} (claim {})", attempt.attempt, attempt.claim);
                 text_block(&title, &attempt.report.stack)
             }))
+        }
+        JobCommand::Steps(job) => {
+            // Resolve a key once, because it can pass to another job between two pages.
+            let id = client.get_job(&job.reference()?).await?.id;
+            let steps = client.list_job_steps(&id).all().await?;
+            output.rows(STEP_TITLES, &steps, step_row)
+        }
+        JobCommand::Signal { job, signal: name, payload: json, idempotency_key } => {
+            let payload = payload::parse_json("the payload", json.as_bytes())?;
+            let signal = JobSignal { payload, idempotency_key };
+            client.signal_job(&job.reference()?, &name, signal).await?;
+            output.done("id", &job.id, "signalled")
         }
         JobCommand::Logs { job, claim, follow: true } => {
             logs::follow(client, &job.reference()?, claim, output).await

@@ -9,8 +9,9 @@ use prost::Message;
 use tokio::time::sleep;
 
 use super::{
-    Job, JobAttempt, JobChange, JobCreated, JobState, Listing, LogChunk, NewJob, POLL_INTERVAL,
-    Rescheduled, Result, Timestamp, convert_all, long_poll, required, wait_until_finished,
+    Job, JobAttempt, JobChange, JobCreated, JobSignal, JobState, Listing, LogChunk, NewJob,
+    POLL_INTERVAL, Rescheduled, Result, Timestamp, convert_all, long_poll, required,
+    wait_until_finished,
 };
 use crate::batch::{check_count, checked};
 use crate::{Client, Code, Invalid};
@@ -123,6 +124,18 @@ impl Client {
     pub async fn update_job(&self, id: &str, change: impl Into<JobChange>) -> Result<Rescheduled> {
         let request = change.into().into_message(id.to_owned())?;
         Ok(Rescheduled { due: Timestamp(self.call(request).await?.due_ms) })
+    }
+
+    /// Sends a signal to an unfinished job. It is stored until the job waits for it. In a cluster,
+    /// a signal to a job ID is retried after a lost response, and is still stored only once.
+    pub async fn signal_job(&self, id: &str, name: &str, signal: JobSignal) -> Result<()> {
+        let mut request = proto::SignalJobRequest {
+            job_id: id.to_owned(),
+            signal: name.to_owned(),
+            ..signal.into_message()
+        };
+        self.add_idempotency_key(&mut request.idempotency_key);
+        self.call(request).await.map(drop)
     }
 
     /// Reads the log of the attempt with this `claim` number, or else of the latest attempt. With
