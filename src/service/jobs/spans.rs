@@ -4,7 +4,7 @@
 use boomerang_base::trace::{Position, Sampler, Span, SpanKey, SpanKind, TraceContext};
 use boomerang_core::{Headers, QueueName, TaskId};
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobRow, PartitionRow};
+use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobRow, PartitionRow, Report};
 
 use crate::node::Node;
 
@@ -79,6 +79,9 @@ pub(super) fn end_attempt(node: &Node, id: TaskId, job: &JobRow) {
     let (outcome, is_error) = match attempt.state {
         JobAttemptState::Running => return,
         JobAttemptState::Succeeded => ("succeeded", false),
+        JobAttemptState::Released if attempt.report == Some(Report::Suspend) => {
+            ("suspended", false)
+        }
         JobAttemptState::Released => ("released", false),
         JobAttemptState::Cancelled => ("cancelled", false),
         JobAttemptState::Failed => ("failed", true),

@@ -3,7 +3,7 @@
 //! Every check runs once per [`Kind`] and [`Transport`], in a namespace of its own on one node. Only
 //! [`Api::start`] and [`Started::finish`] differ between the kinds: a task's attempt is a request
 //! that the test's receiver holds, and the attempt of a job or of a run's only step is a lease. The
-//! setup and the worker's requests always use REST.
+//! setup and the worker's requests use REST, except for recording steps and suspending a job.
 
 mod transports;
 
@@ -25,7 +25,9 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use self::transports::Operation::{self, Attempts, Bulk, Cancel, Create, Get, List, Retry, Update};
+use self::transports::Operation::{
+    self, Attempts, Bulk, Cancel, Create, Get, List, Record, Retry, Signal, Steps, Suspend, Update,
+};
 use self::transports::Transport::{self, Cli, Grpc, Rest, Tcp};
 use crate::api::rest::{call, client};
 use crate::common::node::NodeProcess;
@@ -103,6 +105,8 @@ checks!(
     ALL => failed_item_is_retried,
     ALL => lists_are_filtered_and_paged,
     ALL => bulk_changes_match_exact_names,
+    ALL => job_waits_for_a_signal,
+    ALL => bulk_retry_skips_child_jobs,
     // The CLI pages by itself, and neither prints nor accepts a cursor.
     [Rest, Grpc, Tcp] => cursor_is_bound_to_its_filter,
     [Rest] => http_errors_explain_the_fix,
@@ -367,6 +371,64 @@ async fn bulk_changes_match_exact_names(api: &Api) {
     assert_fields(&api.bulk("cancel", json!({"all": true})).await, json!({"done": 1}));
 }
 
+async fn job_waits_for_a_signal(api: &Api) {
+    if api.kind != Kind::Jobs {
+        return;
+    }
+    let created = api.create(json!({"name": "order", "key": "k"})).await;
+    let id = id(&created);
+    let token = api.start().await.token();
+    let record = json!({"token": token, "steps": [
+        {"kind": "run", "name": "charge", "result": {"n": 1}},
+        {"kind": "wait", "name": "paid"},
+    ]});
+    let recorded = api.ok(Record(id, record.clone())).await;
+    assert_fields(&recorded["steps"][0], json!({"state": "succeeded", "result": {"n": 1}}));
+    assert_fields(&recorded["steps"][1], json!({"state": "pending", "occurrence": 1}));
+
+    api.ok(Suspend(id, &token)).await;
+    assert_fields(&api.ok(Get(id)).await, json!({"state": "waiting", "step_count": 2}));
+    assert_fields(&api.ok(Attempts(id)).await["attempts"][0], json!({"state": "suspended"}));
+    assert_eq!(api.names(json!({"state": "waiting"})).await, "order");
+    assert_eq!(api.names(json!({"state": "scheduled"})).await, "");
+    api.fails(Record(id, record), "stale_lease").await;
+    api.fails(Retry(id), "conflict").await;
+
+    let signal = json!({"payload": {"n": 2}, "idempotency_key": "i"});
+    for id_or_key in ["key:k", id] {
+        api.ok(Signal(id_or_key, "paid", signal.clone())).await;
+    }
+    let page = api.ok(Steps("key:k")).await;
+    let [_, wait] = page["steps"].as_array().unwrap().as_slice() else { panic!("{page}") };
+    assert_fields(wait, json!({"kind": "wait", "state": "succeeded", "result": {"n": 2}}));
+
+    api.start().await.finish(api, true).await;
+    api.fails(Signal(id, "paid", json!({})), "too_late").await;
+}
+
+async fn bulk_retry_skips_child_jobs(api: &Api) {
+    if api.kind != Kind::Jobs {
+        return;
+    }
+    let parent = api.create(json!({})).await;
+    let token = api.start().await.token();
+    let call = json!({"kind": "call", "name": "ship", "job": api.new_item(json!({}))});
+    let batch = json!({"requests": [{"job_id": parent["id"], "token": token, "steps": [call]}]});
+    let recorded = api.http(Method::POST, "/v1/jobs/steps", batch, 200).await;
+    assert_fields(&recorded["results"][0]["steps"][0], json!({"state": "pending"}));
+    api.ok(Suspend(id(&parent), &token)).await;
+
+    // The child fails, which wakes the parent.
+    api.start().await.finish(api, false).await;
+    api.start().await.finish(api, false).await;
+    let page = api.ok(Steps(id(&parent))).await;
+    let child = text(&page["steps"][0]["child"]);
+    assert_fields(&api.ok(Get(child)).await, json!({"state": "failed", "parent": parent["id"]}));
+    api.fails(Retry(child), "conflict").await;
+    let change = api.bulk("retry", json!({"all": true})).await;
+    assert_fields(&change, json!({"found": 1, "done": 1, "rejected": 0}));
+}
+
 async fn http_errors_explain_the_fix(api: &Api) {
     let items = format!("/v1/{}", api.kind.plural());
     for (invalid, field) in invalid_fields() {
@@ -429,6 +491,11 @@ enum Started {
 }
 
 impl Started {
+    fn token(&self) -> String {
+        let Self::Lease(lease) = self else { panic!("a delivery has no lease token") };
+        text(&lease["token"]).to_owned()
+    }
+
     /// Ends the attempt, and returns the content that it was started with.
     async fn finish(self, api: &Api, succeeds: bool) -> Value {
         match self {

@@ -5,6 +5,7 @@ const TONES = {
   busy: ["running", "moving", "dispatched"],
   warn: [
     "waiting",
+    "suspended",
     "retrying",
     "retried",
     "paused",

@@ -50,6 +50,14 @@ pub enum Operation<'a> {
     Retry(&'a str),
     /// The action and the request of a bulk change.
     Bulk(&'a str, Value),
+    /// Lists the steps of a job.
+    Steps(&'a str),
+    /// A job, the signal's name, and the request.
+    Signal(&'a str, &'a str, Value),
+    /// A job and a request to record steps.
+    Record(&'a str, Value),
+    /// A job and its lease token.
+    Suspend(&'a str, &'a str),
 }
 
 /// The REST response, or the error code.
@@ -59,6 +67,10 @@ pub async fn send(api: &Api, operation: Operation<'_>) -> Outcome {
     match api.transport {
         Transport::Rest => rest(api, operation).await,
         Transport::Grpc | Transport::Tcp => protobuf(api, operation).await,
+        // The CLI is not a worker.
+        Transport::Cli if matches!(operation, Operation::Record(..) | Operation::Suspend(..)) => {
+            rest(api, operation).await
+        }
         Transport::Cli => cli(api, operation).await,
     }
 }
@@ -99,6 +111,14 @@ async fn rest(api: &Api, operation: Operation<'_>) -> Outcome {
         Operation::Cancel(id) => (Method::POST, item(id, "/cancel"), Value::Null),
         Operation::Retry(id) => (Method::POST, item(id, "/retry"), Value::Null),
         Operation::Bulk(action, body) => (Method::POST, format!("{items}/{action}"), body),
+        Operation::Steps(id) => (Method::GET, item(id, "/steps"), Value::Null),
+        Operation::Signal(id, name, body) => {
+            (Method::POST, item(id, &format!("/signals/{name}")), body)
+        }
+        Operation::Record(id, body) => (Method::POST, item(id, "/steps"), body),
+        Operation::Suspend(id, token) => {
+            (Method::POST, item(id, "/suspend"), json!({"token": token}))
+        }
     };
     let (status, response) = api.try_http(method, &path, &body).await;
     let code = response["code"].as_str().map(str::to_owned);
@@ -112,6 +132,7 @@ async fn rest(api: &Api, operation: Operation<'_>) -> Outcome {
             201
         }
         (_, Operation::Bulk(..)) if response["state"] == "running" => 202,
+        (_, Operation::Signal(..)) => 204,
         _ => 200,
     };
     assert_eq!(status, expected, "{path} with {body} returned {response}");
@@ -235,6 +256,35 @@ async fn protobuf(api: &Api, operation: Operation<'_>) -> Outcome {
             };
             to_json::<model::BulkChange, _>(call(api, request).await?.change.unwrap())
         }
+        (Operation::Steps(id), _) => {
+            let request =
+                proto::ListJobStepsRequest { job_id: reference(id), ..Default::default() };
+            to_json::<model::JobSteps, _>(call(api, request).await?)
+        }
+        (Operation::Signal(id, name, body), _) => {
+            let request = proto::SignalJobRequest {
+                job_id: reference(id),
+                signal: name.to_owned(),
+                ..parse::<model::JobSignal>(&body)?.into_message()
+            };
+            call(api, request).await?;
+            Value::Null
+        }
+        (Operation::Record(id, body), _) => {
+            let request = parse::<model::LeaseSteps>(&body)?.into_message().map_err(invalid)?;
+            let request = proto::RecordJobStepsRequest { job_id: id.to_owned(), ..request };
+            to_json::<model::StepsRecorded, _>(call(api, request).await?)
+        }
+        (Operation::Suspend(id, token), _) => {
+            let request = proto::FinishJobRequest {
+                job_id: id.to_owned(),
+                token: token.to_owned(),
+                outcome: proto::finish_job_request::Outcome::Suspend.into(),
+                ..Default::default()
+            };
+            call(api, request).await?;
+            Value::Null
+        }
     })
 }
 
@@ -339,6 +389,10 @@ async fn grpc(api: &Api, request: Payload) -> Result<Payload, String> {
         UpdateJobRequest => WorkersClient::update_job,
         CancelJobRequest => WorkersClient::cancel_job,
         RetryJobRequest => WorkersClient::retry_job,
+        ListJobStepsRequest => WorkersClient::list_job_steps,
+        SignalJobRequest => WorkersClient::signal_job,
+        RecordJobStepsRequest => WorkersClient::record_job_steps,
+        FinishJobRequest => WorkersClient::finish_job,
         CreateRunRequest => WorkflowsClient::create_run,
         GetRunRequest => WorkflowsClient::get_run,
         ListRunsRequest => WorkflowsClient::list_runs,
@@ -417,6 +471,11 @@ async fn cli(api: &Api, operation: Operation<'_>) -> Outcome {
         Operation::Cancel(id) => ("cancel", item(id)),
         Operation::Retry(id) => ("retry", item(id)),
         Operation::Bulk(action, body) => (*action, [flags(body), vec!["--yes".into()]].concat()),
+        Operation::Steps(id) => ("steps", item(id)),
+        Operation::Signal(id, name, body) => {
+            ("signal", [item(id), vec![(*name).to_owned()], flags(body)].concat())
+        }
+        Operation::Record(..) | Operation::Suspend(..) => unreachable!("boomtool holds no leases"),
     };
     let mut command = boomtool();
     command.args([api.kind.plural().trim_end_matches('s'), verb, "--json"]).args(args);
@@ -429,6 +488,7 @@ async fn cli(api: &Api, operation: Operation<'_>) -> Outcome {
     match (output.code, operation, objects.as_slice()) {
         (Some(0), Operation::List(..), _) => Ok(json!({api.kind.plural(): objects})),
         (Some(0), Operation::Attempts(_), _) => Ok(json!({"attempts": objects})),
+        (Some(0), Operation::Steps(_), _) => Ok(json!({"steps": objects})),
         (Some(0), _, [object]) => Ok(object.clone()),
         (Some(2), ..) => Err(invalid("a usage error")),
         (Some(1), ..) if code.is_some() => Err(code.unwrap_or_default().to_owned()),

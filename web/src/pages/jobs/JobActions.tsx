@@ -18,6 +18,8 @@ export function JobActions({ job }: { job: Api["Job"] }) {
       </a>
     );
   if (!job.may_control || job.state === "succeeded") return null;
+  // A child job is retried by retrying its parent.
+  if (job.parent && isFinished(job)) return null;
   const retry = () => call("post /v1/jobs/{id}/retry", { id }).then(() => t.jobs.retried);
   async function cancel() {
     const response = await call("post /v1/jobs/{id}/cancel", { id });

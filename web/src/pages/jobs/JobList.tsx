@@ -17,7 +17,7 @@ import { JobActions, jobState } from "./JobActions";
 import { CreateJob } from "./forms";
 
 const FILTERS: Filter[] = [
-  ...itemFilters(["scheduled", "queued", "running", "retrying"]),
+  ...itemFilters(["scheduled", "queued", "running", "waiting", "retrying"]),
   { name: "queue", label: t.queue },
   { name: "worker_id", label: t.jobs.worker },
   { name: "task", label: t.task, hiddenIfEmpty: true },
