@@ -179,7 +179,9 @@ impl TaskRow {
 
     /// When an occurrence that is first due at `due_ms` expires.
     pub fn expiry_from(&self, due_ms: InstantMs) -> Option<InstantMs> {
-        (self.expires_after_ms > 0 && !self.kind.is_internal())
+        // A call passes its expiry on to its child job.
+        let can_expire = !self.kind.is_internal() || matches!(self.kind, TaskKind::Call(_));
+        (self.expires_after_ms > 0 && can_expire)
             .then(|| due_ms.saturating_add(self.expires_after_ms))
     }
 

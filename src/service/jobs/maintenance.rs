@@ -94,7 +94,11 @@ async fn handle_deadlines(
     group: GroupId,
     kind: DeadlineKind,
 ) -> Result<(), Problem> {
-    let now_ms = service.node.clock.now_ms();
+    let now_ms = match kind {
+        // A cleanup is always due, even if the shard's time was ahead when it was scheduled.
+        DeadlineKind::Cleanup => InstantMs::MAX - LOOK_AHEAD_MS,
+        DeadlineKind::Lease | DeadlineKind::Expiry => service.node.clock.now_ms(),
+    };
     let until_ms = now_ms + LOOK_AHEAD_MS;
     // `deadlines` holds a lower bound on the shard's earliest deadline. Raise the bound before the
     // scan rather than after. A lease that is granted during the scan may lower the bound, and

@@ -90,7 +90,7 @@ fn validate_steps(
         node.check_still_owned(group, lease.id.slot())?;
         let job = job.filter(|job| job.owner.namespace == lease.holder.namespace);
         let job = job.ok_or_else(|| rejection_to_problem(JobRejection::StaleLease, group))?;
-        check_quota(service, job.owner)?;
+        check_quota(service, job.owner, has_calls)?;
         parent = Some((lease.id, job));
     }
     let validate = |(index, step): (usize, NewJobStep)| {
@@ -103,9 +103,14 @@ fn validate_steps(
 }
 
 /// Jobs may need steps and signals to finish, and so to free their quota. These are therefore
-/// accepted until the usage is twice the quota.
-fn check_quota(service: &Service, owner: Owner) -> Result<(), Problem> {
-    if owner.usage_owners().iter().any(|owner| service.quotas.is_far_over_quota(*owner)) {
+/// accepted until the usage is twice the quota. The task quota limits only calls, because the
+/// children that exceed it may need other steps to finish.
+fn check_quota(service: &Service, owner: Owner, has_calls: bool) -> Result<(), Problem> {
+    let is_far_over = |owner: &Owner| {
+        service.quotas.is_far_over_quota(*owner)
+            || has_calls && service.quotas.is_far_over_task_quota(*owner)
+    };
+    if owner.usage_owners().iter().any(is_far_over) {
         let text = "quota exceeded: the job's client or namespace uses more than twice its quota of \
                     tasks or bytes; purge finished jobs, or raise the quota";
         return Err(Problem::new(Code::LimitReached, text));
@@ -251,7 +256,7 @@ pub(crate) async fn signal(
         && let Some(job) = Key::job(group, id).read(&node.store)?
         && access_scope.contains(job.controller())
     {
-        check_quota(service, job.owner)?;
+        check_quota(service, job.owner, false)?;
     }
     let signal = Signal { name, payload: payload.into(), idempotency_key };
     match propose_and_wait(node, group, JobRequest::Signal(id, access_scope, signal)).await {

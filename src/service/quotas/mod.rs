@@ -128,8 +128,10 @@ pub struct Quotas {
     /// number of the last request.
     request_lock: tokio::sync::Mutex<u64>,
     coordinator: Coordinator,
-    /// The owners that use more than twice their task or byte quota, as of the last poll.
+    /// The owners that use more than twice their byte quota, as of the last poll.
     far_over_quota: RwLock<BTreeSet<Owner>>,
+    /// The same for the task quota.
+    far_over_task_quota: RwLock<BTreeSet<Owner>>,
 }
 
 /// Capacity granted to this node for create requests that are not yet stored or rejected.
@@ -229,6 +231,7 @@ impl Quotas {
             request_lock: tokio::sync::Mutex::default(),
             coordinator: Coordinator::default(),
             far_over_quota: RwLock::default(),
+            far_over_task_quota: RwLock::default(),
         };
         quotas.reload()?;
         Ok(Arc::new(quotas))
@@ -266,9 +269,14 @@ impl Quotas {
         !self.far_over_quota.read().is_empty()
     }
 
-    /// Whether the owner uses more than twice its task or byte quota.
+    /// Whether the owner uses more than twice its byte quota.
     pub(crate) fn is_far_over_quota(&self, owner: Owner) -> bool {
         self.far_over_quota.read().contains(&owner)
+    }
+
+    /// Whether the owner uses more than twice its task quota.
+    pub(crate) fn is_far_over_task_quota(&self, owner: Owner) -> bool {
+        self.far_over_task_quota.read().contains(&owner)
     }
 
     /// Whether the cluster has no quotas.

@@ -112,6 +112,11 @@ fn check_limits(steps: &JobSteps, new_steps: usize, new_bytes: usize) -> Result<
     Ok(())
 }
 
+/// False once the step's time has passed, even if its end is not stored yet.
+fn is_open(step: PendingStep, now_ms: InstantMs) -> bool {
+    step.until_ms.is_none_or(|until_ms| until_ms > now_ms)
+}
+
 /// The first sleep or wait that times out after `after_ms`, and that time.
 fn next_timeout(steps: &JobSteps, after_ms: InstantMs) -> Option<(InstantMs, u32)> {
     let timeouts = steps.pending().filter_map(|(number, _, step)| Some((step.until_ms?, number)));
@@ -139,7 +144,9 @@ pub(super) fn suspend(job: &mut JobRow, now_ms: InstantMs) -> InstantMs {
 /// Wakes the job if the last step of `request` has ended. The job must be unindexed.
 pub(super) fn wake(job: &mut JobRow, request: u32, now_ms: InstantMs) {
     let steps = job.steps.get_or_insert_default();
-    if steps.pending().any(|(.., step)| step.request == request) || Fault::LoseWakeup.is_on() {
+    if steps.pending().any(|(.., step)| step.request == request && is_open(step, now_ms))
+        || Fault::LoseWakeup.is_on()
+    {
         return;
     }
     steps.has_unseen_end = true;
@@ -342,9 +349,8 @@ impl Shard<'_, '_> {
             return Ok(JobReply::Rejected(JobRejection::WrongState(job.state)));
         }
         waits.sort_by_key(|(_, wait)| wait.occurrence);
-        // A wait whose timeout has passed is skipped, even if that is not stored yet.
-        let is_open = |step: PendingStep| step.until_ms.is_none_or(|until_ms| until_ms > now_ms);
-        let open = waits.iter().find(|(_, wait)| wait.pending.is_some_and(is_open));
+        let open =
+            waits.iter().find(|(_, wait)| wait.pending.is_some_and(|step| is_open(step, now_ms)));
         let open = open.map(|(number, _)| *number);
         if open.is_none() && Fault::DropEarlySignal.is_on() {
             return Ok(JobReply::Changed(1));
