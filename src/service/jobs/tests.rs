@@ -2,6 +2,7 @@
 //! so `sleep` only advances the clock.
 
 mod flow_control;
+mod steps;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -403,8 +404,9 @@ fn stored_job_keys(fixture: &Fixture) -> Vec<StateKey> {
     let until = Key::group_range(GroupId(9)).1;
     let rows = fixture.test_node.node.store.scan_state(&from, &until, usize::MAX).unwrap();
     // The tags of the rows of queues and jobs.
-    let job_rows =
-        rows.iter().filter(|(key, _)| matches!(key[2], 28..=42 | 71..=73 | 90..=94 | 97 | 98));
+    let job_rows = rows
+        .iter()
+        .filter(|(key, _)| matches!(key[2], 28..=42 | 71..=73 | 90..=94 | 97 | 98 | 113 | 114));
     job_rows.map(|(key, _)| StateKey::parse(key).unwrap().1).collect()
 }
 

@@ -2,6 +2,7 @@
 //! check all indexes and counters against the job rows.
 
 pub(crate) mod flow_control;
+pub(crate) mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,6 +10,7 @@ use boomerang_core::{ClientNumber, GroupId, Headers, Outcome, Resources, Retry, 
 use boomerang_faults::Fault;
 use boomerang_schema::codec::decode;
 use boomerang_schema::overlay::{MemoryRows, Overlay};
+use boomerang_schema::rows::job_steps::Suspension;
 use boomerang_schema::rows::jobs::{ApplicationKeyRow, KeyKind, LaneRow, PartitionRow};
 use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::{Applied, ShardMetaRow, Waiter};
@@ -92,7 +94,9 @@ impl TestShard {
             if rng.random_bool(0.1) {
                 shard.deliver_notifications();
             }
+            shard.apply_random_step_request(rng)?;
             shard.check_indexes();
+            shard.check_steps();
             shard.check_derived_rows()?;
         }
         Ok(shard)
@@ -261,7 +265,12 @@ impl TestShard {
                     self.leases.push(Lease { id, token: run.token, holder: OWNER });
                 }
             }
-            (JobRequest::Heartbeat(lease, _) | JobRequest::Finish(lease, _), reply) => {
+            (
+                JobRequest::Heartbeat(lease, _)
+                | JobRequest::Finish(lease, _)
+                | JobRequest::RecordSteps(lease, _),
+                reply,
+            ) => {
                 let (token, granted_until_ms) = self.granted.get_mut(&lease.id).unwrap();
                 match (*token == lease.token && now_ms < *granted_until_ms, reply) {
                     (true, JobReply::Extended { until_ms, .. })
@@ -270,6 +279,7 @@ impl TestShard {
                         *granted_until_ms = until_ms
                     }
                     (true, JobReply::Job { changed: true, .. }) => *granted_until_ms = 0,
+                    (true, JobReply::Steps { .. }) => {}
                     (
                         false,
                         JobReply::Job { changed: false, .. }
@@ -301,6 +311,8 @@ impl TestShard {
         let mut key_row = ApplicationKeyRow::default();
         for (key, value) in self.rows() {
             let id = match &key {
+                // The job may have been removed.
+                StateKey::JobDeadline(key) if key.kind == DeadlineKind::Cleanup => continue,
                 StateKey::JobInput(table::JobInput { id })
                 | StateKey::JobAttempt(table::JobAttempt { id, .. })
                 | StateKey::JobOutput(table::JobOutput { id, .. })
@@ -320,10 +332,7 @@ impl TestShard {
                 ),
                 StateKey::Lane(table::Lane { lane, .. }) => assert_eq!(
                     decode::<LaneRow>(value).unwrap().waiting,
-                    count(&|job| job.lane == lane
-                        && job.state == JobState::Waiting
-                        && !job.is_follower
-                        && !job.is_delayed)
+                    count(&|job| job.lane == lane && job.is_in_lane() && !job.is_delayed)
                 ),
                 StateKey::JobByState(table::JobByState { state, .. }) => {
                     assert_eq!(job.unwrap().state, state)
@@ -340,8 +349,9 @@ impl TestShard {
                 _ => {}
             }
         }
+        let suspended = count(&|job| job.suspension() == Suspension::Indefinite);
         assert_eq!(
-            [waiting + count(&|job| job.is_follower), deadlines],
+            [waiting + suspended + count(&|job| job.is_follower), deadlines],
             [JobState::Waiting, JobState::Running].map(|state| count(&|job| job.state == state))
         );
         assert!(
@@ -491,6 +501,7 @@ fn random_logs_keep_invariants_replay_identically_and_leak_no_rows() {
                 JobRequest::Trim(partition(), Retention { keep_ms: 1, keep_bytes: 0 }),
             )
             .unwrap();
+        shard.finish_cleanup();
         let remaining: Vec<_> = shard.rows().filter(|(key, _)| key.slot().is_some()).collect();
         let [(StateKey::QueuePartition(_), row)] = &remaining[..] else {
             panic!("unexpected rows remain: {remaining:?}")

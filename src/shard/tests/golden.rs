@@ -11,15 +11,19 @@ use rand::rngs::StdRng;
 use sha2::{Digest, Sha256};
 
 use crate::jobs::deletion;
-use crate::jobs::tests::{TestShard, flow_control, replay};
+use crate::jobs::tests::{TestShard, flow_control, replay, steps};
 use crate::workflows::tests::sample_log;
 
 /// The golden file holds one hash per Raft log, which covers the log and the rows that it produces.
 /// It also holds one row of each kind, which the tests of `inspect` read.
 #[test]
 fn encoding_is_unchanged() {
-    let mut logs =
-        vec![sample_log(), deletion::tests::after_deletion().log, flow_control::sample_log()];
+    let mut logs = vec![
+        sample_log(),
+        deletion::tests::after_deletion().log,
+        flow_control::sample_log(),
+        steps::sample_log(),
+    ];
     for mut rng in (0..5).map(StdRng::seed_from_u64) {
         logs.push(TestShard::simulate(300, &mut rng).unwrap().log);
     }
@@ -31,13 +35,13 @@ fn encoding_is_unchanged() {
             let key: &[u8] = key.as_ref();
             let line = format!("row {} {}\n", HEXLOWER.encode(key), HEXLOWER.encode(&value));
             hash.update(&line);
-            if matches!(key[2], 28..=42 | 50..=66 | 71..=73 | 90..=98) {
+            if matches!(key[2], 28..=42 | 50..=66 | 71..=73 | 90..=98 | 113 | 114) {
                 by_tag.entry(key[2]).or_insert(line);
             }
         }
         writeln!(text, "log {}", HEXLOWER.encode(&hash.finalize())).unwrap();
     }
-    assert_eq!(by_tag.len(), 42, "the logs must produce rows of every kind: {:?}", by_tag.keys());
+    assert_eq!(by_tag.len(), 44, "the logs must produce rows of every kind: {:?}", by_tag.keys());
     text.extend(by_tag.into_values());
     assert_golden(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden.txt"), &text);
 }

@@ -224,6 +224,66 @@ async fn delayed_job_is_retried_by_a_worker_that_stays_alive() {
     assert_eq!(api.get("/v1/workers").await["workers"][0]["state"], "active");
 }
 
+/// Runs a worker for the queue `mail`. Each job records the steps that `steps_by_name` has for it.
+async fn start_step_worker(api: &Api, steps_by_name: Value) {
+    let profile = json!({"queues": ["mail"], "heartbeat_interval": "10m"});
+    api.ok(Method::PUT, "/v1/workers/w", profile).await;
+    let api = api.clone();
+    tokio::spawn(async move {
+        loop {
+            let poll = json!({"queues": ["mail"], "wait": "30s"});
+            let polled = api.ok(Method::POST, "/v1/workers/w/poll", poll).await;
+            let Some(lease) = polled["leases"].get(0) else { continue };
+            let path = format!("/v1/jobs/{}", lease["job"]["id"].as_str().unwrap());
+            let mut outcome = "complete";
+            for step in steps_by_name[lease["job"]["name"].as_str().unwrap()].as_array().unwrap() {
+                let request = json!({"token": lease["token"], "steps": [step]});
+                let recorded = api.ok(Method::POST, &format!("{path}/steps"), request).await;
+                if recorded["steps"][0]["state"] == "pending" {
+                    outcome = "suspend";
+                    break;
+                }
+            }
+            let report = json!({"token": lease["token"]});
+            api.ok(Method::POST, &format!("{path}/{outcome}"), report).await;
+        }
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn job_continues_through_sleeps_timeouts_and_children() {
+    let (_node, api) = start(&["--virtual-clock", "--shards", "4"]);
+    let child = json!({"queue": "mail", "name": "child", "payload": "x"});
+    let steps_by_name = json!({
+        "parent": [
+            {"kind": "sleep", "name": "trial", "delay": "14d"},
+            {"kind": "wait", "name": "paid", "delay": "2d"},
+            {"kind": "call", "name": "remind", "job": child},
+            {"kind": "wait", "name": "closed"},
+        ],
+        "child": [{"kind": "sleep", "name": "grace", "delay": "1d"}],
+    });
+    start_step_worker(&api, steps_by_name).await;
+    let job = json!({"queue": "mail", "name": "parent", "payload": "x"});
+    let job = api.create("/v1/jobs", job).await;
+    // The last advance must not wait for the job, which only a signal can wake.
+    for (by, reason) in [("13d", "due_time"), ("2d", "signal"), ("36h", "child"), ("9d", "signal")]
+    {
+        api.advance(by).await;
+        let job = api.get(&job).await;
+        assert_eq!(job["state"], "waiting", "after {by}");
+        assert_eq!(job["waiting_on"]["reason"], reason, "after {by}");
+    }
+    api.ok(Method::POST, &format!("{job}/signals/closed"), json!({})).await;
+    api.advance("1s").await;
+    assert_eq!(api.get(&job).await["state"], "succeeded");
+    let listed = api.get(&format!("{job}/steps")).await;
+    let steps = listed["steps"].as_array().unwrap();
+    let states: Vec<_> = steps.iter().map(|step| step["state"].as_str().unwrap()).collect();
+    assert_eq!(states, ["succeeded", "timed_out", "succeeded", "succeeded"]);
+    assert_eq!(millis(&steps[0]["ended"]) - millis(&steps[0]["started"]), 14 * DAY_MS);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn jobs_without_a_worker_do_not_block() {
     let (_node, api) = start(&["--virtual-clock"]);

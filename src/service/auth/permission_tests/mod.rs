@@ -178,6 +178,13 @@ fn table() -> Vec<Row> {
             HeartbeatJobRequest { job_id: x.id(), token: x.token(), progress: Some("half".into()) };
         "---WAG ------ ------" Changes Lease:
             FinishJobRequest { job_id: x.id(), token: x.token(), outcome: Outcome::Complete.into() };
+        "---WAG ------ ------" Changes Lease:
+            RecordJobStepsRequest { job_id: x.id(), token: x.token(), steps: vec![run_step()] };
+        "----AG ------ ------" Changes Lease:
+            RecordJobStepsRequest { steps: vec![call_step(x.name())], job_id: x.id(), token: x.token() };
+        "VOP-AG VO--AG ------" Succeeds Job: ListJobStepsRequest { job_id: x.id() };
+        "VOPWAG VO--AG ------" Succeeds Lease: ListJobStepsRequest { job_id: x.id() };
+        "-OP-AG -O--AG ------" Changes Job: SignalJobRequest { job_id: x.id(), signal: "go".into() };
         "---WAG ------ ------" Changes JobLog:
             AppendJobLogRequest { job_id: x.id(), token: x.token(), offset: x.name.len() as u64, chunks: x.log() };
 
@@ -254,6 +261,16 @@ const NEW_VERSION: &str = r#"{"steps": [{"id": "a", "sleep": "0s"}]}"#;
 
 fn paused() -> Option<proto::QueueSettings> {
     Some(proto::QueueSettings { paused: Some(true), ..Default::default() })
+}
+
+fn run_step() -> proto::NewJobStep {
+    let kind = proto::job_step::Kind::Run.into();
+    proto::NewJobStep { kind, name: "step".into(), ..Default::default() }
+}
+
+fn call_step(queue: String) -> proto::NewJobStep {
+    let kind = proto::job_step::Kind::Call.into();
+    proto::NewJobStep { kind, queue, job: Some(proto::NewJob::default()), ..run_step() }
 }
 
 fn two_slots() -> Option<proto::WorkerProfile> {

@@ -177,6 +177,10 @@ impl TestShard {
         let jobs = self.jobs();
         self.check_dead_letters(&jobs)?;
         let mut expected = self.check_key_rows(&jobs);
+        for (id, row) in self.removed_steps() {
+            let key = Key::job_deadline(GROUP, DeadlineKind::Cleanup, row.removed_ms, id);
+            expected.insert(key.into());
+        }
         for (id, job) in &jobs {
             expected.extend(index_keys(*id, job));
             if job.order == Order::Queued && job.attempt > 1 {
@@ -201,8 +205,9 @@ impl TestShard {
             let row = job.dead_letter_id.and_then(|id| dead_letters.remove(&id));
             let failure =
                 job.failure().filter(|_| job.state == JobState::Failed && job.spec.run.is_none());
-            // A job outlives its dead letter if that is purged while a notification is pending.
-            let may_be_purged = job.spec.task.is_some() && job.dead_letter_id.is_none();
+            // A job outlives its dead letter if that is purged while a task refers to the job.
+            let may_be_purged =
+                (job.spec.task.is_some() || job.steps.is_some()) && job.dead_letter_id.is_none();
             if row.as_ref().map(|row| &row.failure) != failure.as_ref() && !may_be_purged {
                 return Err(format!("{id} is {:?}, and its dead letter is {row:?}", job.state));
             }
@@ -265,10 +270,17 @@ fn index_keys(id: TaskId, job: &JobRow) -> Vec<Key> {
     if let Some((kind, at_ms)) = job.deadline() {
         keys.push(Key::job_deadline(GROUP, kind, at_ms, id).into());
     }
-    if job.state.has_ended() && job.dead_letter_id.is_none() && job.pending_notifications == 0 {
+    if job.state.has_ended()
+        && job.dead_letter_id.is_none()
+        && job.pending_notifications == 0
+        && !job.has_pending_calls()
+    {
         keys.push(Key::ended_job(GROUP, partition, job.number).into());
     }
-    if job.state == JobState::Waiting && !job.is_follower {
+    if job.state == JobState::Waiting
+        && !job.is_follower
+        && job.suspension() != Suspension::Indefinite
+    {
         let lane = job.flow().lane(&job.spec.handler, &job.spec.resources);
         let position = LanePosition { due_ms: job.due_ms, number: job.number, id };
         keys.push(Key::waiting_job(GROUP, partition, lane, position).into());

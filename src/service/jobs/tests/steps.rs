@@ -1,0 +1,522 @@
+//! Tests durable steps, signals and child jobs.
+
+use boomerang_core::ShardId;
+use boomerang_wire::proto::job_step::{Kind, State};
+use boomerang_wire::proto::waiting_on::Reason;
+
+use super::*;
+use crate::test_util::{HOUR_MS, LOCAL_SHARD, REMOTE_SHARD};
+
+const RESULT_BYTES_MAX: usize = 64 * 1024;
+
+/// One partition, and leases that do not expire during a test.
+fn settings() -> QueueSettings {
+    QueueSettings { lease_ms: Some(HOUR_MS), ..with_partitions(1) }
+}
+
+/// A fixture whose worker may call.
+async fn start(settings: QueueSettings) -> Fixture {
+    let mut fixture = Box::pin(Fixture::start(settings)).await;
+    fixture.worker = fixture.test_node.admin();
+    fixture
+}
+
+async fn start_with_lease(new_job: NewJob) -> (Fixture, Lease) {
+    let fixture = start(settings()).await;
+    fixture.submit([new_job]).await;
+    let lease = fixture.claim_one().await;
+    (fixture, lease)
+}
+
+fn id(lease: &Lease) -> &str {
+    &job(lease).job_id
+}
+
+fn with_attempts(name: &str, max_attempts: u32) -> NewJob {
+    NewJob { retry: Some(RetryPolicy { max_attempts, ..Default::default() }), ..named(name) }
+}
+
+/// A job whose concurrency key is the first letter of its name.
+fn keyed(name: &str) -> NewJob {
+    NewJob { concurrency_key: name[..1].into(), ..named(name) }
+}
+
+fn step(kind: Kind, name: &str) -> NewJobStep {
+    NewJobStep { kind: kind.into(), name: name.into(), ..Default::default() }
+}
+
+fn run(name: &str, result: &str) -> NewJobStep {
+    NewJobStep { result: result.into(), ..step(Kind::Run, name) }
+}
+
+fn sleep_for(delay_ms: u64) -> NewJobStep {
+    NewJobStep { delay_ms: Some(delay_ms), ..step(Kind::Sleep, "sleep") }
+}
+
+fn wait(occurrence: u32, delay_ms: Option<u64>) -> NewJobStep {
+    NewJobStep { occurrence, delay_ms, ..step(Kind::Wait, "go") }
+}
+
+fn call(queue: &str, child: NewJob) -> NewJobStep {
+    let step = step(Kind::Call, &child.name);
+    NewJobStep { queue: queue.into(), job: Some(child), ..step }
+}
+
+fn states(steps: &[JobStep]) -> Vec<State> {
+    steps.iter().map(JobStep::state).collect()
+}
+
+impl Fixture {
+    async fn record(
+        &self,
+        lease: &Lease,
+        steps: impl IntoIterator<Item = NewJobStep>,
+    ) -> Result<RecordJobStepsResponse, Problem> {
+        let request = RecordJobStepsRequest {
+            job_id: id(lease).into(),
+            token: lease.token.clone(),
+            steps: steps.into_iter().collect(),
+        };
+        self.test_node.call(&self.worker, request).await
+    }
+
+    async fn record_one(&self, lease: &Lease, step: NewJobStep) -> JobStep {
+        self.record(lease, [step]).await.unwrap().steps.remove(0)
+    }
+
+    /// Records the steps, and suspends the job.
+    async fn suspend(&self, lease: &Lease, steps: impl IntoIterator<Item = NewJobStep>) {
+        self.record(lease, steps).await.unwrap();
+        self.finish(lease, Outcome::Suspend).await.unwrap();
+    }
+
+    /// Sends the signal `go`.
+    async fn signal(&self, job_id: &str, payload: &str, key: &str) -> Result<(), Problem> {
+        let request = SignalJobRequest {
+            job_id: job_id.into(),
+            signal: "go".into(),
+            payload: payload.into(),
+            idempotency_key: key.into(),
+        };
+        self.test_node.call(&self.test_node.client(), request).await.map(drop)
+    }
+
+    async fn steps_of(&self, job_id: &str) -> Vec<JobStep> {
+        let mut steps = Vec::new();
+        let mut next_token = String::new();
+        loop {
+            let request = ListJobStepsRequest { job_id: job_id.into(), limit: 50, next_token };
+            let page = self.test_node.call(&self.worker, request).await.unwrap();
+            assert!(page.steps.len() <= 50);
+            steps.extend(page.steps);
+            next_token = page.next_token;
+            if next_token.is_empty() {
+                return steps;
+            }
+        }
+    }
+
+    async fn replay_job(&self, job_id: &str) -> Result<RetryJobResponse, Problem> {
+        let request = RetryJobRequest { job_id: job_id.into() };
+        self.test_node.call(&self.test_node.client(), request).await
+    }
+
+    async fn assert_suspended(&self, job_id: &str, reason: Reason) {
+        let job = self.get(job_id, 0).await.unwrap();
+        assert_eq!(job.state(), job::State::Waiting);
+        assert_eq!(job.waiting_on.unwrap().reason(), reason);
+    }
+
+    async fn assert_nothing_to_claim(&self) {
+        assert_eq!(names(&self.poll(poll_request(10, 1_000)).await), "");
+    }
+
+    /// Creates a queue whose jobs are in `shard`, and returns its name.
+    async fn create_queue_in(&self, shard: ShardId) -> String {
+        let name = self.test_node.queue_in(shard);
+        let request = PutQueueRequest {
+            name: name.clone(),
+            settings: Some(settings()),
+            ..Default::default()
+        };
+        self.test_node.call(&self.test_node.admin(), request).await.unwrap();
+        name
+    }
+
+    /// Claims `N` jobs, and sorts them by name.
+    async fn claim_from<const N: usize>(&self, queue: &str) -> [Lease; N] {
+        let mut leases = Vec::new();
+        for _ in 0..N {
+            let poll = PollQueuesRequest { queues: vec![queue.into()], ..poll_request(1, 50_000) };
+            leases.extend(self.poll(poll).await);
+        }
+        leases.sort_by_key(|lease| job(lease).name.clone());
+        leases.try_into().expect("each poll should return a job")
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn step_is_stored_once_and_resets_the_attempt_count() {
+    let (fixture, first) = start_with_lease(with_attempts("a", 2)).await;
+    assert_eq!(fixture.record_one(&first, run("x", "1")).await.result, "1");
+    fixture.finish(&first, Outcome::Fail).await.unwrap();
+    assert_eq!(fixture.record(&first, [run("y", "1")]).await.unwrap_err().code, Code::StaleLease);
+
+    let second = fixture.claim_one().await;
+    assert_eq!(second.steps, [fixture.record_one(&second, run("x", "2")).await]);
+    assert_eq!(second.steps[0].result, "1");
+    assert_eq!(fixture.get(id(&second), 0).await.unwrap().attempt, 2);
+    let repeated_name = NewJobStep { occurrence: 2, ..run("x", "2") };
+    assert_eq!(fixture.record_one(&second, repeated_name).await.result, "2");
+    assert_eq!(fixture.get(id(&second), 0).await.unwrap().attempt, 1);
+
+    let cancel = CancelJobRequest { job_id: id(&second).into() };
+    fixture.test_node.call(&fixture.test_node.client(), cancel).await.unwrap();
+    assert!(fixture.record(&second, [run("z", "3")]).await.unwrap().cancel);
+}
+
+#[tokio::test(start_paused = true)]
+async fn sleep_frees_the_slot_uses_no_attempt_and_outlasts_the_expiry() {
+    let fixture = start(QueueSettings { concurrency_per_key: Some(1), ..settings() }).await;
+    fixture.submit([NewJob { expires_after_ms: 2_000, ..keyed("a1") }, keyed("a2")]).await;
+    let first = fixture.claim_one().await;
+    fixture.suspend(&first, [sleep_for(5_000)]).await;
+    fixture.assert_suspended(id(&first), Reason::DueTime).await;
+    let attempts = fixture.get(id(&first), 0).await.unwrap().attempts;
+    assert_eq!(attempts[0].state(), job_attempt::State::Suspended);
+    let other = fixture.claim_one().await;
+    assert_eq!(job(&other).name, "a2");
+    fixture.finish(&other, Outcome::Complete).await.unwrap();
+
+    let second = fixture.claim_one().await;
+    let slept = fixture.record_one(&second, sleep_for(5_000)).await;
+    assert_eq!((slept.state(), slept.ended_ms - slept.started_ms), (State::Succeeded, 5_000));
+    assert_eq!(job(&second).attempt, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_due_time_moves_a_sleep_but_a_retry_does_not() {
+    let (fixture, first) = start_with_lease(named("a")).await;
+    let client = fixture.test_node.client();
+    let update =
+        UpdateJobRequest { job_id: id(&first).into(), delay_ms: Some(1_000), ..Default::default() };
+    fixture.suspend(&first, [sleep_for(HOUR_MS)]).await;
+    assert_eq!(fixture.replay_job(id(&first)).await.unwrap_err().code, Code::Conflict);
+    fixture.test_node.call(&client, update.clone()).await.unwrap();
+    let second = fixture.claim_one().await;
+    assert_eq!(fixture.record_one(&second, sleep_for(HOUR_MS)).await.state(), State::Succeeded);
+
+    fixture.suspend(&second, [wait(1, None)]).await;
+    assert_eq!(fixture.test_node.expect_rejection(&client, update).await.code, Code::Conflict);
+}
+
+#[tokio::test(start_paused = true)]
+async fn signals_queue_up_and_are_stored_once() {
+    let (fixture, lease) = start_with_lease(named("a")).await;
+    for (payload, key) in [("1", "k"), ("9", "k"), ("2", ""), ("3", "")] {
+        fixture.signal(id(&lease), payload, key).await.unwrap();
+    }
+    let waits = [1, 2, 3, 4].map(|occurrence| wait(occurrence, None));
+    let steps = fixture.record(&lease, waits).await.unwrap().steps;
+    let results: Vec<_> = steps.iter().map(|step| step.result.clone()).collect();
+    assert_eq!(results, ["1", "2", "3", ""]);
+    assert_eq!(steps[3].state(), State::Pending);
+
+    fixture.finish(&lease, Outcome::Complete).await.unwrap();
+    fixture.signal(id(&lease), "1", "k").await.expect("a repetition should still succeed");
+    assert_eq!(fixture.signal(id(&lease), "4", "").await.unwrap_err().code, Code::TooLate);
+}
+
+#[tokio::test(start_paused = true)]
+async fn signal_wakes_the_job_before_or_after_its_suspension() {
+    let (fixture, first) = start_with_lease(named("a")).await;
+    fixture.record_one(&first, wait(1, None)).await;
+    fixture.signal(id(&first), "1", "").await.unwrap();
+    fixture.suspend(&first, [wait(2, None)]).await;
+
+    let second = fixture.claim_one().await;
+    fixture.suspend(&second, [wait(2, None)]).await;
+    fixture.assert_nothing_to_claim().await;
+    fixture.assert_suspended(id(&first), Reason::Signal).await;
+    fixture.signal(id(&first), "2", "").await.unwrap();
+
+    let third = fixture.claim_one().await;
+    assert_eq!(states(&third.steps), [State::Succeeded; 2]);
+    // With no pending step, the job is due at once.
+    fixture.finish(&third, Outcome::Suspend).await.unwrap();
+    fixture.claim_one().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn signal_after_a_timeout_goes_to_the_next_wait() {
+    let (fixture, first) = start_with_lease(named("a")).await;
+    fixture.suspend(&first, [wait(1, Some(1_000))]).await;
+    let second = fixture.claim_one().await;
+    fixture.signal(id(&first), "1", "").await.unwrap();
+    let steps = fixture.record(&second, [wait(1, Some(1_000)), wait(2, None)]).await.unwrap().steps;
+    assert_eq!(states(&steps), [State::TimedOut, State::Succeeded]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn signal_by_key_reaches_the_started_job_and_survives_a_replacement() {
+    let version = |name: &str| NewJob {
+        key: "k".into(),
+        on_conflict: OnConflict::Replace.into(),
+        ..named(name)
+    };
+    let (fixture, first) = start_with_lease(version("a")).await;
+    fixture.suspend(&first, [wait(1, None)]).await;
+    let follower = fixture.submit([version("b")]).await.remove(0).job_id;
+    fixture.signal(&follower, "2", "").await.unwrap();
+    fixture.submit([version("c")]).await;
+    fixture.assert_nothing_to_claim().await;
+    fixture.signal("key:q/k", "1", "").await.unwrap();
+    for (name, payload) in [("a", "1"), ("c", "2")] {
+        let lease = fixture.claim_one().await;
+        assert_eq!(job(&lease).name, name);
+        assert_eq!(fixture.record_one(&lease, wait(1, None)).await.result, payload);
+        fixture.finish(&lease, Outcome::Complete).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn parent_wakes_when_all_calls_of_a_request_have_ended() {
+    let parent = NewJob { labels: [("order".into(), "7".into())].into(), ..keyed("parent") };
+    let (fixture, first) = start_with_lease(parent).await;
+    let calls = || ["a", "b"].map(|name| call("q", with_attempts(name, 1)));
+    fixture.record(&first, calls()).await.unwrap();
+    fixture.suspend(&first, calls()).await;
+    let [a, b] = fixture.claim_from("q").await;
+    assert_eq!((job(&a).parent.as_str(), &job(&a).labels), (id(&first), &job(&first).labels));
+    assert_eq!(job(&a).concurrency_key, "");
+    fixture.finish(&a, Outcome::Complete).await.unwrap();
+    fixture.assert_nothing_to_claim().await;
+    fixture.assert_suspended(id(&first), Reason::Child).await;
+
+    fixture.finish(&b, Outcome::Fail).await.unwrap();
+    let steps = fixture.claim_one().await.steps;
+    assert_eq!(states(&steps), [State::Succeeded, State::Failed]);
+    assert_eq!(steps[0].result, "42");
+    assert_eq!((steps[1].child.as_str(), steps[1].error.as_str()), (id(&b), "the job failed"));
+    assert!(fixture.test_node.dead_letters().await.is_empty());
+    assert_problem(
+        "child",
+        &fixture.replay_job(id(&b)).await.unwrap_err(),
+        Code::Conflict,
+        "child",
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn child_expires() {
+    let (fixture, lease) = start_with_lease(named("parent")).await;
+    let child = NewJob { expires_after_ms: 2_000, ..named("child") };
+    fixture.suspend(&lease, [call("unserved", child)]).await;
+    let step = fixture.claim_one().await.steps.remove(0);
+    assert!(step.error.contains("did not succeed within"), "{step:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn failure_cancels_children_in_another_shard_and_a_replay_retries_them() {
+    let fixture = start(settings()).await;
+    let parents = fixture.create_queue_in(LOCAL_SHARD).await;
+    let children = fixture.create_queue_in(REMOTE_SHARD).await;
+    let calls = || ["a", "b", "c"].map(|name| call(&children, with_attempts(name, 1)));
+    fixture.submit_as(&fixture.test_node.client(), &parents, [with_attempts("parent", 1)]).await;
+    let [first] = fixture.claim_from(&parents).await;
+    fixture.record(&first, calls()).await.unwrap();
+    let [a, b, c] = fixture.claim_from(&children).await;
+    fixture.finish(&a, Outcome::Complete).await.unwrap();
+    fixture.finish(&b, Outcome::Fail).await.unwrap();
+    fixture.suspend(&c, [run("x", "1"), wait(1, None)]).await;
+    sleep(SECOND).await;
+    fixture.finish(&first, Outcome::Fail).await.unwrap();
+    assert_eq!(fixture.get(id(&c), 50_000).await.unwrap().state(), job::State::Cancelled);
+    assert_eq!(fixture.test_node.dead_letters().await.len(), 1);
+
+    fixture.replay_job(id(&first)).await.unwrap();
+    let [second] = fixture.claim_from(&parents).await;
+    assert_eq!(states(&second.steps), [State::Succeeded, State::Pending, State::Pending]);
+    fixture.suspend(&second, calls()).await;
+    let retried: [Lease; 2] = fixture.claim_from(&children).await;
+    assert_eq!(retried.each_ref().map(id), [id(&b), id(&c)]);
+    assert_eq!(states(&retried[1].steps), [State::Succeeded, State::Pending]);
+    for lease in &retried {
+        fixture.finish(lease, Outcome::Complete).await.unwrap();
+    }
+    let [third] = fixture.claim_from(&parents).await;
+    assert_eq!(states(&third.steps), [State::Succeeded; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn purging_a_parent_cancels_all_of_its_children() {
+    let (fixture, lease) = start_with_lease(named("parent")).await;
+    let calls = (0..40).map(|number| call("unserved", named(&number.to_string())));
+    fixture.suspend(&lease, calls).await;
+    sleep(2 * SECOND).await;
+    let steps = fixture.steps_of(id(&lease)).await;
+    assert_eq!(steps.len(), 40);
+    let purge = PurgeQueueRequest { name: "q".into(), everything: false };
+    fixture.test_node.call(&fixture.test_node.admin(), purge).await.unwrap();
+    for step in steps {
+        assert_eq!(fixture.get(&step.child, 50_000).await.unwrap().state(), job::State::Cancelled);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn suspended_job_keeps_its_place_so_no_descendant_may_queue_behind_it() {
+    let fixture = start(QueueSettings { ordered: Some(true), ..settings() }).await;
+    fixture.submit([keyed("a1"), keyed("a2")]).await;
+    let parent = fixture.claim_one().await;
+    fixture.record_one(&parent, call("q", keyed("b1"))).await;
+    let child = fixture.claim_one().await;
+    for lease in [&parent, &child] {
+        let problem = fixture.record(lease, [call("q", keyed("a3"))]).await.unwrap_err();
+        assert_problem(&job(lease).name, &problem, Code::InvalidRequest, "ancestor");
+    }
+    fixture.finish(&parent, Outcome::Suspend).await.unwrap();
+    fixture.assert_nothing_to_claim().await;
+    fixture.finish(&child, Outcome::Complete).await.unwrap();
+    for name in ["a1", "a2"] {
+        let lease = fixture.claim_one().await;
+        assert_eq!(job(&lease).name, name);
+        fixture.finish(&lease, Outcome::Complete).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_step_rejects_its_whole_request() {
+    let (fixture, lease) = start_with_lease(named("a")).await;
+    let oversized = "1".repeat(RESULT_BYTES_MAX + 1);
+    for (field, step) in [
+        ("kind", step(Kind::Unspecified, "x")),
+        ("name", run("", "1")),
+        ("name", run("\n", "1")),
+        ("name", run(&"x".repeat(129), "1")),
+        ("result", run("x", &oversized)),
+        ("delay_ms", step(Kind::Sleep, "x")),
+        ("delay_ms", NewJobStep { delay_ms: Some(1), ..run("x", "1") }),
+        ("job", step(Kind::Call, "x")),
+        ("job.key", call("q", NewJob { key: "k".into(), ..named("x") })),
+        ("job.idempotency_key", call("q", NewJob { idempotency_key: "k".into(), ..named("x") })),
+        (
+            "job.on_conflict",
+            call("q", NewJob { on_conflict: OnConflict::Replace.into(), ..named("x") }),
+        ),
+    ] {
+        let problem = fixture.record(&lease, [run("valid", "1"), step]).await.unwrap_err();
+        assert_problem(field, &problem, Code::InvalidRequest, &format!("steps[1].{field}"));
+    }
+    let problem = fixture.signal(id(&lease), &oversized, "").await.unwrap_err();
+    assert_problem("signal", &problem, Code::InvalidRequest, "payload");
+    assert!(fixture.steps_of(id(&lease)).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_that_only_works_cannot_call() {
+    let fixture = Fixture::start(settings()).await;
+    fixture.submit([named("a")]).await;
+    let lease = fixture.claim_one().await;
+    let problem = fixture.record(&lease, [call("q", named("b"))]).await.unwrap_err();
+    assert_eq!(problem.code, Code::Unauthorized);
+    let stored = fixture.record_one(&lease, run("x", "1")).await;
+    assert_eq!(fixture.steps_of(id(&lease)).await, [stored]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_nest_at_most_16_deep() {
+    let (fixture, mut lease) = start_with_lease(named("root")).await;
+    for _ in 0..16 {
+        fixture.suspend(&lease, [call("q", named("child"))]).await;
+        lease = fixture.claim_one().await;
+    }
+    let problem = fixture.record(&lease, [call("q", named("child"))]).await.unwrap_err();
+    assert_problem("depth", &problem, Code::InvalidRequest, "16 deep");
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_has_at_most_1000_steps_and_its_removal_deletes_them() {
+    let fixture = start(settings()).await;
+    let queue = fixture.create_queue_in(LOCAL_SHARD).await;
+    fixture.submit_as(&fixture.test_node.client(), &queue, [named("a")]).await;
+    let [lease] = fixture.claim_from(&queue).await;
+    let runs = (1..1_000).map(|occurrence| NewJobStep { occurrence, ..run("x", "1") });
+    fixture.record(&lease, runs.chain([wait(1, None)])).await.unwrap();
+    let problem = fixture.record(&lease, [run("y", "1")]).await.unwrap_err();
+    assert_problem("step", &problem, Code::InvalidRequest, "at most 1000");
+    fixture.record_one(&lease, run("x", "1")).await;
+    fixture.signal(id(&lease), "1", "").await.expect("the wait is already counted");
+    assert_eq!(fixture.signal(id(&lease), "2", "").await.unwrap_err().code, Code::InvalidRequest);
+    fixture.finish(&lease, Outcome::Complete).await.unwrap();
+
+    // The cleanup must not wait for the node's clock to catch up.
+    fixture.test_node.advance_shard_time(HOUR_MS).await;
+    let purge = PurgeQueueRequest { name: queue, everything: true };
+    fixture.test_node.call(&fixture.test_node.admin(), purge).await.unwrap();
+    sleep(5 * SECOND).await;
+    let mut keys = stored_job_keys(&fixture);
+    keys.retain(|key| {
+        matches!(key, StateKey::JobStep(_) | StateKey::RemovedSteps(_) | StateKey::JobDeadline(_))
+    });
+    assert!(keys.is_empty(), "{keys:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_steps_are_paged_and_limited_to_8_mib() {
+    let (fixture, first) = start_with_lease(named("parent")).await;
+    let result = "1".repeat(RESULT_BYTES_MAX);
+    let large = |occurrence| NewJobStep { occurrence, ..run("x", &result) };
+    for occurrence in 1..128 {
+        fixture.record_one(&first, large(occurrence)).await;
+    }
+    let problem = fixture.record(&first, [large(128)]).await.unwrap_err();
+    assert_problem("bytes", &problem, Code::InvalidRequest, "bytes of steps");
+
+    fixture.suspend(&first, [call("q", named("child"))]).await;
+    let child = fixture.claim_one().await;
+    let complete = FinishJobRequest {
+        job_id: id(&child).into(),
+        token: child.token.clone(),
+        outcome: Outcome::Complete.into(),
+        result: "1".repeat(50_000).into(),
+        ..Default::default()
+    };
+    fixture.test_node.call(&fixture.worker, complete).await.unwrap();
+    let second = fixture.claim_one().await;
+    assert_eq!((second.steps.len(), job(&second).step_count), (0, 128));
+    let steps = fixture.steps_of(id(&second)).await;
+    assert!(steps.iter().map(|step| step.occurrence).eq((1..128).chain([1])));
+    assert!(steps[127].error.contains("does not fit"), "{:?}", steps[127]);
+
+    // A small request does not return all of the results.
+    let small = (1..128).map(|occurrence| NewJobStep { occurrence, ..run("x", "") });
+    let steps = fixture.record(&second, small).await.unwrap().steps;
+    assert!(steps.iter().filter(|step| !step.result.is_empty()).count() <= 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn steps_and_signals_are_accepted_up_to_twice_the_byte_quota() {
+    let (fixture, lease) = start_with_lease(named("a")).await;
+    tokio::spawn(crate::quotas::monitor::run(fixture.test_node.service.clone()));
+    set_quota(&fixture.test_node, Quota { payload_bytes: 10_000, ..Default::default() }).await;
+    for name in ["x", "y"] {
+        fixture.record_one(&lease, run(name, &"1".repeat(15_000))).await;
+        sleep(2 * SECOND).await;
+    }
+    assert_eq!(fixture.record(&lease, [run("z", "1")]).await.unwrap_err().code, Code::LimitReached);
+    assert_eq!(fixture.signal(id(&lease), "1", "").await.unwrap_err().code, Code::LimitReached);
+}
+
+#[tokio::test(start_paused = true)]
+async fn children_that_exceed_the_task_quota_can_finish_but_not_call() {
+    let (fixture, parent) = start_with_lease(named("parent")).await;
+    tokio::spawn(crate::quotas::monitor::run(fixture.test_node.service.clone()));
+    set_quota(&fixture.test_node, Quota { tasks: 1, ..Default::default() }).await;
+    fixture.suspend(&parent, ["a", "b", "c"].map(|name| call("q", named(name)))).await;
+    sleep(2 * SECOND).await;
+    let child = fixture.claim_one().await;
+    let problem = fixture.record(&child, [call("q", named("d"))]).await.unwrap_err();
+    assert_eq!(problem.code, Code::LimitReached);
+    fixture.record_one(&child, run("x", "1")).await;
+    fixture.signal(id(&child), "1", "").await.unwrap();
+}

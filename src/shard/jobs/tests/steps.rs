@@ -1,0 +1,332 @@
+//! The requests and invariants of steps, signals and calls in the randomized tests, and tests of
+//! races that need an exact order of requests.
+
+use boomerang_core::{Callback, Failure, FailureClass, Policy, Protocol};
+use boomerang_schema::rows::TaskKind;
+use boomerang_schema::rows::job_steps::{
+    Ancestors, JobStepKind, JobStepState, ParentCall, RemovedStepsRow,
+};
+
+use super::*;
+
+const GROUP: GroupId = GroupId(1);
+const NAMES: [&str; 2] = ["a", "b"];
+
+fn step(name: &str, action: StepAction) -> NewStep {
+    NewStep { name: name.to_owned(), occurrence: 1, action }
+}
+
+fn run() -> StepAction {
+    StepAction::Run { result: "42".into(), elapsed_ms: 5 }
+}
+
+fn call() -> StepAction {
+    let callback = Callback::new(Protocol::Queue, "q").unwrap();
+    StepAction::Call(Box::new(Call {
+        policy: Policy { callback, retry: Retry::default(), dead_letter: None },
+        due: Due::In(0),
+        expires_after_ms: 60_000,
+        tags: Tags::new("child", []).unwrap(),
+        headers: Headers::new("", "c", "").unwrap(),
+        payload: "work".into(),
+        ancestors: Ancestors::default().with(Some(7)).unwrap(),
+    }))
+}
+
+/// More steps than one request deletes.
+fn many_steps() -> Vec<NewStep> {
+    (1..=70).map(|occurrence| NewStep { occurrence, ..step("many", run()) }).collect()
+}
+
+fn signal(id: TaskId, name: &str, idempotency_key: &str) -> JobRequest {
+    let signal = Signal {
+        name: name.to_owned(),
+        payload: "true".into(),
+        idempotency_key: idempotency_key.to_owned(),
+    };
+    JobRequest::Signal(id, AccessScope::Own(OWNER), signal)
+}
+
+fn finish(lease: Lease, report: Report) -> JobRequest {
+    let finish = Finish {
+        report,
+        delay_ms: None,
+        blocks_key: false,
+        exit_code: None,
+        error: String::new(),
+        output: OutputRow::default(),
+    };
+    JobRequest::Finish(lease, finish)
+}
+
+fn random_step(rng: &mut StdRng) -> NewStep {
+    let due = Due::In(rng.random_range(0..20_000));
+    let action = match rng.random_range(0..6) {
+        0 => run(),
+        1 => StepAction::Sleep(due),
+        2 => StepAction::Wait(Some(due)),
+        3 => StepAction::Wait(None),
+        _ => call(),
+    };
+    NewStep { occurrence: rng.random_range(1..3), ..step(NAMES.choose(rng).unwrap(), action) }
+}
+
+/// A Raft log that leaves steps of every kind, a call, a cancellation, a child and removed steps.
+pub(crate) fn sample_log() -> Vec<Bytes> {
+    let (mut shard, id) = shard_with_leased_job(1);
+    let steps = vec![
+        step("a", run()),
+        step("a", StepAction::Sleep(Due::In(9))),
+        step("a", StepAction::Wait(Some(Due::At(9_000)))),
+        step("a", call()),
+    ];
+    shard.request(1, JobRequest::RecordSteps(shard.leases[0], steps));
+    shard.request(1, signal(id, "a", "key"));
+    shard.request(1, finish(shard.leases[0], Report::Suspend));
+
+    let child = shard.submit(child_request(0, false)).id;
+    let lease = shard.lease(child);
+    shard.request(1, JobRequest::RecordSteps(lease, vec![step("a", call())]));
+    for (task, _) in shard.calls() {
+        shard.settle(task, Outcome::Started(child));
+    }
+    shard.request(1, finish(lease, Report::FailPermanently));
+    shard.request(1, JobRequest::Deadline(child));
+
+    let spec = JobSpec { lease_ms: 20_000, ..JobSpec::default() };
+    let removed = shard.submit(NewJob { spec, ..NewJob::default() }).id;
+    let lease = shard.lease(removed);
+    shard.request(1, JobRequest::RecordSteps(lease, many_steps()));
+    shard.request(1, finish(lease, Report::Complete));
+    shard.request(1, JobRequest::Purge(partition(), JobState::Succeeded, vec![removed], client()));
+    shard.log
+}
+
+impl TestShard {
+    fn step_rows(&self) -> BTreeMap<(TaskId, u32), JobStepRow> {
+        let rows = table::JobStep::range(GROUP).all_rows(&self.rows).unwrap();
+        rows.into_iter().map(|(key, row)| ((key.id, key.number), row)).collect()
+    }
+
+    pub(super) fn removed_steps(&self) -> Vec<(TaskId, RemovedStepsRow)> {
+        let rows = table::RemovedSteps::range(GROUP).all_rows(&self.rows).unwrap();
+        rows.into_iter().map(|(key, row)| (key.id, row)).collect()
+    }
+
+    /// The task of each pending call, with the job and the number of its step.
+    fn calls(&self) -> Vec<(TaskId, (TaskId, u32))> {
+        let rows = table::Task::range(GROUP).all_rows(&self.rows).unwrap();
+        let calls = rows.into_iter().filter_map(|(key, task)| match task.kind {
+            TaskKind::Call(call) => Some((key.id, (call.job, call.step))),
+            _ => None,
+        });
+        calls.collect()
+    }
+
+    fn lease(&mut self, id: TaskId) -> Lease {
+        self.apply_and_check(1, JobRequest::Claim(self.claim(vec![id]))).unwrap();
+        self.leases.last().copied().filter(|lease| lease.id == id).expect("the job is claimable")
+    }
+
+    fn settle(&mut self, id: TaskId, outcome: Outcome) {
+        let settle = crate::Settle {
+            id,
+            occurrence: 0,
+            attempt: 1,
+            outcome,
+            job_retries: 0,
+            dispatched_ms: 0,
+            plan: None,
+        };
+        assert_eq!(self.apply(1, Request::Settle(settle)), Reply::Settled);
+    }
+
+    /// Often does nothing. Checks that ended steps stay unchanged, and that a signal is stored once.
+    pub(super) fn apply_random_step_request(&mut self, rng: &mut StdRng) -> Result<(), String> {
+        let Some(id) = self.jobs().into_keys().choose(rng) else { return Ok(()) };
+        let lease = self.leases.iter().rev().take(2).choose(rng).copied();
+        let call = self.calls().choose(rng).map(|(task, _)| *task);
+        let before = self.step_rows();
+        let mut signals = 0;
+        match (rng.random_range(0..40), lease, call) {
+            (0..10, Some(lease), _) => {
+                let steps = (0..rng.random_range(1..4)).map(|_| random_step(rng)).collect();
+                self.apply_and_check(1, JobRequest::RecordSteps(lease, steps))?;
+                if rng.random_bool(0.3) {
+                    self.apply_and_check(1, finish(lease, Report::Suspend))?;
+                }
+            }
+            (10, Some(lease), _) => {
+                self.apply_and_check(1, JobRequest::RecordSteps(lease, many_steps()))?;
+            }
+            (11..17, ..) => {
+                let name = NAMES.choose(rng).unwrap();
+                let request = signal(id, name, ["", "key"].choose(rng).unwrap());
+                signals = usize::from(self.request(1, request) == JobReply::Changed(1));
+            }
+            (17..20, _, Some(task)) => self.settle(task, Outcome::Started(id)),
+            (20..22, _, Some(task)) => {
+                self.settle(task, Outcome::AcknowledgedWithOutput("42".into()));
+            }
+            (22, _, Some(task)) => {
+                let failure = Failure::new(FailureClass::BadStatus, "why".to_owned());
+                self.settle(task, Outcome::Failed(failure));
+            }
+            _ => return Ok(()),
+        }
+        let after = self.step_rows();
+        for (key, row) in &before {
+            if matches!(row.state, JobStepState::Succeeded | JobStepState::TimedOut) {
+                assert_eq!(after.get(key), Some(row), "a step that has ended should not change");
+            }
+        }
+        let is_signal = |row: &&JobStepRow| {
+            row.kind == JobStepKind::Wait && row.state == JobStepState::Succeeded
+        };
+        assert_eq!(
+            after.values().filter(is_signal).count(),
+            before.values().filter(is_signal).count() + signals
+        );
+        Ok(())
+    }
+
+    /// Checks that the jobs, their steps and the tasks of their calls agree.
+    pub(super) fn check_steps(&self) {
+        let mut rows = self.step_rows();
+        let mut calls = BTreeSet::new();
+        for (id, job) in self.jobs() {
+            let Some(steps) = &job.steps else { continue };
+            let mut identities = BTreeSet::new();
+            let mut bytes = 0;
+            for (number, entry) in (0..).zip(&steps.entries) {
+                let row = rows.remove(&(id, number)).expect("each entry should have a row");
+                assert_eq!(
+                    (entry.kind, entry.name_hash, entry.occurrence),
+                    (row.kind, short_hash(&row.name), row.occurrence)
+                );
+                assert!(identities.insert((entry.kind as u8, entry.name_hash, entry.occurrence)));
+                assert_eq!(
+                    entry.pending.map(|step| step.until_ms),
+                    (row.state == JobStepState::Pending).then_some(row.until_ms)
+                );
+                assert_eq!(row.task.is_some(), steps.pending_calls().any(|call| call == number));
+                calls.extend(row.task.map(|task| (task, (id, number))));
+                bytes += row.bytes();
+            }
+            assert_eq!(steps.bytes, bytes);
+            check_suspension(&job);
+        }
+        assert_eq!(calls, BTreeSet::from_iter(self.calls()));
+        let removed = self.removed_steps().into_iter();
+        let removed = removed.flat_map(|(id, row)| (0..row.count).map(move |number| (id, number)));
+        assert_eq!(rows.into_keys().collect::<BTreeSet<_>>(), removed.collect::<BTreeSet<_>>());
+    }
+
+    /// Settles the cancellations of children, and deletes the steps of removed jobs.
+    pub(super) fn finish_cleanup(&mut self) {
+        for (key, task) in table::Task::range(GROUP).all_rows(&self.rows).unwrap() {
+            if task.kind.is_cancellation() {
+                self.settle(key.id, Outcome::Acknowledged);
+            }
+        }
+        for (id, row) in self.removed_steps() {
+            for _ in 0..row.count.div_ceil(crate::jobs::steps::CLEANUP_BATCH_STEPS) {
+                self.request(1, JobRequest::Deadline(id));
+            }
+        }
+    }
+}
+
+/// Checks that something will wake a suspended job, and that it sleeps through no timeout.
+fn check_suspension(job: &JobRow) {
+    let Some(steps) = job.steps.as_ref().filter(|steps| steps.suspension != Suspension::None)
+    else {
+        return;
+    };
+    assert_eq!(job.state, JobState::Waiting);
+    let started_ms = job.last_attempt.as_ref().unwrap().started_ms;
+    let timeouts = steps.pending().filter_map(|(.., step)| step.until_ms);
+    let next_ms = timeouts.filter(|until_ms| *until_ms > started_ms).min();
+    if steps.suspension == Suspension::Indefinite {
+        assert_eq!(next_ms, None, "{job:?}");
+        assert!(steps.pending().any(|(.., step)| step.until_ms.is_none()), "{job:?}");
+    } else {
+        assert!(next_ms.is_none_or(|next_ms| job.due_ms <= next_ms), "{job:?}");
+    }
+}
+
+/// The submission or cancellation of one child, after `replays` replays of its parent.
+fn child_request(replays: u32, is_cancellation: bool) -> NewJob {
+    let job = TaskId::new(1, Slot(1), 1);
+    let task = TaskId::new(1, Slot(1), 2 + u64::from(replays));
+    let waiter = Waiter { task, occurrence: 0, attempt: 1, dispatched_ms: 1 };
+    let parent = ParentCall { job, step: 0, replays, ancestors: Ancestors::default() };
+    let spec = JobSpec {
+        idempotency_key: format!("{job}/0/1"),
+        lease_ms: 20_000,
+        waiter: (!is_cancellation).then_some(waiter),
+        parent: Some(Box::new(parent)),
+        ..JobSpec::default()
+    };
+    NewJob { spec, is_precancelled: is_cancellation, ..NewJob::default() }
+}
+
+#[test]
+fn newest_request_of_a_call_wins_in_any_order() {
+    let requests = [(0, false), (0, true), (1, false), (1, true)];
+    for count in [2_usize, 3, 4] {
+        // Every sequence of four requests that contains the newest one, including repetitions.
+        for sequence in 0..count.pow(4) {
+            let order = [0, 1, 2, 3].map(|place| sequence / count.pow(place) % count);
+            if !order.contains(&(count - 1)) {
+                continue;
+            }
+            let mut shard = TestShard::default();
+            for (replays, is_cancellation) in order.map(|index| requests[index]) {
+                shard.submit(child_request(replays, is_cancellation));
+            }
+            shard.check_indexes();
+            let (replays, is_cancellation) = requests[count - 1];
+            let state = if is_cancellation { JobState::Cancelled } else { JobState::Waiting };
+            let waiter = child_request(replays, is_cancellation).spec.waiter;
+            let children = shard.jobs().into_values().map(|job| (job.state, job.spec.waiter));
+            assert_eq!(children.collect::<Vec<_>>(), [(state, waiter)], "{order:?}");
+        }
+    }
+}
+
+#[test]
+fn replay_keeps_a_child_that_is_still_stopping() {
+    let mut shard = TestShard::default();
+    let id = shard.submit(child_request(0, false)).id;
+    shard.lease(id);
+    assert!(shard.submit(child_request(0, true)).job.cancelling);
+    shard.submit(child_request(1, false));
+    assert_eq!((shard.jobs()[&id].state, shard.jobs()[&id].cancelling), (JobState::Running, false));
+}
+
+#[test]
+fn elapsed_sleep_does_not_hold_back_the_rest_of_its_request() {
+    let (mut shard, id) = shard_with_leased_job(1);
+    let steps = vec![step("a", StepAction::Sleep(Due::In(9))), step("a", StepAction::Wait(None))];
+    shard.request(1, JobRequest::RecordSteps(shard.leases[0], steps));
+    shard.request(1, finish(shard.leases[0], Report::Suspend));
+    shard.meta.now_ms += 100;
+    let lease = shard.lease(id);
+    shard.request(1, finish(lease, Report::Suspend));
+    assert!(!shard.jobs()[&id].is_in_lane());
+    shard.request(1, signal(id, "a", ""));
+    assert!(shard.jobs()[&id].is_in_lane());
+}
+
+#[test]
+fn clock_repair_rewinds_a_sleep() {
+    let (mut shard, id) = shard_with_leased_job(9_000_000);
+    let steps = vec![step("a", StepAction::Sleep(Due::In(500)))];
+    shard.request(0, JobRequest::RecordSteps(shard.leases[0], steps));
+    shard.request(0, finish(shard.leases[0], Report::Suspend));
+    shard.meta.now_ms = 1;
+    shard.request(0, JobRequest::RewindClock(id));
+    assert_eq!(shard.jobs()[&id].due_ms, 501);
+    shard.check_steps();
+}
