@@ -141,7 +141,7 @@ impl TestShard {
         assert_eq!(self.apply(1, Request::Settle(settle)), Reply::Settled);
     }
 
-    /// Often does nothing. Checks that ended steps stay unchanged, and that a signal is stored once.
+    /// Often does nothing. Checks that ended steps never change, and that a signal is stored once.
     pub(super) fn apply_random_step_request(&mut self, rng: &mut StdRng) -> Result<(), String> {
         let Some(id) = self.jobs().into_keys().choose(rng) else { return Ok(()) };
         let lease = self.leases.iter().rev().take(2).choose(rng).copied();
