@@ -781,6 +781,10 @@ type Job struct {
 	ScheduledFor time.Time `json:"scheduled_for,omitzero"`
 	// Where a copy of the job's dead letter goes, without credentials. Absent in lists and leases.
 	DeadLetters string `json:"dead_letters,omitzero"`
+	// Number of the job's steps, including signals that it has not waited for yet.
+	StepCount int `json:"step_count"`
+	// ID of the job that has called this one, if any. Retry that job instead of this one.
+	Parent string `json:"parent,omitzero"`
 	// Most recent progress reported by a heartbeat of any attempt.
 	Progress Value `json:"progress,omitzero"`
 	// Absent until a worker claims the job. Lists omit its result, stack and log_tail.
@@ -892,6 +896,7 @@ func (v *JobAttempt) UnmarshalJSON(data []byte) error {
 // - released: The worker returned the job to the queue.
 // - expired: The lease expired.
 // - timed_out: The attempt exceeded the job's timeout.
+// - suspended: The worker suspended the job until a step ends.
 type JobAttemptState string
 
 const (
@@ -902,6 +907,7 @@ const (
 	JobAttemptStateExpired   JobAttemptState = "expired"
 	JobAttemptStateTimedOut  JobAttemptState = "timed_out"
 	JobAttemptStateCancelled JobAttemptState = "cancelled"
+	JobAttemptStateSuspended JobAttemptState = "suspended"
 )
 
 // Request to apply an action to all jobs that match a filter.
@@ -1081,6 +1087,7 @@ type JobRetried struct {
 // - queued: Due, and on its first attempt. waiting_on says why it has not started.
 // - scheduled: Not due yet, and on its first attempt.
 // - retrying: Waiting for the next attempt after a failure.
+// - waiting: Suspended until a sleep ends, a signal arrives or its child jobs finish.
 type JobState string
 
 const (
@@ -1091,6 +1098,83 @@ const (
 	JobStateCancelled JobState = "cancelled"
 	JobStateScheduled JobState = "scheduled"
 	JobStateRetrying  JobState = "retrying"
+	JobStateWaiting   JobState = "waiting"
+)
+
+// JobStep is a durable step of a job. Its kind, name and occurrence identify it.
+type JobStep struct {
+	Kind JobStepKind `json:"kind"`
+	Name string      `json:"name"`
+	// Counts the job's steps of this kind and name, starting at 1.
+	Occurrence int          `json:"occurrence"`
+	State      JobStepState `json:"state"`
+	Started    time.Time    `json:"started"`
+	// Unset while the step is pending.
+	Ended time.Time `json:"ended,omitzero"`
+	// When a sleep ends or a wait times out.
+	Until time.Time `json:"until,omitzero"`
+	// Why the child job has failed.
+	Error string `json:"error,omitzero"`
+	// ID of the child job, once it has been created.
+	Child string `json:"child,omitzero"`
+	// The function's result, the signal's payload, or the child job's result.
+	Result Value `json:"result,omitzero"`
+}
+
+func (v JobStep) MarshalJSON() (data []byte, err error) {
+	type plain JobStep
+	w := struct {
+		*plain
+		Result       Value  `json:"result,omitzero"`
+		ResultBase64 []byte `json:"result_base64,omitzero"`
+	}{plain: (*plain)(&v)}
+	if w.Result, w.ResultBase64, err = splitValue(v.Result); err != nil {
+		return nil, err
+	}
+	return marshal(w)
+}
+
+func (v *JobStep) UnmarshalJSON(data []byte) error {
+	type plain JobStep
+	w := struct {
+		*plain
+		Result       Value  `json:"result,omitzero"`
+		ResultBase64 []byte `json:"result_base64,omitzero"`
+	}{plain: (*plain)(v)}
+	err := json.Unmarshal(data, &w)
+	if value := joinValue(w.Result, w.ResultBase64); !value.IsZero() {
+		v.Result = value
+	}
+	return err
+}
+
+// What a step does.
+//
+// - run: Stores the result of a function that the worker has executed.
+// - sleep: Waits until a time.
+// - wait: Waits for the signal that has the step's name.
+// - call: Starts a child job and waits for it.
+type JobStepKind string
+
+const (
+	JobStepKindRun   JobStepKind = "run"
+	JobStepKindSleep JobStepKind = "sleep"
+	JobStepKindWait  JobStepKind = "wait"
+	JobStepKindCall  JobStepKind = "call"
+)
+
+// JobStepState is the state or outcome of a step.
+//
+// - pending: The step has not ended. Record it again to get its current state.
+// - failed: The child job has failed or was cancelled.
+// - timed_out: No signal arrived before the timeout.
+type JobStepState string
+
+const (
+	JobStepStatePending   JobStepState = "pending"
+	JobStepStateSucceeded JobStepState = "succeeded"
+	JobStepStateFailed    JobStepState = "failed"
+	JobStepStateTimedOut  JobStepState = "timed_out"
 )
 
 // JobTemplate is the job that a schedule submits at each due time. The fields work as in a new
@@ -1179,9 +1263,10 @@ type KeyOverrides struct {
 }
 
 type wireLease struct {
-	Job        Job    `json:"job"`
-	Token      string `json:"token"`
-	ValidForMS int64  `json:"valid_for_ms"`
+	Job        Job       `json:"job"`
+	Token      string    `json:"token"`
+	ValidForMS int64     `json:"valid_for_ms"`
+	Steps      []JobStep `json:"steps,omitzero"`
 }
 
 type wireLeaseExtended struct {

@@ -60,8 +60,9 @@ export type EventKind = "unknown" | "created" | "changed" | "paused" | "resumed"
  * - `released`: The worker returned the job to the queue.
  * - `expired`: The lease expired.
  * - `timed_out`: The attempt exceeded the job's `timeout`.
+ * - `suspended`: The worker suspended the job until a step ends.
  */
-export type JobAttemptState = "running" | "succeeded" | "failed" | "released" | "expired" | "timed_out" | "cancelled";
+export type JobAttemptState = "running" | "succeeded" | "failed" | "released" | "expired" | "timed_out" | "cancelled" | "suspended";
 
 /**
  * The lifecycle state of a job.
@@ -69,8 +70,9 @@ export type JobAttemptState = "running" | "succeeded" | "failed" | "released" | 
  * - `queued`: Due, and on its first attempt. `waitingOn` says why it has not started.
  * - `scheduled`: Not due yet, and on its first attempt.
  * - `retrying`: Waiting for the next attempt after a failure.
+ * - `waiting`: Suspended until a sleep ends, a signal arrives or its child jobs finish.
  */
-export type JobState = "queued" | "running" | "succeeded" | "failed" | "cancelled" | "scheduled" | "retrying";
+export type JobState = "queued" | "running" | "succeeded" | "failed" | "cancelled" | "scheduled" | "retrying" | "waiting";
 
 /**
  * How to handle missed occurrences: those that could not start on time because the node was
@@ -437,6 +439,7 @@ export interface JobFilter {
    * - `queued`: Due, and on its first attempt. `waitingOn` says why it has not started.
    * - `scheduled`: Not due yet, and on its first attempt.
    * - `retrying`: Waiting for the next attempt after a failure.
+   * - `waiting`: Suspended until a sleep ends, a signal arrives or its child jobs finish.
    */
   state?: JobState;
   /** Matches jobs of this client, given by name or by a number such as `#17`. */
@@ -1506,6 +1509,7 @@ export interface Job {
    * - `queued`: Due, and on its first attempt. `waitingOn` says why it has not started.
    * - `scheduled`: Not due yet, and on its first attempt.
    * - `retrying`: Waiting for the next attempt after a failure.
+   * - `waiting`: Suspended until a sleep ends, a signal arrives or its child jobs finish.
    */
   state: JobState;
   /** The job was cancelled while running, and its worker has not stopped yet. */
@@ -1577,6 +1581,10 @@ export interface Job {
    * leases.
    */
   deadLetters: string | undefined;
+  /** Number of the job's steps, including signals that it has not waited for yet. */
+  stepCount: number;
+  /** ID of the job that has called this one, if any. Retry that job instead of this one. */
+  parent: string | undefined;
   /**
    * Most recent progress reported by a heartbeat of any attempt. A string, bytes or any JSON
    * value.
@@ -1619,6 +1627,7 @@ export interface JobAttempt {
    * - `released`: The worker returned the job to the queue.
    * - `expired`: The lease expired.
    * - `timed_out`: The attempt exceeded the job's `timeout`.
+   * - `suspended`: The worker suspended the job until a step ends.
    */
   state: JobAttemptState;
   workerId: string;

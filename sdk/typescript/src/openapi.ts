@@ -430,6 +430,27 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/jobs/{id}/suspend": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Suspend a job
+         * @description Ends the attempt without using it up. The job is `waiting` until one of its pending steps ends.
+         *     It is due immediately if one has ended during the attempt, or if none is pending.
+         */
+        post: operations["suspend_job"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/workers/{id}/report": {
         parameters: {
             query?: never;
@@ -441,11 +462,32 @@ export interface paths {
         put?: never;
         /**
          * Report attempts and claim the next jobs
-         * @description Each report acts like `complete`, `fail` or `release`, succeeds or fails on its own, and is safe
-         *     to retry. The claim runs at the same time, and does not wait for jobs. If it fails, `leases` is
-         *     empty; an ordinary poll returns the reason.
+         * @description Each report acts like `complete`, `fail`, `release` or `suspend`, succeeds or fails on its own,
+         *     and is safe to retry. The claim runs at the same time, and does not wait for jobs. If it fails,
+         *     `leases` is empty; an ordinary poll returns the reason.
          */
         post: operations["report_jobs"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/steps": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Record steps of several jobs
+         * @description Each request acts like `POST /v1/jobs/{id}/steps`, succeeds or fails on its own, and is safe to
+         *     retry.
+         */
+        post: operations["record_steps_of_jobs"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1421,6 +1463,54 @@ export interface paths {
          *     A `retrying` job skips its backoff. Fails with `conflict` in any other state.
          */
         post: operations["retry_job"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/{id}/steps": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List the steps of a job
+         * @description Returns them in the order in which they were stored. The worker that holds the job's lease may
+         *     also list them.
+         */
+        get: operations["list_job_steps"];
+        put?: never;
+        /**
+         * Record steps of a job
+         * @description Stores the steps that the job does not have yet, and returns the stored state of each. If one is
+         *     pending, suspend the job. Safe to retry. Fails with `stale_lease` if this worker no longer holds
+         *     the job.
+         */
+        post: operations["record_job_steps"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/{id}/signals/{signal}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Send a signal to a job
+         * @description Each signal ends one wait with its name. If the job is not waiting for it yet, the signal is
+         *     stored until it is. Fails with `too_late` if the job has finished.
+         */
+        post: operations["signal_job"];
         delete?: never;
         options?: never;
         head?: never;
@@ -3669,6 +3759,13 @@ export interface components {
             scheduled_for?: components["schemas"]["Timestamp"] | null;
             /** @description Where a copy of the job's dead letter goes, without credentials. Absent in lists and leases. */
             dead_letters?: string | null;
+            /**
+             * Format: int32
+             * @description Number of the job's steps, including signals that it has not waited for yet.
+             */
+            step_count: number;
+            /** @description ID of the job that has called this one, if any. Retry that job instead of this one. */
+            parent?: string;
             /** @description Most recent progress reported by a heartbeat of any attempt. */
             progress?: unknown;
             /** @description The progress in base64, if it is neither JSON nor text. */
@@ -3708,9 +3805,10 @@ export interface components {
          *     - `released`: The worker returned the job to the queue.
          *     - `expired`: The lease expired.
          *     - `timed_out`: The attempt exceeded the job's `timeout`.
+         *     - `suspended`: The worker suspended the job until a step ends.
          * @enum {string}
          */
-        JobAttemptState: "running" | "succeeded" | "failed" | "released" | "expired" | "timed_out" | "cancelled";
+        JobAttemptState: "running" | "succeeded" | "failed" | "released" | "expired" | "timed_out" | "cancelled" | "suspended";
         /** @description Attempts of one job, newest first. */
         JobAttempts: {
             /** @description The last 100 attempts are retained. */
@@ -3884,14 +3982,79 @@ export interface components {
             state: components["schemas"]["JobState"];
         };
         /**
+         * @description A signal for a job.
+         * @example {
+         *       "payload": {
+         *         "by": "transfer"
+         *       }
+         *     }
+         */
+        JobSignal: {
+            /** @description Becomes the result of the wait. Up to 64 KiB. */
+            payload?: unknown;
+            /** @description The job ignores later signals with the same name and idempotency key. At most 256 bytes. */
+            idempotency_key?: string | null;
+        };
+        /**
          * @description The lifecycle state of a job.
          *
          *     - `queued`: Due, and on its first attempt. `waiting_on` says why it has not started.
          *     - `scheduled`: Not due yet, and on its first attempt.
          *     - `retrying`: Waiting for the next attempt after a failure.
+         *     - `waiting`: Suspended until a sleep ends, a signal arrives or its child jobs finish.
          * @enum {string}
          */
-        JobState: "queued" | "running" | "succeeded" | "failed" | "cancelled" | "scheduled" | "retrying";
+        JobState: "queued" | "running" | "succeeded" | "failed" | "cancelled" | "scheduled" | "retrying" | "waiting";
+        /** @description A durable step of a job. Its kind, name and occurrence identify it. */
+        JobStep: {
+            kind: components["schemas"]["JobStepKind"];
+            name: string;
+            /**
+             * Format: int32
+             * @description Counts the job's steps of this kind and name, starting at 1.
+             */
+            occurrence: number;
+            state: components["schemas"]["JobStepState"];
+            started: components["schemas"]["Timestamp"];
+            ended?: components["schemas"]["Timestamp"] | null;
+            until?: components["schemas"]["Timestamp"] | null;
+            /** @description Why the child job has failed. */
+            error?: string;
+            /** @description ID of the child job, once it has been created. */
+            child?: string;
+            /** @description The function's result, the signal's payload, or the child job's result. */
+            result?: unknown;
+            /** @description The result in base64, if it is neither JSON nor text. */
+            result_base64?: string | null;
+        };
+        /**
+         * @description What a step does.
+         *
+         *     - `run`: Stores the result of a function that the worker has executed.
+         *     - `sleep`: Waits until a time.
+         *     - `wait`: Waits for the signal that has the step's name.
+         *     - `call`: Starts a child job and waits for it.
+         * @enum {string}
+         */
+        JobStepKind: "run" | "sleep" | "wait" | "call";
+        /**
+         * @description The state or outcome of a step.
+         *
+         *     - `pending`: The step has not ended. Record it again to get its current state.
+         *     - `failed`: The child job has failed or was cancelled.
+         *     - `timed_out`: No signal arrived before the timeout.
+         * @enum {string}
+         */
+        JobStepState: "pending" | "succeeded" | "failed" | "timed_out";
+        /** @description A page of a job's steps. */
+        JobSteps: {
+            steps: components["schemas"]["JobStep"][];
+            /**
+             * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
+             *     being the last.
+             */
+            next?: string | null;
+        };
         /**
          * @description The job that a schedule submits at each due time. The fields work as in a new job. The job gets
          *     the schedule's labels and retry policy.
@@ -4008,6 +4171,8 @@ export interface components {
              *     from when the poll was sent, not from when the response arrived.
              */
             valid_for_ms: number;
+            /** @description The job's stored steps. If there are fewer than the job's `step_count`, list them instead. */
+            steps?: components["schemas"]["JobStep"][];
         };
         /** @description State of a lease after a heartbeat. */
         LeaseExtended: {
@@ -4041,6 +4206,25 @@ export interface components {
             progress?: unknown;
             /** @description Base64 alternative to `progress`, for binary data. */
             progress_base64?: string | null;
+        };
+        /**
+         * @description Request to record steps of a job.
+         * @example {
+         *       "steps": [
+         *         {
+         *           "kind": "run",
+         *           "name": "charge",
+         *           "result": true
+         *         }
+         *       ],
+         *       "token": "1.17"
+         *     }
+         */
+        LeaseSteps: {
+            /** @description The lease token. */
+            token: string;
+            /** @description A suspended job wakes when all of these steps have ended. */
+            steps?: components["schemas"]["NewJobStep"][];
         };
         /** @description Jobs claimed by a poll. */
         Leases: {
@@ -4315,6 +4499,23 @@ export interface components {
              *     setting.
              */
             dead_letters?: string | null;
+        };
+        /** @description A step to record. */
+        NewJobStep: {
+            kind: components["schemas"]["JobStepKind"];
+            /** @description 1 to 128 bytes. For a wait, the name of the signal. */
+            name: string;
+            /**
+             * Format: uint32
+             * @description How often the attempt has used this kind and name, including this step. Default: 1.
+             */
+            occurrence?: number | null;
+            /** @description Only for a run: its result, up to 64 KiB. */
+            result?: unknown;
+            elapsed?: components["schemas"]["Duration"] | null;
+            delay?: components["schemas"]["Duration"] | null;
+            due?: components["schemas"]["Timestamp"] | null;
+            job?: components["schemas"]["NewJob"] | null;
         };
         /**
          * @description A batch of jobs for one queue
@@ -5304,7 +5505,7 @@ export interface components {
          * @description Selects the job endpoint that the report is equivalent to
          * @enum {string}
          */
-        ReportOutcome: "complete" | "fail" | "release";
+        ReportOutcome: "complete" | "fail" | "release" | "suspend";
         /** @description The result of each report, and the claimed jobs */
         ReportResults: {
             /** @description In request order */
@@ -5812,6 +6013,43 @@ export interface components {
             /** @description Comment that is stored with the decision, at most 1,024 bytes. */
             comment?: string | null;
         };
+        /** @description A request to record steps of one job */
+        StepRequest: {
+            job_id: string;
+            /** @description The lease token */
+            token: string;
+            /** @description A suspended job wakes when all of these steps have ended */
+            steps: components["schemas"]["NewJobStep"][];
+        };
+        /**
+         * @description Requests to record steps, for one job or several
+         * @example {
+         *       "requests": [
+         *         {
+         *           "job_id": "01a1fcdf-d301-7000-838b-2ee828ed8c5d",
+         *           "steps": [
+         *             {
+         *               "delay": "14d",
+         *               "kind": "sleep",
+         *               "name": "trial"
+         *             }
+         *           ],
+         *           "token": "1.17"
+         *         }
+         *       ]
+         *     }
+         */
+        StepRequests: {
+            requests: components["schemas"]["StepRequest"][];
+        };
+        StepResult: components["schemas"]["StepsRecorded"] | {
+            problem: components["schemas"]["Problem"];
+        };
+        /** @description The result of each request to record steps */
+        StepResults: {
+            /** @description In request order */
+            results: components["schemas"]["StepResult"][];
+        };
         /**
          * @description The lifecycle state of a step.
          *
@@ -5833,6 +6071,13 @@ export interface components {
              *     being the last.
              */
             next?: string | null;
+        };
+        /** @description The stored state of recorded steps. */
+        StepsRecorded: {
+            /** @description The stored state of each step, in request order. If one is pending, suspend the job. */
+            steps: components["schemas"]["JobStep"][];
+            /** @description The job was cancelled or has timed out. Stop the job and report a failure. */
+            cancel: boolean;
         };
         /** @description A shard that might have no quorum if a node stopped. */
         StopBlocker: {
@@ -8212,6 +8457,60 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
+    suspend_job: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Job ID.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                /**
+                 * @example {
+                 *       "token": "1.17"
+                 *     }
+                 */
+                "application/json": components["schemas"]["AttemptEnd"];
+            };
+        };
+        responses: {
+            /** @description The attempt has ended */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["AttemptEnded"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
     report_jobs: {
         parameters: {
             query?: {
@@ -8246,6 +8545,49 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["ReportResults"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    record_steps_of_jobs: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["StepRequests"];
+            };
+        };
+        responses: {
+            /** @description The result of each request */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["StepResults"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -11068,6 +11410,160 @@ export interface operations {
                 content: {
                     "application/json": components["schemas"]["JobRetried"];
                 };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    list_job_steps: {
+        parameters: {
+            query?: {
+                /** @description If `id` is a key: the job's queue. Default: `default`. */
+                queue?: string;
+                /** @description Page size. Default: 100. */
+                limit?: number;
+                /** @description `next` from the previous page; use the same filter. */
+                cursor?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Job ID, or `key:` followed by the job's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of steps */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["JobSteps"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    record_job_steps: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Job ID.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["LeaseSteps"];
+            };
+        };
+        responses: {
+            /** @description The steps, as replicated */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["StepsRecorded"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    signal_job: {
+        parameters: {
+            query?: {
+                /** @description If `id` is a key: the job's queue. Default: `default`. */
+                queue?: string;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Job ID, or `key:` followed by the job's key.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+                /**
+                 * @description Signal name, as specified by the waiting step.
+                 * @example collected
+                 */
+                signal: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["JobSignal"];
+            };
+        };
+        responses: {
+            /** @description The signal was stored */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
             };
             307: components["responses"]["TemporaryRedirect"];
             400: components["responses"]["BadRequest"];

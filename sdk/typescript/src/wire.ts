@@ -298,6 +298,8 @@ export function parseJob(wire: Wire["Job"]): models.Job {
     cancelledBy: wire.cancelled_by ?? undefined,
     scheduledFor: wire.scheduled_for == null ? undefined : parseTime(wire.scheduled_for),
     deadLetters: wire.dead_letters ?? undefined,
+    stepCount: wire.step_count,
+    parent: wire.parent ?? undefined,
     progress: binaryOr(wire.progress_base64, wire.progress),
     lastAttempt: wire.last_attempt == null ? undefined : parseJobAttempt(wire.last_attempt),
     correlationId: wire.correlation_id ?? wire.id,

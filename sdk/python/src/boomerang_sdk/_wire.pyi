@@ -15,6 +15,7 @@ class Lease(TypedDict):
     job: dict[str, Any]
     token: str
     valid_for_ms: int
+    steps: NotRequired[list[dict[str, Any]]]
 
 class LeaseExtended(TypedDict):
     valid_for_ms: int

@@ -165,20 +165,22 @@ steps changed state.
 - `run_ended`: A workflow run finished. `failure` is empty if it succeeded.
 """
 
-JobAttemptState = Literal["running", "succeeded", "failed", "released", "expired", "timed_out", "cancelled"]
+JobAttemptState = Literal["running", "succeeded", "failed", "released", "expired", "timed_out", "cancelled", "suspended"]
 """The state or outcome of an attempt.
 
 - `released`: The worker returned the job to the queue.
 - `expired`: The lease expired.
 - `timed_out`: The attempt exceeded the job's `timeout`.
+- `suspended`: The worker suspended the job until a step ends.
 """
 
-JobState = Literal["queued", "running", "succeeded", "failed", "cancelled", "scheduled", "retrying"]
+JobState = Literal["queued", "running", "succeeded", "failed", "cancelled", "scheduled", "retrying", "waiting"]
 """The lifecycle state of a job.
 
 - `queued`: Due, and on its first attempt. `waiting_on` says why it has not started.
 - `scheduled`: Not due yet, and on its first attempt.
 - `retrying`: Waiting for the next attempt after a failure.
+- `waiting`: Suspended until a sleep ends, a signal arrives or its child jobs finish.
 """
 
 Missed = Literal["once", "skip", "all"]
@@ -539,6 +541,7 @@ class JobFilter(TypedDict, total=False):
     - `queued`: Due, and on its first attempt. `waiting_on` says why it has not started.
     - `scheduled`: Not due yet, and on its first attempt.
     - `retrying`: Waiting for the next attempt after a failure.
+    - `waiting`: Suspended until a sleep ends, a signal arrives or its child jobs finish.
     """
     client: str
     """Matches jobs of this client, given by name or by a number such as `#17`."""
@@ -1975,6 +1978,7 @@ class Job:
     - `queued`: Due, and on its first attempt. `waiting_on` says why it has not started.
     - `scheduled`: Not due yet, and on its first attempt.
     - `retrying`: Waiting for the next attempt after a failure.
+    - `waiting`: Suspended until a sleep ends, a signal arrives or its child jobs finish.
     """
     cancelling: bool
     """The job was cancelled while running, and its worker has not stopped yet."""
@@ -2039,6 +2043,10 @@ class Job:
     """Where a copy of the job's dead letter goes, without credentials. Absent in lists and
     leases.
     """
+    step_count: int
+    """Number of the job's steps, including signals that it has not waited for yet."""
+    parent: Optional[str]
+    """ID of the job that has called this one, if any. Retry that job instead of this one."""
     progress: Any
     """Most recent progress reported by a heartbeat of any attempt. A string, bytes or any JSON
     value.
@@ -2094,6 +2102,8 @@ class Job:
             "cancelled_by": wire.get("cancelled_by"),
             "scheduled_for": None if wire.get("scheduled_for") is None else parse_timestamp(wire["scheduled_for"]),
             "dead_letters": wire.get("dead_letters"),
+            "step_count": wire["step_count"],
+            "parent": wire.get("parent"),
             "progress": decode_field(wire, "progress"),
             "last_attempt": None if wire.get("last_attempt") is None else JobAttempt.of(wire["last_attempt"]),
             "correlation_id": wire.get("correlation_id") or wire["id"],
@@ -2127,6 +2137,7 @@ class JobAttempt:
     - `released`: The worker returned the job to the queue.
     - `expired`: The lease expired.
     - `timed_out`: The attempt exceeded the job's `timeout`.
+    - `suspended`: The worker suspended the job until a step ends.
     """
     worker_id: str
     token: str
