@@ -1,5 +1,5 @@
-//! Runs the examples in `docs/guides`, `docs/getting-started.md` and the README, each file against
-//! its own node.
+//! Runs the shell examples in `docs/guides`, `docs/getting-started.md`, the reference for durable
+//! steps and the README, each file against its own node.
 //!
 //! The `sh` blocks of a guide form one script, in which every command must succeed. A `text` block
 //! is the expected standard output of the preceding `sh` block, compared line by line: `...`
@@ -155,6 +155,11 @@ fn cron() {
 #[test]
 fn workers() {
     run_guide("workers.md");
+}
+
+#[test]
+fn job_steps() {
+    run_examples("job-steps.md", include_str!("../../../docs/reference/job-steps.md"));
 }
 
 #[test]

@@ -42,6 +42,10 @@ JOBS_PER_HELD_KEY = 10
 OTHER_KEYS = 100
 JOBS_PER_MEASUREMENT = 20_000
 PAIRS = 5
+SLEEPER_STEPS = [
+    {"kind": "run", "name": "charge", "result": {"receipt": "r-0123456789", "cents": 990}},
+    {"kind": "sleep", "name": "trial", "delay": "30d"},
+]
 PROGRESS_SECONDS = 10
 STALL_SECONDS = 60
 # A node has settled once it uses less than this share of a core for SETTLE_SECONDS.
@@ -137,8 +141,17 @@ async def submit(node, queue, count, make_job):
     await asyncio.gather(*(producer() for _ in range(CONNECTIONS)))
 
 
+async def record_steps(node, leases, steps):
+    requests = [{"job_id": lease["job"]["id"], "token": lease["token"], "steps": steps} for lease in leases]
+    response = await node.call("POST", "/jobs/steps", {"requests": requests})
+    for result in response["results"]:
+        if "problem" in result:
+            raise RuntimeError(f"steps were rejected: {result['problem']}")
+
+
 async def work(node, worker, queue, outcome, on_finished):
-    """Ends every job of the queue with `outcome`, until it is cancelled."""
+    """Ends every job of the queue with `outcome`, until it is cancelled. To suspend a job, it first
+    records SLEEPER_STEPS."""
     claim = {"queues": [queue], "slots": SLOTS}
     leases = []
     while True:
@@ -147,6 +160,8 @@ async def work(node, worker, queue, outcome, on_finished):
             poll = {**claim, "wait": "1s"}
             leases = (await node.call("POST", f"/workers/{worker}/poll", poll))["leases"]
             continue
+        if outcome == "suspend":
+            await record_steps(node, leases, SLEEPER_STEPS)
         reports = [
             {"job_id": lease["job"]["id"], "outcome": outcome, "report": {"token": lease["token"]}}
             for lease in leases
@@ -237,6 +252,32 @@ async def steps(node, scale):
         return [await check_memory(node, idle_mb), await check_latency("a new run", run_workflow, RUN_GOAL_MS)]
 
 
+async def sleepers(node, scale):
+    """Jobs that have stored a step and sleep."""
+    idle_mb = await node.settled_memory_mb()
+    count = round(ITEMS * scale)
+    await node.call("PUT", "/queues/sleepers", {"lease": "10m"})
+    await asyncio.gather(
+        submit(node, "sleepers", count, lambda number: {"handler": "h", "payload": {"customer": number}}),
+        drain(node, "sleepers", "suspend", count),
+    )
+
+    async def run_job(_sample):
+        job = await node.call("POST", "/jobs", {"queue": "sleepers", "handler": "h"})
+        state = (await node.call("GET", f"/jobs/{job['id']}/result?wait=20s"))["state"]
+        if state != "succeeded":
+            raise RuntimeError(f"the new job is {state}")
+
+    async with workers(node, "sleepers", "complete"):
+        goals_met = [await check_memory(node, idle_mb), await check_latency("a new job", run_job, RUN_GOAL_MS)]
+    # The worker would have completed any job that was not asleep.
+    pending = (await node.call("GET", "/queues/sleepers"))["counts"]["pending"]
+    if pending != count:
+        raise RuntimeError(f"{pending:,} jobs sleep instead of {count:,}")
+    print(f"  {pending:,} jobs sleep")
+    return goals_met
+
+
 async def keys(node, scale):
     """Concurrency keys with delayed jobs."""
     idle_mb = await node.settled_memory_mb()
@@ -295,7 +336,7 @@ async def rates(node, scale):
     return [check("throughput of other keys", result, median >= THROUGHPUT_GOAL_PERCENT, goal)]
 
 
-SCENARIOS = {scenario.__name__: scenario for scenario in (steps, keys, rates)}
+SCENARIOS = {scenario.__name__: scenario for scenario in (steps, sleepers, keys, rates)}
 
 
 def parse_args():
