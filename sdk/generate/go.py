@@ -19,15 +19,15 @@ stop_bulk_change* put_schedule get_schedule list_schedules delete_schedule previ
 get_schedule_next_times get_schedule_history backfill_schedule pause_schedule* resume_schedule*
 trigger_schedule put_destination get_destination list_destinations delete_destination
 pause_destination* resume_destination* list_events list_dead_letters get_dead_letter
-delete_dead_letter get_job list_jobs list_job_attempts update_job cancel_job* retry_job cancel_jobs
-retry_jobs put_queue get_queue list_queues delete_queue pause_queue* resume_queue* list_queue_keys
-put_queue_key delete_queue_key drain_worker* resume_worker* get_workflow list_workflows
-delete_workflow create_run publish_workflow_event get_run list_runs list_run_steps get_run_history
-update_run cancel_run* retry_run cancel_runs retry_runs pause_run* resume_run* signal_run*
-approve_step reject_step complete_step
+delete_dead_letter get_job list_jobs list_job_attempts list_job_steps signal_job update_job
+cancel_job* retry_job cancel_jobs retry_jobs put_queue get_queue list_queues delete_queue
+pause_queue* resume_queue* list_queue_keys put_queue_key delete_queue_key drain_worker*
+resume_worker* get_workflow list_workflows delete_workflow create_run publish_workflow_event get_run
+list_runs list_run_steps get_run_history update_run cancel_run* retry_run cancel_runs retry_runs
+pause_run* resume_run* signal_run* approve_step reject_step complete_step
 """.split()
 # The schemas that handwritten code sends, receives, and uses without exporting them.
-REQUESTS = "NewTask NewJob TaskUpdate DeadLetterReplay DeadLetterSelection".split()
+REQUESTS = "NewTask NewJob NewJobStep TaskUpdate DeadLetterReplay DeadLetterSelection".split()
 RESPONSES = "TaskCreated JobCreated TaskUpdated ReplayedDeadLetter Problem".split()
 PRIVATE = """WorkerProfile WorkerLoad WorkerPoll WorkerInstructions WorkerState Lease Leases LeaseHeartbeat
 LeaseExtended AttemptEnd LogAppend LogChunk JobLog ReplayResult DeadLettersPurged""".split()
@@ -35,7 +35,10 @@ LeaseExtended AttemptEnd LogAppend LogChunk JobLog ReplayResult DeadLettersPurge
 POINTERS = """TaskUpdate.delay TaskUpdate.dead_letters Reschedule.delay AttemptEnd.delay RetryPolicy.jitter_percent
 QueueSettings.rate_limit QueueSettings.concurrency_per_key QueueSettings.max_length JobAttempt.exit_code
 QueueSettings.concurrency QueueSettings.rate_limit_per_key QueueSettings.dead_letters KeyOverrides.concurrency
-KeyOverrides.rate_limit JobChange.delay JobChange.priority NewJob.dead_letters Event.occurrence Event.shard""".split()
+KeyOverrides.rate_limit JobChange.delay JobChange.priority NewJob.dead_letters Event.occurrence Event.shard
+NewJobStep.delay JobOptions.priority JobOptions.dead_letters""".split()
+# `Step` is the function that runs a durable step.
+RENAMED = {"Step": "RunStep"}
 NO_WAIT = '// Return at once instead of waiting for the change to end. See [Client.GetBulkChange].\nNoWait bool `json:"-"`'
 EXTRA_FIELDS = {
     "TaskUpdate": '// If not 0, fail with [ErrConflict] unless the task has this version.\nExpectedVersion int64 `json:"-"`',
@@ -78,7 +81,7 @@ def go_type(type: Type, is_request: bool) -> str:
 def declare(source: Object, is_request: bool) -> str:
     """Adds a type and the types that it uses to `declared`, and returns its Go name."""
     name = source.name
-    go_name = f"wire{name}" if name in PRIVATE else name
+    go_name = f"wire{name}" if name in PRIVATE else RENAMED.get(name, name)
     if name in declared and (declared[name][1] or not is_request):
         return go_name
     text = source.description
@@ -199,6 +202,30 @@ def method(entry: str) -> str:
     return f"{comment(text)}func (c *Client) {name}({', '.join(signature)}) {result} {{\n{prelude}return {call}\n}}\n"
 
 
+def job_options() -> str:
+    """Declares the options of a typed job, and returns the conversions that must cover every field."""
+    set_by_definition = ["handler", "payload", "content_type", "command", "env", "working_dir", "user", "container"]
+    fields = schema_object("NewJob").without(set_by_definition).fields
+    fields = [replace(field, description="Default: default") if field.name == "queue" else field for field in fields]
+    declare(Object("JobOptions", "JobOptions holds the defaults of a [Definition], or the options of one of its jobs", fields), True)
+    special = {"labels": "maps.Copy(job.Labels, o.Labels)\n", "priority": "job.Priority = *cmp.Or(o.Priority, &job.Priority)\n"}
+    assignments = [special.get(field.name) or "job.{0} = cmp.Or(o.{0}, job.{0})\n".format(camel(field.name)) for field in fields]
+    members = [f"{camel(name)}: j.{camel(name)},\n" for name in schema_object("JobTemplate").field_names]
+    return f"""// applyTo copies the fields that are set. The job's Labels must not be nil.
+func (o *JobOptions) applyTo(job *NewJob) {{
+if o == nil {{
+return
+}}
+{"".join(assignments)}}}
+
+// template returns the fields that the job of a schedule can have.
+func (j *NewJob) template() *JobTemplate {{
+return &JobTemplate{{
+{"".join(members)}}}
+}}
+"""
+
+
 def third_person(verb: str) -> str:
     return re.sub("ys$", "ies", verb + ("es" if verb.endswith("sh") else "s"))
 
@@ -213,7 +240,8 @@ def generate() -> dict[Path, str]:
     for name in REQUESTS + RESPONSES + PRIVATE:
         declare(schema_object(name), name in REQUESTS)
     declare(step_job(), True)
+    methods.append(job_options())
     return {
-        SDK_DIR / "go/methods.go": go_file(["context", "crypto/rand", "iter"], methods),
+        SDK_DIR / "go/methods.go": go_file(["cmp", "context", "crypto/rand", "iter", "maps"], methods),
         SDK_DIR / "go/models.go": go_file(["encoding/json", "time"], [declared[name][0] for name in sorted(declared)]),
     }

@@ -1,5 +1,6 @@
 // Package boomerang is the Go SDK for Boomerang, a durable replicated scheduler.
 //
+//   - An [App] has typed jobs, declared with [Define], whose handlers can use durable steps.
 //   - A [Client] creates and manages tasks, jobs, schedules and workflow runs.
 //   - A [Worker] claims jobs from queues and runs a [Handler] for each.
 //   - A [Receiver] verifies and deduplicates the webhooks that deliver tasks.
@@ -46,6 +47,9 @@ type Config struct {
 	Client, Password string
 	// An API key or a JWT, instead of Client and Password.
 	Key string
+	// Returns an API key or a JWT, instead of Key. It is called again after three quarters of the
+	// time until expires, which may be zero, and when a node responds with status 401.
+	Credentials func(context.Context) (key string, expires time.Time, err error)
 	// Default: the namespace in which the client has a role.
 	Namespace string
 	// Time limit for a call, including its retries. A context can only shorten it. Default: 30s.
@@ -80,6 +84,9 @@ type Client struct {
 	header  http.Header
 	current atomic.Int32 // Index of the node at which calls start.
 	creates coalescer[createLane, *createCall]
+
+	cached   atomic.Pointer[credential]
+	renewing chan struct{} // Held during a call of Config.Credentials.
 }
 
 // NewClient validates config and returns a client. It connects on the first call.
@@ -95,7 +102,7 @@ func NewClient(config Config) (*Client, error) {
 		}
 		config.URLs[i] = strings.TrimRight(address, "/")
 	}
-	c := &Client{header: http.Header{"Content-Type": {"application/json"}}}
+	c := &Client{header: http.Header{"Content-Type": {"application/json"}}, renewing: make(chan struct{}, 1)}
 	switch {
 	case config.Timeout < 0 || config.AttemptTimeout < 0:
 		return nil, errors.New("boomerang: Timeout and AttemptTimeout must not be negative")
@@ -103,7 +110,9 @@ func NewClient(config Config) (*Client, error) {
 		return nil, errors.New("boomerang: Client and Password must be set together")
 	case config.Key != "" && config.Client != "":
 		return nil, errors.New("boomerang: set either Client and Password, or Key, but not both")
-	case strings.ContainsFunc(config.Key, func(r rune) bool { return r <= ' ' }):
+	case config.Credentials != nil && (config.Key != "" || config.Client != ""):
+		return nil, errors.New("boomerang: Credentials cannot be combined with Key, or with Client and Password")
+	case !isValidKey(config.Key):
 		return nil, errors.New("boomerang: Key must not contain spaces or line breaks")
 	case config.Key != "":
 		c.header.Set("Authorization", "Bearer "+config.Key)
@@ -316,8 +325,29 @@ func (c *Client) attempt(
 	return "", nil
 }
 
-// open sends a request and waits for the response's headers.
+// open sends a request and waits for the response's headers. If the node rejects a key from
+// Config.Credentials, open sends the request once more with a new one.
 func (c *Client) open(ctx context.Context, method, address string, header http.Header, body []byte) (*http.Response, error) {
+	if c.config.Credentials == nil {
+		return c.roundTrip(ctx, method, address, header, body)
+	}
+	header = maps.Clone(header)
+	for rejected := (*credential)(nil); ; {
+		current, err := c.credential(ctx, rejected)
+		if err != nil {
+			return nil, err
+		}
+		header.Set("Authorization", "Bearer "+current.key)
+		response, err := c.roundTrip(ctx, method, address, header, body)
+		if err != nil || response.StatusCode != http.StatusUnauthorized || rejected != nil {
+			return response, err
+		}
+		response.Body.Close()
+		rejected = current
+	}
+}
+
+func (c *Client) roundTrip(ctx context.Context, method, address string, header http.Header, body []byte) (*http.Response, error) {
 	// A custom transport may report neither event, which leaves the outcome unknown.
 	var dialed, connected atomic.Bool
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{

@@ -31,6 +31,8 @@ const (
 	progressInterval = 500 * time.Millisecond
 	// Without a delay, this worker would claim the job again immediately.
 	unknownHandlerDelay = 5 * time.Second
+	// A handler that runs this long after its context has ended is reported as stuck.
+	stuckAfter = 5 * time.Second
 )
 
 // The reasons that a handler's context ends, as returned by [context.Cause].
@@ -87,6 +89,7 @@ func Release(err error, delay time.Duration, scope ReleaseScope) error {
 // safe for concurrent use, and never wait for the network.
 type Lease struct {
 	worker            *Worker
+	job               *Job
 	jobID, token      string
 	needs             capacity
 	duration, timeout time.Duration
@@ -100,6 +103,7 @@ type Lease struct {
 	handled         chan struct{} // Closed when the handler has returned.
 	newProgress     signal
 	flushed         signal
+	steps           stepState
 
 	mu       sync.Mutex
 	expires  time.Time // Zero once the cluster has rejected the lease as stale.
@@ -119,6 +123,7 @@ func newLease(w *Worker, claim *wireLease, sent time.Time) *Lease {
 	resources := cmp.Or(claim.Job.Resources, &Resources{})
 	l := &Lease{
 		worker:      w,
+		job:         &claim.Job,
 		jobID:       claim.Job.ID,
 		token:       claim.Token,
 		needs:       capacity{1, resources.CPUMillis, resources.MemoryBytes},
@@ -131,9 +136,20 @@ func newLease(w *Worker, claim *wireLease, sent time.Time) *Lease {
 		expires:     sent.Add(time.Duration(claim.ValidForMS) * time.Millisecond),
 	}
 	l.ctx, l.close = context.WithCancel(w.ctx)
-	l.handlerCtx, l.stop = context.WithCancelCause(l.ctx)
+	l.handlerCtx, l.stop = context.WithCancelCause(context.WithValue(l.ctx, leaseKey{}, l))
 	return l
 }
+
+type leaseKey struct{}
+
+// LeaseFromContext returns the lease of the job whose handler got ctx, or nil.
+func LeaseFromContext(ctx context.Context) *Lease {
+	lease, _ := ctx.Value(leaseKey{}).(*Lease)
+	return lease
+}
+
+// Job returns the job as it was when the worker claimed it.
+func (l *Lease) Job() *Job { return l.job }
 
 // Token returns the lease token, "<term>.<index>". Use it as a fencing token: compared as a pair of
 // numbers, it is greater than the token of every earlier claim of the job.
@@ -233,7 +249,7 @@ func (l *Lease) uploadLog() {
 }
 
 // run calls the job's handler and reports the outcome.
-func (l *Lease) run(job *Job) {
+func (l *Lease) run(steps []JobStep) {
 	// The lease counts from when the claim was sent, so after a long poll little of it may be left.
 	if l.Remaining() < l.duration/2 {
 		l.heartbeat()
@@ -250,11 +266,11 @@ func (l *Lease) run(job *Job) {
 		}
 		l.finish(result, err, stack)
 	}()
-	job.CorrelationID = cmp.Or(job.CorrelationID, job.ID)
-	result, err = l.callHandler(job)
+	l.job.CorrelationID = cmp.Or(l.job.CorrelationID, l.jobID)
+	result, err = l.callHandler(l.job, steps)
 }
 
-func (l *Lease) callHandler(job *Job) (Value, error) {
+func (l *Lease) callHandler(job *Job, steps []JobStep) (Value, error) {
 	if cause := context.Cause(l.handlerCtx); cause != nil {
 		return Value{}, cause
 	}
@@ -262,10 +278,18 @@ func (l *Lease) callHandler(job *Job) (Value, error) {
 	if handler == nil {
 		return Value{}, Release(fmt.Errorf("this worker has no handler '%s'", job.Handler), unknownHandlerDelay, ReleaseScopeJob)
 	}
+	if err := l.loadSteps(steps); err != nil {
+		return Value{}, err
+	}
+	// Steps on other goroutines also finish after a panic.
+	defer l.steps.close(l.handlerCtx)
 	result, err := handler(l.handlerCtx, job, l)
-	if err != nil {
+	if err := l.settle(err); err != nil {
 		// Format the error here, where a panic in its Error method is still recovered.
 		return Value{}, fmt.Errorf("%w", err)
+	}
+	if suspension := l.suspension(); suspension != nil {
+		return Value{}, suspension
 	}
 	value, err := snapshot(result, resultBytesMax)
 	if err != nil {
@@ -278,7 +302,9 @@ func (l *Lease) callHandler(job *Job) (Value, error) {
 func (l *Lease) finish(result Value, err error, stack string) {
 	close(l.handled)
 	outcome, end := "complete", wireAttemptEnd{Token: l.token, Result: result}
-	if err != nil {
+	if err == errStepPending {
+		outcome = "suspend"
+	} else if err != nil {
 		outcome = "fail"
 		var failure *jobFailure
 		switch cause := context.Cause(l.handlerCtx); {
@@ -343,8 +369,23 @@ func (l *Lease) maintain() {
 		go func() {
 			for sleep(l.handlerCtx, l.stopIfDue()) {
 			}
+			l.warnIfStuck()
 		}()
 	})
+}
+
+// warnIfStuck warns if a stopped handler does not return. Its slot stays in use until it does.
+func (l *Lease) warnIfStuck() {
+	select {
+	case <-l.handled:
+		return
+	case <-time.After(min(stuckAfter, l.worker.config.HeartbeatInterval)):
+	}
+	stuck := l.worker.stuck.Add(1)
+	defer l.worker.stuck.Add(-1)
+	l.warn("job handler ignores its context, its slot is stuck until it returns",
+		"cause", context.Cause(l.handlerCtx), "stuck_slots", stuck, "slots", l.worker.config.Concurrency)
+	<-l.handled
 }
 
 // stopIfDue stops the handler if a deadline has passed. It returns the time until the next one.
@@ -408,11 +449,16 @@ func (l *Lease) heartbeat() error {
 	}
 	l.mu.Unlock()
 	if response.Cancel {
-		// The node also sets Cancel after a timeout. The first cause wins.
-		l.stopIfDue()
-		l.stop(ErrJobCancelled)
+		l.stopOnRequest()
 	}
 	return nil
+}
+
+// stopOnRequest handles Cancel in a response.
+func (l *Lease) stopOnRequest() {
+	// The node also sets Cancel after a timeout. The first cause wins.
+	l.stopIfDue()
+	l.stop(ErrJobCancelled)
 }
 
 // sendWithRetries retries transient errors until the lease expires.

@@ -4,9 +4,11 @@
 package boomerang
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"iter"
+	"maps"
 )
 
 // GetTask gets a task.
@@ -265,6 +267,25 @@ func (c *Client) ListJobAttempts(ctx context.Context, id string, opts *ListJobAt
 	return fetchList[JobAttempt](ctx, c, request{method: "GET", path: "/v1/jobs/%s/attempts", args: []string{id}, query: opts}, "attempts")
 }
 
+// ListJobSteps lists the steps of a job.
+//
+// Returns them in the order in which they were stored. The worker that holds the job's lease
+// may also list them.
+func (c *Client) ListJobSteps(ctx context.Context, id string, opts *ListJobStepsOptions) iter.Seq2[*JobStep, error] {
+	return paginate[JobStep](ctx, c, request{method: "GET", path: "/v1/jobs/%s/steps", args: []string{id}, query: opts}, "steps")
+}
+
+// SignalJob sends a signal to a job.
+//
+// Each signal ends one wait with its name. If the job is not waiting for it yet, the signal is
+// stored until it is. Fails with too_late if the job has finished.
+func (c *Client) SignalJob(ctx context.Context, id string, signal string, params JobSignal) error {
+	if params.IdempotencyKey == "" {
+		params.IdempotencyKey = rand.Text()
+	}
+	return c.do(ctx, request{method: "POST", path: "/v1/jobs/%s/signals/%s", args: []string{id, signal}, body: params, idempotent: true}, nil)
+}
+
 // UpdateJob changes a job.
 //
 // Changes the due time, payload or priority. Fails with too_late if the job is running or has
@@ -420,8 +441,8 @@ func (c *Client) ListRuns(ctx context.Context, opts *ListRunsOptions) iter.Seq2[
 // ListRunSteps lists the steps of a run.
 //
 // Returns the steps in definition order, and their child steps.
-func (c *Client) ListRunSteps(ctx context.Context, id string, opts *ListRunStepsOptions) iter.Seq2[*Step, error] {
-	return paginate[Step](ctx, c, request{method: "GET", path: "/v1/runs/%s/steps", args: []string{id}, query: opts}, "steps")
+func (c *Client) ListRunSteps(ctx context.Context, id string, opts *ListRunStepsOptions) iter.Seq2[*RunStep, error] {
+	return paginate[RunStep](ctx, c, request{method: "GET", path: "/v1/runs/%s/steps", args: []string{id}, query: opts}, "steps")
 }
 
 // GetRunHistory gets the history of a run.
@@ -509,4 +530,51 @@ func (c *Client) RejectStep(ctx context.Context, id string, step string, params 
 // ended.
 func (c *Client) CompleteStep(ctx context.Context, params StepCompletion) error {
 	return c.do(ctx, request{method: "POST", path: "/v1/runs/complete", body: params}, nil)
+}
+
+// applyTo copies the fields that are set. The job's Labels must not be nil.
+func (o *JobOptions) applyTo(job *NewJob) {
+	if o == nil {
+		return
+	}
+	job.Queue = cmp.Or(o.Queue, job.Queue)
+	job.Name = cmp.Or(o.Name, job.Name)
+	maps.Copy(job.Labels, o.Labels)
+	job.Delay = cmp.Or(o.Delay, job.Delay)
+	job.Due = cmp.Or(o.Due, job.Due)
+	job.Priority = *cmp.Or(o.Priority, &job.Priority)
+	job.Resources = cmp.Or(o.Resources, job.Resources)
+	job.Retry = cmp.Or(o.Retry, job.Retry)
+	job.Lease = cmp.Or(o.Lease, job.Lease)
+	job.Timeout = cmp.Or(o.Timeout, job.Timeout)
+	job.IdempotencyKey = cmp.Or(o.IdempotencyKey, job.IdempotencyKey)
+	job.Key = cmp.Or(o.Key, job.Key)
+	job.ConcurrencyKey = cmp.Or(o.ConcurrencyKey, job.ConcurrencyKey)
+	job.CorrelationID = cmp.Or(o.CorrelationID, job.CorrelationID)
+	job.OnConflict = cmp.Or(o.OnConflict, job.OnConflict)
+	job.ExpiresAfter = cmp.Or(o.ExpiresAfter, job.ExpiresAfter)
+	job.DeadLetters = cmp.Or(o.DeadLetters, job.DeadLetters)
+}
+
+// template returns the fields that the job of a schedule can have.
+func (j *NewJob) template() *JobTemplate {
+	return &JobTemplate{
+		Queue:          j.Queue,
+		Name:           j.Name,
+		Command:        j.Command,
+		Handler:        j.Handler,
+		Payload:        j.Payload,
+		Env:            j.Env,
+		WorkingDir:     j.WorkingDir,
+		User:           j.User,
+		Container:      j.Container,
+		Labels:         j.Labels,
+		Priority:       j.Priority,
+		Resources:      j.Resources,
+		Lease:          j.Lease,
+		Timeout:        j.Timeout,
+		ConcurrencyKey: j.ConcurrencyKey,
+		ContentType:    j.ContentType,
+		CorrelationID:  j.CorrelationID,
+	}
 }

@@ -1076,10 +1076,106 @@ type wireJobLog struct {
 	CorrelationID string         `json:"correlation_id"`
 }
 
+// JobOptions holds the defaults of a [Definition], or the options of one of its jobs.
+type JobOptions struct {
+	// Default: default.
+	Queue string `json:"queue,omitzero"`
+	// Name for display and filtering. It need not be unique.
+	Name string `json:"name,omitzero"`
+	// Key-value pairs for filtering jobs.
+	Labels map[string]string `json:"labels,omitzero"`
+	// Time from now until the job is due. Set at most one of delay and due. With neither, the job
+	// is due immediately.
+	Delay time.Duration `json:"delay,omitzero"`
+	// Absolute due time.
+	Due time.Time `json:"due,omitzero"`
+	// From 0 to the queue's priorities minus 1. Higher priorities run first.
+	Priority *int `json:"priority,omitzero"`
+	// The resources that a worker must have free to run the job.
+	Resources *Resources `json:"resources,omitzero"`
+	// Default: the queue's retry policy. Without one, a handler is retried for at least 24 hours,
+	// and a command or container gets three attempts.
+	Retry *RetryPolicy `json:"retry,omitzero"`
+	// How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the queue's
+	// lease.
+	Lease time.Duration `json:"lease,omitzero"`
+	// Time limit for one attempt, at most one year. Default: no limit.
+	Timeout time.Duration `json:"timeout,omitzero"`
+	// Idempotency key, at most 256 bytes. While the queue retains a job with this key, even a
+	// finished one, submitting the key again returns that job. It is scoped by the job's key, or
+	// else by its concurrency_key: with a different one, the submission is a separate request. Over
+	// HTTP, the Idempotency-Key header is equivalent.
+	IdempotencyKey string `json:"idempotency_key,omitzero"`
+	// The application's own name for the job, such as order-17, at most 256 bytes. At most one
+	// unfinished job of the client in the queue holds the key. In a queue with several partitions,
+	// a job that also has a concurrency_key must use the same value for both. HTTP paths accept
+	// key:KEY in place of an ID.
+	Key string `json:"key,omitzero"`
+	// Groups jobs for fair queueing: different keys are served round-robin. The queue's
+	// concurrency_per_key, rate_limit_per_key and ordered apply to the jobs with the same key. The
+	// key may be at most 256 bytes long.
+	ConcurrencyKey string `json:"concurrency_key,omitzero"`
+	// ID passed to the worker and included in the job's log and result. Default: the
+	// X-Correlation-Id header, else the job ID.
+	CorrelationID string     `json:"correlation_id,omitzero"`
+	OnConflict    OnConflict `json:"on_conflict,omitzero"`
+	// No attempt starts later than this after the job's first due time. The job then fails with the
+	// class expired. Default: the job never expires.
+	ExpiresAfter time.Duration `json:"expires_after,omitzero"`
+	// Where to send a copy of the job's dead letter. Empty sends none. Default: the queue's
+	// setting.
+	DeadLetters *string `json:"dead_letters,omitzero"`
+}
+
+func (v JobOptions) MarshalJSON() (data []byte, err error) {
+	type plain JobOptions
+	w := struct {
+		*plain
+		Delay        duration  `json:"delay,omitzero"`
+		Due          timestamp `json:"due,omitzero"`
+		Lease        duration  `json:"lease,omitzero"`
+		Timeout      duration  `json:"timeout,omitzero"`
+		ExpiresAfter duration  `json:"expires_after,omitzero"`
+	}{plain: (*plain)(&v)}
+	w.Delay = duration(v.Delay)
+	w.Due = timestamp(v.Due)
+	w.Lease = duration(v.Lease)
+	w.Timeout = duration(v.Timeout)
+	w.ExpiresAfter = duration(v.ExpiresAfter)
+	return marshal(w)
+}
+
+func (v *JobOptions) UnmarshalJSON(data []byte) error {
+	type plain JobOptions
+	w := struct {
+		*plain
+		Delay        duration  `json:"delay,omitzero"`
+		Due          timestamp `json:"due,omitzero"`
+		Lease        duration  `json:"lease,omitzero"`
+		Timeout      duration  `json:"timeout,omitzero"`
+		ExpiresAfter duration  `json:"expires_after,omitzero"`
+	}{plain: (*plain)(v)}
+	err := json.Unmarshal(data, &w)
+	v.Delay = time.Duration(w.Delay)
+	v.Due = time.Time(w.Due)
+	v.Lease = time.Duration(w.Lease)
+	v.Timeout = time.Duration(w.Timeout)
+	v.ExpiresAfter = time.Duration(w.ExpiresAfter)
+	return err
+}
+
 // Result of retrying a job.
 type JobRetried struct {
 	Due   time.Time `json:"due"`
 	State JobState  `json:"state"`
+}
+
+// JobSignal is a signal for a job.
+type JobSignal struct {
+	// Becomes the result of the wait. Up to 64 KiB.
+	Payload any `json:"payload,omitzero"`
+	// The job ignores later signals with the same name and idempotency key. At most 256 bytes.
+	IdempotencyKey string `json:"idempotency_key,omitzero"`
 }
 
 // JobState is the lifecycle state of a job.
@@ -1386,6 +1482,12 @@ type ListEventsOptions struct {
 // ListJobAttemptsOptions holds the optional parameters of [Client.ListJobAttempts].
 type ListJobAttemptsOptions struct {
 	State JobAttemptState `json:"state,omitzero"`
+}
+
+// ListJobStepsOptions holds the optional parameters of [Client.ListJobSteps].
+type ListJobStepsOptions struct {
+	// Page size. Default: 100.
+	Limit int `json:"limit,omitzero"`
 }
 
 // ListJobsOptions holds the optional parameters of [Client.ListJobs].
@@ -1867,6 +1969,55 @@ func (v *NewJob) UnmarshalJSON(data []byte) error {
 	v.Lease = time.Duration(w.Lease)
 	v.Timeout = time.Duration(w.Timeout)
 	v.ExpiresAfter = time.Duration(w.ExpiresAfter)
+	return err
+}
+
+// NewJobStep is a step to record.
+type NewJobStep struct {
+	Kind JobStepKind `json:"kind"`
+	// 1 to 128 bytes. For a wait, the name of the signal.
+	Name string `json:"name"`
+	// How often the attempt has used this kind and name, including this step. Default: 1.
+	Occurrence int `json:"occurrence,omitzero"`
+	// Only for a run: its result, up to 64 KiB.
+	Result any `json:"result,omitzero"`
+	// Only for a run: how long the function took.
+	Elapsed time.Duration `json:"elapsed,omitzero"`
+	// The duration of a sleep, or the timeout of a wait. Set at most one of delay and due.
+	Delay *time.Duration `json:"delay,omitzero"`
+	// When a sleep ends or a wait times out.
+	Due time.Time `json:"due,omitzero"`
+	// Only for a call: the child job, which also gets its parent's labels. It cannot have key,
+	// idempotency_key or dead_letters.
+	Job *NewJob `json:"job,omitzero"`
+}
+
+func (v NewJobStep) MarshalJSON() (data []byte, err error) {
+	type plain NewJobStep
+	w := struct {
+		*plain
+		Elapsed duration  `json:"elapsed,omitzero"`
+		Delay   *duration `json:"delay,omitzero"`
+		Due     timestamp `json:"due,omitzero"`
+	}{plain: (*plain)(&v)}
+	w.Elapsed = duration(v.Elapsed)
+	w.Delay = (*duration)(v.Delay)
+	w.Due = timestamp(v.Due)
+	return marshal(w)
+}
+
+func (v *NewJobStep) UnmarshalJSON(data []byte) error {
+	type plain NewJobStep
+	w := struct {
+		*plain
+		Elapsed duration  `json:"elapsed,omitzero"`
+		Delay   *duration `json:"delay,omitzero"`
+		Due     timestamp `json:"due,omitzero"`
+	}{plain: (*plain)(v)}
+	err := json.Unmarshal(data, &w)
+	v.Elapsed = time.Duration(w.Elapsed)
+	v.Delay = (*time.Duration)(w.Delay)
+	v.Due = time.Time(w.Due)
 	return err
 }
 
@@ -3051,8 +3202,8 @@ type ScheduleStored struct {
 	Change ScheduleChange `json:"change"`
 }
 
-// Step is a step of a workflow run and its current state.
-type Step struct {
+// RunStep is a step of a workflow run and its current state.
+type RunStep struct {
 	// The step's ID. A child step's ID includes its index, such as resize[3].
 	ID string `json:"id"`
 	// As in WorkflowNode.

@@ -60,6 +60,7 @@ type scenario struct {
 	deliveries chan *Delivery
 
 	worker   *Worker
+	steps    *Definition[[]stepAction, []any]
 	ended    chan struct{}
 	endedErr error
 	messages chan string
@@ -468,7 +469,9 @@ func (s *scenario) control(name string, args object) (any, error) {
 		args["load_max"], args["poll_wait"] = 100, cmp.Or(args["poll_wait"], "100ms")
 		options := decodeArgument(reflect.TypeFor[WorkerConfig](), args).Interface().(WorkerConfig)
 		options.Handlers = map[string]Handler{"act": s.act}
-		s.worker, s.ended = must(NewWorker(newClient(s.t, config), options)), make(chan struct{})
+		app := &App{Client: newClient(s.t, config)}
+		s.steps = Define(app, "steps", s.runSteps, nil)
+		s.worker, s.ended = must(app.NewWorker(options)), make(chan struct{})
 		go func() {
 			s.endedErr = s.worker.Run(s.t.Context())
 			close(s.ended)
@@ -604,4 +607,77 @@ func (s *scenario) act(ctx context.Context, job *Job, lease *Lease) (result any,
 		}
 	}
 	return result, nil
+}
+
+type stepAction struct {
+	Claim, Times                                     int
+	Step, Number, Sleep, Wait, Timeout, Snooze, Fail string
+	Returns                                          any
+	Steps                                            []string
+	Call                                             []stepAction
+	CallAll                                          [][]stepAction `json:"call_all"`
+	Catch, Permanent                                 bool
+}
+
+// runSteps is the handler of the typed job.
+func (s *scenario) runSteps(ctx context.Context, actions []stepAction) ([]any, error) {
+	values := []any{}
+	for _, action := range actions {
+		if action.Claim != 0 && action.Claim != LeaseFromContext(ctx).Job().LastAttempt.Claim {
+			continue
+		}
+		value, err := s.runStep(ctx, action)
+		if err != nil {
+			return nil, err
+		}
+		values = append(values, value)
+	}
+	return values, nil
+}
+
+func (s *scenario) runStep(ctx context.Context, action stepAction) (any, error) {
+	inParentQueue := &CallOptions{Job: JobOptions{Queue: LeaseFromContext(ctx).Job().Queue}}
+	switch {
+	case action.Step != "":
+		value, err := Step(ctx, action.Step, func(context.Context) (any, error) {
+			s.messages <- action.Step
+			if action.Times > 0 {
+				return strings.Repeat(action.Returns.(string), action.Times), nil
+			}
+			return action.Returns, nil
+		})
+		if err == nil && action.Times > 0 {
+			return len(value.(string)), nil
+		}
+		return value, err
+	case action.Steps != nil:
+		names := make([]string, len(action.Steps))
+		return names, concurrently(len(names), func(i int) (err error) {
+			names[i], err = Step(ctx, action.Steps[i], returning(action.Steps[i]))
+			return err
+		})
+	case action.Number != "":
+		return Step(ctx, action.Number, returning(1))
+	case action.Sleep != "":
+		return nil, Sleep(ctx, "", parseDuration(action.Sleep))
+	case action.Wait != "":
+		payload, ok, err := Wait[any](ctx, action.Wait, parseDuration(action.Timeout))
+		if !ok {
+			return nil, err
+		}
+		return object{"payload": payload}, nil
+	case action.Call != nil:
+		result, err := Call(ctx, s.steps, action.Call, inParentQueue)
+		if action.Catch && errors.As(err, new(*JobError)) {
+			return "caught", nil
+		}
+		return result, err
+	case action.CallAll != nil:
+		return CallAll(ctx, s.steps, action.CallAll, inParentQueue)
+	case action.Snooze != "":
+		return nil, Snooze(ctx, parseDuration(action.Snooze), ReleaseScopeJob)
+	case action.Permanent:
+		return nil, Permanent(errors.New(action.Fail))
+	}
+	return nil, errors.New(action.Fail)
 }

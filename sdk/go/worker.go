@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -36,7 +37,8 @@ const (
 // [ErrJobTimeout], [ErrLeaseLost] or [ErrShutdown].
 type Handler func(ctx context.Context, job *Job, lease *Lease) (result any, err error)
 
-// WorkerConfig configures a [Worker]. Only Handlers is required.
+// WorkerConfig configures a [Worker]. Only Handlers is required, and [App.NewWorker] supplies
+// those.
 type WorkerConfig struct {
 	// Handlers by name. The name "" handles jobs that specify no handler. The worker gets no other
 	// jobs.
@@ -71,6 +73,10 @@ type Worker struct {
 	config  WorkerConfig
 	logger  *slog.Logger
 	reports coalescer[struct{}, *report]
+	steps   coalescer[struct{}, *stepRequest]
+	stuck   atomic.Int32 // Handlers that have ignored a request to stop.
+	// If set, it must succeed once before the worker registers.
+	prepare func(context.Context) error
 	// Has the values of Run's context. Ends when the shutdown is complete.
 	ctx context.Context
 	// Each wakes one goroutine after a state change.
@@ -147,6 +153,7 @@ func NewWorker(client *Client, config WorkerConfig) (*Worker, error) {
 		free:       capacity{config.Concurrency, config.Capacity.CPUMillis, config.Capacity.MemoryBytes},
 	}
 	w.reports = coalescer[struct{}, *report]{itemsMax: slotsMax, send: w.sendReports}
+	w.steps = coalescer[struct{}, *stepRequest]{itemsMax: slotsMax, send: w.sendStepBatch}
 	w.loadMeter = loadMeter{proc: os.DirFS("/proc"), percentMax: int64(config.LoadMax), logger: w.logger}
 	return w, nil
 }
@@ -280,6 +287,12 @@ func (w *Worker) request(suffix string, body any) request {
 
 // heartbeat registers the worker or sends its heartbeat, and then waits until the next is due.
 func (w *Worker) heartbeat() error {
+	if w.prepare != nil {
+		if err := w.prepare(w.ctx); err != nil {
+			return err
+		}
+		w.prepare = nil
+	}
 	var load wireWorkerLoad
 	w.mu.Lock()
 	registered := w.registered
@@ -390,7 +403,7 @@ func (w *Worker) startJobs(claim *wireWorkerPoll, claimed []wireLease, sent time
 			if w.stopping {
 				lease.stop(ErrShutdown)
 			}
-			go lease.run(&claimed[i].Job)
+			go lease.run(claimed[i].Steps)
 		}
 		if len(claimed) > 0 && !w.sweepScheduled {
 			w.sweepScheduled = true

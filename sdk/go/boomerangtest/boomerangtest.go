@@ -16,6 +16,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -133,9 +134,53 @@ func (n *Node) watch(pid int, directory string) error {
 // an advance waits for its jobs. PollWait defaults to 50ms, and ShutdownGrace to 1s.
 func (n *Node) StartWorker(config boomerang.WorkerConfig) *boomerang.Worker {
 	n.t.Helper()
+	return n.startWorker(config, func(config boomerang.WorkerConfig) (*boomerang.Worker, error) {
+		return boomerang.NewWorker(n.Client, config)
+	})
+}
+
+// appsInUse has the apps that are connected to a node.
+var appsInUse sync.Map
+
+// StartApp connects app to the node until the test ends, stores its schedules, and runs its worker
+// as [Node.StartWorker] does. Tests that share an app cannot run in parallel.
+func (n *Node) StartApp(app *boomerang.App, config boomerang.WorkerConfig) *boomerang.Worker {
+	n.t.Helper()
+	switch node, inUse := appsInUse.LoadOrStore(app, n); {
+	case !inUse:
+		previous := app.Client
+		app.Client = n.Client
+		n.t.Cleanup(func() {
+			app.Client = previous
+			appsInUse.Delete(app)
+		})
+	case node != n:
+		n.t.Fatal("boomerangtest: the app is connected to another node: remove t.Parallel, or create an app per test")
+	}
+	return n.startWorker(config, app.NewWorker)
+}
+
+// Result lets the work that is due finish, and returns the job's result or error. Instead of
+// waiting for a job that is still unfinished, it fails the test.
+func Result[Out any](n *Node, handle *boomerang.Handle[Out]) (Out, error) {
+	n.t.Helper()
+	n.Advance(0)
+	job, err := handle.Get(n.t.Context())
+	if err != nil {
+		n.fail("cannot get the job", err)
+	}
+	if job.Ended.IsZero() {
+		n.t.Fatalf("boomerangtest: job %s is still %s: advance the clock or send its signal\nwaiting on: %+v\nlast error: %s",
+			job.ID, job.State, job.WaitingOn, cmp.Or(job.LastAttempt, &boomerang.JobAttempt{}).Error)
+	}
+	return handle.Result(n.t.Context())
+}
+
+func (n *Node) startWorker(config boomerang.WorkerConfig, create func(boomerang.WorkerConfig) (*boomerang.Worker, error)) *boomerang.Worker {
+	n.t.Helper()
 	config.PollWait = cmp.Or(config.PollWait, 50*time.Millisecond)
 	config.ShutdownGrace = cmp.Or(config.ShutdownGrace, time.Second)
-	worker, err := boomerang.NewWorker(n.Client, config)
+	worker, err := create(config)
 	if err != nil {
 		n.t.Fatalf("boomerangtest: %v", err)
 	}

@@ -76,6 +76,30 @@ func TestAdvanceWaitsForJobAndItsRetry(t *testing.T) {
 	}
 }
 
+func TestAppSleepsAndRunsSchedulesOnVirtualClock(t *testing.T) {
+	app := &boomerang.App{}
+	var ticks atomic.Int32
+	tick := boomerang.Define(app, "tick", func(context.Context, struct{}) (int32, error) { return ticks.Add(1), nil }, nil)
+	tick.Schedule("weekly", struct{}{}, boomerang.NewSchedule{Cron: "0 9 * * MON"})
+	start := time.Date(2027, 3, 2, 0, 0, 0, 0, time.UTC)
+	late := boomerang.Define(app, "late", func(ctx context.Context, days time.Duration) (int32, error) {
+		if err := boomerang.SleepUntil(ctx, "", start.Add(days*day)); err != nil {
+			return 0, err
+		}
+		return boomerang.Call(ctx, tick, struct{}{}, nil)
+	}, nil)
+	node := boomerangtest.StartAt(t, start)
+	node.StartApp(app, boomerang.WorkerConfig{})
+	handle, err := late.Enqueue(t.Context(), 15, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	node.Advance(16 * day)
+	if count, err := boomerangtest.Result(node, handle); count != 3 || err != nil {
+		t.Fatalf("expected the third tick, got %d, %v", count, err)
+	}
+}
+
 // TestChild is the test that the following tests run in a subprocess.
 func TestChild(t *testing.T) {
 	if os.Getenv("BOOMERANGTEST_CHILD") != "" {

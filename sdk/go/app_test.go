@@ -1,0 +1,400 @@
+package boomerang
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net/http"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+)
+
+type order struct {
+	Customer string
+	Cents    int
+}
+
+func (o order) Validate() error {
+	if o.Customer == "" {
+		return errors.New("Customer is empty")
+	}
+	return nil
+}
+
+func contains(t *testing.T, got any, want string) {
+	t.Helper()
+	if !strings.Contains(fmt.Sprint(got), want) {
+		t.Fatalf("got %v, want it to contain %q", got, want)
+	}
+}
+
+func returning[T any](value T) func(context.Context) (T, error) {
+	return func(context.Context) (T, error) { return value, nil }
+}
+
+func echo[T any](_ context.Context, payload T) (T, error) { return payload, nil }
+
+func concurrently(count int, run func(i int) error) error {
+	errs := make([]error, count)
+	var group sync.WaitGroup
+	group.Add(count)
+	for i := range count {
+		go func() {
+			defer group.Done()
+			errs[i] = run(i)
+		}()
+	}
+	group.Wait()
+	return errors.Join(errs...)
+}
+
+// newApp returns an app, and options for a new queue.
+func newApp(t *testing.T, config Config) (*App, *JobOptions) {
+	return &App{Client: newClient(t, config)}, &JobOptions{Queue: rand.Text()}
+}
+
+func startApp(t *testing.T, app *App, config WorkerConfig) {
+	config.PollWait = 100 * time.Millisecond
+	worker := must(app.NewWorker(config))
+	ended := make(chan struct{})
+	go func() {
+		defer close(ended)
+		check(worker.Run(t.Context()))
+	}()
+	t.Cleanup(func() { <-ended })
+	<-worker.Ready()
+}
+
+// startJob runs a new job with this handler.
+func startJob(t *testing.T, config Config, handler func(ctx context.Context) error) *Handle[any] {
+	app, opts := newApp(t, config)
+	job := Define(app, "job", func(ctx context.Context, _ any) (any, error) { return nil, handler(ctx) }, opts)
+	handle := must(job.Enqueue(t.Context(), nil, nil))
+	startApp(t, app, WorkerConfig{})
+	return handle
+}
+
+func errorOf[T any](_ T, err error) error { return err }
+
+func TestOptionsOverrideDefaults(t *testing.T) {
+	app, opts := newApp(t, Config{})
+	opts.Labels = map[string]string{"a": "1"}
+	opts.Priority = Ptr(1)
+	opts.Timeout = time.Hour
+	charge := Define[order, int](app, "charge", nil, opts)
+	charge.WithKey(func(o order) string { return o.Customer }).WithConcurrencyKey(func(o order) string { return o.Customer })
+	overrides := &JobOptions{Labels: map[string]string{"b": "2"}, Priority: Ptr(0)}
+	handles := must(charge.EnqueueMany(t.Context(), []order{{"ada", 1}, {"bob", 2}}, overrides))
+	job := must(charge.HandleByKey("bob").Get(t.Context()))
+	equal(t, []any{job.ID, job.Priority, job.Timeout, job.ConcurrencyKey}, []any{handles[1].ID, 0, time.Hour, "bob"})
+	equal(t, job.Labels, map[string]string{"a": "1", "b": "2"})
+	equal(t, len(opts.Labels), 1)
+	equal(t, must(charge.Enqueue(t.Context(), order{"ada", 3}, &JobOptions{Priority: Ptr(0)})).Duplicate, true)
+
+	must(handles[0].Cancel(t.Context()))
+	equal(t, errorOf(handles[0].Result(t.Context())), error(&JobError{handles[0].ID, "cancelled"}))
+	contains(t, errorOf(Define[int, int](app, "other", nil, opts).HandleByKey("ada").Result(t.Context())), `has the handler "charge"`)
+	contains(t, errorOf(charge.Enqueue(t.Context(), order{}, nil)), "Customer is empty")
+	contains(t, errorOf(charge.EnqueueMany(t.Context(), []order{{"a", 1}, {"b", 2}}, &JobOptions{Key: "k"})), "would merge")
+	handles, err := charge.EnqueueMany(t.Context(), []order{{"bob", 1}, {"cy", 2}}, &JobOptions{Priority: Ptr(0), OnConflict: OnConflictReject})
+	is(t, err, ErrConflict)
+	equal(t, []bool{handles[0] == nil, handles[1] == nil}, []bool{true, false})
+}
+
+func TestInvalidPayloadFailsPermanently(t *testing.T) {
+	app, opts := newApp(t, Config{})
+	job := Define(app, "value", echo[order], opts)
+	Define(app, "pointer", echo[*order], opts)
+	startApp(t, app, WorkerConfig{})
+	for want, payload := range map[string]any{"Cents": object{"Cents": "ten"}, "Customer is empty": object{}, "null": nil} {
+		for _, job.name = range []string{"value", "pointer"} {
+			created := must(app.Client.CreateJob(t.Context(), NewJob{Queue: opts.Queue, Handler: job.name, Payload: payload}))
+			contains(t, errorOf(job.Handle(created.ID).Result(t.Context())), want)
+		}
+	}
+}
+
+func roundTrip[T any](t *testing.T, value T) {
+	app, opts := newApp(t, Config{})
+	child := Define(app, "child", echo[T], opts)
+	parent := Define(app, "parent", func(ctx context.Context, payload T) (T, error) {
+		return Call(ctx, child, must(Step(ctx, "step", returning(payload))), nil)
+	}, opts)
+	startApp(t, app, WorkerConfig{})
+	equal(t, must(must(parent.Enqueue(t.Context(), value, nil)).Result(t.Context())), value)
+}
+
+func TestValuesSurviveStepsAndCalls(t *testing.T) {
+	roundTrip(t, "")
+	roundTrip(t, `{"a": 1}`)
+	roundTrip(t, []byte{0xff})
+	roundTrip(t, int64(1<<62+1))
+	roundTrip(t, []string(nil))
+}
+
+func TestStoredResultMustFitItsType(t *testing.T) {
+	for _, stored := range []string{`null`, `"ada"`, `{"Name": "ada"}`} {
+		_, err := stepResult[order](&JobStep{Kind: JobStepKindRun, Name: "load", Result: Value{json: []byte(stored)}})
+		contains(t, err, `step "load" does not fit`)
+	}
+}
+
+func TestMisuseOfStepsFailsPermanently(t *testing.T) {
+	for want, handler := range map[string]func(context.Context) error{
+		"ignored ErrSuspended": func(ctx context.Context) error {
+			_ = Sleep(ctx, "", time.Hour)
+			_, _ = Step(ctx, "early", func(context.Context) (any, error) { panic("the step ran") })
+			return nil
+		},
+		"cannot be nested": func(ctx context.Context) error {
+			return errorOf(Step(ctx, "outer", func(ctx context.Context) (int, error) { return Step(ctx, "inner", returning(1)) }))
+		},
+		"run at once": func(ctx context.Context) error {
+			return errorOf(Step(ctx, "same", func(context.Context) (int, error) { return Step(ctx, "same", returning(1)) }))
+		},
+		"cannot be stored": func(ctx context.Context) error {
+			return errorOf(Step(ctx, strings.Repeat("x", 129), returning(1)))
+		},
+		"hidden": func(ctx context.Context) error {
+			return errors.Join(Sleep(ctx, "", time.Hour), Permanent(errors.New("hidden")))
+		},
+	} {
+		contains(t, errorOf(startJob(t, Config{}, handler).Result(t.Context())), want)
+	}
+	is(t, Sleep(t.Context(), "", 0), errNoJob)
+}
+
+func TestSuspensionDoesNotHoldBackOtherGoroutine(t *testing.T) {
+	firstStarted := make(chan struct{})
+	secondStarted := make(chan struct{})
+	job := startJob(t, Config{}, func(ctx context.Context) error {
+		suspended := make(chan error, 1)
+		go func() {
+			<-firstStarted
+			if LeaseFromContext(ctx).Job().StepCount > 0 {
+				<-secondStarted
+			}
+			_, _, err := Wait[any](ctx, "reply", 0)
+			suspended <- err
+			close(suspended)
+		}()
+		var waitErr error
+		// This step ends after the suspension, and is stored anyway.
+		must(Step(ctx, "first", func(context.Context) (any, error) {
+			close(firstStarted)
+			waitErr = <-suspended
+			return nil, nil
+		}))
+		_, err := Step(ctx, "second", func(context.Context) (any, error) {
+			close(secondStarted)
+			return nil, nil
+		})
+		return errors.Join(err, waitErr, <-suspended)
+	})
+	<-secondStarted
+	check(job.Signal(t.Context(), "reply", nil))
+	must(job.Result(t.Context()))
+}
+
+func TestAttemptEndsAfterItsRunningSteps(t *testing.T) {
+	job := startJob(t, Config{}, func(ctx context.Context) error {
+		started := make(chan struct{})
+		go Step(ctx, "slow", func(context.Context) (int, error) {
+			close(started)
+			time.Sleep(100 * time.Millisecond)
+			return 1, nil
+		})
+		<-started
+		return Permanent(errors.New("failed"))
+	})
+	contains(t, errorOf(job.Result(t.Context())), "failed")
+	equal(t, must(job.Get(t.Context())).StepCount, 1)
+}
+
+func TestNoStepStartsAfterCancellation(t *testing.T) {
+	errs := make(chan error, 1)
+	startJob(t, Config{}, func(ctx context.Context) error {
+		lease := LeaseFromContext(ctx)
+		must(Step(ctx, "cancel", func(ctx context.Context) (any, error) { return lease.worker.client.CancelJob(ctx, lease.jobID) }))
+		errs <- errorOf(Step(context.WithoutCancel(ctx), "after", returning(1)))
+		return ctx.Err()
+	})
+	is(t, <-errs, ErrJobCancelled)
+}
+
+func TestConcurrentStepsShareRequestsAndSurviveLostResponse(t *testing.T) {
+	const steps = 100
+	var batches, runs atomic.Int32
+	transport := intercept(func(r *http.Request, send func() (*http.Response, error)) (*http.Response, error) {
+		response, err := send()
+		if r.URL.Path == "/v1/jobs/steps" && batches.Add(1) == 1 {
+			response.Body.Close()
+			return nil, io.ErrUnexpectedEOF
+		}
+		return response, err
+	})
+	job := startJob(t, Config{HTTPClient: transport}, func(ctx context.Context) error {
+		var started sync.WaitGroup
+		started.Add(steps)
+		return concurrently(steps, func(i int) error {
+			return errorOf(Step(ctx, fmt.Sprint(i), func(context.Context) (int32, error) {
+				started.Done()
+				started.Wait()
+				return runs.Add(1), nil
+			}))
+		})
+	})
+	must(job.Result(t.Context()))
+	if stored := must(job.Get(t.Context())).StepCount; stored != steps || runs.Load() != steps || batches.Load() > steps/2 {
+		t.Fatalf("%d steps stored by %d runs in %d requests", stored, runs.Load(), batches.Load())
+	}
+}
+
+func TestCallAllSplitsLargeRequestsAndKeepsPartialResults(t *testing.T) {
+	app, opts := newApp(t, Config{})
+	child := Define(app, "length", func(_ context.Context, text string) (int, error) {
+		if text == "" {
+			return 0, Permanent(errors.New("empty"))
+		}
+		return len(text), nil
+	}, opts).WithKey(func(string) string { return "children have no key" })
+	parent := Define(app, "parent", func(ctx context.Context, _ any) ([]int, error) {
+		payloads := make([]string, 24)
+		for i := range payloads {
+			payloads[i] = strings.Repeat("x", min(i, 1)*50_000+i)
+		}
+		lengths, err := CallAll(ctx, child, payloads, nil)
+		if errors.As(err, new(*JobError)) {
+			return []int{lengths[0], lengths[1], lengths[23]}, nil
+		}
+		return nil, err
+	}, opts)
+	startApp(t, app, WorkerConfig{Concurrency: 8})
+	equal(t, must(must(parent.Enqueue(t.Context(), nil, nil)).Result(t.Context())), []int{0, 50_001, 50_023})
+}
+
+func TestMiddlewareSeesEveryJobAndNoSuspensionError(t *testing.T) {
+	app, opts := newApp(t, Config{})
+	events := make(chan string, 100)
+	app.EnqueueMiddleware = []EnqueueMiddleware{func(ctx context.Context, jobs []NewJob, next func(context.Context) error) error {
+		if jobs[0].Name == "dropped" {
+			return nil
+		}
+		jobs[0].Payload = json.RawMessage(fmt.Sprint(jobs[0].Payload, "0"))
+		return next(ctx)
+	}}
+	app.Middleware = []Middleware{func(next Handler) Handler {
+		return func(ctx context.Context, job *Job, lease *Lease) (any, error) {
+			result, err := next(ctx, job, lease)
+			events <- fmt.Sprintln(job.Handler, result, err, lease.Suspended())
+			return result, err
+		}
+	}}
+	opts.Retry = &RetryPolicy{Attempts: 7}
+	child := Define(app, "child", echo[int], opts).Schedule(opts.Queue, 2, NewSchedule{Every: 100 * day, Start: time.Now().Add(day)})
+	parent := Define(app, "parent", func(ctx context.Context, number int) (int, error) {
+		if LeaseFromContext(ctx).Job().LastAttempt.Claim == 1 {
+			return Step(ctx, "limited", func(ctx context.Context) (int, error) { return 0, Snooze(ctx, 0, ReleaseScopeJob) })
+		}
+		return Call(ctx, child, number, nil)
+	}, opts)
+	startApp(t, app, WorkerConfig{})
+	equal(t, must(must(parent.Enqueue(t.Context(), 1, nil)).Result(t.Context())), 100)
+	for _, want := range []string{"parent <nil> <nil> true", "parent <nil> <nil> true", "child 100 <nil> false", "parent 100 <nil> false"} {
+		contains(t, <-events, want)
+	}
+	contains(t, errorOf(parent.Enqueue(t.Context(), 1, &JobOptions{Name: "dropped"})), "EnqueueMiddleware returned nil")
+
+	schedule := must(app.Client.GetSchedule(t.Context(), opts.Queue))
+	contains(t, string(must(marshal(schedule))), `"payload":20`)
+	check(app.PutSchedules(t.Context()))
+	equal(t, must(app.Client.GetSchedule(t.Context(), opts.Queue)).Version, schedule.Version)
+}
+
+func TestInvalidScheduleStopsWorker(t *testing.T) {
+	app, opts := newApp(t, Config{})
+	Define(app, "job", echo[int], opts).Schedule("nightly", 1, NewSchedule{Cron: "at night"})
+	err := app.Run(t.Context(), WorkerConfig{})
+	is(t, err, ErrInvalidRequest)
+	contains(t, err, `schedule "nightly"`)
+}
+
+func TestSlogReachesJobLog(t *testing.T) {
+	var output strings.Builder
+	logger := slog.New(NewLogHandler(slog.NewJSONHandler(&output, nil))).With("a", 1).WithGroup("g")
+	logger.Info("outside")
+	job := startJob(t, Config{}, func(ctx context.Context) error {
+		logger.InfoContext(ctx, "inside", "b", 2)
+		return nil
+	})
+	must(job.Result(t.Context()))
+	contains(t, must(job.Get(t.Context())).LastAttempt.LogTail, "level=INFO msg=inside a=1 g.b=2\n")
+	equal(t, strings.Count(output.String(), "\n"), 2)
+}
+
+type lineWriter chan string
+
+func (w lineWriter) Write(line []byte) (int, error) {
+	w <- string(line)
+	return len(line), nil
+}
+
+func TestStuckHandlerIsReportedAndKeepsItsSlot(t *testing.T) {
+	app, opts := newApp(t, Config{})
+	lines := make(lineWriter, 1000)
+	app.Client.config.Logger = slog.New(slog.NewTextHandler(lines, nil))
+	must(app.Client.PutQueue(t.Context(), opts.Queue, QueueSettings{OnWorkerDead: "wait"}))
+	unblock := make(chan struct{})
+	job := Define(app, "job", func(context.Context, any) (any, error) { return <-unblock, nil }, opts)
+	must(job.Enqueue(t.Context(), nil, &JobOptions{Timeout: 200 * time.Millisecond, Retry: &RetryPolicy{Attempts: 1}}))
+	next := must(job.Enqueue(t.Context(), nil, &JobOptions{Delay: time.Millisecond}))
+	startApp(t, app, WorkerConfig{HeartbeatInterval: 200 * time.Millisecond})
+	for !strings.Contains(<-lines, "stuck_slots=1 slots=1") {
+	}
+	equal(t, must(next.Get(t.Context())).LastAttempt, nil)
+	close(unblock)
+	must(next.Result(t.Context()))
+}
+
+func TestCredentialsAreRenewed(t *testing.T) {
+	var accepted atomic.Value
+	url := fakeNode(t, func(w http.ResponseWriter, r *http.Request) {
+		if r.Header.Get("Authorization") != accepted.Load() {
+			w.Header().Set("Content-Type", "application/problem+json")
+			w.WriteHeader(http.StatusUnauthorized)
+			io.WriteString(w, `{"code": "unauthorized"}`)
+		}
+	})
+	calls := 0
+	var failure error
+	client := must(NewClient(Config{URLs: []string{url}, Logger: slog.New(slog.DiscardHandler), Credentials: func(context.Context) (string, time.Time, error) {
+		calls++
+		return fmt.Sprint("key", calls), time.Now().Add(time.Hour), failure
+	}}))
+	expect := func(key string, wantCalls int, want error) {
+		t.Helper()
+		accepted.Store("Bearer " + key)
+		is(t, concurrently(4, func(int) error { return client.DeleteQueue(t.Context(), "q") }), want)
+		equal(t, calls, wantCalls)
+	}
+	expect("key1", 1, nil)
+	// After a 401.
+	expect("key2", 2, nil)
+	// Before the key expires, a failed renewal does no harm.
+	client.cached.Load().renewAt = time.Now()
+	failure = errors.New("the issuer is down")
+	expect("key2", 3, nil)
+	failure = nil
+	client.cached.Load().expires = time.Now()
+	expect("key4", 4, nil)
+	accepted.Store("none")
+	is(t, client.DeleteQueue(t.Context(), "q"), ErrUnauthorized)
+	equal(t, calls, 5)
+}

@@ -1,0 +1,83 @@
+package boomerang
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+// codeBlocks returns a Markdown file's blocks in one language, concatenated.
+func codeBlocks(path, language string) (code string) {
+	for _, match := range regexp.MustCompile("(?s)```"+language+"\n(.*?)```").FindAllSubmatch(must(os.ReadFile(path)), -1) {
+		code += string(match[1])
+	}
+	return code
+}
+
+// runInModule installs the SDK in a new module as the README says, adds a file and runs a command.
+func runInModule(t *testing.T, file, code, command string) (string, error) {
+	directory := t.TempDir()
+	check(os.WriteFile(filepath.Join(directory, file), []byte(code), 0o600))
+	install := strings.Replace(codeBlocks("README.md", "sh"), "../boomerang/sdk/go", must(os.Getwd()), 1)
+	script := exec.CommandContext(t.Context(), "sh", "-ec", "go mod init example\n"+install+command)
+	script.Dir = directory
+	script.Env = append(os.Environ(), "GOPROXY=off", "BOOMERANG_URL="+nodeURL, "BOOMERANG_PASSWORD="+testPassword)
+	output, err := script.CombinedOutput()
+	return string(output), err
+}
+
+func TestReadme(t *testing.T) {
+	t.Parallel()
+	output, err := runInModule(t, "main.go", codeBlocks("README.md", "go"), "go run .")
+	if err != nil || !strings.Contains(output, codeBlocks("README.md", "text")) {
+		t.Fatalf("%v: %s", err, output)
+	}
+}
+
+func TestGuide(t *testing.T) {
+	t.Parallel()
+	const imports = `package billing
+		import ("context"; "crypto/aes"; "crypto/cipher"; "encoding/json"; "errors"; "log/slog"; "os"; "testing"; "time")
+		import ("example.com/boomerang"; "example.com/boomerang/boomerangtest")`
+	// The guide's own test runs with its middleware, too.
+	const tests = `
+		func init() {
+			block, _ := aes.NewCipher(make([]byte, 32))
+			aead, _ := cipher.NewGCMWithRandomNonce(block)
+			app.Middleware = append(app.Middleware, reportErrors)
+			encryptPayloads(app, aead)
+		}
+		func TestPaidByHand(t *testing.T) {
+			node := boomerangtest.Start(t)
+			node.StartApp(app, boomerang.WorkerConfig{})
+			job, _ := collect.Enqueue(t.Context(), Invoice{"17", "ada"}, nil)
+			err := markPaid(t.Context(), "17")
+			stored, _ := job.Get(t.Context())
+			if result, _ := boomerangtest.Result(node, job); result != "paid" || json.Valid(stored.Payload.Bytes()) {
+				t.Fatal(result, err, stored.Payload)
+			}
+		}`
+	code := strings.Replace(codeBlocks("../../docs/guides/go.md", "go"), "package billing", imports, 1) + tests
+	output, err := runInModule(t, "billing_test.go", code, "go test -v -vet=off .")
+	if err != nil || strings.Count(output, "--- PASS") != 2 || strings.Contains(output, "job failed") {
+		t.Fatalf("%v: %s", err, output)
+	}
+}
+
+func TestCompilerRejectsWrongTypes(t *testing.T) {
+	t.Parallel()
+	code := codeBlocks("README.md", "go") + `
+		func wrong(ctx context.Context) (int, error) {
+			send.Enqueue(ctx, Email{Recipient: "ada"}, nil)
+			send.Enqueue(ctx, 17, nil)
+			boomerang.Call(ctx, send, "ada", nil)
+			return send.Handle("id").Result(ctx)
+		}`
+	output, _ := runInModule(t, "main.go", code, "go build .")
+	for _, want := range []string{"unknown field Recipient", "cannot use 17", `cannot use "ada"`, "as int value in return"} {
+		contains(t, output, want)
+	}
+}
