@@ -11,10 +11,11 @@ from api import SCHEMAS, Field, Object, Type, query_object, schema_object, step_
 # `CallbackDetails` counts as an input so that a stored callback can be passed on as a `Callback`.
 INPUT_SCHEMAS = """
 NewTask TaskUpdate CallbackDetails NewSchedule Timetable NewDestination NewJob JobChange QueueSettings KeyOverrides NewRun
+NewJobStep
 """.split()
 RESULT_SCHEMAS = """
 Task TaskAttempt TaskUpdated PauseResult TriggerResult Occurrence DeadLetter ReplayedDeadLetter Events
-Schedule ScheduleStored NextTimes Destination Job Queue QueueKey Rescheduled BulkChange
+Schedule ScheduleStored NextTimes Destination Job JobStep StepsRecorded Queue QueueKey Rescheduled BulkChange
 Workflow WorkflowEventRun RunCreated Run Step RunHistoryEntry RunCancelled
 """.split()
 FILTER_OPERATIONS = {

@@ -7,6 +7,7 @@ import inspect
 import json
 import os
 import subprocess
+import sys
 import threading
 import time
 from contextlib import contextmanager
@@ -42,6 +43,22 @@ class Cluster:
 
     def close(self) -> None:
         self.launcher.communicate()
+
+
+def environment(url: str) -> dict[str, str]:
+    """Returns the environment of a Python process whose `App()` uses the node at `url`."""
+    source = str(Path(__file__).parents[1] / "src")
+    return {**os.environ, "PYTHONPATH": source, "BOOMERANG_URL": url, "BOOMERANG_CLIENT": "admin", "BOOMERANG_PASSWORD": PASSWORD}
+
+
+@contextmanager
+def worker_command(url: str, directory: Path, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
+    command = [sys.executable, "-B", "-m", "boomerang_sdk", "worker", *arguments]
+    with subprocess.Popen(command, cwd=directory, env=environment(url), start_new_session=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
 
 
 def wait_until(condition: Callable[[], object]) -> None:

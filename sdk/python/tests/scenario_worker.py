@@ -12,9 +12,35 @@ from typing import Any, Callable, Iterator, Optional
 import httpx
 from mock_http import intercepted
 
-from boomerang_sdk import AsyncBoomerang, AsyncLease, AsyncWorker, Boomerang, Job, JobFailure, JobRelease, Lease, MaybeDone, Worker
+from boomerang_sdk import (
+    App,
+    AsyncApp,
+    AsyncBoomerang,
+    AsyncContext,
+    AsyncLease,
+    AsyncWorker,
+    Boomerang,
+    ChildFailed,
+    Context,
+    Job,
+    JobFailure,
+    JobRelease,
+    Lease,
+    MaybeDone,
+    Worker,
+)
 
 TIMEOUT = 20
+Action = dict[str, Any]
+
+
+def one() -> int:
+    return 1
+
+
+def current_actions(job: Job, actions: list[Action]) -> list[Action]:
+    assert job.last_attempt
+    return [action for action in actions if action.get("claim", job.last_attempt.claim) == job.last_attempt.claim]
 
 
 class ScenarioWorker:
@@ -38,10 +64,12 @@ class ScenarioWorker:
         client_class: Any = AsyncBoomerang if self.is_async else Boomerang
         client = client_class(self.urls, client="admin", password=password or self.password)
         if self.is_async:
-            self.worker = AsyncWorker(intercepted(client, self.send_async), {"act": self.act_async}, **options)
+            self.worker = AsyncWorker(
+                intercepted(client, self.send_async), {"act": self.act_async, **self.async_steps_app(client)._handlers()}, **options
+            )
             self.running = self.executor.submit(self.loop.run_until_complete, self.run_async(client))
         else:
-            self.worker = Worker(intercepted(client, self.send), {"act": self.act}, **options)
+            self.worker = Worker(intercepted(client, self.send), {"act": self.act, **self.steps_app(client)._handlers()}, **options)
             self.running = self.executor.submit(self.run, client)
 
     def run(self, client: Boomerang) -> None:
@@ -138,6 +166,73 @@ class ScenarioWorker:
             self.post_message(lease.stopped)
         return results[-1]
 
+    def steps_app(self, client: Boomerang) -> App:
+        app = App(client)
+
+        @app.job()
+        def steps(ctx: Context, actions: list[Action]) -> list[Any]:
+            return [perform(ctx, action) for action in current_actions(ctx.job, actions)]
+
+        def perform(ctx: Context, action: Action) -> Any:
+            if "steps" in action:
+                with ThreadPoolExecutor(len(action["steps"])) as threads:
+                    return list(threads.map(lambda name: ctx.step(name, str, name), action["steps"]))
+            try:
+                return self.value_of(action, self.start_step(ctx, steps, action))
+            except ChildFailed:
+                if action.get("catch"):
+                    return "caught"
+                raise
+
+        return app
+
+    def async_steps_app(self, client: AsyncBoomerang) -> AsyncApp:
+        app = AsyncApp(client)
+
+        @app.job()
+        async def steps(ctx: AsyncContext, actions: list[Action]) -> list[Any]:
+            return [await perform(ctx, action) for action in current_actions(ctx.job, actions)]
+
+        async def perform(ctx: AsyncContext, action: Action) -> Any:
+            if "steps" in action:
+                return await asyncio.gather(*(ctx.step(name, str, name) for name in action["steps"]))
+            try:
+                return self.value_of(action, await self.start_step(ctx, steps, action))
+            except ChildFailed:
+                if action.get("catch"):
+                    return "caught"
+                raise
+
+        return app
+
+    def start_step(self, ctx: Any, steps: Any, action: Action) -> Any:
+        """Returns the outcome of an action of the `steps` handler, or a coroutine for it."""
+
+        def run() -> Any:
+            self.post_message(action["step"])
+            return action["returns"] * action["times"] if "times" in action else action.get("returns")
+
+        if "step" in action:
+            return ctx.step(action["step"], run)
+        if "number" in action:
+            return ctx.step(action["number"], one)
+        if "sleep" in action:
+            return ctx.sleep(action["sleep"])
+        if "wait" in action:
+            return ctx.wait(action["wait"], timeout=action.get("timeout"))
+        if "call" in action:
+            return ctx.call(steps, action["call"], queue=ctx.job.queue)
+        if "call_all" in action:
+            return ctx.call_all(steps, action["call_all"], queue=ctx.job.queue)
+        if "snooze" in action:
+            ctx.snooze(action["snooze"])
+        raise JobFailure(action["fail"], permanent=action.get("permanent", False))
+
+    def value_of(self, action: Action, outcome: Any) -> Any:
+        if "wait" in action and outcome:
+            return {"payload": outcome.payload}
+        return len(outcome) if "times" in action else outcome
+
     def post_message(self, text: Optional[str]) -> None:
         if text:
             self.messages.put(text)
@@ -147,10 +242,7 @@ class ScenarioWorker:
 
         Yields seconds to sleep or a gate to wait for, so that both handlers can share this code.
         """
-        assert job.last_attempt
-        for action in job.payload:
-            if action.get("claim", job.last_attempt.claim) != job.last_attempt.claim:
-                continue
+        for action in current_actions(job, job.payload):
             self.post_message(action.get("message"))
             for name, emit in [("log", lease.log), ("progress", lease.progress), ("result", result)]:
                 if name in action:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import time
 from datetime import datetime, timedelta, timezone
 from typing import Any, Callable, Union
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -24,6 +26,7 @@ from boomerang_sdk import (
     Receiver,
     Rejected,
     ScheduleStored,
+    Unauthorized,
     Unreachable,
     Worker,
     Workflow,
@@ -383,3 +386,22 @@ def test_read_job_log_decodes_character_split_across_chunks() -> None:
     node = MockNode(log_page("ww==", 1), log_page("tg==", 2))
     assert "".join(chunk.text for chunk in node.client().read_job_log("a")) == "ö"
     assert dict(node.requests[1].url.params) == {"claim": "3", "offset": "1", "wait": "0ms"}
+
+
+def test_key_callback_is_called_again_after_401_and_before_expiry(sleeps: list[float]) -> None:
+    def jwt(seconds_valid: int) -> str:
+        claims = json.dumps({"exp": time.time() + seconds_valid}).encode()
+        return f"header.{base64.urlsafe_b64encode(claims).decode().rstrip('=')}.signature"
+
+    expiring = jwt(0)
+    lasting = jwt(3_600)
+    callback = Mock(side_effect=[OSError("no token file"), "revoked\n", expiring, lasting, "wrong"])
+    rejection = problem(401, "unauthorized")
+    node = MockNode(rejection, *[httpx.Response(204)] * 3, rejection, rejection)
+    client = node.client(key=callback)
+    for _ in range(3):
+        client.delete_queue("a")
+    with pytest.raises(Unauthorized):
+        client.delete_queue("a")
+    keys = [request.headers["Authorization"].removeprefix("Bearer ") for request in node.requests]
+    assert keys == ["revoked", expiring, lasting, lasting, lasting, "wrong"]

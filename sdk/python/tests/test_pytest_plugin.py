@@ -11,7 +11,6 @@ import tempfile
 import time
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
-from typing import Any
 
 import pytest
 from node import wait_until, webhook_server
@@ -37,13 +36,6 @@ def test_reminder_is_delivered_after_30_days(request: pytest.FixtureRequest) -> 
         assert [delivery.payload for delivery in deliveries] == ["renew"]
     if os.environ.get("BOOMERANG_TIMING") == "1":
         assert time.monotonic() - started_at < 1
-
-
-def test_readme_example(boomerang_node: DevNode) -> None:
-    section = (SDK / "README.md").read_text(encoding="utf-8").split("## Testing\n")[1]
-    example: dict[str, Any] = {}
-    exec(section.split("```python\n")[1].split("\n```")[0], example)
-    example["test_reminder_is_queued_after_30_days"](boomerang_node)
 
 
 def test_advance_stops_at_its_timeout(boomerang_node: DevNode) -> None:

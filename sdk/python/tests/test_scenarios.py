@@ -66,7 +66,7 @@ def cases() -> Iterator[Any]:
         yield pytest.param(path, BlockingClient, id=f"{name}-async")
         # The blocking client is generated from the async one. They differ only where they wait:
         # in workers, event streams and iterators.
-        if path.parent.name == "jobs" or path.stem in ("events", "list"):
+        if path.parent.name in ("jobs", "steps") or path.stem in ("events", "list"):
             yield pytest.param(path, Boomerang, id=f"{name}-blocking")
 
 

@@ -75,6 +75,25 @@ export type JobAttemptState = "running" | "succeeded" | "failed" | "released" | 
 export type JobState = "queued" | "running" | "succeeded" | "failed" | "cancelled" | "scheduled" | "retrying" | "waiting";
 
 /**
+ * What a step does.
+ *
+ * - `run`: Stores the result of a function that the worker has executed.
+ * - `sleep`: Waits until a time.
+ * - `wait`: Waits for the signal that has the step's name.
+ * - `call`: Starts a child job and waits for it.
+ */
+export type JobStepKind = "run" | "sleep" | "wait" | "call";
+
+/**
+ * The state or outcome of a step.
+ *
+ * - `pending`: The step has not ended. Record it again to get its current state.
+ * - `failed`: The child job has failed or was cancelled.
+ * - `timed_out`: No signal arrived before the timeout.
+ */
+export type JobStepState = "pending" | "succeeded" | "failed" | "timed_out";
+
+/**
  * How to handle missed occurrences: those that could not start on time because the node was
  * down or the previous occurrence was still in flight.
  *
@@ -643,6 +662,36 @@ export interface NewJob {
   deadLetters?: string;
   /** W3C Trace Context header of the trace that the job's attempts belong to. */
   traceparent?: string;
+}
+
+/** A step to record. */
+export interface NewJobStep {
+  /**
+   * What a step does.
+   *
+   * - `run`: Stores the result of a function that the worker has executed.
+   * - `sleep`: Waits until a time.
+   * - `wait`: Waits for the signal that has the step's name.
+   * - `call`: Starts a child job and waits for it.
+   */
+  kind: JobStepKind;
+  /** 1 to 128 bytes. For a wait, the name of the signal. */
+  name: string;
+  /** How often the attempt has used this kind and name, including this step. Default: 1. */
+  occurrence?: number;
+  /** Only for a run: its result, up to 64 KiB. */
+  result?: unknown;
+  /** Only for a run: how long the function took. */
+  elapsed?: Duration;
+  /** The duration of a sleep, or the timeout of a wait. Set at most one of `delay` and `due`. */
+  delay?: Duration;
+  /** When a sleep ends or a wait times out. */
+  due?: Instant;
+  /**
+   * Only for a call: the child job, which also gets its parent's labels. It cannot have `key`,
+   * `idempotencyKey` or `deadLetters`.
+   */
+  job?: NewJob;
 }
 
 /** A run to create. */
@@ -1644,6 +1693,44 @@ export interface JobAttempt {
   ended: Date | undefined;
 }
 
+/** A durable step of a job. Its kind, name and occurrence identify it. */
+export interface JobStep {
+  /**
+   * What a step does.
+   *
+   * - `run`: Stores the result of a function that the worker has executed.
+   * - `sleep`: Waits until a time.
+   * - `wait`: Waits for the signal that has the step's name.
+   * - `call`: Starts a child job and waits for it.
+   */
+  kind: JobStepKind;
+  name: string;
+  /** Counts the job's steps of this kind and name, starting at 1. */
+  occurrence: number;
+  /**
+   * The state or outcome of a step.
+   *
+   * - `pending`: The step has not ended. Record it again to get its current state.
+   * - `failed`: The child job has failed or was cancelled.
+   * - `timed_out`: No signal arrived before the timeout.
+   */
+  state: JobStepState;
+  started: Date;
+  /** Unset while the step is pending. */
+  ended: Date | undefined;
+  /** When a sleep ends or a wait times out. */
+  until: Date | undefined;
+  /** Why the child job has failed. */
+  error: string | undefined;
+  /** ID of the child job, once it has been created. */
+  child: string | undefined;
+  /**
+   * The function's result, the signal's payload, or the child job's result. A string, bytes or
+   * any JSON value.
+   */
+  result: any;
+}
+
 /** A task history entry: the outcome of one occurrence, or of several consecutive ones. */
 export interface Occurrence {
   /** Occurrence number, starting at 0. */
@@ -2075,6 +2162,14 @@ export interface StepCounts {
   skipped: number;
   omitted: number;
   cancelled: number;
+}
+
+/** The stored state of recorded steps. */
+export interface StepsRecorded {
+  /** The stored state of each step, in request order. If one is pending, suspend the job. */
+  steps: JobStep[];
+  /** The job was cancelled or has timed out. Stop the job and report a failure. */
+  cancel: boolean;
 }
 
 /** One version of a workflow. */

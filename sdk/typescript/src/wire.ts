@@ -6,7 +6,7 @@ import { parseTime } from "./times.js";
 
 type Wire = components["schemas"];
 
-export const DURATION_FIELDS = ["delay", "every", "expiresAfter", "grace", "idempotencyTtl", "interval", "intervalMax", "keep", "lease", "phase", "ratePeriod", "spread", "timeout"];
+export const DURATION_FIELDS = ["delay", "elapsed", "every", "expiresAfter", "grace", "idempotencyTtl", "interval", "intervalMax", "keep", "lease", "phase", "ratePeriod", "spread", "timeout"];
 
 export const OBJECT_FIELDS = ["callback", "container", "credentials", "job", "resources", "retry", "tls", "workflow"];
 
@@ -325,6 +325,21 @@ export function parseJobAttempt(wire: Wire["JobAttempt"]): models.JobAttempt {
   };
 }
 
+export function parseJobStep(wire: Wire["JobStep"]): models.JobStep {
+  return {
+    kind: wire.kind,
+    name: wire.name,
+    occurrence: wire.occurrence,
+    state: wire.state,
+    started: parseTime(wire.started),
+    ended: wire.ended == null ? undefined : parseTime(wire.ended),
+    until: wire.until == null ? undefined : parseTime(wire.until),
+    error: wire.error ?? undefined,
+    child: wire.child ?? undefined,
+    result: binaryOr(wire.result_base64, wire.result),
+  };
+}
+
 export function parseOccurrence(wire: Wire["Occurrence"]): models.Occurrence {
   return {
     occurrence: wire.occurrence,
@@ -560,6 +575,13 @@ export function parseStepCounts(wire: Wire["StepCounts"]): models.StepCounts {
     skipped: wire.skipped,
     omitted: wire.omitted,
     cancelled: wire.cancelled,
+  };
+}
+
+export function parseStepsRecorded(wire: Wire["StepsRecorded"]): models.StepsRecorded {
+  return {
+    steps: wire.steps.map((item) => parseJobStep(item)),
+    cancel: wire.cancel,
   };
 }
 

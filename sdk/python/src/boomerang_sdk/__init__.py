@@ -1,13 +1,35 @@
 """Boomerang SDK: schedule tasks, receive signed webhooks, and run jobs and workflows."""
 
 # `as` tells type checkers that a name is exported.
+from ._app import App as App, JobDefinition as JobDefinition, JobHandle as JobHandle
+from ._app_async import AsyncApp as AsyncApp, AsyncJobDefinition as AsyncJobDefinition, AsyncJobHandle as AsyncJobHandle
 from ._client import Boomerang as Boomerang
 from ._client_async import AsyncBoomerang as AsyncBoomerang
+from ._codec import ValidationError as ValidationError
+from ._context import Context as Context
+from ._context_async import AsyncContext as AsyncContext
 from ._events import Events as Events
 from ._events_async import AsyncEvents as AsyncEvents
+from ._framework import (
+    CallOptions as CallOptions,
+    ChildFailed as ChildFailed,
+    EnqueueFailed as EnqueueFailed,
+    EnqueueOptions as EnqueueOptions,
+    JobDefaults as JobDefaults,
+    JobFailed as JobFailed,
+    Signal as Signal,
+    WorkerOptions as WorkerOptions,
+)
 from ._lease import Lease as Lease
 from ._lease_async import AsyncLease as AsyncLease
-from ._output import JobFailure as JobFailure, JobRelease as JobRelease, LogChunk as LogChunk, Stopped as Stopped, StopReason as StopReason
+from ._output import (
+    JobFailure as JobFailure,
+    JobRelease as JobRelease,
+    LogChunk as LogChunk,
+    Stopped as Stopped,
+    StopReason as StopReason,
+    Suspended as Suspended,
+)
 from ._times import Duration as Duration, Instant as Instant
 from ._worker import Worker as Worker
 from ._worker_async import AsyncWorker as AsyncWorker

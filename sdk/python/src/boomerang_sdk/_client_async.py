@@ -7,17 +7,18 @@ import ssl
 import uuid
 from datetime import datetime
 from time import monotonic
-from typing import TYPE_CHECKING, Any, AsyncIterator, Iterable, Mapping, Optional, Sequence, Union
+from typing import TYPE_CHECKING, Any, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Optional, Sequence, Union
 from urllib.parse import quote
 
 from . import _requests, _tracing
-from ._coalescer_async import AsyncCoalescer, Group
+from ._coalescer_async import AsyncCoalescer, Group, send_alone
 from ._concurrency import AsyncRuntime
+from ._credentials_async import AsyncRenewableKey
 from ._events_async import AsyncEvents
 from ._http_async import AsyncConnection, AsyncHttp, Traffic
 from ._output import LogChunk
 from ._protocol import Response, decode_field, format_headers
-from ._requests import is_key, resource_path
+from ._requests import check_options, is_key, resource_path
 from ._retries import Attempts, Nodes
 from ._times import Duration, Instant, duration_to_wire, parse_timestamp, to_seconds
 from .builder import Workflow
@@ -38,8 +39,10 @@ from .models import (
     JobChange,
     JobFilter,
     JobOptions,
+    JobStep,
     KeyOverrides,
     NewJob,
+    NewJobStep,
     NewTask,
     Occurrence,
     Paused,
@@ -61,6 +64,7 @@ from .models import (
     ScheduleOptions,
     ScheduleStored,
     StepFilter,
+    StepsRecorded,
     StoredWorkflow,
     Task,
     TaskAttempt,
@@ -101,7 +105,7 @@ class AsyncBoomerang:
         *,
         client: Optional[str] = None,
         password: Optional[str] = None,
-        key: Optional[str] = None,
+        key: Union[str, Callable[[], Union[Awaitable[str], str]], None] = None,
         namespace: Optional[str] = None,
         timeout: Duration = "30s",
         attempt_timeout: Duration = "10s",
@@ -112,7 +116,8 @@ class AsyncBoomerang:
         """
         url: HTTP address of one or more nodes. Any node can serve any request.
         client, password: credentials for basic authentication. `boomerang dev` needs none.
-        key: an API key or a JWT, instead of `client` and `password`.
+        key: an API key or a JWT, instead of `client` and `password`. A function that returns one is
+            called again before a JWT expires, and when a node responds with 401.
         namespace: defaults to the namespace in which the client has a role.
         timeout: time limit for a whole call, including retries.
         attempt_timeout: time limit for one HTTP request, including connecting.
@@ -122,8 +127,11 @@ class AsyncBoomerang:
         proxy: an `http://` proxy URL, or `""` for none. Default: from the environment variables
             `HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`.
         """
+        # Lets the worker command build a blocking client that equals an async one.
+        self._options = {name: value for name, value in locals().items() if name != "self"}
+        self._key = AsyncRenewableKey(key) if callable(key) else None
         self._nodes = Nodes([url] if isinstance(url, str) else url)
-        self._headers = {"Content-Type": "application/json", **_requests.authorization(client, password, key)}
+        self._headers = {"Content-Type": "application/json", **_requests.authorization(client, password, "" if callable(key) else key)}
         format_headers(self._headers)
         self._namespace = namespace
         self._default_query = _requests.target("", {"namespace": namespace})
@@ -150,6 +158,7 @@ class AsyncBoomerang:
         options: see `TaskOptions`. `delay`, `due` or `every` sets the due time, and `callback` sets
             the receiver.
         """
+        check_options(options, TaskOptions)
         return await self._create("tasks", _requests.new_task({"payload": payload, **options}))
 
     async def create_tasks(self, tasks: Iterable[NewTask]) -> list[Union[Created, BoomerangError]]:
@@ -161,7 +170,7 @@ class AsyncBoomerang:
         A malformed task fails its whole batch and raises `InvalidRequest`; earlier batches remain
         stored. To repeat the call safely after that, give each task your own `idempotency_key`.
         """
-        return await self._create_all("tasks", map(_requests.new_task, tasks))
+        return await self._create_all("tasks", (_requests.new_task(check_options(task, NewTask)) for task in tasks))
 
     async def get_task(self, id: str) -> Task:
         """Returns a task's current state. A finished task is retained for one day by default."""
@@ -191,6 +200,7 @@ class AsyncBoomerang:
 
         page_size: 1 to 1,000.
         """
+        check_options(filter, TaskFilter)
         async for page in self._pages("/v1/tasks", filter, page_size):
             for task in page["tasks"]:
                 yield Task.of(task)
@@ -200,6 +210,7 @@ class AsyncBoomerang:
 
         expected_version: raise `Conflict` unless the task still has this version.
         """
+        check_options(fields, TaskUpdate)
         headers = {} if expected_version is None else {"If-Match": f'"v{expected_version}"'}
         return Updated.of(await self._request("PATCH", resource_path("tasks", id), _requests.to_wire(fields), headers=headers))
 
@@ -221,10 +232,12 @@ class AsyncBoomerang:
         dry_run: only count the matches, in `found`.
         wait: if false, return while the change may still be running. See `get_bulk_change`.
         """
+        check_options(filter, TaskFilter)
         return await self._bulk("/v1/tasks/cancel", filter, all, dry_run, wait)
 
     async def retry_tasks(self, filter: TaskFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True) -> BulkChange:
         """Retries the matching tasks. See `cancel_tasks` for the options."""
+        check_options(filter, TaskFilter)
         return await self._bulk("/v1/tasks/retry", filter, all, dry_run, wait)
 
     async def pause_task(self, id: str) -> Paused:
@@ -259,6 +272,7 @@ class AsyncBoomerang:
 
         name: up to 128 bytes, unique per client.
         """
+        check_options(options, ScheduleOptions)
         return ScheduleStored.of(await self._request("PUT", resource_path("schedules", name), _requests.to_wire(options), idempotent=True))
 
     async def get_schedule(self, name: str) -> Schedule:
@@ -269,6 +283,7 @@ class AsyncBoomerang:
 
         page_size: 1 to 1,000.
         """
+        check_options(filter, TaskFilter)
         async for page in self._pages("/v1/schedules", filter, page_size):
             for item in page["schedules"]:
                 yield Schedule.of(item)
@@ -292,6 +307,7 @@ class AsyncBoomerang:
         name: the schedule's intended name, which seeds the offsets of `spread` and the pseudorandom
             values that `H` and `~` stand for in cron expressions.
         """
+        check_options(timetable, Timetable)
         body = _requests.to_wire({**timetable, "name": name, "from": from_, "limit": limit, "viewer_zone": viewer_zone})
         return Preview.of(await self._request("POST", "/v1/schedules/preview", body, idempotent=True))
 
@@ -336,6 +352,7 @@ class AsyncBoomerang:
         Omitted `secrets` and `headers` are kept, unless the origin of `url` changes, which requires
         passing them again. Other omitted settings are reset to their defaults.
         """
+        check_options(settings, DestinationSettings)
         return Destination.of(await self._request("PUT", resource_path("destinations", name), _requests.to_wire(settings), idempotent=True))
 
     async def get_destination(self, name: str) -> Destination:
@@ -364,6 +381,7 @@ class AsyncBoomerang:
         after: resume after the event with this ID.
         include_past: start with the past events that the node retains (its last 10,000).
         """
+        check_options(filter, EventFilter)
         return AsyncEvents(self, filter, after, include_past)
 
     async def list_events(self, filter: EventFilter = {}, *, after: Optional[str] = None, limit: int = 100) -> EventPage:
@@ -372,11 +390,13 @@ class AsyncBoomerang:
         after: `next` from the previous page, or an event ID.
         limit: 1 to 1,000.
         """
+        check_options(filter, EventFilter)
         query = {**_requests.filter_to_wire(filter), "cursor": after, "limit": limit}
         return EventPage.of(await self._request("GET", "/v1/events", query=query))
 
     async def list_dead_letters(self, filter: DeadLetterFilter = {}, *, page_size: int = 100) -> AsyncIterator[DeadLetter]:
         """Lists occurrences that have exhausted their attempts, oldest first."""
+        check_options(filter, DeadLetterFilter)
         async for page in self._pages("/v1/dead-letters", filter, page_size):
             for dead_letter in page["dead_letters"]:
                 yield DeadLetter.of(dead_letter)
@@ -395,6 +415,7 @@ class AsyncBoomerang:
         Pass `ids`, a non-empty `filter`, or `all=True`. If a result has an `error`, its dead letter
         was kept.
         """
+        check_options(filter, DeadLetterFilter)
         results: list[Replayed] = []
         async for response in self._dead_letter_requests("/v1/dead-letters/replay", ids, filter, all):
             results += map(Replayed.of, response["replayed"])
@@ -405,6 +426,7 @@ class AsyncBoomerang:
 
         Pass `ids`, a non-empty `filter`, or `all=True`.
         """
+        check_options(filter, DeadLetterFilter)
         purged = 0
         async for response in self._dead_letter_requests("/v1/dead-letters/purge", ids, filter, all):
             purged += response["purged"]
@@ -416,11 +438,12 @@ class AsyncBoomerang:
         payload: `str`, `bytes` or any JSON-serializable value.
         traceparent: W3C Trace Context header of the trace that the job's attempts should join.
         """
+        check_options(options, JobOptions)
         return await self._create("jobs", _requests.with_idempotency_key({"payload": payload, **options}), traceparent)
 
     async def create_jobs(self, jobs: Iterable[NewJob]) -> list[Union[Created, BoomerangError]]:
         """Like `create_tasks`, but for jobs. Each batch holds jobs of one queue, in input order."""
-        return await self._create_all("jobs", map(_requests.with_idempotency_key, jobs))
+        return await self._create_all("jobs", (_requests.with_idempotency_key(check_options(job, NewJob)) for job in jobs))
 
     async def get_job(self, id: str, *, queue: Optional[str] = None) -> Job:
         """Returns a job's current state. Finished jobs are retained for the queue's `keep` time."""
@@ -435,6 +458,7 @@ class AsyncBoomerang:
 
     async def list_jobs(self, filter: JobFilter = {}, *, page_size: int = 100) -> AsyncIterator[Job]:
         """Lists jobs without their results, newest first."""
+        check_options(filter, JobFilter)
         async for page in self._pages("/v1/jobs", filter, page_size):
             for job in page["jobs"]:
                 yield Job.of(job)
@@ -444,8 +468,33 @@ class AsyncBoomerang:
         response = await self._request("GET", resource_path("jobs", id, "/attempts"), query={"queue": queue})
         return [JobAttempt.of(item) for item in response["attempts"]]
 
+    async def list_job_steps(self, id: str, *, page_size: int = 100, queue: Optional[str] = None) -> AsyncIterator[JobStep]:
+        """Lists the durable steps that a job's handler has stored."""
+        if is_key(id):
+            id = (await self.get_job(id, queue=queue)).id
+        async for page in self._pages(resource_path("jobs", id, "/steps"), {}, page_size):
+            for step in page["steps"]:
+                yield JobStep.of(step)
+
+    async def signal_job(
+        self, id: str, name: str, payload: Any = None, *, idempotency_key: Optional[str] = None, queue: Optional[str] = None
+    ) -> None:
+        """Sends a signal, which is kept until the job waits. Raises `TooLate` once it has ended."""
+        path = resource_path("jobs", id, f"/signals/{quote(name, safe='')}")
+        body = {"payload": payload, "idempotency_key": idempotency_key or str(uuid.uuid4())}
+        await self._request("POST", path, body, query={"queue": queue}, idempotent=not is_key(id))
+
+    async def record_job_steps(self, id: str, token: str, steps: Iterable[NewJobStep]) -> StepsRecorded:
+        """Stores the steps that are new, under a lease. Returns the stored state of all."""
+        return StepsRecorded.of(await self._record_steps(id, token, [_requests.to_wire(check_options(step, NewJobStep)) for step in steps]))
+
+    async def suspend_job(self, id: str, token: str) -> None:
+        """Ends a lease without using an attempt. The job waits until a pending step has ended."""
+        await self._request("POST", resource_path("jobs", id, "/suspend"), {"token": token})
+
     async def update_job(self, id: str, *, queue: Optional[str] = None, **fields: Unpack[JobChange]) -> Rescheduled:
         """Updates the given fields. Raises `TooLate` if the job is running or has finished."""
+        check_options(fields, JobChange)
         body = _requests.to_wire(fields)
         return Rescheduled.of(await self._request("PATCH", resource_path("jobs", id), body, query={"queue": queue}))
 
@@ -466,10 +515,12 @@ class AsyncBoomerang:
 
     async def cancel_jobs(self, filter: JobFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True) -> BulkChange:
         """Cancels the matching jobs. See `cancel_tasks` for the options."""
+        check_options(filter, JobFilter)
         return await self._bulk("/v1/jobs/cancel", filter, all, dry_run, wait)
 
     async def retry_jobs(self, filter: JobFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True) -> BulkChange:
         """Retries the matching jobs. See `cancel_tasks` for the options."""
+        check_options(filter, JobFilter)
         return await self._bulk("/v1/jobs/retry", filter, all, dry_run, wait)
 
     async def read_job_log(
@@ -498,6 +549,7 @@ class AsyncBoomerang:
 
     async def put_queue(self, name: str, **settings: Unpack[QueueSettings]) -> Queue:
         """Creates a queue, or updates the given settings of an existing one."""
+        check_options(settings, QueueSettings)
         return Queue.of(await self._request("PUT", resource_path("queues", name), _requests.to_wire(settings), idempotent=True))
 
     async def get_queue(self, name: str) -> Queue:
@@ -522,6 +574,7 @@ class AsyncBoomerang:
 
     async def put_queue_key(self, name: str, key: str, **overrides: Unpack[KeyOverrides]) -> QueueKey:
         """Overrides the queue's limits for one concurrency key. Replaces its earlier overrides."""
+        check_options(overrides, KeyOverrides)
         return QueueKey.of(await self._request("PUT", _requests.queue_key_path(name, key), _requests.to_wire(overrides), idempotent=True))
 
     async def delete_queue_key(self, name: str, key: str) -> None:
@@ -563,6 +616,7 @@ class AsyncBoomerang:
 
     async def create_run(self, workflow: str, input: Any = None, **options: Unpack[RunOptions]) -> RunCreated:
         """Creates a run of a stored workflow. Returns once a quorum of nodes has it on disk."""
+        check_options(options, RunOptions)
         body = _requests.with_idempotency_key({"workflow": workflow, "input": input, **options})
         return RunCreated.of(await self._request("POST", "/v1/runs", body, idempotent=True))
 
@@ -584,6 +638,7 @@ class AsyncBoomerang:
 
     async def list_runs(self, filter: RunFilter = {}, *, page_size: int = 100) -> AsyncIterator[Run]:
         """Lists workflow runs, newest first."""
+        check_options(filter, RunFilter)
         async for page in self._pages("/v1/runs", filter, page_size):
             for item in page["runs"]:
                 yield Run.of(item)
@@ -591,6 +646,7 @@ class AsyncBoomerang:
     async def list_run_steps(
         self, id: str, filter: StepFilter = {}, *, page_size: int = 100, workflow: Optional[str] = None
     ) -> AsyncIterator[RunStep]:
+        check_options(filter, StepFilter)
         async for page in self._pages(resource_path("runs", await self._run_id(id, workflow), "/steps"), filter, page_size):
             for item in page["steps"]:
                 yield RunStep.of(item)
@@ -627,10 +683,12 @@ class AsyncBoomerang:
 
     async def cancel_runs(self, filter: RunFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True) -> BulkChange:
         """Cancels the matching runs. See `cancel_tasks` for the options."""
+        check_options(filter, RunFilter)
         return await self._bulk("/v1/runs/cancel", filter, all, dry_run, wait)
 
     async def retry_runs(self, filter: RunFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True) -> BulkChange:
         """Retries the matching runs. See `cancel_tasks` for the options."""
+        check_options(filter, RunFilter)
         return await self._bulk("/v1/runs/retry", filter, all, dry_run, wait)
 
     async def pause_run(self, id: str, *, workflow: Optional[str] = None) -> Run:
@@ -714,21 +772,31 @@ class AsyncBoomerang:
             id = item["id"]
 
     async def _create(self, kind: str, item: Mapping[str, Any], traceparent: Optional[str] = None) -> Created:
-        body, headers = _requests.encode(item), _tracing.request_headers()
+        headers = _tracing.request_headers()
         if traceparent:
             headers["traceparent"] = traceparent
             format_headers(headers)
+        return Created.of(await self._coalesce(Group(kind, _requests.queue_of(item), tuple(headers.items())), item))
+
+    async def _record_steps(self, id: str, token: str, steps: Sequence[Mapping[str, Any]]) -> Any:
+        return await self._coalesce(Group("steps", None, ()), {"job_id": id, "token": token, "steps": steps})
+
+    async def _coalesce(self, group: Group, item: Mapping[str, Any]) -> Any:
+        body = _requests.encode(item)
         attempts = self._attempts(idempotent=True, redirects=self._redirects)
         coalescer = self._coalescer
         # The calls of a parent process or of another event loop make no progress here.
         if coalescer is None or coalescer.runtime != AsyncRuntime.current():
             coalescer = self._coalescer = AsyncCoalescer()
-        outcome = await coalescer.submit(self, Group(kind, _requests.queue_of(item), tuple(headers.items())), body, attempts)
-        if isinstance(outcome, dict):
-            return Created.of(outcome)
-        if outcome:
-            await asyncio.sleep(attempts.retry_delay(outcome))
-        return Created.of(await self._retry(attempts, "POST", self._target(f"/v1/{kind}"), body, headers))
+        outcome = await coalescer.submit(self, group, body, attempts)
+        while not isinstance(outcome, dict):
+            if outcome:
+                await asyncio.sleep(attempts.retry_delay(outcome))
+            try:
+                return await send_alone(self, group, body, attempts)
+            except BoomerangError as error:
+                outcome = error
+        return outcome
 
     async def _create_all(self, kind: str, items: Iterable[Mapping[str, Any]]) -> list[Union[Created, BoomerangError]]:
         results: dict[int, Union[Created, BoomerangError]] = {}
@@ -851,22 +919,37 @@ class AsyncBoomerang:
         redirects: bool = True,
     ) -> Any:
         """Sends a request once, follows any redirects, and returns the decoded response body."""
+        may_renew = True
         while True:
             prefer = {"Prefer": "redirect"} if redirects and attempts.prefers_redirect else {}
             all_headers = {**self._headers, **headers, **prefer}
+            if self._key:
+                all_headers["Authorization"] = await self._key.header(attempts.timeout)
             response = await self._http.request(method, attempts.url, target, all_headers, body, min(attempts.timeout, timeout), traffic)
             if response.status // 100 == 2:
                 return _requests.decode(response) if response.body else None
-            if response.status != 307 or not prefer:
+            if response.status == 401 and self._key and may_renew:
+                self._key.reject(all_headers["Authorization"])
+                may_renew = False
+            elif response.status == 307 and prefer:
+                attempts.follow(response.headers.get("location", ""))
+            else:
                 raise _requests.error_from_response(response)
-            attempts.follow(response.headers.get("location", ""))
 
-    async def _open_event_stream(self, attempts: Attempts, filter: EventFilter, after: str) -> tuple[Response, AsyncConnection]:
+    async def _open_event_stream(
+        self, attempts: Attempts, filter: EventFilter, after: str, may_renew: bool = True
+    ) -> tuple[Response, AsyncConnection]:
         """Opens the server-sent event stream, starting after the event with ID `after`."""
         headers = {**self._headers, "Accept": "text/event-stream", "Last-Event-ID": after}
-        return await self._http.stream(
-            attempts.url, self._target("/v1/events", _requests.filter_to_wire(filter)), headers, attempts.timeout
-        )
+        if self._key:
+            headers["Authorization"] = await self._key.header(attempts.timeout)
+        target = self._target("/v1/events", _requests.filter_to_wire(filter))
+        response, connection = await self._http.stream(attempts.url, target, headers, attempts.timeout)
+        if response.status == 401 and self._key and may_renew:
+            connection.socket.close()
+            self._key.reject(headers["Authorization"])
+            return await self._open_event_stream(attempts, filter, after, may_renew=False)
+        return response, connection
 
     def _target(self, path: str, query: Mapping[str, Any] = {}) -> str:
         return _requests.target(path, {**query, "namespace": self._namespace}) if query else path + self._default_query

@@ -1,4 +1,4 @@
-"""Combines concurrent `create_task` and `create_job` calls into batch requests.
+"""Combines concurrent `create_task` and `create_job` calls, and steps, into batch requests.
 
 A call joins the open batch of its group. The call that opened the batch sends it as soon as the
 group has a free request slot, so a lone call does not wait. Only a call's first attempt is
@@ -32,7 +32,7 @@ class Group(NamedTuple):
     """What the calls in a batch must have in common."""
 
     kind: str
-    """`tasks` or `jobs`."""
+    """`tasks`, `jobs` or `steps`."""
     queue: Optional[str]
     headers: tuple[tuple[str, str], ...]
     """The trace context, which a request applies to all of its items."""
@@ -52,6 +52,26 @@ class _Batch:
         self.sent = False
         self.outcomes: list[Any] = []
         """One for each call, once the request has ended."""
+
+
+async def _send_batch(client: AsyncBoomerang, group: Group, items: list[bytes], attempts: Attempts) -> list[Any]:
+    path, field = ("/v1/jobs/steps", "requests") if group.kind == "steps" else (f"/v1/{group.kind}/batch", group.kind)
+    body = _requests.batch_body(field, group.queue, items)
+    response = await client._attempt(attempts, "POST", client._target(path), body, dict(group.headers), redirects=False)
+    results = [error_from_problem(item["problem"]) if "problem" in item else item for item in response["results"]]
+    if len(results) != len(items):
+        raise MaybeDone(f"the response has {len(results)} results for {len(items)} {group.kind}")
+    return results
+
+
+async def send_alone(client: AsyncBoomerang, group: Group, body: bytes, attempts: Attempts) -> Any:
+    """Makes one attempt, in a request of its own."""
+    if group.kind != "steps":
+        return await client._attempt(attempts, "POST", client._target(f"/v1/{group.kind}"), body, dict(group.headers))
+    (result,) = await _send_batch(client, group, [body], attempts)
+    if isinstance(result, BoomerangError):
+        raise result
+    return result
 
 
 class AsyncCoalescer:
@@ -76,7 +96,7 @@ class AsyncCoalescer:
         # Spare a sequential caller the cost of a batch: a task and two turns of the event loop.
         if is_alone:
             try:
-                return await client._attempt(attempts, "POST", client._target(f"/v1/{group.kind}"), body, dict(group.headers))
+                return await send_alone(client, group, body, attempts)
             except BoomerangError as error:
                 return error
             finally:
@@ -116,19 +136,15 @@ class AsyncCoalescer:
 
     async def _request(self, client: AsyncBoomerang, group: Group, calls: list[_Call]) -> list[Any]:
         # The oldest call has the earliest deadline.
-        attempts, path, headers = calls[0].attempts, f"/v1/{group.kind}", dict(group.headers)
+        attempts = calls[0].attempts
         # Another call may have moved on to the next node while these were waiting.
         url = client._nodes.url
         for call in calls:
             call.attempts.url = url
         try:
             if len(calls) == 1:
-                return [await client._attempt(attempts, "POST", client._target(path), calls[0].body, headers)]
-            body = _requests.batch_body(group.kind, group.queue, [call.body for call in calls])
-            response = await client._attempt(attempts, "POST", client._target(f"{path}/batch"), body, headers, redirects=False)
-            results = [error_from_problem(item["problem"]) if "problem" in item else item for item in response["results"]]
-            if len(results) != len(calls):
-                raise MaybeDone(f"the response has {len(results)} results for {len(calls)} {group.kind}")
+                return [await send_alone(client, group, calls[0].body, attempts)]
+            results = await _send_batch(client, group, [call.body for call in calls], attempts)
             # A partition's leader rejects all of its jobs because of one invalid job.
             return [None if isinstance(result, InvalidRequest) else result for result in results]
         except BoomerangError as error:

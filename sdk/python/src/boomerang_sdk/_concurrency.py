@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import inspect
 import math
 import os
 import threading
 import time
 from collections import deque
 from contextlib import nullcontext, suppress
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Callable, Coroutine, Optional
 
@@ -57,6 +59,20 @@ class Runtime:
         return os.getpid()
 
     @staticmethod
+    def current_task() -> object:
+        return threading.current_thread()
+
+    @staticmethod
+    def resolve(value: Any) -> Any:
+        """Returns the result of a function that may be either blocking or a coroutine function."""
+        return asyncio.run(value) if inspect.iscoroutine(value) else value
+
+    @staticmethod
+    def from_any_thread(function: Callable[..., None]) -> Callable[..., None]:
+        """Wraps a method that uses a monitor, so that other threads can call it."""
+        return function
+
+    @staticmethod
     def run_shielded(function: Callable[[], None], cleanup: Callable[[], None]) -> None:
         """Runs `function` and then `cleanup`, even if `function` fails or is interrupted.
 
@@ -73,6 +89,27 @@ class AsyncRuntime:
     @staticmethod
     def current() -> object:
         return os.getpid(), asyncio.get_running_loop()
+
+    @staticmethod
+    def current_task() -> object:
+        return asyncio.current_task()
+
+    @staticmethod
+    async def resolve(value: Any) -> Any:
+        return await value if inspect.isawaitable(value) else value
+
+    @staticmethod
+    def from_any_thread(function: Callable[..., None]) -> Callable[..., None]:
+        loop = asyncio.get_running_loop()
+        thread = threading.get_ident()
+
+        def call(*arguments: object, **options: object) -> None:
+            if threading.get_ident() == thread:
+                function(*arguments, **options)
+            else:
+                loop.call_soon_threadsafe(partial(function, *arguments, **options))
+
+        return call
 
     @staticmethod
     def run_shielded(function: Callable[[], Coroutine[Any, Any, None]], cleanup: Callable[[], None]) -> None:

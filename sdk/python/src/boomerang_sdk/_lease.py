@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Callable, Mapping, Optional
 from . import _output, _tracing
 from ._concurrency import Executor, Interruptible, Monitor
 from ._http import Traffic
-from ._output import JobFailure, JobRelease, Stopped, StopReason
+from ._output import JobFailure, JobRelease, Reported, Stopped, StopReason
 from ._requests import resource_path
 from ._retries import backoff, log
 from ._times import Duration, to_seconds
@@ -27,6 +27,8 @@ _FLUSH_TIMEOUT = 5.0
 _PROGRESS_INTERVAL = 0.5
 # Without a delay, this worker would claim the job again immediately.
 _UNKNOWN_HANDLER_DELAY = "5s"
+# Seconds after a stop at which a handler that is still running is reported as stuck.
+_STUCK_AFTER = 5.0
 
 
 class Lease:
@@ -43,6 +45,7 @@ class Lease:
         self.stopped: Optional[StopReason] = None
         """The reason that the handler must stop, or `None` while it may continue."""
         self._client = client
+        self._claim = claim
         self._duration = self.job.lease.total_seconds()
         self._heartbeat_interval = heartbeat_interval
         # Set to minus infinity once the cluster rejects the lease as stale.
@@ -84,9 +87,7 @@ class Lease:
         The latest value is sent within a second, and before the attempt's outcome. Later attempts
         can read it from `job.progress`.
         """
-        with self._state:
-            self._progress = _output.encode_field("progress", value, _output.PROGRESS_BYTES_MAX)
-        self._request_upkeep()
+        self._set_progress(_output.encode_field("progress", value, _output.PROGRESS_BYTES_MAX))
 
     def log(self, line: str, *, stderr: bool = False) -> None:
         """Appends a line to the job log without blocking.
@@ -109,6 +110,19 @@ class Lease:
     def _deadline(self) -> float:
         """When to treat the lease as lost. Leaves the handler time to stop before expiry."""
         return self._expires_at - self._duration / 10
+
+    def _set_progress(self, field: dict[str, Any]) -> None:
+        with self._state:
+            self._progress = field
+        self._request_upkeep()
+
+    def _cancel(self) -> None:
+        """Obeys `cancel` in a response."""
+        self._stop("timeout" if monotonic() >= self._timeout_at else "cancelled")
+
+    def _lose(self) -> None:
+        self._expires_at = -math.inf
+        self._stop("lease_lost")
 
     def _stop(self, reason: StopReason) -> None:
         with self._state:
@@ -149,21 +163,7 @@ class Lease:
         # may be left. In that case, extend it before starting the handler.
         if self._seconds_left < self._duration / 2:
             self._heartbeat()
-        name = self.job.handler or ""
-        try:
-            with self._state:
-                self._started = True
-            self.check()
-            if name not in handlers:
-                raise JobRelease(f"this worker has no handler '{name}'", delay=_UNKNOWN_HANDLER_DELAY)
-            with self._handler, _tracing.continue_trace(self.job.traceparent):
-                report = _output.completion(handlers[name](self.job, self))
-        except BaseException as error:
-            report = _output.failure(error, self.stopped)
-            if not self.stopped and not isinstance(error, (JobFailure, JobRelease)):
-                self._logger.exception("job %s: handler failed", self.job.id)
-        with self._state:
-            self._finished = True
+        report = self._run_handler(handlers)
         if self._log.pending_bytes or self._progress:
             self._state.until(
                 lambda: self._closed or not self._seconds_left or not (self._log.pending_bytes or self._progress),
@@ -172,10 +172,36 @@ class Lease:
         action, fields = report
         return action, {"token": self.token, **fields, "log_tail": self._log.tail.decode(errors="ignore")}
 
+    def _run_handler(self, handlers: Mapping[str, Callable[..., Any]]) -> _output.Report:
+        name = self.job.handler or ""
+        try:
+            with self._state:
+                self._started = True
+            self.check()
+            if name not in handlers:
+                raise JobRelease(f"this worker has no handler '{name}'", delay=_UNKNOWN_HANDLER_DELAY)
+            with self._handler, _tracing.continue_trace(self.job.traceparent):
+                return _output.completion(handlers[name](self.job, self))
+        except BaseException as error:
+            if not self.stopped and not isinstance(error, (JobFailure, JobRelease, Reported)):
+                self._logger.exception("job %s: handler failed", self.job.id)
+            return _output.failure(error, self.stopped)
+        finally:
+            with self._state:
+                self._finished = True
+
     def _deadline_loop(self) -> None:
         self._state.until(lambda: self._started or self._closed)
         while not self._state.until(lambda: self._finished or self._closed or self.stopped, min(self._timeout_at, self._deadline)):
             self._stop_if_due()
+        if not self._state.until(lambda: self._finished or self._closed, monotonic() + _STUCK_AFTER):
+            self._logger.warning(
+                "job %s: handler %r ignores the request to stop (%s), so its slot is stuck until it returns; "
+                "call check() regularly, or run the worker command with --processes",
+                self.job.id,
+                self.job.handler,
+                self.stopped,
+            )
 
     def _next_heartbeat(self) -> float:
         return monotonic() + min(self._heartbeat_interval, max(self._seconds_left / 3, self._duration / 20))
@@ -209,7 +235,7 @@ class Lease:
             if self._progress is progress:
                 self._progress = {}
         if response["cancel"]:
-            self._stop("timeout" if monotonic() >= self._timeout_at else "cancelled")
+            self._cancel()
         return True
 
     def _upload_log_loop(self) -> None:
@@ -246,6 +272,5 @@ class Lease:
                 "POST", path, {"token": self.token, **fields}, single_attempt_timeout=max(self._duration / 4, 0.5), traffic=traffic
             )
         except StaleLease:
-            self._expires_at = -math.inf
-            self._stop("lease_lost")
+            self._lose()
             raise

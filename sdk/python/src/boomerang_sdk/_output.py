@@ -25,7 +25,7 @@ _DROPPED_MARKER = b"[lines are missing here: they were written faster than they 
 
 StopReason = Literal["cancelled", "timeout", "lease_lost", "shutdown"]
 
-Report = tuple[Literal["complete", "fail", "release"], dict[str, Any]]
+Report = tuple[Literal["complete", "fail", "release", "suspend"], dict[str, Any]]
 """The action and body of the request that ends an attempt."""
 
 
@@ -72,6 +72,18 @@ class JobRelease(Exception):
         self.scope = scope
 
 
+class Reported(BaseException):
+    """Ends a handler with a report that is already complete."""
+
+    def __init__(self, report: Report) -> None:
+        super().__init__(report[0])
+        self.report = report
+
+
+class Suspended(Reported):
+    """Ends an attempt whose job must wait. It is not an `Exception`: let it propagate."""
+
+
 def encode_field(name: str, value: Any, bytes_max: int) -> dict[str, Any]:
     """Returns a copy of `value` as the JSON field `name`, or as `<name>_base64` for bytes.
 
@@ -94,6 +106,8 @@ def completion(result: Any) -> Report:
 
 
 def failure(error: BaseException, stopped: Optional[StopReason]) -> Report:
+    if isinstance(error, Reported):
+        return error.report
     if isinstance(error, JobRelease):
         return "release", _requests.to_wire({"error": _error_text(str(error)), "delay": error.delay, "scope": error.scope})
     fields: dict[str, Any] = {}

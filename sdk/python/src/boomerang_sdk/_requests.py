@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import base64
+import difflib
 import json
 import re
 import uuid
 from datetime import datetime, timedelta
-from typing import Any, Iterable, Iterator, Mapping, Optional, Sequence, Union
+from typing import Any, Iterable, Iterator, Mapping, Optional, Sequence, TypeVar, Union
 from urllib.parse import quote, urlencode
 
 from . import errors
@@ -22,6 +23,8 @@ _OBJECT_FIELDS = set(OBJECT_FIELDS)
 # The node's limits per request. The byte limit leaves a margin for the rest of the body.
 _BATCH_ITEMS_MAX = 1_000
 BATCH_BYTES_MAX = 1_000_000
+
+_Options = TypeVar("_Options", bound=Mapping[str, Any])
 
 _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
@@ -57,6 +60,16 @@ def _path_segment(name: str) -> str:
 def is_key(id: str) -> bool:
     """Whether `id` is a key. A retry by key may find another item than the first attempt did."""
     return id.startswith("key:")
+
+
+def check_options(options: _Options, kind: Any) -> _Options:
+    """Returns `options` if the `TypedDict` `kind` has all of them."""
+    known = kind.__annotations__
+    for name in options:
+        if name not in known:
+            similar = difflib.get_close_matches(name, known, 1)
+            raise TypeError(f"unknown option {name!r}: " + (f"did you mean {similar[0]!r}?" if similar else f"see {kind.__name__}"))
+    return options
 
 
 def to_wire(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -126,6 +139,20 @@ def batches(items: Iterable[Mapping[str, Any]]) -> Iterator[tuple[Optional[str],
         yield (queue, *batch)
 
 
+def split(items: Iterable[_Options], bytes_max: int) -> list[list[_Options]]:
+    """Splits items into consecutive lists whose JSON has at most `bytes_max`, or one item."""
+    lists: list[list[_Options]] = []
+    size = 0
+    for item in items:
+        length = len(encode(item))
+        if not lists or size + length > bytes_max:
+            lists.append([])
+            size = 0
+        lists[-1].append(item)
+        size += length
+    return lists
+
+
 def queue_of(item: Mapping[str, Any]) -> Optional[str]:
     """Returns the queue of the item's batch. The node rejects a queue that is not a string."""
     queue = item.get("queue")
@@ -133,7 +160,7 @@ def queue_of(item: Mapping[str, Any]) -> Optional[str]:
 
 
 def batch_body(kind: str, queue: Optional[str], items: Sequence[bytes]) -> bytes:
-    """kind: `tasks` or `jobs`."""
+    """kind: the name of the list, such as `tasks`."""
     queue_field = b"" if queue is None else b'"queue":%b,' % encode(queue)
     return b'{%b"%b":[%b]}' % (queue_field, kind.encode(), b",".join(items))
 

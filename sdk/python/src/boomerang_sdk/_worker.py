@@ -127,6 +127,8 @@ class Worker:
         self._started = self._registered = self._stopping = self._ended = False
         self._grace_deadline = math.inf
         self._error: Optional[Exception] = None
+        # Runs before the first registration, with the same retries.
+        self._prepare: Optional[Callable[[], Any]] = None
 
     def run(self) -> None:
         """Processes jobs until the worker is stopped, or drained with `terminate`.
@@ -147,6 +149,12 @@ class Worker:
             self.stop("0s")
             main_task.join()
             raise
+        if self._error:
+            raise self._error
+
+    def ready(self) -> None:
+        """Waits until the worker has registered or is stopping. Raises any fatal error."""
+        self._state.until(lambda: self._registered or self._stopping)
         if self._error:
             raise self._error
 
@@ -210,6 +218,9 @@ class Worker:
                 self._state.until(should_stop, monotonic() + delay)
 
     def _heartbeat(self) -> None:
+        if self._prepare:
+            self._prepare()
+            self._prepare = None
         sent_at = monotonic()
         instructions: _wire.WorkerInstructions
         try:
@@ -222,7 +233,7 @@ class Worker:
         except NotFound:
             self._registered = False
             raise
-        with self._poller:
+        with self._state, self._poller:
             self._registered = True
         # A drain without `terminate` needs no handling: polls return no jobs while it lasts.
         if instructions["terminate"]:

@@ -126,6 +126,8 @@ class AsyncWorker:
         self._started = self._registered = self._stopping = self._ended = False
         self._grace_deadline = math.inf
         self._error: Optional[Exception] = None
+        # Runs before the first registration, with the same retries.
+        self._prepare: Optional[Callable[[], Any]] = None
 
     async def run(self) -> None:
         """Processes jobs until the worker is stopped, or drained with `terminate`.
@@ -146,6 +148,12 @@ class AsyncWorker:
             self.stop("0s")
             await main_task.join()
             raise
+        if self._error:
+            raise self._error
+
+    async def ready(self) -> None:
+        """Waits until the worker has registered or is stopping. Raises any fatal error."""
+        await self._state.until(lambda: self._registered or self._stopping)
         if self._error:
             raise self._error
 
@@ -209,6 +217,9 @@ class AsyncWorker:
                 await self._state.until(should_stop, monotonic() + delay)
 
     async def _heartbeat(self) -> None:
+        if self._prepare:
+            await self._prepare()
+            self._prepare = None
         sent_at = monotonic()
         instructions: _wire.WorkerInstructions
         try:
@@ -221,7 +232,7 @@ class AsyncWorker:
         except NotFound:
             self._registered = False
             raise
-        with self._poller:
+        with self._state, self._poller:
             self._registered = True
         # A drain without `terminate` needs no handling: polls return no jobs while it lasts.
         if instructions["terminate"]:

@@ -5,12 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Callable, Literal, Mapping, Sequence, TypedDict, Union
 
-from ._requests import to_wire
+from ._requests import check_options, to_wire
 from ._times import Duration, Instant
 from .models import Retry, StepJob
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
+
+    from ._app import JobDefinition
+    from ._app_async import AsyncJobDefinition
 
 
 class StepAction(StepJob, total=False):
@@ -24,8 +27,8 @@ class StepAction(StepJob, total=False):
 
     The response body becomes the step's output.
     """
-    handler: Union[str, Callable[..., Any]]
-    """A handler name, or a function, which the builder adds to `Workflow.handlers`.
+    handler: Union[str, JobDefinition[Any, Any], AsyncJobDefinition[Any, Any], Callable[..., Any]]
+    """A handler name, an app's job, or a function, which the builder adds to `Workflow.handlers`.
 
     The handler's result becomes the step's output.
     """
@@ -123,7 +126,7 @@ class Workflow:
 
     def __init__(self, name: str, **options: Unpack[WorkflowOptions]) -> None:
         self.name = name
-        self.definition: dict[str, Any] = {**to_wire(options), "steps": []}
+        self.definition: dict[str, Any] = {**to_wire(check_options(options, WorkflowOptions)), "steps": []}
         """The definition as JSON, as it is sent to the server."""
         self.handlers: dict[str, Callable[..., Any]] = {}
         """The steps' handler functions, keyed by `WORKFLOW.STEP`. Pass them to a `Worker`."""
@@ -146,6 +149,8 @@ class Workflow:
         self.definition["output"] = value
 
     def _step_to_wire(self, id: str, options: Mapping[str, Any]) -> dict[str, Any]:
+        if hasattr(options.get("handler"), "_workflow_step"):
+            options = options["handler"]._workflow_step(options)
         wire = to_wire({name.rstrip("_"): value for name, value in options.items()})
         id = wire.pop("original_id", id)
         if "after" in wire:

@@ -50,11 +50,16 @@ __all__ = [
     "JobChange",
     "JobFilter",
     "JobOptions",
+    "JobScheduleOptions",
     "JobState",
+    "JobStep",
+    "JobStepKind",
+    "JobStepState",
     "JobTemplate",
     "KeyOverrides",
     "Missed",
     "NewJob",
+    "NewJobStep",
     "NewRun",
     "NewSchedule",
     "NewTask",
@@ -94,6 +99,7 @@ __all__ = [
     "StepFilter",
     "StepJob",
     "StepState",
+    "StepsRecorded",
     "StoredWorkflow",
     "Task",
     "TaskAttempt",
@@ -112,7 +118,7 @@ __all__ = [
 ]
 
 
-DURATION_FIELDS = ["delay", "every", "expires_after", "grace", "idempotency_ttl", "interval", "interval_max", "keep", "lease", "phase", "rate_period", "spread", "timeout"]
+DURATION_FIELDS = ["delay", "elapsed", "every", "expires_after", "grace", "idempotency_ttl", "interval", "interval_max", "keep", "lease", "phase", "rate_period", "spread", "timeout"]
 OBJECT_FIELDS = ["callback", "container", "credentials", "job", "resources", "retry", "tls", "workflow"]
 
 
@@ -181,6 +187,23 @@ JobState = Literal["queued", "running", "succeeded", "failed", "cancelled", "sch
 - `scheduled`: Not due yet, and on its first attempt.
 - `retrying`: Waiting for the next attempt after a failure.
 - `waiting`: Suspended until a sleep ends, a signal arrives or its child jobs finish.
+"""
+
+JobStepKind = Literal["run", "sleep", "wait", "call"]
+"""What a step does.
+
+- `run`: Stores the result of a function that the worker has executed.
+- `sleep`: Waits until a time.
+- `wait`: Waits for the signal that has the step's name.
+- `call`: Starts a child job and waits for it.
+"""
+
+JobStepState = Literal["pending", "succeeded", "failed", "timed_out"]
+"""The state or outcome of a step.
+
+- `pending`: The step has not ended. Record it again to get its current state.
+- `failed`: The child job has failed or was cancelled.
+- `timed_out`: No signal arrived before the timeout.
 """
 
 Missed = Literal["once", "skip", "all"]
@@ -725,6 +748,38 @@ class NewJob(TypedDict, total=False):
     dead_letters: Optional[str]
     """Where to send a copy of the job's dead letter. Empty sends none. Default: the queue's
     setting.
+    """
+
+
+class _NewJobStepRequired(TypedDict):
+    kind: JobStepKind
+    """What a step does.
+
+    - `run`: Stores the result of a function that the worker has executed.
+    - `sleep`: Waits until a time.
+    - `wait`: Waits for the signal that has the step's name.
+    - `call`: Starts a child job and waits for it.
+    """
+    name: str
+    """1 to 128 bytes. For a wait, the name of the signal."""
+
+
+class NewJobStep(_NewJobStepRequired, total=False):
+    """A step to record."""
+
+    occurrence: Optional[int]
+    """How often the attempt has used this kind and name, including this step. Default: 1."""
+    result: Any
+    """Only for a run: its result, up to 64 KiB."""
+    elapsed: Optional[Duration]
+    """Only for a run: how long the function took."""
+    delay: Optional[Duration]
+    """The duration of a sleep, or the timeout of a wait. Set at most one of `delay` and `due`."""
+    due: Optional[Instant]
+    """When a sleep ends or a wait times out."""
+    job: Optional[NewJob]
+    """Only for a call: the child job, which also gets its parent's labels. It cannot have `key`,
+    `idempotency_key` or `dead_letters`.
     """
 
 
@@ -1577,6 +1632,97 @@ class ScheduleOptions(TypedDict, total=False):
     """
 
 
+class JobScheduleOptions(TypedDict, total=False):
+    """A schedule's target and timing. Set exactly one of `callback`, `job` and `workflow`, and
+    at least one of `cron`, `every` and `at`.
+    """
+
+    labels: Optional[Mapping[str, str]]
+    """Key-value pairs for filtering tasks."""
+    retry: Optional[Retry]
+    """Retry policy of each occurrence. The default depends on the kind of target."""
+    dead_letters: Optional[str]
+    """URL that receives a copy of the dead letter if all attempts of an occurrence fail."""
+    expires_after: Optional[Duration]
+    """No attempt starts later than this after an occurrence's first due time. The occurrence
+    then fails with the class `expired`. At most one year. Default: occurrences never expire.
+    """
+    cron: Optional[str]
+    """Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
+    with `;`.
+    """
+    every: Optional[Duration]
+    """Fixed interval between due times."""
+    phase: Optional[Duration]
+    """Offset of the due times from the multiples of `every` since the Unix epoch. By default,
+    intervals count from `start`, or else from the creation of the schedule.
+    """
+    at: Optional[Sequence[Instant]]
+    """Explicit due times, at most 1,000."""
+    zone: Optional[str]
+    """IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron
+    expression, or UTC if there is none.
+    """
+    except_schedules: Optional[Sequence[str]]
+    """Excludes the due times of other schedules of the same client, by name. At most 4. Their
+    due times are computed without applying their own exclusions or `count`.
+    """
+    except_dates: Optional[Sequence[str]]
+    """Excludes the local dates in these date lists of the namespace, by name. At most 4. See
+    `DateList`.
+    """
+    dst_gap: Optional[DstGap]
+    """How to handle a fixed local time that a daylight saving change skips. The default is to
+    shift it.
+
+    - `shift`: Move the occurrence to the end of the gap. Skip it if the gap is longer than
+    three hours.
+    - `skip`: Skip the occurrence.
+    """
+    dst_overlap: Optional[DstOverlap]
+    """How to handle a fixed local time that a daylight saving change repeats. The default is the
+    first instance.
+
+    - `first`: The task is due only at the first of the two instances of that local time.
+    - `both`: The task is due at both instances.
+    """
+    spread: Optional[Duration]
+    """Delays each occurrence by a deterministic offset below this value, to spread load. At most
+    one day.
+    """
+    start: Optional[Instant]
+    """No occurrence is due before this time."""
+    until: Optional[Instant]
+    """No occurrence is due after this time."""
+    count: Optional[int]
+    """The task ends after this many occurrences, including skipped ones. Default: no limit."""
+    missed: Optional[Missed]
+    """How to handle occurrences that could not start within `grace`."""
+    missed_max: Optional[int]
+    """If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100."""
+    grace: Optional[Duration]
+    """How late an occurrence may start before it counts as missed. Default: the time until the
+    next occurrence, up to one minute. The effective value is at least one second.
+    """
+    overlap: Optional[Overlap]
+    """How to handle an occurrence that becomes due while the previous one is in flight or being
+    retried. The default lets one occurrence wait.
+
+    - `buffer_one`: Keep one occurrence waiting, and merge any others into it.
+    - `skip`: Skip the new occurrence.
+    - `buffer_all`: Keep up to `buffer_max` occurrences waiting, and deliver them one at a
+    time.
+    - `allow`: Deliver the new occurrence concurrently.
+    - `cancel_previous`: Cancel the previous occurrence and deliver the new one.
+    """
+    buffer_max: Optional[int]
+    """If `overlap` is `buffer_all`: the maximum number of waiting occurrences. Default: 100."""
+    except_cron: Optional[str]
+    """Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up
+    to 16 expressions with `;`.
+    """
+
+
 @dataclass(frozen=True)
 class BulkChange:
     """An action applied to every task, job or workflow run that matches a filter. The cluster
@@ -2167,6 +2313,58 @@ class JobAttempt:
             "started": parse_timestamp(wire["started"]),
             "lease_until": None if wire.get("lease_until") is None else parse_timestamp(wire["lease_until"]),
             "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
+        })
+
+
+@dataclass(frozen=True)
+class JobStep:
+    """A durable step of a job. Its kind, name and occurrence identify it."""
+
+    kind: JobStepKind
+    """What a step does.
+
+    - `run`: Stores the result of a function that the worker has executed.
+    - `sleep`: Waits until a time.
+    - `wait`: Waits for the signal that has the step's name.
+    - `call`: Starts a child job and waits for it.
+    """
+    name: str
+    occurrence: int
+    """Counts the job's steps of this kind and name, starting at 1."""
+    state: JobStepState
+    """The state or outcome of a step.
+
+    - `pending`: The step has not ended. Record it again to get its current state.
+    - `failed`: The child job has failed or was cancelled.
+    - `timed_out`: No signal arrived before the timeout.
+    """
+    started: datetime
+    ended: Optional[datetime]
+    """Unset while the step is pending."""
+    until: Optional[datetime]
+    """When a sleep ends or a wait times out."""
+    error: Optional[str]
+    """Why the child job has failed."""
+    child: Optional[str]
+    """ID of the child job, once it has been created."""
+    result: Any
+    """The function's result, the signal's payload, or the child job's result. A string, bytes or
+    any JSON value.
+    """
+
+    @classmethod
+    def of(cls, wire: Mapping[str, Any]) -> JobStep:
+        return _construct(cls, {
+            "kind": wire["kind"],
+            "name": wire["name"],
+            "occurrence": wire["occurrence"],
+            "state": wire["state"],
+            "started": parse_timestamp(wire["started"]),
+            "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
+            "until": None if wire.get("until") is None else parse_timestamp(wire["until"]),
+            "error": wire.get("error"),
+            "child": wire.get("child"),
+            "result": decode_field(wire, "result"),
         })
 
 
@@ -2851,6 +3049,23 @@ class StepCounts:
             "skipped": wire["skipped"],
             "omitted": wire["omitted"],
             "cancelled": wire["cancelled"],
+        })
+
+
+@dataclass(frozen=True)
+class StepsRecorded:
+    """The stored state of recorded steps."""
+
+    steps: list[JobStep]
+    """The stored state of each step, in request order. If one is pending, suspend the job."""
+    cancel: bool
+    """The job was cancelled or has timed out. Stop the job and report a failure."""
+
+    @classmethod
+    def of(cls, wire: Mapping[str, Any]) -> StepsRecorded:
+        return _construct(cls, {
+            "steps": [JobStep.of(item) for item in wire["steps"]],
+            "cancel": wire["cancel"],
         })
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Iterator
 
 import pytest
@@ -10,12 +11,17 @@ from .testing import DevNode
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "boomerang_node(start, args, timeout): options for the boomerang_node fixture; see DevNode")
+    config.addinivalue_line("markers", "boomerang_node(app, start, args, timeout): options for the boomerang_node fixture; see DevNode")
 
 
 @pytest.fixture
 def boomerang_node(request: pytest.FixtureRequest) -> Iterator[DevNode]:
-    """A new Boomerang node with a virtual clock. See `boomerang_sdk.testing.DevNode`."""
+    """A new Boomerang node with a virtual clock. See `boomerang_sdk.testing.DevNode`.
+
+    If the test's `boomerang_node` marker has an `app`, the node serves it.
+    """
     marker = request.node.get_closest_marker("boomerang_node")
-    with DevNode(*marker.args, **marker.kwargs) if marker else DevNode() as node:
+    options = dict(marker.kwargs) if marker else {}
+    app = options.pop("app", None)
+    with DevNode(*marker.args if marker else (), **options) as node, node.serve(app) if app else nullcontext():
         yield node

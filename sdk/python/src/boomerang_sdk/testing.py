@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import shutil
@@ -9,13 +10,23 @@ import subprocess
 import tempfile
 import threading
 import weakref
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import datetime
-from typing import IO, Optional, Sequence
+from typing import IO, TYPE_CHECKING, AsyncIterator, Iterator, Optional, Sequence
 
+from ._app import App
+from ._app_async import AsyncApp
 from ._client import Boomerang
 from ._client_async import AsyncBoomerang
+from ._framework import WorkerOptions
 from ._times import Duration, Instant, timestamp_to_wire, to_seconds
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+# A worker's shutdown waits for its current poll.
+_WORKER_OPTIONS: WorkerOptions = {"poll_wait": "100ms", "load_max": 100}
 
 # Runs the command in `$@` until it exits, or until standard input has a line or closes, and then
 # removes the directory `$0`. Standard input closes however this process ends, even by SIGKILL.
@@ -97,6 +108,46 @@ class DevNode:
     def async_client(self) -> AsyncBoomerang:
         """Returns a new async client, for use in an `async with` block."""
         return AsyncBoomerang(self.url, proxy="")
+
+    @contextmanager
+    def serve(self, app: App, **options: Unpack[WorkerOptions]) -> Iterator[None]:
+        """Connects `app` to this node and runs a worker for it, until the `with` block ends.
+
+        The worker is ready on entry, so an advance runs every job that becomes due.
+        """
+        if not isinstance(app, App):
+            raise TypeError("serve needs an App: for an AsyncApp, use `async with node.serve_async(app)`")
+        original = app.client
+        app.client = self.client
+        try:
+            worker = app.worker(**_WORKER_OPTIONS | options)
+            with ThreadPoolExecutor(1) as thread:
+                running = thread.submit(worker.run)
+                try:
+                    worker.ready()
+                    yield
+                finally:
+                    worker.stop("0s")
+                running.result()
+        finally:
+            app.client = original
+
+    @asynccontextmanager
+    async def serve_async(self, app: AsyncApp, **options: Unpack[WorkerOptions]) -> AsyncIterator[None]:
+        """Like `serve`, on the running event loop. Advance the clock with `advance_async`."""
+        original = app.client
+        try:
+            async with self.async_client() as app.client:
+                worker = app.worker(**_WORKER_OPTIONS | options)
+                running = asyncio.create_task(worker.run())
+                try:
+                    await worker.ready()
+                    yield
+                finally:
+                    worker.stop("0s")
+                    await running
+        finally:
+            app.client = original
 
     def now(self) -> datetime:
         return self.client.get_clock()

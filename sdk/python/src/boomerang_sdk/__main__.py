@@ -1,0 +1,83 @@
+"""The worker command: `python -m boomerang_sdk worker MODULE:VARIABLE`."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import itertools
+import signal
+import sys
+from typing import Any
+
+from ._app_async import AsyncApp
+from ._processes import ProcessWorker, load_app
+from ._times import to_seconds
+from .errors import BoomerangError
+
+_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+
+
+def duration(text: str) -> str:
+    to_seconds(text, "duration")
+    return text
+
+
+def count(text: str) -> int:
+    if int(text) < 1:
+        raise argparse.ArgumentTypeError("must be at least 1")
+    return int(text)
+
+
+def parse_arguments() -> dict[str, Any]:
+    parser = argparse.ArgumentParser(prog="python -m boomerang_sdk")
+    commands = parser.add_subparsers(required=True, metavar="COMMAND")
+    command = commands.add_parser("worker", help="run an app's jobs", argument_default=argparse.SUPPRESS)
+    command.add_argument("app", metavar="MODULE:VARIABLE", help="the App or AsyncApp, such as billing:app")
+    mode = command.add_mutually_exclusive_group()
+    mode.add_argument("--processes", type=count, metavar="N", help="run N jobs at once, each in a process that can be killed")
+    mode.add_argument("--concurrency", type=count, metavar="N", help="run N jobs at once, on threads or asyncio tasks (default: 1)")
+    command.add_argument("--queue", dest="queues", action="append", metavar="NAME", help="repeatable (default: the queues of all jobs)")
+    command.add_argument("--grace", type=duration, help="time for jobs to finish after SIGTERM or SIGINT (default: 20s)")
+    command.add_argument("--kill-after", type=duration, help="with --processes: time for a handler to obey a stop (default: 1s)")
+    command.add_argument("--heartbeat-interval", type=duration, help="bounds how long a cancellation goes unnoticed (default: 10s)")
+    command.add_argument("--version", help="your program's version, for the worker list")
+    options = vars(parser.parse_args())
+    if "kill_after" in options and "processes" not in options:
+        command.error("--kill-after needs --processes, because a thread cannot be killed")
+    return options
+
+
+def main() -> None:
+    options = parse_arguments()
+    target = options.pop("app")
+    app = load_app(target)
+    # A second signal ends the grace period.
+    graces = itertools.chain([options.pop("grace", "20s")], itertools.repeat("0s"))
+    worker: Any
+    if "processes" in options:
+        kill_after = to_seconds(options.pop("kill_after", "1s"), "--kill-after")
+        worker = ProcessWorker(app, target, kill_after=kill_after, **options)
+    else:
+        worker = app.worker(**options)
+
+    def stop(*_: object) -> None:
+        worker.stop(next(graces))
+
+    async def run_async() -> None:
+        for number in _SIGNALS:
+            asyncio.get_running_loop().add_signal_handler(number, stop)
+        await worker.run()
+
+    if isinstance(app, AsyncApp) and not isinstance(worker, ProcessWorker):
+        asyncio.run(run_async())
+    else:
+        for number in _SIGNALS:
+            signal.signal(number, stop)
+        worker.run()
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except BoomerangError as error:
+        sys.exit(f"error: {error}")

@@ -1,0 +1,130 @@
+"""The job framework's options, errors and logging. Shared by the sync and async versions."""
+
+from __future__ import annotations
+
+import logging
+import os
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, Callable, Mapping, Optional, Sequence, TypedDict, Union
+
+from ._output import JobFailure
+from ._retries import log
+from ._times import Duration, Instant
+from .errors import BoomerangError
+from .models import Job, OnConflict, Resources, Retry
+
+
+class _CommonOptions(TypedDict, total=False):
+    queue: str
+    labels: Mapping[str, str]
+    priority: int
+    resources: Resources
+    retry: Retry
+    lease: Duration
+    timeout: Duration
+    expires_after: Duration
+
+
+class JobDefaults(_CommonOptions, total=False):
+    """The options that a job's declaration can set. `JobOptions` describes them."""
+
+    on_conflict: OnConflict
+    dead_letters: str
+
+
+class CallOptions(_CommonOptions, total=False):
+    """The options of a child job. `JobOptions` describes them."""
+
+    delay: Duration
+    due: Instant
+    concurrency_key: str
+    correlation_id: str
+
+
+class EnqueueOptions(CallOptions, total=False):
+    """Overrides a declaration's defaults. Labels are merged. `JobOptions` describes them."""
+
+    key: str
+    idempotency_key: str
+    on_conflict: OnConflict
+    dead_letters: str
+
+
+class WorkerOptions(TypedDict, total=False):
+    """`Worker` describes these. `queues` defaults to the queues of the app's jobs."""
+
+    queues: Union[str, Sequence[str]]
+    concurrency: int
+    id: str
+    capacity: Resources
+    load_max: int
+    version: str
+    heartbeat_interval: Duration
+    poll_wait: Duration
+
+
+@dataclass(frozen=True)
+class Signal:
+    payload: Any
+    """A JSON value."""
+
+
+class JobFailed(Exception):
+    """Raised by `result` if the job has failed or was cancelled."""
+
+    def __init__(self, job: Job) -> None:
+        super().__init__(f"job {job.id} failed: {job.failure.error}" if job.failure else f"job {job.id} was {job.state}")
+        self.job = job
+
+
+class ChildFailed(JobFailure):
+    """A child job has failed or was cancelled. If uncaught, it fails the parent permanently."""
+
+    def __init__(self, step: Mapping[str, Any]) -> None:
+        super().__init__(f"call {step['name']!r} failed: {step.get('error')}", permanent=True)
+        self.child: Optional[str] = step.get("child")
+        """The child's job ID."""
+
+
+class EnqueueFailed(BoomerangError):
+    """`enqueue_many` could not confirm that every job was stored."""
+
+    def __init__(self, results: list[Any], errors: list[BoomerangError]) -> None:
+        super().__init__(f"{len(errors)} of {len(results)} jobs failed to enqueue; the first error: {errors[0]}")
+        self.results = results
+        """A handle or a `BoomerangError` for each payload, in input order."""
+
+
+def client_options_from_environment() -> dict[str, Any]:
+    variables = {"client": "CLIENT", "password": "PASSWORD", "key": "TOKEN", "namespace": "NAMESPACE"}
+    options: dict[str, Any] = {option: os.environ.get(f"BOOMERANG_{name}") or None for option, name in variables.items()}
+    if options["key"]:
+        options.update(client=None, password=None)
+    if urls := os.environ.get("BOOMERANG_URL"):
+        options["url"] = [url.strip() for url in urls.split(",")]
+    return options
+
+
+job_log: ContextVar[Optional[Callable[..., None]]] = ContextVar("job_log", default=None)
+"""Appends a line to the log of the job whose handler is running."""
+
+current_step: ContextVar[Optional[str]] = ContextVar("current_step", default=None)
+"""The name of the step whose function is running."""
+
+
+class _JobLogHandler(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        # Python prints warnings by default only while there is no handler at all.
+        if logging.root.handlers == [self] and logging.lastResort and record.levelno >= logging.lastResort.level:
+            logging.lastResort.handle(record)
+        write = job_log.get()
+        if write and record.name != log.name:
+            try:
+                write(self.format(record), stderr=record.levelno >= logging.WARNING)
+            except Exception:
+                self.handleError(record)
+
+
+JOB_LOG_HANDLER = _JobLogHandler()
+JOB_LOG_HANDLER.setFormatter(logging.Formatter("%(levelname)s %(name)s: %(message)s"))

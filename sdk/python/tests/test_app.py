@@ -1,0 +1,335 @@
+"""Tests the job framework. The shared scenarios cover the rest, and typing_errors.py its types."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import threading
+import uuid
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from decimal import Decimal
+from typing import Any, Callable, Iterator
+
+import pytest
+from mock_http import intercepted
+from node import wait_until
+
+from boomerang_sdk import (
+    App,
+    AsyncApp,
+    AsyncContext,
+    Context,
+    EnqueueFailed,
+    InvalidRequest,
+    JobFailed,
+    JobHandle,
+    NewJob,
+    ValidationError,
+    Workflow,
+)
+from boomerang_sdk.testing import DevNode
+
+logger = logging.getLogger("shop")
+logger.setLevel(logging.INFO)
+
+
+@dataclass
+class Invoice:
+    customer: str
+    total: Decimal
+
+
+INVOICE = Invoice("ada", Decimal("9.90"))
+
+
+def doubled(invoice: Invoice) -> Invoice:
+    return Invoice(invoice.customer, invoice.total * 2)
+
+
+@pytest.fixture(scope="module")
+def dev() -> Iterator[DevNode]:
+    with DevNode() as node:
+        yield node
+
+
+@pytest.fixture
+def queue() -> str:
+    return str(uuid.uuid4())
+
+
+def error_of(job: JobHandle[Any]) -> str:
+    with pytest.raises(JobFailed) as raised:
+        job.result(timeout="1m")
+    assert raised.value.job.attempt == 1, "the failure must be permanent"
+    return str(raised.value)
+
+
+def log_of(dev: DevNode, id: str) -> str:
+    return "".join(chunk.text for chunk in dev.client.read_job_log(id))
+
+
+def test_declaration_binds_types_and_defaults(dev: DevNode, queue: str) -> None:
+    app = App()
+
+    @app.job(queue=queue, labels={"team": "a"}, key=lambda invoice: invoice.customer, concurrency_key=lambda invoice: invoice.customer)
+    def collect(ctx: Context, invoice: Invoice) -> Invoice:
+        logger.info("collecting %s", invoice.total)
+        return doubled(ctx.step("double", doubled, invoice))
+
+    with dev.serve(app):
+        job = collect.enqueue(INVOICE, labels={"invoice": "1"}, delay="1d")
+        stored = collect.handle("key:ada").get()
+        assert (stored.id, stored.concurrency_key, stored.labels) == (job.id, "ada", {"team": "a", "invoice": "1"})
+        with pytest.raises(TimeoutError):
+            job.result(timeout="0s")
+        dev.advance("1d")
+        assert job.result() == Invoice("ada", Decimal("39.60"))
+        assert log_of(dev, job.id) == "INFO shop: collecting 9.90\n"
+
+        first, second = collect.enqueue_many([Invoice("bob", Decimal(1)), INVOICE], delay="1d")
+        first.cancel()
+        assert "was cancelled" in error_of(first)
+        with pytest.raises(EnqueueFailed) as raised:
+            collect.enqueue_many([INVOICE, Invoice("eve", Decimal(1))], on_conflict="reject")
+        assert [type(result).__name__ for result in raised.value.results] == ["Conflict", "JobHandle"]
+        second.cancel()
+
+        foreign = dev.client.create_job({"customer": "ada", "total": []}, queue=queue, handler="collect")
+        assert "invalid payload.total: expected Decimal, got list" in error_of(collect.handle(foreign.id))
+
+
+@pytest.mark.parametrize("value", [None, "", "17", "null", 17, False, [], {"a": None}])
+def test_json_values_are_unchanged(dev: DevNode, queue: str, value: Any) -> None:
+    app = App()
+
+    @app.job(queue=queue)
+    def echo(ctx: Context, payload: Any) -> Any:
+        return ctx.call(echo, payload) if not ctx.job.parent else ctx.step("echo", lambda: payload)
+
+    with dev.serve(app):
+        assert repr(echo.enqueue(value).result(timeout="1m")) == repr(value)
+
+
+def test_mistakes_are_rejected_before_any_request() -> None:
+    app: Any = App()
+
+    def collect(ctx: Context, invoice: Invoice) -> None: ...
+    async def coroutine(ctx: Context, invoice: Invoice) -> None: ...
+
+    job = app.job()(collect)
+    mistakes: dict[str, Callable[[], Any]] = {
+        "did you mean 'queue'": lambda: app.job(qeue="a"),
+        "did you mean 'delay'": lambda: job.enqueue(INVOICE, dealy=None),
+        "did you mean 'cron'": lambda: app.schedule("a", job, INVOICE, corn="* * * * *"),
+        "did you mean 'state'": lambda: app.client.cancel_jobs({"stat": "queued"}),
+        "did you mean 'priority'": lambda: app.client.create_jobs([{"priorty": 1}]),
+        "unexpected keyword argument 'slots'": lambda: app.worker(slots=1),
+        "must be functions": lambda: app.job(key="a"),
+        "two jobs": lambda: app.job()(collect),
+        "need the async app": lambda: app.job()(coroutine),
+        "all jobs one key": lambda: job.enqueue_many([INVOICE], key="a"),
+        "payload.totl: Invoice has no such field": lambda: job.enqueue({"customer": "ada", "totl": 1}),
+    }
+    for message, mistake in mistakes.items():
+        with pytest.raises((TypeError, ValueError, ValidationError), match=message):
+            mistake()
+
+
+@pytest.mark.parametrize("then", ["returns", "runs a step"])
+def test_swallowed_suspension_fails_the_job(dev: DevNode, queue: str, then: str) -> None:
+    app = App()
+    ran: list[int] = []
+
+    @app.job(queue=queue)
+    def careless(ctx: Context, _: None) -> str:
+        with suppress(BaseException):
+            ctx.sleep("1d")
+        if then == "runs a step":
+            ctx.step("too early", ran.append, 1)
+        return "done"
+
+    with dev.serve(app):
+        assert "caught Suspended" in error_of(careless.enqueue(None))
+    assert not ran
+
+
+def test_suspension_passes_except_and_finally(dev: DevNode, queue: str) -> None:
+    app = App()
+    cleanups: list[int] = []
+
+    @app.job(queue=queue)
+    def careful(ctx: Context, _: None) -> None:
+        assert ctx.job.last_attempt
+        claim = ctx.job.last_attempt.claim
+        try:
+            with suppress(Exception):
+                if claim == 1:
+                    ctx.step("limited", ctx.snooze, "1h")
+                ctx.sleep(ctx.job.created + timedelta(hours=2))
+        finally:
+            ctx.step("clean up", cleanups.append, claim)
+
+    with dev.serve(app):
+        job = careful.enqueue(None)
+        dev.advance("3h")
+        assert (job.get().state, job.get().attempt, cleanups) == ("succeeded", 1, [3])
+
+
+def test_misused_step_fails_the_job_even_if_caught(dev: DevNode, queue: str) -> None:
+    app = App()
+
+    @app.job(queue=queue)
+    def misuse(ctx: Context, is_nested: bool) -> None:
+        with suppress(Exception):
+            ctx.step("outer", lambda: ctx.sleep("1d") if is_nested else INVOICE)
+
+    with dev.serve(app):
+        assert "step 'sleep' is nested in step 'outer'" in error_of(misuse.enqueue(True))
+        assert "step 'outer' does not fit its type: result: Invoice is not a JSON value" in error_of(misuse.enqueue(False))
+
+
+def test_middleware_wraps_children_in_order(dev: DevNode, queue: str) -> None:
+    app = App()
+    for name in "ab":
+
+        def wrap(jobs: list[NewJob], call_next: Callable[[list[NewJob]], Any], name: str = name) -> Any:
+            return call_next([{**job, "payload": {name: job["payload"]}} for job in jobs])
+
+        def unwrap(ctx: Context, payload: Any, call_next: Callable[[Any], Any], name: str = name) -> Any:
+            return call_next(payload["b" if name == "a" else "a"])
+
+        app.enqueue_middleware(wrap)
+        app.execute_middleware(unwrap)
+
+    @app.job(queue=queue, key=str)
+    def length(ctx: Context, text: str) -> int:
+        return len(text)
+
+    @app.job(queue=queue)
+    def total(ctx: Context, count: int) -> int:
+        # Together, the children exceed the size of one request.
+        return sum(ctx.call_all(length, ["x" * 60_000] * count))
+
+    with dev.serve(app):
+        job = total.enqueue(20)
+        assert job.result(timeout="1m") == 1_200_000
+        assert job.get().payload == {"b": {"a": 20}}
+
+
+def test_schedule_is_stored_at_start(dev: DevNode, queue: str) -> None:
+    app = App()
+    invoices: list[Invoice] = []
+
+    @app.job(queue=queue, retry={"attempts": 2}, key=lambda invoice: invoice.customer)
+    def collect(ctx: Context, invoice: Invoice) -> None:
+        invoices.append(invoice)
+
+    app.schedule(queue, collect, INVOICE, every="1d", count=2)
+    with dev.serve(app):
+        assert collect.put_schedule(queue, INVOICE, every="1d", count=2).change == "unchanged"
+        dev.advance("3d")
+    assert invoices == [INVOICE] * 2
+    app.schedule("invalid", collect, INVOICE, cron="never")
+    with pytest.raises(InvalidRequest), dev.serve(app):
+        pass
+
+
+def test_app_serves_a_declarative_workflow(dev: DevNode, queue: str) -> None:
+    app = App()
+
+    @app.job(queue=queue, timeout="1m", retry={"attempts": 2})
+    def double(ctx: Context, invoice: Invoice) -> Invoice:
+        ctx.sleep("1h")
+        return doubled(invoice)
+
+    flow = Workflow(queue)
+    flow.output(flow.step("double", handler=double, payload=flow.input()).output("total"))
+    dev.client.put_workflow(flow)
+    with dev.serve(app):
+        run = dev.client.create_run(queue, {"customer": "ada", "total": "1.5"})
+        dev.advance("2h")
+    assert dev.client.get_run(run.id).output == "3.0"
+
+
+def test_stuck_slot_is_reported_and_not_refilled(
+    dev: DevNode, queue: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("boomerang_sdk._lease._STUCK_AFTER", 0.1)
+    app = App()
+    unblocked = threading.Event()
+
+    @app.job(queue=queue)
+    def hang(ctx: Context, _: None) -> None:
+        unblocked.wait(60)
+
+    with dev.serve(app):
+        hang.enqueue(None, timeout="200ms", retry={"attempts": 1})
+        second = hang.enqueue(None)
+        wait_until(lambda: "its slot is stuck" in caplog.text)
+        assert second.get().state == "queued"
+        unblocked.set()
+        second.result(timeout="1m")
+
+
+def test_concurrent_async_steps_share_requests_and_outlive_a_suspension(dev: DevNode, queue: str) -> None:
+    app = AsyncApp()
+    batch_sizes: list[int] = []
+
+    async def slow(number: int) -> Decimal:
+        await asyncio.sleep(0.01)
+        return Decimal(number)
+
+    @app.job(queue=queue)
+    async def approve(ctx: AsyncContext, _: None) -> Decimal:
+        async def request_approval() -> Decimal:
+            await ctx.step("draft", slow, 0)
+            return await ctx.step("request", slow, 1)
+
+        numbers = await asyncio.gather(*(ctx.step(f"step-{number}", Decimal, number) for number in range(20)))
+        signal, requested = await asyncio.gather(ctx.wait("approved"), request_approval())
+        await asyncio.to_thread(logger.info, "from a thread")
+        assert signal
+        return sum(numbers, requested + Decimal(signal.payload))
+
+    def count(request: Any, send: Callable[[], Any]) -> Any:
+        if request.url.path == "/v1/jobs/steps":
+            batch_sizes.append(len(json.loads(request.content)["requests"]))
+        return send()
+
+    async def run() -> None:
+        async with dev.serve_async(app):
+            intercepted(app.client, count)
+            job = await approve.enqueue(None)
+            await dev.advance_async("0s")
+            assert (await job.get()).state == "waiting"
+            assert "request" in [step.name async for step in app.client.list_job_steps(job.id)]
+            await job.signal("approved", 1_000)
+            assert await job.result(timeout="1m") == 1_191
+            assert log_of(dev, job.id) == "INFO shop: from a thread\n"
+
+    asyncio.run(run())
+    assert max(batch_sizes) >= 19
+
+
+def test_step_that_fails_after_a_suspension_fails_the_attempt(dev: DevNode, queue: str) -> None:
+    app = AsyncApp()
+
+    @app.job(queue=queue, retry={"attempts": 1})
+    async def approve(ctx: AsyncContext, _: None) -> None:
+        waiting = asyncio.create_task(ctx.wait("approved"))
+
+        async def request() -> None:
+            await asyncio.wait([waiting])
+            raise OSError("mail is down")
+
+        await asyncio.gather(waiting, ctx.step("request", request))
+
+    async def run() -> None:
+        async with dev.serve_async(app):
+            with pytest.raises(JobFailed, match="mail is down"):
+                await (await approve.enqueue(None)).result(timeout="1m")
+
+    asyncio.run(run())

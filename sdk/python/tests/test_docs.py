@@ -1,0 +1,88 @@
+"""Runs the examples in the README and in the guides."""
+
+from __future__ import annotations
+
+import base64
+import re
+import subprocess
+import sys
+from decimal import Decimal
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from node import PASSWORD, environment, worker_command
+
+from boomerang_sdk.testing import DevNode
+
+ROOT = Path(__file__).resolve().parents[3]
+GUIDE = "docs/guides/python.md"
+
+
+def examples(path: str, heading: str) -> list[str]:
+    section = (ROOT / path).read_text(encoding="utf-8").split(f"# {heading}\n")[1].split("\n## ")[0]
+    return re.findall(r"```python\n(.*?)```", section, re.DOTALL)
+
+
+def run_python(url: str, directory: Path, *arguments: str) -> str:
+    run = subprocess.run([sys.executable, *arguments], cwd=directory, env=environment(url), capture_output=True, text=True, timeout=60)
+    assert run.returncode == 0, run.stdout + run.stderr
+    return run.stdout
+
+
+def test_readme(node: str, tmp_path: Path) -> None:
+    (tmp_path / "hello.py").write_text(examples("sdk/python/README.md", "Boomerang for Python")[0].replace('"3s"', '"100ms"'))
+    with worker_command(node, tmp_path, "hello:app"):
+        assert run_python(node, tmp_path, "hello.py") == "hello, future me\n"
+
+
+def test_first_job_and_its_test(node: str, tmp_path: Path) -> None:
+    shop, producer = examples(GUIDE, "Your first job")
+    (tmp_path / "shop.py").write_text(shop)
+    (tmp_path / "test_shop.py").write_text(examples(GUIDE, "Testing")[0])
+    with worker_command(node, tmp_path, "shop:app"):
+        assert run_python(node, tmp_path, "-c", producer) == "shipped with receipt-17\n"
+    assert "1 passed" in run_python(node, tmp_path, "-m", "pytest", "-p", "no:boomerang", "-p", "boomerang_sdk.pytest_plugin")
+
+
+def test_schedule_and_middleware(boomerang_node: DevNode) -> None:
+    errors: list[Exception] = []
+    cipher = SimpleNamespace(encrypt=base64.b64encode, decrypt=base64.b64decode)
+    shop: dict[str, Any] = {"cipher": cipher, "capture_exception": errors.append}
+    for code in [examples(GUIDE, "Your first job")[0], *examples(GUIDE, "Schedule a job"), *examples(GUIDE, "Middleware")]:
+        exec(compile(code, GUIDE, "exec", dont_inherit=True), shop)
+    client = boomerang_node.client
+    with boomerang_node.serve(shop["app"]):
+        job = shop["fulfil"].enqueue(shop["Order"](17, Decimal("9.90")))
+        boomerang_node.advance("1d")
+        report = next(client.list_jobs({"handler": "report"}))
+        assert "report for europe, due 2" in "".join(chunk.text for chunk in client.read_job_log(report.id))
+        job.signal("shipped")
+        assert job.result(timeout="1m") == "shipped with receipt-17"
+    assert cipher.decrypt(job.get().payload) == b'{"id": 17, "total": "9.90"}'
+    assert errors == []
+
+
+def test_recipes(boomerang_node: DevNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("BOOMERANG_URL", boomerang_node.url)
+    path = ROOT / "docs/guides/recipes.md"
+    recipes: dict[str, Any] = {"send_mail": print}
+    for code in re.findall(r"```python\n(.*?)```", path.read_text(encoding="utf-8"), re.DOTALL):
+        exec(compile(code, path, "exec", dont_inherit=True), recipes)
+    with recipes["app"].client, boomerang_node.serve(recipes["app"]):
+        recipes["test_trial_ends_after_14_days"](boomerang_node)
+
+
+def test_client_receives_its_webhook(node: str, tmp_path: Path) -> None:
+    program = examples(GUIDE, "The client")[0]
+    # Adapt the example to use the test node, a free port and a shorter delay.
+    for original, replacement in [
+        ("Boomerang()", f"Boomerang({node!r}, client='admin', password={PASSWORD!r})"),
+        ('"127.0.0.1", 9000', '"127.0.0.1", 0'),
+        ('"http://127.0.0.1:9000"', 'f"http://127.0.0.1:{server.server_port}"'),
+        ('delay="3s"', 'delay="100ms"'),
+    ]:
+        assert original in program, f"the example no longer contains {original}:\n{program}"
+        program = program.replace(original, replacement)
+    assert run_python(node, tmp_path, "-c", program) == "hello, future me\n"
