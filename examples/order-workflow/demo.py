@@ -1,14 +1,13 @@
 """Places two orders, and plays the manager who approves the large one."""
 
-import os
 import threading
 import time
 
-from boomerang_sdk import Boomerang, RunFilter, Worker
+from boomerang_sdk import RunFilter
 
-from shop import QUEUE, expired_cards, workflow
+from shop import app, expired_cards, workflow
 
-boomerang = Boomerang(os.environ.get("BOOMERANG_URL", "http://127.0.0.1:9974"))
+boomerang = app.client
 
 
 def place_order(**order: object) -> str:
@@ -30,8 +29,8 @@ def print_outcome(run_id: str) -> None:
 
 
 boomerang.put_workflow(workflow)
-# In production, the worker is a separate process.
-worker = Worker(boomerang, workflow.handlers, queues=QUEUE)
+# In production, the worker is a separate process: python -m boomerang_sdk worker shop:app
+worker = app.worker()
 worker_thread = threading.Thread(target=worker.run)
 worker_thread.start()
 try:

@@ -1,6 +1,21 @@
 """An order workflow and its handlers: reserve, approve, charge, ship."""
 
-from boomerang_sdk import Job, JobFailure, Lease, Workflow
+from dataclasses import dataclass
+
+from boomerang_sdk import App, Context, JobFailure, Workflow
+
+app = App()
+QUEUE = "example-orders"
+
+
+@dataclass
+class Order:
+    id: str
+    customer: str
+    item: str
+    total: int
+    city: str
+
 
 # These stand in for your warehouse and payment provider. They are keyed by order, so a handler that
 # runs twice has the same effect as one that runs once.
@@ -9,47 +24,47 @@ charges: dict[str, int] = {}
 expired_cards = {"ada"}
 
 
-def reserve(job: Job, lease: Lease) -> None:
-    order = job.payload
-    reservations[order["id"]] = order["item"]
-    print(f"  reserved the {order['item']}")
+@app.job(queue=QUEUE)
+def reserve(ctx: Context, order: Order) -> None:
+    reservations[order.id] = order.item
+    print(f"  reserved the {order.item}")
 
 
-def release(job: Job, lease: Lease) -> None:
-    if item := reservations.pop(job.payload["id"], None):
+@app.job(queue=QUEUE)
+def release(ctx: Context, order: Order) -> None:
+    if item := reservations.pop(order.id, None):
         print(f"  released the {item}")
 
 
-def charge(job: Job, lease: Lease) -> None:
-    order = job.payload
-    if order["customer"] in expired_cards:
+@app.job(queue=QUEUE)
+def charge(ctx: Context, order: Order) -> None:
+    if order.customer in expired_cards:
         raise JobFailure("the card has expired", permanent=True)
-    charges[order["id"]] = order["total"]
-    print(f"  charged ${order['total']}")
+    charges[order.id] = order.total
+    print(f"  charged ${order.total}")
 
 
-def refund(job: Job, lease: Lease) -> None:
-    if total := charges.pop(job.payload["id"], None):
+@app.job(queue=QUEUE)
+def refund(ctx: Context, order: Order) -> None:
+    if total := charges.pop(order.id, None):
         print(f"  refunded ${total}")
 
 
-def ship(job: Job, lease: Lease) -> None:
-    order = job.payload
-    if order["city"] == "Atlantis":
+@app.job(queue=QUEUE)
+def ship(ctx: Context, order: Order) -> None:
+    if order.city == "Atlantis":
         raise JobFailure("no carrier delivers to Atlantis", permanent=True)
-    print(f"  shipped the {reservations[order['id']]} to {order['city']}")
+    print(f"  shipped the {reservations[order.id]} to {order.city}")
 
 
-QUEUE = "example-orders"
 workflow = Workflow("example-order")
 order = workflow.input()
 
 reserved = workflow.step(
     "reserve",
-    queue=QUEUE,
     handler=reserve,
     payload=order,
-    compensate={"queue": QUEUE, "handler": release, "payload": order},
+    compensate={"handler": release, "payload": order},
 )
 approved = workflow.step(
     "approve",
@@ -61,10 +76,9 @@ approved = workflow.step(
 charged = workflow.step(
     "charge",
     after=[approved],
-    queue=QUEUE,
     handler=charge,
     payload=order,
     # A failed attempt may still have charged the card, for example if it timed out.
-    compensate={"queue": QUEUE, "handler": refund, "payload": order, "include_failed": True},
+    compensate={"handler": refund, "payload": order, "include_failed": True},
 )
-workflow.step("ship", after=[charged], queue=QUEUE, handler=ship, payload=order)
+workflow.step("ship", after=[charged], handler=ship, payload=order)
