@@ -1,4 +1,4 @@
-"""Generates models.ts, which has the public types, and wire.ts, which converts them."""
+"""Generates the public types (models.ts), their conversions (wire.ts) and the inputs' field names (fields.ts)."""
 
 from __future__ import annotations
 
@@ -72,10 +72,13 @@ def result_member(owner: Object, field: Field) -> str:
     return f"{result_name(owner, field)}: {text}{'' if is_always_set else ' | undefined'}"
 
 
+def fields(source: Object) -> list[Field]:
+    return [*source.fields, TRACEPARENT] if source.name == "NewJob" else source.fields
+
+
 def interface(source: Object) -> str:
     member = input_member if source.name in INPUTS else result_member
-    fields = [*source.fields, TRACEPARENT] if source.name == "NewJob" else source.fields
-    members = "".join(f"{comment(field.description, '  ')}  {member(source, field)};\n" for field in fields)
+    members = "".join(f"{comment(field.description, '  ')}  {member(source, field)};\n" for field in fields(source))
     return f"{comment(source.description)}export interface {public_name(source.name)} {{\n{members}}}\n"
 
 
@@ -124,6 +127,15 @@ def parser(source: Object) -> str:
     return f"export function parse{name}(wire: Wire[{schemas}]): models.{name} {{\n{body}}}\n"
 
 
+def field_tables(source: Object) -> list[str]:
+    """Returns the declarations that `checkOptions` needs for an input, each after those that it refers to."""
+    nested = [table for field in source.fields if field.type.kind == "object" for table in field_tables(INPUTS[field.type.name])]
+    members = "".join(
+        f"  {camel(field.name)}: {public_name(field.type.name) if field.type.kind == 'object' else 'true'},\n" for field in fields(source)
+    )
+    return [*nested, f"export const {public_name(source.name)} = {{\n{members}}} as const;\n"]
+
+
 def generate() -> dict[Path, str]:
     types = [
         f'// {HEADER}\nimport type {{ Duration, Instant }} from "./times.js";\n',
@@ -141,4 +153,6 @@ def generate() -> dict[Path, str]:
         ),
         *map(parser, (RETURNED_INPUTS | RESULTS).values()),
     ]
-    return {SDK_DIR / "typescript/src/models.ts": "\n".join(types), SDK_DIR / "typescript/src/wire.ts": "\n".join(wire)}
+    tables = [f"// {HEADER}\n", *dict.fromkeys(table for source in INPUTS.values() for table in field_tables(source))]
+    files = {"models.ts": types, "wire.ts": wire, "fields.ts": tables}
+    return {SDK_DIR / "typescript/src" / name: "\n".join(parts) for name, parts in files.items()}

@@ -1,6 +1,8 @@
 // Builder for workflow definitions. It only collects data; the server validates and runs it.
+import * as known from "./fields.js";
 import type { Handler } from "./lease.js";
 import type { Callback, Retry, StepJob } from "./models.js";
+import { type OptionNames, checkOptions } from "./options.js";
 import { toWire } from "./requests.js";
 import type { Duration, Instant } from "./times.js";
 
@@ -133,6 +135,30 @@ export interface Step {
   output(path?: string): string;
 }
 
+/** Makes the compiler check that a table lists exactly the options of `T`. */
+type NamesOf<T> = Record<keyof T, OptionNames | true>;
+
+const { secret: _secret, timeout: _timeout, ...CALLBACK_OPTIONS } = known.Callback;
+const ACTION_OPTIONS: NamesOf<StepAction> = {
+  ...known.StepJob,
+  callback: { ...CALLBACK_OPTIONS, signed: true },
+  handler: true,
+  payload: true,
+  workflow: { name: true, version: true },
+  input: true,
+  sleep: true,
+  sleepUntil: true,
+  signal: true,
+  token: {},
+  approval: { prompt: true, approvers: true },
+  retry: known.Retry,
+  timeout: true,
+  output: true,
+};
+const FINALLY_OPTIONS: NamesOf<FinallyOptions> = { ...ACTION_OPTIONS, if: true, onFailure: true };
+const FAN_OUT_OPTIONS: NamesOf<FanOutOptions> = { ...FINALLY_OPTIONS, forEach: true, children: true, templates: true, limit: true };
+const COMPENSATION_OPTIONS: NamesOf<Compensation> = { ...FAN_OUT_OPTIONS, includeFailed: true };
+
 function reference(source: string, path?: string): string {
   return `{{${path ? `${source}.${path}` : source}}}`;
 }
@@ -146,6 +172,7 @@ export class Workflow {
   readonly handlers: Record<string, Handler> = {};
 
   constructor(name: string, options: WorkflowOptions = {}) {
+    checkOptions(options, "description", "events", "allowStarter", "input", "timeout", { concurrency: { key: true, limit: true } });
     this.name = name;
     this.definition = { ...toWire(options), steps: [] };
   }
@@ -157,13 +184,14 @@ export class Workflow {
 
   /** Adds a step. A step without `after` starts when the run starts. */
   step(id: string, options: StepOptions): Step {
+    checkOptions(options, FAN_OUT_OPTIONS, "after", "when", "originalId", { compensate: COMPENSATION_OPTIONS });
     this.definition.steps.push({ id, ...this.#serializeStep(id, options) });
     return { id, output: (path) => reference(`steps.${id}.output`, path) };
   }
 
   /** Sets the step that runs last, regardless of the run's outcome. */
   finally(options: FinallyOptions): void {
-    this.definition.finally = this.#serializeStep("finally", options);
+    this.definition.finally = this.#serializeStep("finally", checkOptions(options, FINALLY_OPTIONS));
   }
 
   /** Sets the run's output: a JSON value that may contain references. */
@@ -177,7 +205,10 @@ export class Workflow {
     if (typeof handler === "function" && (this.handlers[name] ??= handler) !== handler) {
       throw new TypeError(`two steps have the handler name '${name}'; give one another id or originalId`);
     }
-    const serializedTemplates = Object.entries(templates ?? {}).map(([key, action]) => [key, this.#serializeStep(`${id}.${key}`, action)]);
+    const serializedTemplates = Object.entries(templates ?? {}).map(([key, action]) => [
+      key,
+      this.#serializeStep(`${id}.${key}`, checkOptions(action, ACTION_OPTIONS)),
+    ]);
     return toWire({
       ...options,
       after: after?.map((step) => (typeof step === "string" ? step : step.id)),

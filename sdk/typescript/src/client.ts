@@ -1,8 +1,10 @@
 import type { Workflow } from "./builder.js";
 import { fromBase64, randomKey } from "./bytes.js";
 import { Creator, encodeJob, encodeTask } from "./creation.js";
+import { type KeyProvider, RenewableKey, authorization } from "./credentials.js";
 import { BoomerangError, isRetryable } from "./errors.js";
 import { EventReader, IDLE_TIMEOUT_MS, RECONNECT_DELAY_MS } from "./events.js";
+import * as known from "./fields.js";
 import type {
   BulkChange,
   Cancelled,
@@ -19,8 +21,10 @@ import type {
   JobAttempt,
   JobChange,
   JobFilter,
+  JobStep,
   KeyOverrides,
   NewJob,
+  NewJobStep,
   NewRun,
   NewSchedule,
   NewTask,
@@ -42,6 +46,7 @@ import type {
   Schedule,
   ScheduleStored,
   StepFilter,
+  StepsRecorded,
   StoredWorkflow,
   Task,
   TaskAttempt,
@@ -52,14 +57,14 @@ import type {
   Updated,
 } from "./models.js";
 import type { components } from "./openapi.js";
+import { checkOptions } from "./options.js";
 import { platform } from "./platform.js";
 import {
-  type Credentials,
   type RequestOptions,
-  authorization,
   errorFromResponse,
   filterToWire,
   isKey,
+  pathSegment,
   pathTo,
   pathToQueueKey,
   queryString,
@@ -80,6 +85,7 @@ import {
   parseEventRun,
   parseJob,
   parseJobAttempt,
+  parseJobStep,
   parseOccurrence,
   parsePaused,
   parsePreview,
@@ -95,6 +101,7 @@ import {
   parseRunStep,
   parseSchedule,
   parseScheduleStored,
+  parseStepsRecorded,
   parseStoredWorkflow,
   parseTask,
   parseTaskAttempt,
@@ -113,7 +120,7 @@ export const SEND = Symbol("send");
 /** Key of the `opentelemetry` option, for workers. Not exported by the package. */
 export const OPENTELEMETRY = Symbol("opentelemetry");
 
-export interface BoomerangOptions extends Credentials {
+export interface BoomerangOptions {
   /**
    * HTTP address of one or more nodes. Any node accepts any request.
    * Default: `http://127.0.0.1:9974`.
@@ -122,8 +129,11 @@ export interface BoomerangOptions extends Credentials {
   /** Client name, used with `password`. `boomerang dev` requires no credentials. */
   client?: string;
   password?: string;
-  /** An API key or a JWT, instead of `client` and `password`. */
-  key?: string;
+  /**
+   * An API key or a JWT, instead of `client` and `password`. A function is called for the first
+   * request, and again shortly before its key expires or after the server has rejected the key.
+   */
+  key?: string | KeyProvider;
   /**
    * Namespace for all requests. If omitted: the namespace `default` if the client has a role in it,
    * otherwise the oldest namespace in which the client has a role.
@@ -157,12 +167,32 @@ export interface BoomerangOptions extends Credentials {
   opentelemetry?: OpenTelemetry;
 }
 
+/** All options except `url`. */
+export const CLIENT_OPTIONS = {
+  client: true,
+  password: true,
+  key: true,
+  namespace: true,
+  timeout: true,
+  attemptTimeout: true,
+  redirects: true,
+  onRetry: true,
+  tls: { ca: true, cert: true, key: true },
+  fetch: true,
+  opentelemetry: true,
+} as const;
+
 export interface CallOptions {
   /**
    * Aborts the call, which then rejects with the signal's reason. The request may still have been
    * executed.
    */
   signal?: AbortSignal;
+}
+
+/** Like `checkOptions`, for the options of a method, which always include `signal`. */
+export function checkCall<T extends CallOptions>(options: T, ...names: (keyof T & string)[]): T {
+  return checkOptions(options, "signal", ...names);
 }
 
 export interface ListOptions extends CallOptions {
@@ -229,6 +259,7 @@ export type DeadLetterSelection = { ids: readonly string[] } | { filter: DeadLet
 export class Boomerang {
   readonly #nodes: NodeList;
   readonly #headers: Record<string, string>;
+  readonly #renewableKey: RenewableKey | undefined;
   readonly #namespace: string | undefined;
   /** The query string of a request that has no other parameters. */
   readonly #namespaceQuery: string;
@@ -240,12 +271,14 @@ export class Boomerang {
   readonly [OPENTELEMETRY]: OpenTelemetry | undefined;
 
   constructor(options: BoomerangOptions = {}) {
+    checkOptions(options, "url", CLIENT_OPTIONS);
     const { url = "http://127.0.0.1:9974", namespace, timeout = "30s", attemptTimeout = "10s" } = options;
     this.#nodes = new NodeList(typeof url === "string" ? [url] : url);
     this.#headers = { "Content-Type": "application/json", ...authorization(options) };
     this.#namespace = namespace;
     this.#namespaceQuery = queryString({ namespace });
     this.#timeouts = { timeout: toMillis(timeout, "timeout"), attemptTimeout: toMillis(attemptTimeout, "attemptTimeout") };
+    this.#renewableKey = typeof options.key === "function" ? new RenewableKey(options.key, this.#headers, this.#timeouts.attemptTimeout) : undefined;
     this.#redirects = options.redirects ?? false;
     this.#onRetry = options.onRetry ?? (({ detail }, delay) => console.warn(`${detail}; retrying in ${Math.round(delay)} ms`));
     const builtIn = options.fetch ? undefined : platform.transport?.(options.tls);
@@ -265,8 +298,9 @@ export class Boomerang {
    * Creates a task. Resolves once a quorum of nodes has it on disk. Concurrent calls share
    * requests, but succeed or fail independently.
    */
-  async createTask(task: NewTask, call?: CallOptions): Promise<Created> {
-    return await this.#creator.createOne(encodeTask(task, activeTraceparent(this[OPENTELEMETRY])), call?.signal);
+  async createTask(task: NewTask, call: CallOptions = {}): Promise<Created> {
+    checkOptions(task, known.NewTask);
+    return await this.#creator.createOne(encodeTask(task, activeTraceparent(this[OPENTELEMETRY])), checkCall(call).signal);
   }
 
   /**
@@ -279,17 +313,19 @@ export class Boomerang {
    * those tasks twice, give each task your own `idempotencyKey`.
    */
   async createTasks(tasks: Iterable<NewTask>, call: CallOptions = {}): Promise<(Created | BoomerangError)[]> {
+    checkCall(call);
     const traceparent = activeTraceparent(this[OPENTELEMETRY]);
-    return this.#creator.createMany(tasks, (task) => encodeTask(task, traceparent), call.signal);
+    return this.#creator.createMany(tasks, (task) => encodeTask(checkOptions(task, known.NewTask), traceparent), call.signal);
   }
 
   /** Returns a task's current state. A finished task is retained for one day by default. */
   async getTask(id: string, call: CallOptions = {}): Promise<Task> {
-    return parseTask(await this.#send("GET", pathTo("tasks", id), call));
+    return parseTask(await this.#send("GET", pathTo("tasks", id), checkCall(call)));
   }
 
   /** Returns the last ten attempts of the latest occurrence that has any, newest first. */
   async listTaskAttempts(id: string, call: CallOptions = {}): Promise<TaskAttempt[]> {
+    checkCall(call);
     return (await this.#send<Wire["TaskAttempts"]>("GET", `${pathTo("tasks", id)}/attempts`, call)).attempts.map(parseTaskAttempt);
   }
 
@@ -299,6 +335,7 @@ export class Boomerang {
    * The history remains available after the task finishes, for one day by default.
    */
   async getTaskHistory(id: string, call: CallOptions = {}): Promise<Occurrence[]> {
+    checkCall(call);
     return (await this.#send<Wire["TaskHistory"]>("GET", `${pathTo("tasks", id)}/history`, call)).occurrences.map(parseOccurrence);
   }
 
@@ -307,13 +344,16 @@ export class Boomerang {
    *
    * `limit` is 1 to 1,000. Default: 10.
    */
-  async getTaskNextTimes(id: string, { limit = 10, ...call }: CallOptions & { limit?: number } = {}): Promise<Date[]> {
+  async getTaskNextTimes(id: string, options: CallOptions & { limit?: number } = {}): Promise<Date[]> {
+    const { limit = 10, ...call } = checkCall(options, "limit");
     const { times } = await this.#send<Wire["NextTimes"]>("GET", `${pathTo("tasks", id)}/next-times`, { ...call, query: { limit } });
     return times.map((time) => new Date(time));
   }
 
   /** Lists tasks, including finished ones unless the filter excludes them. Pages load lazily. */
   async *listTasks(filter: TaskFilter = {}, options: ListOptions = {}): AsyncGenerator<Task, void, undefined> {
+    checkOptions(filter, known.TaskFilter);
+    checkCall(options, "pageSize");
     for await (const page of this.#pages<Wire["Tasks"]>("/v1/tasks", filter, options)) yield* page.tasks.map(parseTask);
   }
 
@@ -323,7 +363,8 @@ export class Boomerang {
    * With `expectedVersion`, rejects with `Conflict` unless the task still has that version.
    */
   async updateTask(id: string, fields: TaskUpdate, options: CallOptions & { expectedVersion?: number } = {}): Promise<Updated> {
-    const { expectedVersion, ...call } = options;
+    checkOptions(fields, known.TaskUpdate);
+    const { expectedVersion, ...call } = checkCall(options, "expectedVersion");
     const headers: Record<string, string> = expectedVersion === undefined ? {} : { "If-Match": `"v${expectedVersion}"` };
     return parseUpdated(await this.#send("PATCH", pathTo("tasks", id), { ...call, headers, body: toWire(fields) }));
   }
@@ -333,22 +374,22 @@ export class Boomerang {
    * `TooLate` if the task has already succeeded or failed.
    */
   async cancelTask(id: string, call: CallOptions = {}): Promise<Cancelled> {
-    return parseCancelled(await this.#send("POST", `${pathTo("tasks", id)}/cancel`, { ...call, idempotent: !isKey(id) }));
+    return parseCancelled(await this.#send("POST", `${pathTo("tasks", id)}/cancel`, { ...checkCall(call), idempotent: !isKey(id) }));
   }
 
   /** Makes a failed task due now, with its attempts reset. Rejects with `Conflict` otherwise. */
   async retryTask(id: string, call: CallOptions = {}): Promise<Retried> {
-    return parseRetried(await this.#send("POST", `${pathTo("tasks", id)}/retry`, call));
+    return parseRetried(await this.#send("POST", `${pathTo("tasks", id)}/retry`, checkCall(call)));
   }
 
   /** Cancels the matching tasks. Check the result's `state` and counts. */
   async cancelTasks(filter: TaskFilter, options: BulkOptions = {}): Promise<BulkChange> {
-    return this.#bulk("/v1/tasks/cancel", filter, options);
+    return this.#bulk("/v1/tasks/cancel", checkOptions(filter, known.TaskFilter), options);
   }
 
   /** Retries the matching tasks. Check the result's `state` and counts. */
   async retryTasks(filter: TaskFilter, options: BulkOptions = {}): Promise<BulkChange> {
-    return this.#bulk("/v1/tasks/retry", filter, options);
+    return this.#bulk("/v1/tasks/retry", checkOptions(filter, known.TaskFilter), options);
   }
 
   /**
@@ -356,16 +397,16 @@ export class Boomerang {
    * one-time task that falls due while paused is delivered as soon as it is resumed.
    */
   async pauseTask(id: string, call: CallOptions = {}): Promise<Paused> {
-    return parsePaused(await this.#send("POST", `${pathTo("tasks", id)}/pause`, { ...call, idempotent: !isKey(id) }));
+    return parsePaused(await this.#send("POST", `${pathTo("tasks", id)}/pause`, { ...checkCall(call), idempotent: !isKey(id) }));
   }
 
   async resumeTask(id: string, call: CallOptions = {}): Promise<Paused> {
-    return parsePaused(await this.#send("POST", `${pathTo("tasks", id)}/resume`, { ...call, idempotent: !isKey(id) }));
+    return parsePaused(await this.#send("POST", `${pathTo("tasks", id)}/resume`, { ...checkCall(call), idempotent: !isKey(id) }));
   }
 
   /** Delivers a task now. The regular occurrences of a recurring task are not affected. */
   async triggerTask(id: string, call: CallOptions = {}): Promise<Triggered> {
-    return parseTriggered(await this.#send("POST", `${pathTo("tasks", id)}/trigger`, call));
+    return parseTriggered(await this.#send("POST", `${pathTo("tasks", id)}/trigger`, checkCall(call)));
   }
 
   /**
@@ -378,7 +419,7 @@ export class Boomerang {
    * `InvalidRequest`.
    */
   async backfillTask(id: string, from: Instant, until: Instant, call: CallOptions = {}): Promise<number> {
-    const request = { ...call, body: { from, until } };
+    const request = { ...checkCall(call), body: { from, until } };
     return (await this.#send<Wire["BackfillResult"]>("POST", `${pathTo("tasks", id)}/backfill`, request)).occurrences;
   }
 
@@ -389,21 +430,25 @@ export class Boomerang {
    * @param name Up to 128 bytes. Names are scoped to the client.
    */
   async putSchedule(name: string, schedule: NewSchedule, call: CallOptions = {}): Promise<ScheduleStored> {
+    checkOptions(schedule, known.NewSchedule);
+    checkCall(call);
     return parseScheduleStored(await this.#send("PUT", pathTo("schedules", name), { ...call, body: toWire(schedule), idempotent: true }));
   }
 
   async getSchedule(name: string, call: CallOptions = {}): Promise<Schedule> {
-    return parseSchedule(await this.#send("GET", pathTo("schedules", name), call));
+    return parseSchedule(await this.#send("GET", pathTo("schedules", name), checkCall(call)));
   }
 
   /** Lists schedules, ordered by name unless the filter implies another order. */
   async *listSchedules(filter: TaskFilter = {}, options: ListOptions = {}): AsyncGenerator<Schedule, void, undefined> {
+    checkOptions(filter, known.TaskFilter);
+    checkCall(options, "pageSize");
     for await (const page of this.#pages<Wire["Schedules"]>("/v1/schedules", filter, options)) yield* page.schedules.map(parseSchedule);
   }
 
   /** Deletes a schedule. An attempt that is in flight may still be delivered. */
   async deleteSchedule(name: string, call: CallOptions = {}): Promise<void> {
-    await this.#send("DELETE", pathTo("schedules", name), call);
+    await this.#send("DELETE", pathTo("schedules", name), checkCall(call));
   }
 
   /**
@@ -412,19 +457,21 @@ export class Boomerang {
    * preview the times that a schedule with that name would get.
    */
   async previewSchedule(timetable: Timetable, options: PreviewOptions & { name?: string; limit?: number } = {}): Promise<Preview> {
-    const { signal, ...params } = options;
+    checkOptions(timetable, known.Timetable);
+    const { signal, ...params } = checkCall(options, "from", "viewerZone", "name", "limit");
     const body = toWire({ ...timetable, ...params });
     return parsePreview(await this.#send("POST", "/v1/schedules/preview", { signal, body, idempotent: true }));
   }
 
   /** Like `previewSchedule`, but for a stored schedule. */
-  async getScheduleNextTimes(name: string, { signal, limit = 10, ...params }: PreviewOptions & { limit?: number } = {}): Promise<Preview> {
+  async getScheduleNextTimes(name: string, options: PreviewOptions & { limit?: number } = {}): Promise<Preview> {
+    const { signal, limit = 10, ...params } = checkCall(options, "from", "viewerZone", "limit");
     return parsePreview(await this.#send("GET", `${pathTo("schedules", name)}/next-times`, { signal, query: { ...params, limit } }));
   }
 
   /** Lists the outcome of each past due time, newest first, with the reason for any skip. */
   async *getScheduleHistory(name: string, options: ListOptions = {}): AsyncGenerator<Occurrence, void, undefined> {
-    const pages = this.#pages<Wire["TaskHistory"]>(`${pathTo("schedules", name)}/history`, {}, options);
+    const pages = this.#pages<Wire["TaskHistory"]>(`${pathTo("schedules", name)}/history`, {}, checkCall(options, "pageSize"));
     for await (const page of pages) yield* page.occurrences.map(parseOccurrence);
   }
 
@@ -433,7 +480,7 @@ export class Boomerang {
    * which are delivered one at a time.
    */
   async backfillSchedule(name: string, from: Instant, until: Instant, call: CallOptions = {}): Promise<number> {
-    const request = { ...call, body: { from, until } };
+    const request = { ...checkCall(call), body: { from, until } };
     return (await this.#send<Wire["BackfillResult"]>("POST", `${pathTo("schedules", name)}/backfill`, request)).occurrences;
   }
 
@@ -441,17 +488,18 @@ export class Boomerang {
    * Pauses a schedule, skipping the occurrences that fall due until it is resumed. `note` is
    * returned as `pauseNote` in the meantime.
    */
-  async pauseSchedule(name: string, { note, ...call }: CallOptions & { note?: string } = {}): Promise<Paused> {
+  async pauseSchedule(name: string, options: CallOptions & { note?: string } = {}): Promise<Paused> {
+    const { note, ...call } = checkCall(options, "note");
     return parsePaused(await this.#send("POST", `${pathTo("schedules", name)}/pause`, { ...call, query: { note }, idempotent: true }));
   }
 
   async resumeSchedule(name: string, call: CallOptions = {}): Promise<Paused> {
-    return parsePaused(await this.#send("POST", `${pathTo("schedules", name)}/resume`, { ...call, idempotent: true }));
+    return parsePaused(await this.#send("POST", `${pathTo("schedules", name)}/resume`, { ...checkCall(call), idempotent: true }));
   }
 
   /** Runs the schedule's target once, now. Its regular occurrences are not affected. */
   async triggerSchedule(name: string, call: CallOptions = {}): Promise<Triggered> {
-    return parseTriggered(await this.#send("POST", `${pathTo("schedules", name)}/trigger`, call));
+    return parseTriggered(await this.#send("POST", `${pathTo("schedules", name)}/trigger`, checkCall(call)));
   }
 
   /**
@@ -461,29 +509,31 @@ export class Boomerang {
    * passing them again. Other omitted settings are reset to their defaults.
    */
   async putDestination(name: string, settings: DestinationSettings, call: CallOptions = {}): Promise<Destination> {
+    checkOptions(settings, known.DestinationSettings);
+    checkCall(call);
     return parseDestination(await this.#send("PUT", pathTo("destinations", name), { ...call, body: toWire(settings), idempotent: true }));
   }
 
   async getDestination(name: string, call: CallOptions = {}): Promise<Destination> {
-    return parseDestination(await this.#send("GET", pathTo("destinations", name), call));
+    return parseDestination(await this.#send("GET", pathTo("destinations", name), checkCall(call)));
   }
 
   async listDestinations(call: CallOptions = {}): Promise<Destination[]> {
-    return (await this.#send<Wire["Destinations"]>("GET", "/v1/destinations", call)).destinations.map(parseDestination);
+    return (await this.#send<Wire["Destinations"]>("GET", "/v1/destinations", checkCall(call))).destinations.map(parseDestination);
   }
 
   /** Deletes a destination. Attempts of the tasks that still refer to it fail. */
   async deleteDestination(name: string, call: CallOptions = {}): Promise<void> {
-    await this.#send("DELETE", pathTo("destinations", name), call);
+    await this.#send("DELETE", pathTo("destinations", name), checkCall(call));
   }
 
   /** Makes due tasks wait, without using an attempt, until the destination is resumed. */
   async pauseDestination(name: string, call: CallOptions = {}): Promise<Destination> {
-    return parseDestination(await this.#send("POST", `${pathTo("destinations", name)}/pause`, { ...call, idempotent: true }));
+    return parseDestination(await this.#send("POST", `${pathTo("destinations", name)}/pause`, { ...checkCall(call), idempotent: true }));
   }
 
   async resumeDestination(name: string, call: CallOptions = {}): Promise<Destination> {
-    return parseDestination(await this.#send("POST", `${pathTo("destinations", name)}/resume`, { ...call, idempotent: true }));
+    return parseDestination(await this.#send("POST", `${pathTo("destinations", name)}/resume`, { ...checkCall(call), idempotent: true }));
   }
 
   /**
@@ -492,27 +542,37 @@ export class Boomerang {
    * If the connection closes or fails, the client reconnects and resumes after the last event. It
    * throws if no node responds within the client's `timeout`.
    */
-  async *events(filter: EventFilter = {}, { after, includePast, ...call }: EventOptions = {}): AsyncGenerator<Event, void, undefined> {
+  async *events(filter: EventFilter = {}, options: EventOptions = {}): AsyncGenerator<Event, void, undefined> {
+    checkOptions(filter, known.EventFilter);
+    const { includePast, signal } = checkCall(options, "after", "includePast");
+    let { after } = options;
     if (after === undefined) {
       // Fetch a cursor first. Otherwise there would be nothing to resume from if the stream closed
       // before its first event. Unless past events are wanted, filter by the kind `unknown`: no
       // event has that kind, so the page contains only the cursor.
-      const page = await this.listEvents(includePast ? filter : { event: "unknown" }, call);
+      const page = await this.listEvents(includePast ? filter : { event: "unknown" }, { signal });
       yield* page.events;
       after = page.next;
     }
     const target = `/v1/events${queryString({ ...filterToWire(filter), namespace: this.#namespace })}`;
-    const { signal } = call;
+    let hasRenewedKey = false;
     let retries = new RetryState(this.#nodes, { idempotent: true, ...this.#timeouts });
     for (;;) {
       let error: BoomerangError | undefined;
       let connected = false;
       const timer = abortAfter(retries.timeout, signal);
       try {
-        const headers: Record<string, string> = { ...this.#headers, Accept: "text/event-stream", "Last-Event-ID": after };
+        const common = (await this.#renewableKey?.headers()) ?? this.#headers;
+        const headers: Record<string, string> = { ...common, Accept: "text/event-stream", "Last-Event-ID": after };
         const response: Response = await this.#transport.stream(retries.url + target, headers, timer.signal);
+        if (response.status === 401 && this.#renewableKey && !hasRenewedKey) {
+          this.#renewableKey.discard(headers);
+          hasRenewedKey = true;
+          continue;
+        }
         if (!response.ok) throw errorFromResponse({ status: response.status, headers: response.headers, text: await response.text() });
         connected = true;
+        hasRenewedKey = false;
         const body = response.body!.getReader();
         const reader = new EventReader();
         for (;;) {
@@ -546,22 +606,24 @@ export class Boomerang {
    * `after` is the previous page's `next`, or an event ID. `limit` is 1 to 1,000. Default: 100.
    */
   async listEvents(filter: EventFilter = {}, options: CallOptions & { after?: string; limit?: number } = {}): Promise<EventPage> {
-    const { after: cursor, limit = 100, ...call } = options;
+    checkOptions(filter, known.EventFilter);
+    const { after: cursor, limit = 100, ...call } = checkCall(options, "after", "limit");
     return parseEventPage(await this.#send("GET", "/v1/events", { ...call, query: { ...filterToWire(filter), cursor, limit } }));
   }
 
   /** Lists dead letters (occurrences that exhausted their attempts), oldest first. */
   async *listDeadLetters(filter: DeadLetterFilter = {}, options: ListOptions = {}): AsyncGenerator<DeadLetter, void, undefined> {
-    const pages = this.#pages<Wire["DeadLetters"]>("/v1/dead-letters", filter, options);
+    checkCall(options, "pageSize");
+    const pages = this.#pages<Wire["DeadLetters"]>("/v1/dead-letters", checkOptions(filter, known.DeadLetterFilter), options);
     for await (const page of pages) yield* page.dead_letters.map(parseDeadLetter);
   }
 
   async getDeadLetter(id: string, call: CallOptions = {}): Promise<DeadLetter> {
-    return parseDeadLetter(await this.#send("GET", pathTo("dead-letters", id), call));
+    return parseDeadLetter(await this.#send("GET", pathTo("dead-letters", id), checkCall(call)));
   }
 
   async deleteDeadLetter(id: string, call: CallOptions = {}): Promise<void> {
-    await this.#send("DELETE", pathTo("dead-letters", id), call);
+    await this.#send("DELETE", pathTo("dead-letters", id), checkCall(call));
   }
 
   /**
@@ -587,8 +649,9 @@ export class Boomerang {
    * Adds a job to a queue. Resolves once a quorum of nodes has it on disk. Concurrent calls share
    * requests, but succeed or fail independently.
    */
-  async createJob(job: NewJob, call?: CallOptions): Promise<Created> {
-    return await this.#creator.createOne(encodeJob(job, activeTraceparent(this[OPENTELEMETRY])), call?.signal);
+  async createJob(job: NewJob, call: CallOptions = {}): Promise<Created> {
+    checkCall(call);
+    return await this.#creator.createOne(encodeJob(checkOptions(job, known.NewJob), activeTraceparent(this[OPENTELEMETRY])), call.signal);
   }
 
   /**
@@ -596,14 +659,16 @@ export class Boomerang {
    * different queues. Each batch holds the jobs of one queue and `traceparent`, in input order.
    */
   async createJobs(jobs: Iterable<NewJob>, call: CallOptions = {}): Promise<(Created | BoomerangError)[]> {
+    checkCall(call);
     const traceparent = activeTraceparent(this[OPENTELEMETRY]);
-    return this.#creator.createMany(jobs, (job) => encodeJob(job, traceparent), call.signal);
+    return this.#creator.createMany(jobs, (job) => encodeJob(checkOptions(job, known.NewJob), traceparent), call.signal);
   }
 
   /**
    * Returns a job's current state. A finished job is available for as long as its queue retains it.
    */
-  async getJob(id: string, { queue, signal }: JobCallOptions = {}): Promise<Job> {
+  async getJob(id: string, options: JobCallOptions = {}): Promise<Job> {
+    const { queue, signal } = checkCall(options, "queue");
     return parseJob(await this.#send("GET", pathTo("jobs", id), { signal, query: { queue } }));
   }
 
@@ -611,23 +676,64 @@ export class Boomerang {
    * Waits until the job finishes and returns it with its `result`. If `timeout` elapses first,
    * returns the unfinished job, so check `state`.
    */
-  async waitForJob(id: string, { timeout, queue, signal }: JobCallOptions & { timeout?: Duration } = {}): Promise<Job> {
+  async waitForJob(id: string, options: JobCallOptions & { timeout?: Duration } = {}): Promise<Job> {
+    const { timeout, queue, signal } = checkCall(options, "queue", "timeout");
     return parseJob(await this.#waitFor<Wire["Job"]>("jobs", id, timeout, { signal, query: { queue } }));
   }
 
   /** Lists jobs, newest first, without their results. */
   async *listJobs(filter: JobFilter = {}, options: ListOptions = {}): AsyncGenerator<Job, void, undefined> {
-    for await (const page of this.#pages<Wire["Jobs"]>("/v1/jobs", filter, options)) yield* page.jobs.map(parseJob);
+    checkOptions(filter, known.JobFilter);
+    for await (const page of this.#pages<Wire["Jobs"]>("/v1/jobs", filter, checkCall(options, "pageSize"))) yield* page.jobs.map(parseJob);
   }
 
   /** Returns a job's attempts, newest first. */
-  async listJobAttempts(id: string, { queue, signal }: JobCallOptions = {}): Promise<JobAttempt[]> {
+  async listJobAttempts(id: string, options: JobCallOptions = {}): Promise<JobAttempt[]> {
+    const { queue, signal } = checkCall(options, "queue");
     const { attempts } = await this.#send<Wire["JobAttempts"]>("GET", `${pathTo("jobs", id)}/attempts`, { signal, query: { queue } });
     return attempts.map(parseJobAttempt);
   }
 
+  /** Lists a job's durable steps, in the order in which they were recorded. */
+  async *listJobSteps(id: string, options: ListOptions & JobCallOptions = {}): AsyncGenerator<JobStep, void, undefined> {
+    const { queue, signal } = checkCall(options, "pageSize", "queue");
+    if (isKey(id)) id = (await this.getJob(id, { queue, signal })).id;
+    for await (const page of this.#pages<Wire["JobSteps"]>(`${pathTo("jobs", id)}/steps`, {}, options)) yield* page.steps.map(parseJobStep);
+  }
+
+  /**
+   * Stores the steps that do not exist yet, under the lease `token`, and returns the stored state
+   * of all of them. The handlers of an `App` use their context instead.
+   */
+  async recordJobSteps(id: string, token: string, steps: Iterable<NewJobStep>, call: CallOptions = {}): Promise<StepsRecorded> {
+    const body = { token, steps: Array.from(steps, (step) => toWire(checkOptions(step, known.NewJobStep))) };
+    return parseStepsRecorded(await this.#send("POST", `${pathTo("jobs", id)}/steps`, { ...checkCall(call), body, idempotent: true }));
+  }
+
+  /**
+   * Ends a lease without using an attempt. The job waits until a pending step has ended. A `Worker`
+   * does this if its handler throws `Suspended`.
+   */
+  async suspendJob(id: string, token: string, call: CallOptions = {}): Promise<void> {
+    await this.#send("POST", `${pathTo("jobs", id)}/suspend`, { ...checkCall(call), body: { token } });
+  }
+
+  /**
+   * Sends a signal, with a JSON `payload` of up to 64 KiB. The job's next wait for this name gets
+   * it, even if that wait starts later. Rejects with `TooLate` if the job has finished.
+   *
+   * Signals with the same `idempotencyKey` count as one. Default: a new random key for each call.
+   */
+  async signalJob(id: string, name: string, payload?: unknown, options: JobCallOptions & { idempotencyKey?: string } = {}): Promise<void> {
+    const { queue, signal, idempotencyKey = randomKey() } = checkCall(options, "queue", "idempotencyKey");
+    const request = { signal, query: { queue }, body: { payload, idempotency_key: idempotencyKey }, idempotent: !isKey(id) };
+    await this.#send("POST", `${pathTo("jobs", id)}/signals/${pathSegment(name)}`, request);
+  }
+
   /** Updates the given fields. Rejects with `TooLate` if the job is running or has finished. */
-  async updateJob(id: string, fields: JobChange, { queue, signal }: JobCallOptions = {}): Promise<Rescheduled> {
+  async updateJob(id: string, fields: JobChange, options: JobCallOptions = {}): Promise<Rescheduled> {
+    checkOptions(fields, known.JobChange);
+    const { queue, signal } = checkCall(options, "queue");
     return parseRescheduled(await this.#send("PATCH", pathTo("jobs", id), { signal, query: { queue }, body: toWire(fields) }));
   }
 
@@ -635,7 +741,8 @@ export class Boomerang {
    * Cancels a job, so that no worker starts it again. Check `inFlight` in the result. Rejects with
    * `TooLate` if the job has already succeeded or failed.
    */
-  async cancelJob(id: string, { queue, signal }: JobCallOptions = {}): Promise<Cancelled> {
+  async cancelJob(id: string, options: JobCallOptions = {}): Promise<Cancelled> {
+    const { queue, signal } = checkCall(options, "queue");
     return parseCancelled(await this.#send("POST", `${pathTo("jobs", id)}/cancel`, { signal, query: { queue }, idempotent: !isKey(id) }));
   }
 
@@ -643,18 +750,19 @@ export class Boomerang {
    * Makes a job due now. A failed or cancelled job gets all its attempts again, and a `retrying`
    * job skips its backoff. Rejects with `Conflict` if the job is in any other state.
    */
-  async retryJob(id: string, { queue, signal }: JobCallOptions = {}): Promise<Retried> {
+  async retryJob(id: string, options: JobCallOptions = {}): Promise<Retried> {
+    const { queue, signal } = checkCall(options, "queue");
     return parseRetried(await this.#send("POST", `${pathTo("jobs", id)}/retry`, { signal, query: { queue } }));
   }
 
   /** Cancels the matching jobs. Check the result's `state` and counts. */
   async cancelJobs(filter: JobFilter, options: BulkOptions = {}): Promise<BulkChange> {
-    return this.#bulk("/v1/jobs/cancel", filter, options);
+    return this.#bulk("/v1/jobs/cancel", checkOptions(filter, known.JobFilter), options);
   }
 
   /** Retries the matching jobs. Check the result's `state` and counts. */
   async retryJobs(filter: JobFilter, options: BulkOptions = {}): Promise<BulkChange> {
-    return this.#bulk("/v1/jobs/retry", filter, options);
+    return this.#bulk("/v1/jobs/retry", checkOptions(filter, known.JobFilter), options);
   }
 
   /**
@@ -665,7 +773,7 @@ export class Boomerang {
     id: string,
     options: JobCallOptions & { claim?: number; follow?: boolean } = {},
   ): AsyncGenerator<LogChunk, void, undefined> {
-    const { claim, follow, queue, ...call } = options;
+    const { claim, follow, queue, ...call } = checkCall(options, "queue", "claim", "follow");
     if (isKey(id)) id = (await this.getJob(id, { ...call, queue })).id;
     const wait = follow ? LONG_POLL_MS : 0;
     const query = { claim, offset: 0, wait: `${wait}ms` };
@@ -684,16 +792,17 @@ export class Boomerang {
 
   /** Creates a queue, or updates the given settings of an existing one. */
   async putQueue(name: string, settings: QueueSettings = {}, call: CallOptions = {}): Promise<Queue> {
-    return parseQueue(await this.#send("PUT", pathTo("queues", name), { ...call, body: toWire(settings), idempotent: true }));
+    checkOptions(settings, known.QueueSettings);
+    return parseQueue(await this.#send("PUT", pathTo("queues", name), { ...checkCall(call), body: toWire(settings), idempotent: true }));
   }
 
   async getQueue(name: string, call: CallOptions = {}): Promise<Queue> {
-    return parseQueue(await this.#send("GET", pathTo("queues", name), call));
+    return parseQueue(await this.#send("GET", pathTo("queues", name), checkCall(call)));
   }
 
   /** Deletes an empty queue. Rejects with `Conflict` if it has jobs, including finished ones. */
   async deleteQueue(name: string, call: CallOptions = {}): Promise<void> {
-    await this.#send("DELETE", pathTo("queues", name), call);
+    await this.#send("DELETE", pathTo("queues", name), checkCall(call));
   }
 
   /**
@@ -701,31 +810,34 @@ export class Boomerang {
    * `overridden` those that have overrides. `limit` is 1 to 1,000. Default: 100.
    */
   async listQueueKeys(name: string, options: CallOptions & { key?: string; overridden?: boolean; limit?: number } = {}): Promise<QueueKey[]> {
-    const { signal, ...query } = options;
+    const { signal, ...query } = checkCall(options, "key", "overridden", "limit");
     return (await this.#send<Wire["QueueKeys"]>("GET", `${pathTo("queues", name)}/keys`, { signal, query })).keys.map(parseQueueKey);
   }
 
   /** Overrides the queue's limits for one concurrency key. Replaces its earlier overrides. */
   async putQueueKey(name: string, key: string, overrides: KeyOverrides, call: CallOptions = {}): Promise<QueueKey> {
+    checkOptions(overrides, known.KeyOverrides);
+    checkCall(call);
     return parseQueueKey(await this.#send("PUT", pathToQueueKey(name, key), { ...call, body: toWire(overrides), idempotent: true }));
   }
 
   /** Removes a concurrency key's overrides, and ends a block that a worker has put on it. */
   async deleteQueueKey(name: string, key: string, call: CallOptions = {}): Promise<void> {
-    await this.#send("DELETE", pathToQueueKey(name, key), call);
+    await this.#send("DELETE", pathToQueueKey(name, key), checkCall(call));
   }
 
   /**
    * Drains a worker: it finishes its running jobs and receives no new ones. With `terminate`, it
    * then exits.
    */
-  async drainWorker(id: string, { terminate, ...call }: CallOptions & { terminate?: boolean } = {}): Promise<void> {
+  async drainWorker(id: string, options: CallOptions & { terminate?: boolean } = {}): Promise<void> {
+    const { terminate, ...call } = checkCall(options, "terminate");
     await this.#send("POST", `${pathTo("workers", id)}/drain`, { ...call, query: { terminate }, idempotent: true });
   }
 
   /** Lets a drained worker receive jobs again. */
   async resumeWorker(id: string, call: CallOptions = {}): Promise<void> {
-    await this.#send("POST", `${pathTo("workers", id)}/resume`, { ...call, idempotent: true });
+    await this.#send("POST", `${pathTo("workers", id)}/resume`, { ...checkCall(call), idempotent: true });
   }
 
   /**
@@ -733,39 +845,43 @@ export class Boomerang {
    * `secret` is used to sign the callbacks that are marked `signed`.
    */
   async putWorkflow(workflow: Workflow, options: CallOptions & { secret?: string; validateOnly?: boolean } = {}): Promise<StoredWorkflow> {
-    const { secret, validateOnly, ...call } = options;
+    const { secret, validateOnly, ...call } = checkCall(options, "secret", "validateOnly");
     const headers: Record<string, string> = secret ? { "Boomerang-Secret": secret } : {};
     const request = { ...call, body: workflow.definition, headers, query: { validateOnly }, idempotent: true };
     return parseStoredWorkflow(await this.#send("PUT", pathTo("workflows", workflow.name), request));
   }
 
-  async getWorkflow(name: string, { version, ...call }: CallOptions & { version?: number } = {}): Promise<StoredWorkflow> {
+  async getWorkflow(name: string, options: CallOptions & { version?: number } = {}): Promise<StoredWorkflow> {
+    const { version, ...call } = checkCall(options, "version");
     return parseStoredWorkflow(await this.#send("GET", pathTo("workflows", name), { ...call, query: { version } }));
   }
 
   /** Lists the latest version of each workflow, ordered by name. */
   async *listWorkflows(options: ListOptions = {}): AsyncGenerator<StoredWorkflow, void, undefined> {
+    checkCall(options, "pageSize");
     for await (const page of this.#pages<Wire["Workflows"]>("/v1/workflows", {}, options)) yield* page.workflows.map(parseStoredWorkflow);
   }
 
   /** Deletes all versions of a workflow. Runs that already started continue. */
   async deleteWorkflow(name: string, call: CallOptions = {}): Promise<void> {
-    await this.#send("DELETE", pathTo("workflows", name), call);
+    await this.#send("DELETE", pathTo("workflows", name), checkCall(call));
   }
 
   /** Creates a run of a stored workflow. Resolves once a quorum of nodes has it on disk. */
   async createRun(run: NewRun, call: CallOptions = {}): Promise<RunCreated> {
-    return parseRunCreated(await this.#send("POST", "/v1/runs", { ...call, body: withIdempotencyKey(run), idempotent: true }));
+    checkOptions(run, known.NewRun);
+    return parseRunCreated(await this.#send("POST", "/v1/runs", { ...checkCall(call), body: withIdempotencyKey(run), idempotent: true }));
   }
 
   /** Starts a run of every workflow whose `events` include this event. */
   async publishWorkflowEvent(event: string, input?: unknown, options: CallOptions & { idempotencyKey?: string } = {}): Promise<EventRun[]> {
-    const { idempotencyKey, signal } = options;
+    const { idempotencyKey, signal } = checkCall(options, "idempotencyKey");
     const request = { signal, body: withIdempotencyKey({ input, idempotencyKey }), idempotent: true };
     return (await this.#send<Wire["WorkflowEventRuns"]>("POST", pathTo("workflow-events", event), request)).runs.map(parseEventRun);
   }
 
-  async getRun(id: string, { workflow, signal }: RunCallOptions = {}): Promise<Run> {
+  async getRun(id: string, options: RunCallOptions = {}): Promise<Run> {
+    const { workflow, signal } = checkCall(options, "workflow");
     return parseRun(await this.#send("GET", pathTo("runs", id), { signal, query: { workflow } }));
   }
 
@@ -773,13 +889,15 @@ export class Boomerang {
    * Waits until the run finishes and returns it with its `output`. If `timeout` elapses first,
    * returns the unfinished run, so check `state`.
    */
-  async waitForRun(id: string, { timeout, workflow, signal }: RunCallOptions & { timeout?: Duration } = {}): Promise<Run> {
+  async waitForRun(id: string, options: RunCallOptions & { timeout?: Duration } = {}): Promise<Run> {
+    const { timeout, workflow, signal } = checkCall(options, "workflow", "timeout");
     return parseRun(await this.#waitFor<Wire["Run"]>("runs", id, timeout, { signal, query: { workflow } }));
   }
 
   /** Lists workflow runs, newest first. */
   async *listRuns(filter: RunFilter = {}, options: ListOptions = {}): AsyncGenerator<Run, void, undefined> {
-    for await (const page of this.#pages<Wire["Runs"]>("/v1/runs", filter, options)) yield* page.runs.map(parseRun);
+    checkOptions(filter, known.RunFilter);
+    for await (const page of this.#pages<Wire["Runs"]>("/v1/runs", filter, checkCall(options, "pageSize"))) yield* page.runs.map(parseRun);
   }
 
   async *listRunSteps(
@@ -787,18 +905,22 @@ export class Boomerang {
     filter: StepFilter = {},
     options: ListOptions & RunCallOptions = {},
   ): AsyncGenerator<RunStep, void, undefined> {
-    const pages = this.#pages<Wire["Steps"]>(`${await this.#runPath(id, options)}/steps`, filter, options);
+    checkCall(options, "pageSize", "workflow");
+    const pages = this.#pages<Wire["Steps"]>(`${await this.#runPath(id, options)}/steps`, checkOptions(filter, known.StepFilter), options);
     for await (const page of pages) yield* page.steps.map(parseRunStep);
   }
 
   /** Lists the history entries of a run, oldest first. */
   async *getRunHistory(id: string, options: ListOptions & RunCallOptions = {}): AsyncGenerator<RunHistoryEntry, void, undefined> {
+    checkCall(options, "pageSize", "workflow");
     const pages = this.#pages<Wire["RunHistory"]>(`${await this.#runPath(id, options)}/history`, {}, options);
     for await (const page of pages) yield* page.entries.map(parseRunHistoryEntry);
   }
 
   /** Changes a run's due time. Rejects with `TooLate` once the run has started. */
-  async updateRun(id: string, fields: Reschedule, { workflow, signal }: RunCallOptions = {}): Promise<Rescheduled> {
+  async updateRun(id: string, fields: Reschedule, options: RunCallOptions = {}): Promise<Rescheduled> {
+    checkOptions(fields, { delay: true, due: true });
+    const { workflow, signal } = checkCall(options, "workflow");
     return parseRescheduled(await this.#send("PATCH", pathTo("runs", id), { signal, query: { workflow }, body: toWire(fields) }));
   }
 
@@ -806,7 +928,8 @@ export class Boomerang {
    * Cancels a run, or only the given `step`. Compensations and the `finally` step still run.
    * Rejects with `TooLate` if the run already finished with another outcome.
    */
-  async cancelRun(id: string, { step, reason, ...call }: RunCallOptions & { step?: string; reason?: string } = {}): Promise<RunCancelled> {
+  async cancelRun(id: string, options: RunCallOptions & { step?: string; reason?: string } = {}): Promise<RunCancelled> {
+    const { step, reason, ...call } = checkCall(options, "workflow", "step", "reason");
     return parseRunCancelled(await this.#controlRun(id, "cancel", { ...call, body: { step, reason }, idempotent: true }));
   }
 
@@ -814,27 +937,28 @@ export class Boomerang {
    * Restarts a finished run. It reruns the failed, cancelled and compensated steps, `step` if
    * given, and all steps that depend on them.
    */
-  async retryRun(id: string, { step, ...call }: RunCallOptions & { step?: string } = {}): Promise<Retried> {
+  async retryRun(id: string, options: RunCallOptions & { step?: string } = {}): Promise<Retried> {
+    const { step, ...call } = checkCall(options, "workflow", "step");
     return parseRetried(await this.#controlRun(id, "retry", { ...call, body: { step } }));
   }
 
   /** Cancels the matching runs. Check the result's `state` and counts. */
   async cancelRuns(filter: RunFilter, options: BulkOptions = {}): Promise<BulkChange> {
-    return this.#bulk("/v1/runs/cancel", filter, options);
+    return this.#bulk("/v1/runs/cancel", checkOptions(filter, known.RunFilter), options);
   }
 
   /** Retries the matching runs. Check the result's `state` and counts. */
   async retryRuns(filter: RunFilter, options: BulkOptions = {}): Promise<BulkChange> {
-    return this.#bulk("/v1/runs/retry", filter, options);
+    return this.#bulk("/v1/runs/retry", checkOptions(filter, known.RunFilter), options);
   }
 
   /** Pauses a run. No new steps start, but running steps continue. */
   async pauseRun(id: string, call: RunCallOptions = {}): Promise<Run> {
-    return parseRun(await this.#controlRun(id, "pause", { ...call, idempotent: true }));
+    return parseRun(await this.#controlRun(id, "pause", { ...checkCall(call, "workflow"), idempotent: true }));
   }
 
   async resumeRun(id: string, call: RunCallOptions = {}): Promise<Run> {
-    return parseRun(await this.#controlRun(id, "resume", { ...call, idempotent: true }));
+    return parseRun(await this.#controlRun(id, "resume", { ...checkCall(call, "workflow"), idempotent: true }));
   }
 
   /**
@@ -842,41 +966,43 @@ export class Boomerang {
    * even if that step starts later. Only the first signal with a given name takes effect.
    */
   async signalRun(id: string, name: string, payload?: unknown, call: RunCallOptions = {}): Promise<void> {
+    checkCall(call, "workflow");
     await this.#controlRun(id, `signals/${encodeURIComponent(name)}`, { ...call, body: { payload }, idempotent: true });
   }
 
   /** Approves a step. Rejects with `Conflict` if the step is not waiting for approval yet. */
-  async approveStep(id: string, step: string, { comment, ...call }: RunCallOptions & { comment?: string } = {}): Promise<void> {
+  async approveStep(id: string, step: string, options: RunCallOptions & { comment?: string } = {}): Promise<void> {
+    const { comment, ...call } = checkCall(options, "workflow", "comment");
     await this.#controlRun(id, `steps/${encodeURIComponent(step)}/approve`, { ...call, body: { comment } });
   }
 
   /** Fails a step that is waiting for approval. */
-  async rejectStep(id: string, step: string, { comment, ...call }: RunCallOptions & { comment?: string } = {}): Promise<void> {
+  async rejectStep(id: string, step: string, options: RunCallOptions & { comment?: string } = {}): Promise<void> {
+    const { comment, ...call } = checkCall(options, "workflow", "comment");
     await this.#controlRun(id, `steps/${encodeURIComponent(step)}/reject`, { ...call, body: { comment } });
   }
 
   /** Completes the step that is waiting for this token. If `error` is set, the step fails. */
-  async completeStep(token: string, { signal, ...result }: CallOptions & { output?: unknown; error?: string } = {}): Promise<void> {
+  async completeStep(token: string, options: CallOptions & { output?: unknown; error?: string } = {}): Promise<void> {
+    const { signal, ...result } = checkCall(options, "output", "error");
     await this.#send("POST", "/v1/runs/complete", { signal, body: { token, ...result } });
   }
 
   async getBulkChange(id: string, call: CallOptions = {}): Promise<BulkChange> {
-    return parseBulkChange(await this.#send("GET", pathTo("bulk", id), call));
+    return parseBulkChange(await this.#send("GET", pathTo("bulk", id), checkCall(call)));
   }
 
   /** Stops a bulk change. Changes that it has already made are not undone. */
   async stopBulkChange(id: string, call: CallOptions = {}): Promise<BulkChange> {
-    return parseBulkChange(await this.#send("POST", `${pathTo("bulk", id)}/stop`, { ...call, idempotent: true }));
+    return parseBulkChange(await this.#send("POST", `${pathTo("bulk", id)}/stop`, { ...checkCall(call), idempotent: true }));
   }
 
   [SEND]<T>(method: string, path: string, request: RequestOptions): Promise<T> {
     return this.#send(method, path, request);
   }
 
-  async #bulk(path: string, filter: object, { all, dryRun, wait = true, signal, ...others }: BulkOptions): Promise<BulkChange> {
-    // Ignoring a misspelled `dryRun` would make the change.
-    const [unknown] = Object.keys(others);
-    if (unknown !== undefined) throw new TypeError(`unknown option "${unknown}"; the options are all, dryRun, wait and signal`);
+  async #bulk(path: string, filter: object, options: BulkOptions): Promise<BulkChange> {
+    const { all, dryRun, wait = true, signal } = checkCall(options, "all", "dryRun", "wait");
     const wire = filterToWire(filter);
     if (typeof wire["label"] === "string") wire["label"] = [wire["label"]];
     const [body, headers] = [{ filter: wire, all, dry_run: dryRun }, { "Idempotency-Key": randomKey() }];
@@ -889,8 +1015,8 @@ export class Boomerang {
   }
 
   /** Resolves a key once, so that all pages of a list belong to the same run. */
-  async #runPath(id: string, options: RunCallOptions): Promise<string> {
-    return pathTo("runs", isKey(id) ? (await this.getRun(id, options)).id : id);
+  async #runPath(id: string, { workflow, signal }: RunCallOptions): Promise<string> {
+    return pathTo("runs", isKey(id) ? (await this.getRun(id, { workflow, signal })).id : id);
   }
 
   #controlRun<T>(id: string, action: string, { workflow, idempotent, ...request }: RunCallOptions & RequestOptions): Promise<T> {
@@ -920,7 +1046,10 @@ export class Boomerang {
 
   /** Runs a bulk dead-letter operation in as many requests as needed, yielding each response. */
   async *#deadLetterRequests<T extends { next?: string | null }>(path: string, selection: DeadLetterSelection, call: CallOptions) {
+    checkCall(call);
+    checkOptions(selection, { ids: true, filter: known.DeadLetterFilter, all: true });
     if ("ids" in selection) {
+      if ("filter" in selection) throw new TypeError("select dead letters by either ids or filter, but not both");
       for (let start = 0; start < selection.ids.length; start += 1_000) {
         yield await this.#send<T>("POST", path, { ...call, body: { ids: selection.ids.slice(start, start + 1_000) } });
       }
@@ -949,20 +1078,26 @@ export class Boomerang {
     const target = path + (query ? queryString({ ...query, namespace: this.#namespace }) : this.#namespaceQuery);
     const body = typeof request.body === "string" || request.body === undefined ? request.body : JSON.stringify(request.body);
     const { traceparent = activeTraceparent(this[OPENTELEMETRY]) } = request;
+    let hasRenewedKey = false;
     for (;;) {
       let error: BoomerangError;
-      let headers = this.#headers;
-      if (traceparent || request.headers || retries.prefersRedirect) {
-        headers = { ...headers, ...(traceparent && { traceparent }), ...request.headers, ...(retries.prefersRedirect && { Prefer: "redirect" }) };
-      }
-      const timeout = Math.min(retries.timeout, singleAttemptTimeout ?? Infinity);
       try {
+        let headers = this.#renewableKey ? await this.#renewableKey.headers() : this.#headers;
+        if (traceparent || request.headers || retries.prefersRedirect) {
+          headers = { ...headers, ...(traceparent && { traceparent }), ...request.headers, ...(retries.prefersRedirect && { Prefer: "redirect" }) };
+        }
+        const timeout = Math.min(retries.timeout, singleAttemptTimeout ?? Infinity);
         const response = await this.#transport.send({ method, url: retries.url, target, headers, body, idempotent, timeout, signal });
         if (response.status >= 200 && response.status < 300) return (response.text ? JSON.parse(response.text) : undefined) as T;
         // Browsers hide the location of a redirect. The next attempt then lets the node forward the
         // request.
         if (retries.prefersRedirect && response.status === 307) {
           retries.follow(response.headers.get("Location") ?? "");
+          continue;
+        }
+        if (response.status === 401 && this.#renewableKey && !hasRenewedKey) {
+          this.#renewableKey.discard(headers);
+          hasRenewedKey = true;
           continue;
         }
         error = errorFromResponse(response);

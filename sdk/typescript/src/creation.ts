@@ -115,7 +115,8 @@ export class Creator {
   /** Creates items in sequential batches. See `Boomerang.createTasks`. */
   async createMany<T>(inputs: Iterable<T>, encode: (input: T) => NewItem, signal: AbortSignal | undefined): Promise<Result[]> {
     const results: Result[] = [];
-    for (const { items, indexes } of batches(inputs, encode)) {
+    // Encode all inputs first, so that an unknown option in a later one stops the whole call.
+    for (const { items, indexes } of batches(Array.from(inputs, encode))) {
       const batchResults = await this.#createBatch(items, signal).catch((error: unknown) => {
         throw error instanceof InvalidRequest ? withInputIndex(error, indexes) : error;
       });
@@ -237,12 +238,10 @@ interface Batch {
   bytes: number;
 }
 
-/** Encodes inputs and groups them into batches that each fit in one request. */
-function* batches<T>(inputs: Iterable<T>, encode: (input: T) => NewItem): Generator<Batch> {
+/** Groups items into batches that each fit in one request. */
+function* batches(items: NewItem[]): Generator<Batch> {
   const open = new Map<string, Batch>();
-  let index = 0;
-  for (const input of inputs) {
-    const item = encode(input);
+  for (const [index, item] of items.entries()) {
     const [group, bytes] = [groupOf(item), utf8Length(item.json) + 1];
     let batch = open.get(group);
     if (!batch || batch.items.length === BATCH_ITEMS_MAX || batch.bytes + bytes > BATCH_BYTES_MAX) {
@@ -250,7 +249,7 @@ function* batches<T>(inputs: Iterable<T>, encode: (input: T) => NewItem): Genera
       open.set(group, (batch = { items: [], indexes: [], bytes: 0 }));
     }
     batch.items.push(item);
-    batch.indexes.push(index++);
+    batch.indexes.push(index);
     batch.bytes += bytes;
   }
   yield* open.values();

@@ -1,4 +1,5 @@
 import { fromBase64, webCrypto } from "./bytes.js";
+import { checkOptions } from "./options.js";
 import { type Duration, toMillis } from "./times.js";
 
 /**
@@ -14,8 +15,9 @@ export class Rejected extends Error {
   readonly status: number;
   readonly headers: Record<string, string>;
 
-  constructor(message: string, { status = 422, retryAfter }: { status?: number; retryAfter?: Duration } = {}) {
+  constructor(message: string, options: { status?: number; retryAfter?: Duration } = {}) {
     super(message);
+    const { status = 422, retryAfter } = checkOptions(options, "status", "retryAfter");
     this.status = status;
     this.headers = retryAfter === undefined ? {} : { "Retry-After": String(Math.ceil(toMillis(retryAfter, "retryAfter") / 1_000)) };
   }

@@ -1,4 +1,5 @@
 import type { components } from "./openapi.js";
+import { checkOptions } from "./options.js";
 
 export interface ErrorOptions {
   advice?: string | undefined;
@@ -20,7 +21,8 @@ export class BoomerangError extends Error {
   /** Milliseconds that the server asks the client to wait before retrying. */
   readonly retryAfterMs: number | undefined;
 
-  constructor(detail: string, { advice, status, retryAfterMs, cause }: ErrorOptions = {}) {
+  constructor(detail: string, options: ErrorOptions = {}) {
+    const { advice, status, retryAfterMs, cause } = checkOptions(options, "advice", "status", "retryAfterMs", "cause");
     super(advice ? `${detail} (${advice})` : detail, { cause });
     this.name = new.target.name;
     this.detail = detail;

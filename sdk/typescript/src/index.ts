@@ -1,3 +1,5 @@
+export { App, EnqueueFailed, JobFailed, ResultTimeout } from "./app.js";
+export type { AppWorkerOptions, Execution, JobHandle, JobHandler, Middleware, ScheduleOptions } from "./app.js";
 export { Workflow } from "./builder.js";
 export type { Compensation, FinallyOptions, Step, StepAction, StepOptions, WorkflowOptions } from "./builder.js";
 export { Boomerang } from "./client.js";
@@ -14,6 +16,9 @@ export type {
   Reschedule,
   RunCallOptions,
 } from "./client.js";
+export { type CallStepOptions, ChildFailed, type JobContext, type WaitOptions } from "./context.js";
+export type { KeyProvider, ProvidedKey } from "./credentials.js";
+export { type ChildOptions, type EnqueueOptions, type JobDefinition, type JobOptions, type JobSettings, defineJob } from "./definition.js";
 export { type DeadLetterCopy, Delivery, type Fence, Rejected } from "./delivery.js";
 export {
   BoomerangError,
@@ -32,8 +37,9 @@ export {
 } from "./errors.js";
 export type { Handler, Lease } from "./lease.js";
 export * from "./models.js";
-export { JobFailure, JobRelease, type StopReason, Stopped } from "./output.js";
+export { JobFailure, JobRelease, type StopReason, Stopped, Suspended } from "./output.js";
 export { type NodeRequest, type NodeResponse, Receiver, type ReceiverOptions, type ReceiverResponse } from "./receiver.js";
+export type { Jsonified, Schema } from "./schema.js";
 export { type Claim, MemoryStore, type Store } from "./store.js";
 export { type Duration, type DurationLike, type Instant, toMillis } from "./times.js";
 export type { OpenTelemetry } from "./tracing.js";

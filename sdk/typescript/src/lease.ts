@@ -1,7 +1,8 @@
 import { type Boomerang, OPENTELEMETRY, SEND } from "./client.js";
-import { StaleLease, isRetryable } from "./errors.js";
-import type { Job } from "./models.js";
+import { LimitReached, StaleLease, isRetryable } from "./errors.js";
+import type { Job, JobStep } from "./models.js";
 import type { components } from "./openapi.js";
+import { checkOptions } from "./options.js";
 import {
   JobFailure,
   JobRelease,
@@ -10,6 +11,7 @@ import {
   type Report,
   type StopReason,
   Stopped,
+  Suspended,
   encodeField,
   failureReport,
   successReport,
@@ -19,7 +21,7 @@ import { backoff } from "./retries.js";
 import { type Duration, toMillis } from "./times.js";
 import { continueTrace } from "./tracing.js";
 import { Monitor } from "./waiting.js";
-import { parseJob } from "./wire.js";
+import { parseJob, parseJobStep } from "./wire.js";
 
 type Wire = components["schemas"];
 
@@ -78,6 +80,17 @@ export interface WorkerContext {
   onError: (error: unknown, job?: Job) => void;
   /** Queues a lease's outcome for the worker's next report request. */
   report: (report: PendingReport) => void;
+  /** Queues a request to record steps. */
+  record: (request: PendingSteps) => void;
+}
+
+export type StepId = Pick<JobStep, "kind" | "name" | "occurrence">;
+
+export interface PendingSteps {
+  /** The encoded request. */
+  json: string;
+  resolve: (response: Wire["StepsRecorded"]) => void;
+  reject: (error: unknown) => void;
 }
 
 export interface PendingReport {
@@ -101,6 +114,8 @@ let parsedLease = { text: "0s", ms: 0 };
 export class ActiveLease implements Lease {
   readonly job: Job;
   readonly token: string;
+  /** The stored steps that came with the lease. There may be more. */
+  readonly steps: readonly JobStep[];
   readonly #context: WorkerContext;
   readonly #durationMs: number;
   readonly #timeoutAt: number;
@@ -123,6 +138,7 @@ export class ActiveLease implements Lease {
   constructor(context: WorkerContext, claim: Wire["Lease"], sentAt: number, now: number) {
     this.job = parseJob(claim.job);
     this.token = claim.token;
+    this.steps = claim.steps?.map(parseJobStep) ?? [];
     this.#context = context;
     this.#expiresAt = sentAt + claim.valid_for_ms;
     if (parsedLease.text !== this.job.lease) parsedLease = { text: this.job.lease, ms: toMillis(this.job.lease) };
@@ -166,11 +182,39 @@ export class ActiveLease implements Lease {
     this.supervise().notifyAll();
   };
 
-  readonly log = (line: string, { stderr = false } = {}): void => {
+  readonly log = (line: string, options: { stderr?: boolean } = {}): void => {
+    const { stderr = false } = checkOptions(options, "stderr");
+    if (this.#closed) return;
     if (!this.#log) void this.#uploadLog((this.#log = new LogBuffer()));
     this.#log.write(line, stderr);
     this.supervise().notifyAll();
   };
+
+  /**
+   * Records encoded steps, and resolves to their stored states. Transient failures are retried for
+   * one lease duration, unless the handler should stop.
+   */
+  async recordSteps(steps: string[]): Promise<JobStep[]> {
+    const json = `{"job_id":${JSON.stringify(this.job.id)},"token":${JSON.stringify(this.token)},"steps":[${steps.join(",")}]}`;
+    const deadline = performance.now() + this.#durationMs;
+    for (let failures = 1; ; failures++) {
+      try {
+        const response = await new Promise<Wire["StepsRecorded"]>((resolve, reject) => this.#context.record({ json, resolve, reject }));
+        if (response.cancel) this.#cancel();
+        return response.steps.map(parseJobStep);
+      } catch (error) {
+        if (error instanceof StaleLease) this.#markStale();
+        this.check();
+        if (!isRetryable(error) || error instanceof LimitReached || this.#closed || performance.now() > deadline) throw error;
+        this.warn(error);
+        await this.#backOff(failures);
+      }
+    }
+  }
+
+  warn(error: unknown): void {
+    this.#context.onError(error, this.job);
+  }
 
   stop(reason: StopReason): void {
     this.#stopped ??= new Stopped(reason);
@@ -204,7 +248,7 @@ export class ActiveLease implements Lease {
       report = successReport(await this.#callHandler());
     } catch (error) {
       report = failureReport(error, this.stopped);
-      if (!this.stopped && !(error instanceof JobFailure || error instanceof JobRelease)) this.#context.onError(error, this.job);
+      if (!this.stopped && !(error instanceof JobFailure || error instanceof JobRelease || error instanceof Suspended)) this.warn(error);
     }
     this.#finished = true;
     if (this.#monitor) {
@@ -230,7 +274,7 @@ export class ActiveLease implements Lease {
   async awaitRetry(error: unknown, failures: number): Promise<boolean> {
     if (error instanceof StaleLease) this.#markStale();
     if (!this.remainingMs || !isRetryable(error)) {
-      this.#context.onError(error, this.job);
+      this.warn(error);
       return false;
     }
     await this.#backOff(failures);
@@ -248,6 +292,11 @@ export class ActiveLease implements Lease {
   /** Tells the handler to stop if the job has timed out or the lease is about to expire. */
   #stopIfDue(now: number): void {
     if (now >= Math.min(this.#timeoutAt, this.#lostAt)) this.stop(this.#timeoutAt <= this.#lostAt ? "timeout" : "lease_lost");
+  }
+
+  /** Handles the server's request to stop. */
+  #cancel(): void {
+    this.stop(performance.now() >= this.#timeoutAt ? "timeout" : "cancelled");
   }
 
   #markStale(): void {
@@ -271,6 +320,9 @@ export class ActiveLease implements Lease {
   async #deadlineLoop(monitor: Monitor): Promise<void> {
     const isDone = () => this.#finished || this.#closed || this.stopped;
     while (!(await monitor.until(isDone, Math.min(this.#timeoutAt, this.#lostAt)))) this.#stopIfDue(performance.now());
+    if (await monitor.until(() => this.#finished || this.#closed, performance.now() + this.#context.heartbeatInterval)) return;
+    const advice = "its slot takes no other job until it returns; make it honor the abort signal, or restart the worker";
+    this.warn(new Error(`the handler is stuck: it was told to stop (${this.stopped}), and ${advice}`));
   }
 
   #nextHeartbeatAt(now: number): number {
@@ -295,12 +347,12 @@ export class ActiveLease implements Lease {
       const response = await this.#send<Wire["LeaseExtended"]>("heartbeat", progress);
       if (this.#expiresAt > -Infinity) this.#expiresAt = Math.max(this.#expiresAt, sentAt + response.valid_for_ms);
       if (this.#progress === progress) this.#progress = undefined;
-      if (response.cancel) this.stop(performance.now() >= this.#timeoutAt ? "timeout" : "cancelled");
+      if (response.cancel) this.#cancel();
       this.supervise().notifyAll();
       return true;
     } catch (error) {
       if (error instanceof StaleLease) return true;
-      this.#context.onError(error, this.job);
+      this.warn(error);
       return false;
     }
   }

@@ -1,10 +1,11 @@
 // A handler's output: its log, progress, and result or failure.
 import { toBase64, utf8Length } from "./bytes.js";
+import { checkOptions } from "./options.js";
 import { bytesOf, toWire } from "./requests.js";
 import { type Duration, toMillis } from "./times.js";
 
 export const PROGRESS_BYTES_MAX = 4 << 10;
-const RESULT_BYTES_MAX = 64 << 10;
+export const RESULT_BYTES_MAX = 64 << 10;
 const ERROR_CHARS_MAX = 2 << 10;
 const STACK_BYTES_MAX = 8 << 10;
 const CAUSES_MAX = 4;
@@ -19,7 +20,7 @@ export type StopReason = "cancelled" | "timeout" | "lease_lost" | "shutdown";
 
 /** The outcome of an attempt, and the fields that describe it. */
 export interface Report {
-  outcome: "complete" | "fail" | "release";
+  outcome: "complete" | "fail" | "release" | "suspend";
   fields?: object;
 }
 
@@ -32,16 +33,26 @@ export class Stopped extends Error {
   }
 }
 
+/** Unwinds a handler whose job has to wait for a step. Handlers must let it propagate. */
+export class Suspended extends Error {
+  override readonly name = "Suspended";
+
+  constructor() {
+    super("the job continues in a later attempt; do not catch this error");
+  }
+}
+
 /** Thrown by a handler to fail the attempt and control whether and when the job is retried. */
 export class JobFailure extends Error {
-  override readonly name = "JobFailure";
+  override readonly name: string = "JobFailure";
   /** If true, the job is not retried. */
   readonly permanent: boolean;
   /** Time until the next attempt. Overrides the retry policy's backoff. */
   readonly delay: Duration | undefined;
 
-  constructor(message: string, { permanent = false, delay }: { permanent?: boolean; delay?: Duration } = {}) {
+  constructor(message: string, options: { permanent?: boolean; delay?: Duration } = {}) {
     super(message);
+    const { permanent = false, delay } = checkOptions(options, "permanent", "delay");
     this.permanent = permanent;
     this.delay = delay === undefined ? undefined : { milliseconds: Math.max(0, toMillis(delay, "delay")) };
   }
@@ -55,8 +66,9 @@ export class JobRelease extends Error {
   /** With `key`, all jobs with this job's concurrency key wait, as after a 429 response. */
   readonly scope: "job" | "key";
 
-  constructor(message: string, { delay, scope = "job" }: { delay: Duration; scope?: "job" | "key" }) {
+  constructor(message: string, options: { delay: Duration; scope?: "job" | "key" }) {
     super(message);
+    const { delay, scope = "job" } = checkOptions(options, "delay", "scope");
     this.delay = { milliseconds: Math.max(0, toMillis(delay, "delay")) };
     this.scope = scope;
   }
@@ -98,6 +110,7 @@ function stackOf(error: unknown): string | undefined {
 }
 
 export function failureReport(error: unknown, stopped: StopReason | undefined): Report {
+  if (error instanceof Suspended) return { outcome: "suspend" };
   if (error instanceof JobRelease) {
     const { message, delay, scope } = error;
     return { outcome: "release", fields: toWire({ error: wellFormed(message.slice(0, ERROR_CHARS_MAX)), delay, scope }) };

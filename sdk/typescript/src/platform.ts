@@ -1,4 +1,13 @@
+import type { Lease, StepId } from "./lease.js";
 import type { TlsOptions, Transport } from "./transport.js";
+
+/** Describes the handler on whose behalf asynchronous code runs. */
+export interface HandlerScope {
+  /** Receives its `console` output. */
+  log: Lease["log"] | undefined;
+  /** Set inside the function of a step. */
+  step?: { attempt: object; id: StepId };
+}
 
 /** What web APIs lack. The Node.js entry point sets them; elsewhere they stay unset. */
 export const platform: {
@@ -8,4 +17,10 @@ export const platform: {
   transport?: (tls: TlsOptions | undefined) => Transport;
   /** Reads a file in `/proc`. Returns `undefined` if that fails. */
   readProc?: (name: string) => string | undefined;
+  environment?: Record<string, string | undefined>;
+  /** An `AsyncLocalStorage`. */
+  scope?: { run<T>(scope: HandlerScope | undefined, run: () => T): T; getStore(): HandlerScope | undefined };
+  /** These install the hooks in node/handlers.ts. */
+  captureConsole?: () => void;
+  ignoreUnwinding?: () => void;
 } = {};

@@ -1,4 +1,5 @@
 import { Delivery, Rejected, signingKey, verify } from "./delivery.js";
+import { checkOptions } from "./options.js";
 import { MemoryStore, type Store } from "./store.js";
 import { type Duration, toMillis } from "./times.js";
 import { type OpenTelemetry, continueTrace } from "./tracing.js";
@@ -58,6 +59,7 @@ export class Receiver {
   readonly #onError: (error: unknown, delivery?: Delivery) => void;
 
   constructor(handler: (delivery: Delivery) => unknown, options: ReceiverOptions) {
+    checkOptions(options, "secrets", "store", "tolerance", "onError", "opentelemetry");
     const { secrets, store = new MemoryStore(), tolerance = "5m", onError = (error) => console.error(error) } = options;
     this.#handler = (delivery) => continueTrace(options.opentelemetry, delivery.traceparent, () => handler(delivery));
     this.#keys = (typeof secrets === "string" ? [secrets] : secrets).map(signingKey);

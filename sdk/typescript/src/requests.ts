@@ -43,20 +43,6 @@ export interface RequestOptions {
   singleAttemptTimeout?: number;
 }
 
-export interface Credentials {
-  client?: string;
-  password?: string;
-  key?: string;
-}
-
-export function authorization({ client, password, key }: Credentials): Record<string, string> {
-  if ((client === undefined) !== (password === undefined)) throw new TypeError("client and password must be set together");
-  if (key !== undefined && client !== undefined) throw new TypeError("set either client and password, or key, but not both");
-  if (key !== undefined) return { Authorization: `Bearer ${key}` };
-  if (client === undefined) return {};
-  return { Authorization: `Basic ${toBase64(new TextEncoder().encode(`${client}:${password}`))}` };
-}
-
 /** Returns the API path of the resource with this name or ID. */
 export function pathTo(collection: Collection, name: string): string {
   return `/v1/${collection}/${pathSegment(name)}`;
@@ -66,7 +52,7 @@ export function pathToQueueKey(queue: string, key: string): string {
   return `${pathTo("queues", queue)}/keys/${pathSegment(key)}`;
 }
 
-function pathSegment(name: string): string {
+export function pathSegment(name: string): string {
   // Reject names that would address another resource. URL normalization resolves "." and ".." even
   // if they are percent-encoded.
   if (["", ".", ".."].includes(name)) throw new TypeError(`invalid name or ID "${name}": it must not be empty, "." or ".."`);

@@ -2,10 +2,13 @@ import { Batcher, jsonArray } from "./batcher.js";
 import { utf8Length } from "./bytes.js";
 import { type Boomerang, SEND } from "./client.js";
 import { BoomerangError, Conflict, InvalidRequest, MaybeDone, NotFound, Unauthorized, errorFromProblem, isRetryable } from "./errors.js";
-import { ActiveLease, type Handler, type PendingReport, type WorkerContext } from "./lease.js";
+import * as known from "./fields.js";
+import { ActiveLease, type Handler, type PendingReport, type PendingSteps, type WorkerContext } from "./lease.js";
 import { LoadMeter } from "./load.js";
 import type { Job, Resources } from "./models.js";
 import type { components } from "./openapi.js";
+import { checkOptions } from "./options.js";
+import { platform } from "./platform.js";
 import { pathTo, toWire } from "./requests.js";
 import { backoff } from "./retries.js";
 import { type Duration, toMillis } from "./times.js";
@@ -29,6 +32,11 @@ const SUPERVISE_EARLY_MS = 100;
  * outcomes to be reported.
  */
 const RELEASE_TIMEOUT_MS = 10_000;
+
+/** Key of a function that must succeed before a worker registers. Not exported by the package. */
+export const PREPARE = Symbol("prepare");
+/** Key of the method that waits until a worker has registered. Not exported by the package. */
+export const REGISTERED = Symbol("registered");
 
 export interface WorkerOptions {
   /** 1 to 32 queue names, in order of preference. Default: `default`. */
@@ -60,15 +68,29 @@ export interface WorkerOptions {
    */
   pollWait?: Duration;
   /**
-   * Called with handler errors and failed requests. Must not throw. Default: logs with
-   * `console.warn`.
+   * Called with handler errors and failed requests, and for a handler that still runs one
+   * `heartbeatInterval` after it was told to stop. Must not throw. Default: `console.warn`.
    */
   onError?: (error: unknown, job?: Job) => void;
 }
 
+export const WORKER_OPTIONS = {
+  queues: true,
+  concurrency: true,
+  id: true,
+  capacity: known.Resources,
+  loadMax: true,
+  version: true,
+  host: true,
+  heartbeatInterval: true,
+  pollWait: true,
+  onError: true,
+} as const;
+
 /** Leases jobs from queues and runs a handler for each. */
 export class Worker {
   readonly id: string;
+  [PREPARE]: (() => Promise<void>) | undefined;
   readonly #context: WorkerContext;
   readonly #queues: string[];
   readonly #concurrency: number;
@@ -80,6 +102,7 @@ export class Worker {
   /** Each lease occupies a slot until its outcome has been reported. */
   readonly #leases = new Set<ActiveLease>();
   readonly #reports: Batcher<PendingReport> = new Batcher(JOBS_PER_REQUEST, (reports) => this.#report(reports));
+  readonly #steps: Batcher<PendingSteps> = new Batcher(JOBS_PER_REQUEST, (requests) => this.#recordSteps(requests));
   readonly #supervisionAlarm = new Alarm(() => this.#supervise());
   /** Unoccupied slots that the claims in flight may fill. */
   #reservedSlots = 0;
@@ -99,19 +122,23 @@ export class Worker {
    * The worker gets no other jobs.
    */
   constructor(client: Boomerang, handlers: Record<string, Handler>, options: WorkerOptions = {}) {
+    checkOptions(options, WORKER_OPTIONS);
     const { queues = "default", concurrency: slots = 1, capacity = {}, loadMax = 90, version, host } = options;
     const heartbeatInterval = toMillis(options.heartbeatInterval ?? "10s", "heartbeatInterval");
     const warn = (error: unknown, job?: Job) => {
       const subject = job ? `job ${job.id} (${job.correlationId})` : `worker ${this.id}`;
       console.warn("%s:", subject, error instanceof BoomerangError ? error.detail : error);
     };
+    const { onError = warn } = options;
     this.id = options.id ?? `js-${Math.random().toString(36).slice(2)}`;
     this.#context = {
       client,
       handlers: new Map(Object.entries(handlers)),
       heartbeatInterval,
-      onError: options.onError ?? warn,
+      // Outside the scope of any handler, so that the output does not reach another job's log.
+      onError: (error, job) => (platform.scope ? platform.scope.run(undefined, () => onError(error, job)) : onError(error, job)),
       report: (report) => this.#reports.add(report),
+      record: (request) => this.#steps.add(request),
     };
     this.#queues = [queues].flat();
     this.#concurrency = slots;
@@ -162,6 +189,11 @@ export class Worker {
     this.#stopAt(performance.now() + toMillis(grace, "grace"));
   }
 
+  async [REGISTERED](): Promise<void> {
+    await this.#monitor.until(() => this.#registered || this.#ended);
+    if (this.#error) throw this.#error;
+  }
+
   #stopAt(graceDeadline: number): void {
     this.#graceDeadline = Math.min(this.#graceDeadline, graceDeadline);
     this.#stopping = true;
@@ -193,6 +225,8 @@ export class Worker {
   }
 
   async #heartbeat(): Promise<void> {
+    await this[PREPARE]?.();
+    this[PREPARE] = undefined;
     const sentAt = performance.now();
     const jobs = [...this.#leases].map(({ job }) => job.id);
     const declared = { cpuMillis: used(this.#leases, "cpuMillis"), memoryBytes: used(this.#leases, "memoryBytes") };
@@ -261,6 +295,23 @@ export class Worker {
     this.#reservedSlots -= reserved;
     if (slots) this.#claimsInFlight -= 1;
     this.#wake();
+  }
+
+  /** Makes one attempt to record steps. Each lease retries on its own. */
+  async #recordSteps(requests: PendingSteps[]): Promise<void> {
+    const request = { body: `{"requests":${jsonArray(requests)}}`, traceparent: null, redirects: false, singleAttemptTimeout: REPORT_TIMEOUT_MS };
+    try {
+      const response = await this.#context.client[SEND]<Wire["StepResults"]>("POST", "/v1/jobs/steps", request);
+      if (response?.results?.length !== requests.length) throw new MaybeDone("the response does not have a result for each request");
+      response.results.forEach((result, index) => {
+        if ("problem" in result) requests[index]!.reject(errorFromProblem(result.problem));
+        else requests[index]!.resolve(result);
+      });
+    } catch (error) {
+      // One invalid step must not fail the others.
+      if (requests.length > 1 && !isRetryable(error)) this.#steps.split(requests);
+      else for (const { reject } of requests) reject(error);
+    }
   }
 
   async #retryReport(report: PendingReport, error: unknown): Promise<void> {

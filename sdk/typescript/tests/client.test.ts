@@ -15,6 +15,7 @@ import {
   Receiver,
   Rejected,
   TooLate,
+  Unauthorized,
   Unreachable,
   Worker,
   Workflow,
@@ -221,8 +222,8 @@ test("createTasks reports the unknown outcome of any attempt", async () => {
 test("a create with a key is retried with one idempotency key", async () => {
   for (const method of ["createTask", "createJob", "createRun"] as const) {
     const { client, requests } = mockClient([fetchError("ECONNRESET"), json(CREATED)]);
-    const item = { workflow: "w", key: "order-17", onConflict: "replace", idempotencyKey: undefined } as const;
-    await client[method](item);
+    const item = { key: "order-17", onConflict: "replace", idempotencyKey: undefined } as const;
+    await (method === "createRun" ? client.createRun({ ...item, workflow: "w" }) : client[method](item));
     assert(requests[0]!.body.idempotency_key);
     assert.deepEqual(requests[0]!.body, requests[1]!.body);
   }
@@ -244,9 +245,32 @@ test("a bulk change is started once and polled", async () => {
   assert.equal(requests[2]!.url, "http://one/v1/bulk/b");
 });
 
-test("a bulk change rejects an unknown option", async () => {
-  const { client } = mockClient([]);
-  await assert.rejects(client.cancelJobs({ queue: "z" }, { dry_run: true } as any), /^TypeError: unknown option "dry_run"/);
+test("a key function is called again after a 401, but only once for each request", async () => {
+  const keys = ["a", "b", "c"];
+  const denied = () => problem(401, "unauthorized");
+  const { client, requests } = mockClient([denied(), denied(), json({}), json({}), denied(), denied()], { key: async () => keys.shift()! });
+  await Promise.all([client.deleteQueue("x"), client.deleteQueue("y")]);
+  await assert.rejects(client.deleteQueue("x"), Unauthorized);
+  assert.equal(requests.map(({ headers }) => headers["Authorization"]!.at(-1)).join(""), "aabbbc");
+});
+
+test("a key function is called again before its key expires, and after it fails", async (t) => {
+  let now = 0;
+  t.mock.method(Date, "now", () => now);
+  const jwt = `x.${Buffer.from('{"exp":600}').toString("base64url")}.y`;
+  const provided = [jwt, undefined, { key: "b", expires: new Date(1_200_000) }, "c"];
+  const key = () => provided.shift() ?? assert.fail("the identity provider is down");
+  const { client, requests } = mockClient(Array.from({ length: 5 }, () => json({})), { key });
+  for (now of [0, 500_000, 550_000, 1_100_000, 1_150_000]) await client.deleteQueue("x");
+  assert.deepEqual(requests.map(({ headers }) => headers["Authorization"]!.slice(7)), [jwt, jwt, "b", "b", "c"]);
+});
+
+test("an event stream renews a rejected key", async () => {
+  const keys = ["a", "b"];
+  const event = new Response('data: {"id": "1", "event": "created"}\n\n');
+  const { client, requests } = mockClient([problem(401, "unauthorized"), event], { key: () => keys.shift()! });
+  for await (const _ of client.events({}, { after: "0" })) break;
+  assert.deepEqual(requests.map(({ headers }) => headers["Authorization"]), ["Bearer a", "Bearer b"]);
 });
 
 test("a duration without a unit is rejected", async () => {

@@ -38,7 +38,7 @@ test("calls share a request if they have the same type, queue and trace", async 
   const { client, requests } = new MockServer();
   const [controller, traceparent] = [new AbortController(), `00-${"1".repeat(32)}-${"2".repeat(16)}-01`];
   const jobs: NewJob[] = [{}, { queue: "default" }, { queue: "a" }, { queue: "a" }, { queue: "a", traceparent }];
-  const calls = [...jobs.map((job) => client.createJob(job, controller)), client.createTask({}), client.createTask({})];
+  const calls = [...jobs.map((job) => client.createJob(job, { signal: controller.signal })), client.createTask({}), client.createTask({})];
   await nextTurn();
   assert.deepEqual(
     requests.map(({ path, body, headers }) => [path, body.queue, (body.jobs ?? body.tasks)?.length, headers["traceparent"]]),
@@ -152,8 +152,9 @@ test("an invalid call gets the same error in a batch as alone", async () => {
     job: (fields: object) => outcomeOf(boomerang.createJob({ queue: "invalid", ...fields })),
     task: (fields: object) => outcomeOf(boomerang.createTask({ delay: "1h", callback, ...fields })),
   };
-  const invalid = [{ delay: "soon" }, { unknown: 1 }, { name: "x".repeat(200) }, { priority: 99 }, { payload: "x".repeat(600_000) }];
+  const alwaysInvalid = [{ delay: "soon" }, { labels: 1 }, { name: "x".repeat(200) }, { payload: "x".repeat(600_000) }];
   for (const call of Object.values(create)) {
+    const invalid = call === create.job ? [...alwaysInvalid, { priority: 99 }] : alwaysInvalid;
     const outcomes = await Promise.all([...invalid, {}, {}].map(call));
     for (const [index, fields] of invalid.entries()) {
       const alone = await call(fields);

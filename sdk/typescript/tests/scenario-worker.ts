@@ -2,12 +2,16 @@
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Boomerang, type Job, JobFailure, JobRelease, type Lease, Worker, type WorkerOptions } from "../src/node/index.js";
-import { authorization } from "../src/requests.js";
+import { z } from "zod";
+
+import { authorization } from "../src/credentials.js";
+import { App, Boomerang, ChildFailed, type Job, type JobContext, JobFailure, JobRelease, type Lease, defineJob } from "../src/node/index.js";
+import type { Worker, WorkerOptions } from "../src/worker.js";
 import { Monitor } from "../src/waiting.js";
 import { PASSWORD } from "./servers.js";
 
 const TIMEOUT_MS = 20_000;
+const stepsJob = defineJob<any[], unknown[]>("steps");
 
 interface NetworkFaults {
   cut?: boolean;
@@ -29,7 +33,15 @@ export class ScenarioWorker {
     // Network faults are injected through `fetch`. A cluster has real faults, so there the worker
     // uses the built-in transport.
     const client = new Boomerang({ url: this.urls, client: "admin", password, fetch: this.urls.length > 1 ? undefined : this.#fetch });
-    this.#worker = new Worker(client, { act: this.#act }, { loadMax: 100, pollWait: "100ms", onError: () => {}, ...options });
+    const app = new App(client);
+    app.job(stepsJob, async (context, actions) => {
+      const values: unknown[] = [];
+      for (const action of actions) {
+        if (!action.claim || action.claim === context.job.lastAttempt?.claim) values.push(await this.#takeStep(context, action));
+      }
+      return values;
+    });
+    this.#worker = app.worker({ handlers: { act: this.#act }, loadMax: 100, pollWait: "100ms", onError: () => {}, ...options });
     this.#running = this.#worker.run();
     this.#running.catch(() => {});
   }
@@ -75,6 +87,29 @@ export class ScenarioWorker {
     this.#monitor.notifyAll();
   }
 
+  async #takeStep({ job, step, sleep, wait, call, callAll, snooze }: JobContext, action: any): Promise<unknown> {
+    if (action.step) {
+      const value = await step(action.step, () => {
+        this.#record(action.step);
+        return action.times ? action.returns.repeat(action.times) : action.returns;
+      });
+      return action.times ? value.length : value;
+    }
+    if (action.steps) return Promise.all(action.steps.map((name: string) => step(name, () => name)));
+    if (action.number) return step(action.number, () => 1, { result: z.int() });
+    if (action.sleep) return sleep(action.sleep);
+    if (action.wait) return wait(action.wait, { timeout: action.timeout });
+    if (action.call_all) return callAll(stepsJob, action.call_all, { queue: job.queue });
+    if (action.snooze) snooze(action.snooze);
+    if (action.fail) throw new JobFailure(action.fail, { permanent: action.permanent });
+    try {
+      return await call(stepsJob, action.call, { queue: job.queue });
+    } catch (error) {
+      if (action.catch && error instanceof ChildFailed) return "caught";
+      throw error;
+    }
+  }
+
   readonly #act = async (job: Job, lease: Lease) => {
     let result: unknown;
     try {
@@ -101,8 +136,8 @@ export class ScenarioWorker {
           await this.#monitor.until(() => this.#openGates.has(action.gate) || lease.signal.aborted, Infinity);
           if (!this.#openGates.has(action.gate)) lease.signal.throwIfAborted();
         }
-        if (action.fail) throw new JobFailure(action.fail, action);
-        if (action.release) throw new JobRelease(action.release, action);
+        if (action.fail) throw new JobFailure(action.fail, { permanent: action.permanent, delay: action.delay });
+        if (action.release) throw new JobRelease(action.release, { delay: action.delay, scope: action.scope });
         if (action.throw) throw new TypeError(action.throw);
       }
     } finally {

@@ -126,6 +126,8 @@ const CALLS: Record<string, (client: Boomerang, args: Json) => unknown> = {
   retry_task: (client, { id }) => client.retryTask(id),
   list_task_attempts: (client, { id }) => client.listTaskAttempts(id),
   list_job_attempts: (client, { id, ...options }) => client.listJobAttempts(id, options),
+  list_job_steps: (client, { id, ...options }) => collect(client.listJobSteps(id, options)),
+  signal_job: (client, { id, name, payload, ...options }) => client.signalJob(id, name, payload, options),
   update_job: (client, { id, queue, ...fields }) => client.updateJob(id, fields, { queue }),
   update_run: (client, { id, workflow, ...fields }) => client.updateRun(id, fields, { workflow }),
   cancel_tasks: (client, { filter, ...options }) => client.cancelTasks(filter, options),

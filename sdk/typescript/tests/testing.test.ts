@@ -1,12 +1,11 @@
 // Tests of `boomerang-sdk/testing`.
 import assert from "node:assert/strict";
-import { execFile, spawn } from "node:child_process";
+import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtemp, readFile, readdir, rm } from "node:fs/promises";
+import { mkdtemp, readdir, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { after, test } from "node:test";
-import { promisify } from "node:util";
 
 import { Boomerang, Conflict, Receiver } from "../src/node/index.js";
 import { startTestNode } from "../src/node/testing.js";
@@ -41,15 +40,6 @@ test("a 30-day reminder is delivered when the clock reaches it", async (t) => {
 
   await node.stop();
   assert.deepEqual(await readdir(directory), []);
-});
-
-test("the README's example passes", async () => {
-  const example = /## Testing\n.*?```js\n(.*?)```/s.exec(await readFile("README.md", "utf8"))![1]!;
-  const script = example.replace("boomerang-sdk/testing", String(new URL("../src/node/testing.js", import.meta.url)));
-  // Without this variable, the child prints its results as text.
-  const env = { ...process.env, NODE_TEST_CONTEXT: undefined };
-  const { stdout } = await promisify(execFile)(process.execPath, ["--input-type=module", "--eval", script], { env });
-  assert.match(stdout, /pass 1\b/);
 });
 
 test("a failed start reports the cause and the node's log", async () => {

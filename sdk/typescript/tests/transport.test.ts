@@ -83,7 +83,7 @@ test("a connection is reused, but never behind a waiting request", async (t) => 
   const client = new Boomerang({ url: `${server.url}/prefix/`, ...noRetries });
   assert.equal((await client.getQueue("é")).name, "é");
   const controller = new AbortController();
-  const waiting = client.getQueue("slow", controller);
+  const waiting = client.getQueue("slow", { signal: controller.signal });
   await eventually(() => ports.length === 2);
   await client.getQueue("é");
   assert.deepEqual(ports.map((port) => port === ports[0]), [true, true, false]);

@@ -148,6 +148,19 @@ test("a stopping worker claims nothing, and releases the jobs of a claim in flig
   assert(!running.has("b"));
 });
 
+test("a handler that ignores its timeout is reported, and keeps its slot", async (t) => {
+  const warnings: string[] = [];
+  const { server, finish, grant } = startWorker(t, { heartbeatInterval: "20ms", onError: (error, job) => warnings.push(`${job?.id} ${error}`) });
+  const { handle } = server;
+  server.handle = (request) => (request.path === "/v1/jobs/a/heartbeat" ? (request.respond({ valid_for_ms: 3_600_000 }), true) : handle(request));
+  await grant(leaseOn("a", { timeout: "200ms" }));
+  await eventually(() => warnings.length);
+  assert.match(warnings.join(), /^a Error: the handler is stuck: it was told to stop \(timeout\)/);
+  assert.deepEqual(server.requests, [], "the worker does not poll");
+  finish("a");
+  assert.equal((await server.next()).body.claim.slots, 1);
+});
+
 test("a quick job needs no timer or request of its own", async (t) => {
   const server = new MockServer();
   let [claimed, requests] = [0, 0];

@@ -5,6 +5,7 @@ import { webcrypto } from "node:crypto";
 import { readFileSync } from "node:fs";
 
 import { platform } from "../platform.js";
+import { captureConsole, ignoreUnwinding, scope } from "./handlers.js";
 import { NodeTransport } from "./transport.js";
 
 platform.crypto = webcrypto as Crypto;
@@ -16,5 +17,9 @@ platform.readProc = (name) => {
     return undefined;
   }
 };
+platform.environment = process.env;
+platform.scope = scope;
+platform.captureConsole = captureConsole;
+platform.ignoreUnwinding = ignoreUnwinding;
 
 export * from "../index.js";

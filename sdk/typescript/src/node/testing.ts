@@ -6,10 +6,12 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 
-import { SEND } from "../client.js";
+import { CLIENT_OPTIONS, SEND } from "../client.js";
 import type { components } from "../openapi.js";
+import { checkOptions } from "../options.js";
 import { durationToWire, toMillis } from "../times.js";
-import { Boomerang, type BoomerangOptions, type Duration, type Instant } from "./index.js";
+import { REGISTERED } from "../worker.js";
+import { type App, type AppWorkerOptions, Boomerang, type BoomerangOptions, type Duration, type Instant } from "./index.js";
 
 type ClockTime = components["schemas"]["ClockTime"];
 
@@ -50,6 +52,11 @@ export interface AdvanceOptions {
 export interface TestNode {
   readonly url: string;
   readonly client: Boomerang;
+  /**
+   * Replaces an app's client with this node's, stores its schedules and starts a worker for it.
+   * Afterwards, an advance runs all of the app's jobs that fall due.
+   */
+  run(app: App, options?: AppWorkerOptions): Promise<void>;
   /** Returns the time on the node's clock. */
   now(): Promise<Date>;
   /** Moves the clock forward. Resolves to the new time once everything due has been delivered. */
@@ -58,7 +65,7 @@ export interface TestNode {
   advanceTo(time: Instant, options?: AdvanceOptions): Promise<Date>;
   /** Returns the end of the node's log. */
   log(): string;
-  /** Kills the node and deletes its data. The same happens when this process ends. */
+  /** Stops the workers, and removes the node and its data. The node also ends with this process. */
   stop(): Promise<void>;
 }
 
@@ -67,6 +74,7 @@ export interface TestNode {
  * cannot start, rejects with an error that includes its log.
  */
 export async function startTestNode(options: TestNodeOptions = {}): Promise<TestNode> {
+  checkOptions(options, "start", "binary", "args", { clientOptions: CLIENT_OPTIONS });
   const { start, binary = process.env["BOOMERANG_BIN"] || "boomerang", args = [], clientOptions } = options;
   const clock = start === undefined ? "--virtual-clock" : `--virtual-clock=${start instanceof Date ? start.toISOString() : start}`;
   const directory = mkdtempSync(join(tmpdir(), "boomerang-test-"));
@@ -86,11 +94,16 @@ export async function startTestNode(options: TestNodeOptions = {}): Promise<Test
       resolve(isMissing ? "cannot execute it; set BOOMERANG_BIN or add it to PATH" : `it exited with ${signal ?? `status ${status}`}`);
     });
   });
+  const appStops: (() => Promise<void>)[] = [];
   const stop = async () => {
-    for (const handle of handles) handle.ref();
-    child.stdin.destroy();
-    await exited;
-    rmSync(directory, { recursive: true, force: true });
+    try {
+      await Promise.all(appStops.splice(0).map((stopApp) => stopApp()));
+    } finally {
+      for (const handle of handles) handle.ref();
+      child.stdin.destroy();
+      await exited;
+      rmSync(directory, { recursive: true, force: true });
+    }
   };
 
   let timer: ReturnType<typeof setTimeout> | undefined;
@@ -105,14 +118,27 @@ export async function startTestNode(options: TestNodeOptions = {}): Promise<Test
     const client = new Boomerang({ ...clientOptions, url });
     // The clock belongs to the whole node, so its requests do not use `clientOptions`.
     const admin = new Boomerang({ url });
-    const advance = async (target: object, { timeout = "1m" }: AdvanceOptions = {}) => {
+    const advance = async (target: object, options: AdvanceOptions = {}) => {
+      const { timeout = "1m" } = checkOptions(options, "timeout");
       const request = { body: { ...target, timeout: durationToWire(timeout, "timeout") }, wait: toMillis(timeout, "timeout") };
       return new Date((await admin[SEND]<ClockTime>("POST", "/v1/clock/advance", request)).now);
+    };
+    const run = async (app: App, options: AppWorkerOptions = {}) => {
+      app.client = client;
+      // A stopping worker waits for its poll to return.
+      const worker = app.worker({ concurrency: 16, pollWait: "100ms", ...options });
+      const ended = worker.run();
+      appStops.push(async () => {
+        worker.stop("0s");
+        await ended;
+      });
+      await Promise.race([ended, worker[REGISTERED]()]);
     };
     for (const handle of handles) handle.unref();
     return {
       url,
       client,
+      run,
       now: async () => new Date((await admin[SEND]<ClockTime>("GET", "/v1/clock", {})).now),
       advance: async (duration, options) => advance({ by: durationToWire(duration, "duration") }, options),
       advanceTo: (time, options) => advance({ to: time }, options),

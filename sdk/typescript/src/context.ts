@@ -1,0 +1,409 @@
+// The context of a typed job's handler: durable steps, sleeps, waits and child jobs.
+import { utf8Length } from "./bytes.js";
+import { CHILD_OPTIONS, type ChildOptions, type JobDefinition, newJob } from "./definition.js";
+import { InvalidRequest } from "./errors.js";
+import type { ActiveLease, Lease, StepId } from "./lease.js";
+import type { Job, JobStep, NewJob } from "./models.js";
+import { checkOptions } from "./options.js";
+import { JobFailure, JobRelease, RESULT_BYTES_MAX, Suspended, encodeField } from "./output.js";
+import { platform } from "./platform.js";
+import { toWire } from "./requests.js";
+import { type Jsonified, type Schema, decode, encode } from "./schema.js";
+import { type Duration, durationToWire } from "./times.js";
+
+/** Keeps a request with many calls below the server's limit for a request body. */
+const CALLS_BYTES_MAX = 500_000;
+/**
+ * Where nested steps cannot be detected, a running step may be waiting for a pending one. The
+ * handler is then suspended after this time, which reveals the mistake.
+ */
+const NESTING_TIMEOUT_MS = 60_000;
+/** The result of an operation whose step has not ended. */
+const PENDING = Symbol("pending");
+
+export interface WaitOptions<Payload, Parsed> {
+  /** A duration, or the time at which to give up. Default: none. */
+  timeout?: Duration | Date;
+  /** Validates the signal's payload. */
+  payload?: Schema<Payload, Parsed>;
+}
+
+/** `name` is the name of the step. Default: the name of the child's definition. */
+export type CallStepOptions = ChildOptions & { name?: string };
+
+/**
+ * A handler's access to its job. Each attempt runs the handler from the top, and a step that has
+ * already ended returns its stored outcome. A repeated name is numbered in the order of the calls,
+ * so concurrent branches need distinct names.
+ *
+ * `sleep`, `wait`, `call` and `callAll` free the worker by rejecting with `Suspended`, which the
+ * handler must let propagate.
+ */
+export interface JobContext extends Omit<Lease, "sleep"> {
+  readonly job: Job;
+  /**
+   * Calls `run` and stores its result, as JSON of up to 64 KiB. If `run` throws, or the worker dies
+   * before the result is stored, a later attempt calls it again.
+   */
+  step<Result, Parsed = Jsonified<Result>>(
+    name: string,
+    run: () => Result | PromiseLike<Result>,
+    options?: { result?: Schema<Result, Parsed> },
+  ): Promise<NoInfer<Parsed>>;
+  /** Sleeps for a duration or until a time. The default `name` is `sleep`. */
+  sleep(until: Duration | Date, options?: { name?: string }): Promise<void>;
+  /** Waits for the next signal with this name, which may have been sent earlier. */
+  wait<Payload = unknown, Parsed = Jsonified<Payload>>(
+    name: string,
+    options?: WaitOptions<Payload, Parsed> & { timeout?: undefined },
+  ): Promise<{ payload: NoInfer<Parsed> }>;
+  /** Resolves to `undefined` if the `timeout` comes first. */
+  wait<Payload = unknown, Parsed = Jsonified<Payload>>(
+    name: string,
+    options: WaitOptions<Payload, Parsed>,
+  ): Promise<{ payload: NoInfer<Parsed> } | undefined>;
+  /** Starts a child job once, and resolves to its result or rejects with `ChildFailed`. */
+  call<Payload, Result>(job: JobDefinition<Payload, any, any, Result>, payload: NoInfer<Payload>, options?: CallStepOptions): Promise<Result>;
+  /** Starts a child for each payload, and waits for all of them, even if one fails. */
+  callAll<Payload, Result>(
+    job: JobDefinition<Payload, any, any, Result>,
+    payloads: Iterable<NoInfer<Payload>>,
+    options?: CallStepOptions,
+  ): Promise<Result[]>;
+  /**
+   * Returns the job to its queue without using an attempt. With the scope `key`, all jobs with this
+   * job's concurrency key wait.
+   */
+  snooze(delay: Duration, options?: { scope?: "job" | "key" }): never;
+}
+
+/** A child job failed or was cancelled. Unless it is caught, the parent fails permanently. */
+export class ChildFailed extends JobFailure {
+  override readonly name = "ChildFailed";
+
+  /** @param child The child's job ID. Absent if the child could not be created. */
+  constructor(
+    message: string,
+    readonly child: string | undefined,
+  ) {
+    super(message, { permanent: true });
+  }
+}
+
+/** Applies the enqueue middleware to jobs, and passes them on to `send`. */
+export type Submit = <T>(jobs: NewJob[], send: (jobs: NewJob[]) => Promise<T>) => Promise<T>;
+
+export const permanentFailure = (message: string) => new JobFailure(message, { permanent: true });
+
+const keyOf = ({ kind, name, occurrence }: StepId) => `${kind} ${occurrence} ${name}`;
+const describe = ({ kind, name, occurrence }: StepId) => `${kind === "run" ? "step" : kind} "${name}"${occurrence > 1 ? ` #${occurrence}` : ""}`;
+const nested = (outer: StepId) => permanentFailure(`${describe(outer)} uses another step, sleep, wait or call; move that out of its function`);
+
+function involvesSuspension(error: unknown): boolean {
+  const causes = error instanceof AggregateError ? error.errors : [(error as Error | undefined)?.cause];
+  return [error, ...causes].some((cause) => cause instanceof Suspended);
+}
+
+function timeFields(time: Duration | Date | undefined, option: string): object {
+  if (time === undefined) return {};
+  return time instanceof Date ? { due: time.toISOString() } : { delay: durationToWire(time, option) };
+}
+
+function decodeStep<T>(schema: Schema<unknown, T> | undefined, step: JobStep): T | Promise<T> {
+  return decode(schema, step.result, (problem) => permanentFailure(`the stored result of ${describe(step)} does not fit its schema: ${problem}`));
+}
+
+/** The promise of a context call. It knows whether it is awaited, and is never unhandled. */
+class StepPromise<T> implements Promise<T> {
+  readonly [Symbol.toStringTag] = "Promise";
+  isAwaited = false;
+  resolve!: (value: T) => void;
+  #reject!: (error: unknown) => void;
+  readonly #promise = new Promise<T>((resolve, reject) => {
+    this.resolve = resolve;
+    this.#reject = reject;
+  });
+
+  constructor(private readonly onAwaited: () => void) {}
+
+  reject(error: unknown): void {
+    this.#promise.catch(() => {});
+    this.#reject(error);
+  }
+
+  then<A, B>(onValue?: ((value: T) => A | PromiseLike<A>) | null, onError?: ((error: any) => B | PromiseLike<B>) | null): Promise<A | B> {
+    this.isAwaited = true;
+    this.onAwaited();
+    return this.#promise.then(onValue, onError);
+  }
+
+  catch<B>(onError?: ((error: any) => B | PromiseLike<B>) | null): Promise<T | B> {
+    return this.then<T, B>(undefined, onError);
+  }
+
+  finally(onSettled?: (() => void) | null): Promise<T> {
+    return this.then<T, never>().finally(onSettled);
+  }
+}
+
+/**
+ * The context of one attempt.
+ *
+ * A pending step does not suspend the handler at once. Its promise stays unsettled until no other
+ * step is running or being recorded, so that concurrent branches get as far as they can.
+ */
+export class Attempt implements JobContext {
+  readonly job: Job;
+  readonly token: string;
+  readonly check: Lease["check"];
+  readonly progress: Lease["progress"];
+  readonly log: Lease["log"];
+  readonly #lease: ActiveLease;
+  readonly #submit: Submit;
+  readonly #stored = new Map<string, JobStep>();
+  /** How often each kind and name has been used. */
+  readonly #counts = new Map<string, number>();
+  /** The calls that are pending or have failed. */
+  readonly #pending: StepPromise<any>[] = [];
+  readonly #failed: { promise: StepPromise<any>; error: unknown }[] = [];
+  /** The number of calls that are running or being recorded. */
+  #active = 0;
+  #onIdle: (() => void) | undefined;
+  #suspensionTimer: ReturnType<typeof setTimeout> | undefined;
+  /** The step whose function is on the call stack. */
+  #executing: StepId | undefined;
+  #suspension: Suspended | undefined;
+  #snooze: JobRelease | undefined;
+  /** Why a step could not be recorded. It ends the attempt even if the handler catches it. */
+  #recordingError: unknown;
+  #ending: "returned" | "threw" | undefined;
+
+  constructor(lease: ActiveLease, steps: readonly JobStep[], submit: Submit) {
+    this.job = lease.job;
+    this.token = lease.token;
+    this.check = lease.check;
+    this.progress = lease.progress;
+    this.log = lease.log;
+    this.#lease = lease;
+    this.#submit = submit;
+    for (const step of steps) if (step.state !== "pending") this.#stored.set(keyOf(step), step);
+  }
+
+  get signal(): AbortSignal {
+    return this.#lease.signal;
+  }
+
+  get stopped(): Lease["stopped"] {
+    return this.#lease.stopped;
+  }
+
+  get remainingMs(): number {
+    return this.#lease.remainingMs;
+  }
+
+  // These are arrow functions so that a handler can destructure its context.
+  readonly step: JobContext["step"] = (name, run, options = {}) =>
+    this.#start(async () => {
+      checkOptions(options, "result");
+      const id = this.#nextId("run", name);
+      return decodeStep(options.result, this.#stored.get(keyOf(id)) ?? (await this.#execute(id, run)));
+    });
+
+  readonly sleep: JobContext["sleep"] = (until, options = {}) =>
+    this.#start(async () => {
+      const { name = "sleep" } = checkOptions(options, "name");
+      const step = await this.#storedOrRecord(this.#nextId("sleep", name), timeFields(until, "sleep"));
+      return step.state === "pending" ? PENDING : undefined;
+    });
+
+  readonly wait = (name: string, options: WaitOptions<unknown, unknown> = {}): Promise<any> =>
+    this.#start(async () => {
+      const { timeout, payload } = checkOptions(options, "timeout", "payload");
+      const step = await this.#storedOrRecord(this.#nextId("wait", name), timeFields(timeout, "timeout"));
+      if (step.state === "pending") return PENDING;
+      return step.state === "timed_out" ? undefined : { payload: await decodeStep(payload, step) };
+    });
+
+  readonly call: JobContext["call"] = (job, payload, options = {}) =>
+    this.#start(async () => {
+      const results = await this.#callAll(job, [payload], options);
+      return results === PENDING ? PENDING : results[0];
+    });
+
+  readonly callAll: JobContext["callAll"] = (job, payloads, options = {}) => this.#start(() => this.#callAll(job, [...payloads], options));
+
+  readonly snooze: JobContext["snooze"] = (delay, options = {}) => {
+    const { scope } = checkOptions(options, "scope");
+    throw (this.#snooze ??= new JobRelease("snoozed", { delay, scope }));
+  };
+
+  /** Calls the handler, lets its remaining steps finish, and checks how it ended. */
+  async run(handler: () => unknown): Promise<unknown> {
+    let result: unknown;
+    let thrown: { error: unknown } | undefined;
+    try {
+      result = await handler();
+    } catch (error) {
+      thrown = { error };
+    }
+    this.#ending = thrown ? "threw" : "returned";
+    clearTimeout(this.#suspensionTimer);
+    if (this.#active && !this.stopped) {
+      await new Promise<void>((resolve) => {
+        this.#onIdle = resolve;
+        this.signal.addEventListener("abort", () => resolve());
+      });
+    }
+    // Lets the remaining branches run their `finally` blocks.
+    for (const promise of this.#pending) promise.reject(new Suspended());
+    if (this.#recordingError) throw this.#recordingError;
+    // Any other error may have started to propagate before the suspension, so it counts as usual.
+    const hasContinued = thrown ? thrown.error !== this.#suspension && involvesSuspension(thrown.error) : this.#suspension || this.#snooze;
+    if (hasContinued) {
+      const advice = "rethrow Suspended and JobRelease from catch blocks, and use Promise.all instead of allSettled, any or race";
+      throw Object.assign(permanentFailure(`the handler continued after it was suspended; ${advice}`), { cause: thrown?.error });
+    }
+    if (thrown) throw thrown.error;
+    if (this.#active) this.check();
+    for (const { promise, error } of this.#failed) if (!promise.isAwaited) throw error;
+    if (this.#pending.some(({ isAwaited }) => !isAwaited)) throw permanentFailure("the handler returned without awaiting a sleep, wait or call");
+    return result;
+  }
+
+  /** Runs a context call. `operation` starts synchronously, so steps are numbered in call order. */
+  #start<T>(operation: () => Promise<T | typeof PENDING>): Promise<T> {
+    const promise = new StepPromise<T>(() => this.#scheduleSuspension());
+    const finish = () => {
+      this.#active -= 1;
+      if (!this.#active) this.#onIdle?.();
+      this.#scheduleSuspension();
+    };
+    this.#active += 1;
+    this.#scheduleSuspension();
+    operation().then(
+      (value) => {
+        if (value === PENDING) this.#pending.push(promise);
+        else promise.resolve(value);
+        finish();
+      },
+      (error: unknown) => {
+        this.#failed.push({ promise, error });
+        promise.reject(error);
+        finish();
+      },
+    );
+    return promise;
+  }
+
+  #scheduleSuspension(): void {
+    clearTimeout(this.#suspensionTimer);
+    if (this.#ending || (this.#active && platform.scope) || !this.#pending.some(({ isAwaited }) => isAwaited)) return;
+    // The timer lets the branches whose steps have just ended start their next ones.
+    const suspend = () => {
+      this.#suspension ??= new Suspended();
+      for (const promise of this.#pending.splice(0)) promise.reject(this.#suspension);
+    };
+    this.#suspensionTimer = setTimeout(suspend, this.#active ? NESTING_TIMEOUT_MS : 0);
+  }
+
+  /** Numbers a step, or throws if no step may start. */
+  #nextId(kind: StepId["kind"], name: string): StepId {
+    const step = platform.scope?.getStore()?.step;
+    const outer = step?.attempt === this ? step.id : this.#executing;
+    if (outer) throw nested(outer);
+    if (typeof name !== "string") throw new TypeError(`the name of a step or signal must be a string, but is of type ${typeof name}`);
+    if (this.#recordingError || this.#snooze) throw this.#recordingError ?? this.#snooze;
+    if (this.#suspension || this.#ending) {
+      // The handler does not see the error of a concurrent branch, so warn as well.
+      const warn = (text: string) => this.#lease.warn(new Error(`${describe({ kind, name, occurrence: 1 })} ${text}`));
+      if (this.#suspension) warn("was reached after the job was suspended, and runs when it resumes; move the asynchronous work before it into a step");
+      else if (this.#ending === "returned") warn("was reached after the handler had returned, and does not run; add the missing await");
+      // A new error, by which `run` recognizes a handler that has continued.
+      throw new Suspended();
+    }
+    this.check();
+    const occurrence = (this.#counts.get(`${kind} ${name}`) ?? 0) + 1;
+    this.#counts.set(`${kind} ${name}`, occurrence);
+    return { kind, name, occurrence };
+  }
+
+  async #execute(id: StepId, run: () => unknown): Promise<JobStep> {
+    const startedAt = performance.now();
+    let value: unknown;
+    try {
+      value = await this.#callStepFunction(id, run);
+    } catch (error) {
+      throw error instanceof Suspended ? nested(id) : error;
+    }
+    let result: object;
+    try {
+      result = encodeField("result", encode(undefined, value, permanentFailure), RESULT_BYTES_MAX);
+    } catch (error) {
+      throw (this.#recordingError ??= permanentFailure(`${describe(id)} cannot be stored: ${(error as Error).message}`));
+    }
+    const elapsed = `${Math.round(performance.now() - startedAt)}ms`;
+    return (await this.#record(id, [JSON.stringify({ ...id, ...result, elapsed })]))[0]!;
+  }
+
+  #callStepFunction(id: StepId, run: () => unknown): unknown {
+    const { scope } = platform;
+    this.#executing = id;
+    try {
+      return scope ? scope.run({ log: scope.getStore()?.log, step: { attempt: this, id } }, run) : run();
+    } finally {
+      this.#executing = undefined;
+    }
+  }
+
+  async #storedOrRecord(id: StepId, fields: object): Promise<JobStep> {
+    return this.#stored.get(keyOf(id)) ?? (await this.#record(id, [JSON.stringify({ ...id, ...fields })]))[0]!;
+  }
+
+  async #callAll(definition: JobDefinition, payloads: unknown[], options: CallStepOptions): Promise<any[] | typeof PENDING> {
+    const { name = definition.name, ...settings } = checkOptions(options, CHILD_OPTIONS, "name");
+    const calls = payloads.map((payload) => ({ id: this.#nextId("call", name), payload }));
+    const open = calls.filter(({ id }) => !this.#stored.has(keyOf(id)));
+    if (open.length) {
+      const jobs = await Promise.all(open.map(({ payload }) => newJob(definition, payload, settings, permanentFailure)));
+      const children = jobs.map(({ key: _key, onConflict: _onConflict, deadLetters: _deadLetters, ...child }) => child);
+      await this.#submit(children, async (children) => {
+        const steps = open.map(({ id }, index) => JSON.stringify({ ...id, job: toWire({ queue: "default", ...children[index] }) }));
+        for (const request of splitBySize(steps)) {
+          this.check();
+          for (const step of await this.#record(open[0]!.id, request)) this.#stored.set(keyOf(step), step);
+        }
+      });
+    }
+    const steps = calls.map(({ id }) => this.#stored.get(keyOf(id))!);
+    if (steps.some(({ state }) => state === "pending")) return PENDING;
+    const failed = steps.find(({ state }) => state === "failed");
+    if (failed) throw new ChildFailed(`${describe(failed)} failed: ${failed.error}`, failed.child);
+    return Promise.all(steps.map((step) => decodeStep(definition.options.result, step)));
+  }
+
+  /** Records encoded steps in one request. Errors name the step `id`. */
+  async #record(id: StepId, steps: string[]): Promise<JobStep[]> {
+    try {
+      return await this.#lease.recordSteps(steps);
+    } catch (error) {
+      const isPermanent = error instanceof InvalidRequest;
+      throw (this.#recordingError ??= isPermanent ? permanentFailure(`${describe(id)} cannot be stored: ${error.detail}`) : error);
+    }
+  }
+}
+
+function* splitBySize(steps: string[]): Generator<string[]> {
+  let request: string[] = [];
+  let bytes = 0;
+  for (const step of steps) {
+    const size = utf8Length(step);
+    if (request.length && bytes + size > CALLS_BYTES_MAX) {
+      yield request;
+      request = [];
+      bytes = 0;
+    }
+    request.push(step);
+    bytes += size;
+  }
+  yield request;
+}

@@ -1,0 +1,318 @@
+// Tests of the job framework against a node with a virtual clock. The scenarios cover the behavior
+// that all SDKs share.
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { type TestContext, after, test } from "node:test";
+import { setImmediate as nextTurn } from "node:timers/promises";
+
+import { z } from "zod";
+
+import {
+  App,
+  type AppWorkerOptions,
+  Boomerang,
+  EnqueueFailed,
+  InvalidRequest,
+  type JobContext,
+  JobFailed,
+  ResultTimeout,
+  type Worker,
+  defineJob,
+} from "../src/node/index.js";
+import { startTestNode } from "../src/node/testing.js";
+import { platform } from "../src/platform.js";
+import { REGISTERED } from "../src/worker.js";
+import { eventually } from "./servers.js";
+
+const node = await startTestNode();
+after(node.stop);
+let queues = 0;
+
+/** Creates an app with its own queue. `intercept` can replace the response to a request. */
+function setUp(t: TestContext, intercept = (_path: string, _body: any, send: () => Promise<Response>) => send()) {
+  const queue = `queue-${++queues}`;
+  const interceptor: typeof fetch = (url, request) =>
+    intercept(new URL(String(url)).pathname, JSON.parse(String(request?.body ?? null)), () => fetch(url, request));
+  const app = new App(new Boomerang({ url: node.url, fetch: interceptor }));
+  const warnings: string[] = [];
+  const start = async (options: AppWorkerOptions = {}): Promise<Worker> => {
+    const worker = app.worker({ concurrency: 4, pollWait: "50ms", onError: (error) => warnings.push(String(error)), ...options });
+    const ended = worker.run();
+    t.after(() => (worker.stop("0s"), ended));
+    await worker[REGISTERED]();
+    return worker;
+  };
+  /** Starts a worker and one job with this handler. */
+  const run = async (handler: (context: JobContext) => unknown, options?: AppWorkerOptions) => {
+    const main = defineJob<null, unknown>("main", { queue, retry: { attempts: 2, interval: "1ms" } });
+    app.job(main, handler);
+    await start(options);
+    return app.enqueue(main, null);
+  };
+  return { app, queue, warnings, start, run };
+}
+
+const failsAtOnce = (pattern: RegExp) => (error: JobFailed) => {
+  assert.match(error.message, pattern);
+  assert.equal(error.job.attempt, 1, "the failure is permanent");
+  return true;
+};
+
+test("schemas validate and convert payloads and results", async (t) => {
+  const { app, queue, start } = setUp(t);
+  const payload = z.object({ at: z.coerce.date(), lines: z.array(z.int()).refine(async () => true) });
+  const job = defineJob("convert", { queue, payload, result: z.coerce.date() });
+  app.job(job, (_, { at, lines }) => (lines.length ? new Date(at.getTime() + 1) : "never"));
+  await start();
+  assert.deepEqual(await (await app.enqueue(job, { at: new Date(1), lines: [1] })).result(), new Date(2));
+  await assert.rejects(app.enqueue(job, { at: 0, lines: [1.5] }), /^TypeError: invalid payload for job "convert": lines\.0: /);
+  await assert.rejects(app.enqueue(defineJob("date", { payload: z.date() }), new Date()), /expected date, received string/);
+
+  const { id } = await node.client.createJob({ queue, handler: "convert", payload: { at: 0 } });
+  await assert.rejects(app.handle(job, id).result(), failsAtOnce(/invalid payload for job "convert": lines: /));
+  await assert.rejects((await app.enqueue(job, { at: 0, lines: [] })).result(), failsAtOnce(/invalid result for job "convert"/));
+});
+
+test("payloads, step results and results arrive as JSON", async (t) => {
+  const { app, queue, start } = setUp(t);
+  const echo = defineJob<unknown, unknown[]>("echo", { queue });
+  const identity = defineJob<unknown, unknown>("identity", { queue });
+  const values = [undefined, null, "", "12", '"a"', 0, false, new Date(0), new Uint8Array([1]), { a: undefined, b: [NaN] }];
+  app.job(identity, (_, payload) => payload);
+  app.job(echo, async ({ step, call, job }, payload) => [payload, await step("a", () => values[Number(job.labels["index"])]), await call(identity, payload)]);
+  await start();
+  for (const [index, value] of values.entries()) {
+    const json = JSON.parse(JSON.stringify(value) ?? "null");
+    assert.deepEqual(await (await app.enqueue(identity, value)).result(), json);
+    assert.deepEqual(await (await app.enqueue(echo, value, { labels: { index: String(index) } })).result(), [json, json, json]);
+  }
+});
+
+test("options override defaults, and a handle works by key", async (t) => {
+  const { app, queue } = setUp(t);
+  const job = defineJob<number>("keyed", { queue, timeout: "1m", labels: { a: "1" }, key: (n) => `k${n}`, concurrencyKey: (n) => `c${n}` });
+  const first = await app.enqueue(job, 1, { queue: undefined, timeout: "2m", labels: { b: "2" } });
+  const byKey = app.handle(job, "key:k1");
+  const { id, timeout, labels, concurrencyKey } = await byKey.get();
+  assert.deepEqual([id, timeout, labels, concurrencyKey], [first.id, "2m", { a: "1", b: "2" }, "c1"]);
+  assert.deepEqual((await app.enqueueMany(job, [1, 2])).map(({ duplicate }) => duplicate), [true, false]);
+  await assert.rejects(app.enqueueMany(job, [3, 1], { onConflict: "reject" }), (error: EnqueueFailed) => {
+    assert.deepEqual(error.results.map((result) => result.constructor.name), ["JobHandle", "Conflict"]);
+    return error instanceof EnqueueFailed;
+  });
+  await byKey.signal("a");
+  await assert.rejects(byKey.result({ timeout: "1ms" }), ResultTimeout);
+  await byKey.cancel();
+  await assert.rejects(first.result(), JobFailed);
+});
+
+test("concurrent branches get as far as they can before the job is suspended", async (t) => {
+  const { app, queue, warnings, run } = setUp(t);
+  const double = defineJob<number, number>("double", { queue });
+  app.job(double, (_, n) => 2 * n);
+  const executed: string[] = [];
+  const job = await run(({ step, sleep, wait, call }) => {
+    const work = (name: string) => step(name, () => nextTurn(executed.push(name)));
+    return Promise.all([sleep("1d").then(() => work("last")), wait("go"), work("first").then(() => work("second")), call(double, 2)]);
+  });
+  await node.advance("1h");
+  assert.deepEqual([(await job.get()).state, executed], ["waiting", ["first", "second"]]);
+  await job.signal("go", "now");
+  await node.advance("1d");
+  assert.deepEqual(await job.result(), [3, { payload: "now" }, 2, 4]);
+  assert.deepEqual(warnings, []);
+});
+
+test("branches that are awaited in turn cause no unhandled rejection", async (t) => {
+  const job = await setUp(t).run(async ({ step, sleep }) => {
+    const early = sleep("1h", { name: "early" });
+    // The sleep is not awaited yet, so it does not suspend the handler.
+    await step("a", () => {});
+    await new Promise((resolve) => setTimeout(resolve, 20));
+    await step("b", () => {});
+    const branches = ["2h", "3h"].map(async (time) => await sleep(time, { name: time }));
+    for (const branch of [...branches, early]) await branch;
+    return "done";
+  });
+  await node.advance("4h");
+  assert.equal(await job.result(), "done");
+});
+
+test("a branch that is late for the suspension is reported, and continues later", async (t) => {
+  const { warnings, run } = setUp(t);
+  let reachStep = () => {};
+  const gate = new Promise<void>((resolve) => (reachStep = resolve));
+  const job = await run(({ step, sleep }) => Promise.all([sleep("1h").finally(reachStep), gate.then(nextTurn).then(() => step("late", () => 1))]));
+  await node.advance("2h");
+  assert.deepEqual(await job.result(), [null, 1]);
+  assert.match(warnings.join(), /step "late" was reached after the job was suspended/);
+});
+
+const MISTAKES: [string, (context: JobContext) => unknown, RegExp][] = [
+  ["catching a suspension", ({ sleep }) => sleep("1h").catch(() => {}), /continued after it was suspended/],
+  ["a step after a suspension", ({ sleep, step }) => sleep("1h").finally(() => step("a", () => assert.fail())), /continued after/],
+  ["wrapping a suspension", ({ wait }) => wait("a").catch((cause) => Promise.reject(new Error("x", { cause }))), /continued after/],
+  ["Promise.any", ({ wait }) => Promise.any([wait("a"), wait("b")]), /continued after/],
+  ["catching a snooze", (context) => (async () => context.snooze("1h"))().catch(() => {}), /continued after/],
+  ["a missing await", ({ sleep }) => void sleep("1h"), /without awaiting/],
+  ["a nested step", ({ step }) => step("outer", () => nextTurn().then(() => step("inner", () => 1))), /step "outer" uses another step/],
+  ["a result that is not JSON", ({ step }) => step("big", () => 1n).catch(() => {}), /step "big" cannot be stored/],
+  ["an invalid name", ({ step }) => step("", () => 1).catch(() => {}), /step "" cannot be stored/],
+  ["a result of the wrong type", ({ step }) => step("n", () => 1.5, { result: z.int() }), /result of step "n" does not fit/],
+];
+for (const [name, handler, pattern] of MISTAKES) {
+  test(`${name} fails the job permanently`, async (t) => {
+    await assert.rejects((await setUp(t).run(handler)).result(), failsAtOnce(pattern));
+  });
+}
+
+test("without Node.js APIs, concurrent steps work and a directly nested step is detected", async (t) => {
+  const { scope } = platform;
+  platform.scope = undefined;
+  t.after(() => (platform.scope = scope));
+  const job = await setUp(t).run(async ({ step, sleep }) => {
+    await Promise.all([sleep("1h"), step("a", nextTurn).then(() => step("b", nextTurn))]);
+    await step("outer", () => sleep("1h"));
+  });
+  await node.advance("1m");
+  assert.equal((await job.get()).stepCount, 3);
+  await node.advance("1h");
+  await assert.rejects(job.result(), failsAtOnce(/step "outer" uses another step/));
+});
+
+test("an attempt that fails lets its running steps finish, and a step that is not awaited can fail it", async (t) => {
+  let executions = 0;
+  const job = await setUp(t).run(async ({ step, job }) => {
+    const slow = step("slow", () => new Promise((resolve) => setTimeout(resolve, 20, ++executions)));
+    const failing = step("failing", () => assert(job.lastAttempt!.claim > 2, "declined"));
+    return job.lastAttempt!.claim === 1 ? Promise.all([slow, failing]) : slow;
+  });
+  await assert.rejects(job.result(), /declined/);
+  assert.equal(executions, 1);
+});
+
+test("a step's failure is retried although the job is suspended while the handler cleans up", async (t) => {
+  const job = await setUp(t).run(async ({ step, sleep }) => {
+    const sleeping = sleep("1h");
+    try {
+      await Promise.all([sleeping, step("a", () => assert.fail("declined"))]);
+    } finally {
+      await sleeping.catch(() => {});
+    }
+  });
+  await assert.rejects(job.result(), ({ message, job }: JobFailed) => /declined/.test(message) && job.attempt === 2);
+});
+
+test("concurrent steps share a request, which is repeated if its response is lost", async (t) => {
+  const sizes: number[] = [];
+  const { run } = setUp(t, async (path, body, send) => {
+    const response = await send();
+    if (path === "/v1/jobs/steps" && sizes.push(body.requests.length) === 1) throw new TypeError("fetch failed");
+    return response;
+  });
+  let executions = 0;
+  const job = await run(({ step }) => Promise.all(["a", "b", "c"].map((name) => step(name, () => ++executions))));
+  assert.deepEqual([await job.result(), executions, sizes[0]], [[1, 2, 3], 3, 3]);
+});
+
+test("callAll splits a large request", async (t) => {
+  const sizes: number[] = [];
+  const { app, queue, run } = setUp(t, (path, body, send) => {
+    if (path === "/v1/jobs/steps") sizes.push(body.requests[0].steps.length);
+    return send();
+  });
+  const measure = defineJob<string, number>("measure", { queue, key: () => "ignored" });
+  app.job(measure, (_, text) => text.length);
+  const job = await run(({ callAll }) => callAll(measure, Array(12).fill("x".repeat(50_000))));
+  assert.deepEqual([await job.result(), sizes.slice(0, 2)], [Array(12).fill(50_000), [9, 3]]);
+});
+
+test("no step starts after the job is cancelled", async (t) => {
+  const executed: string[] = [];
+  const job = await setUp(t).run(async ({ step, job }) => {
+    await step("cancel", () => node.client.cancelJob(job.id));
+    await step("next", () => executed.push("next"));
+  });
+  await assert.rejects(job.result(), /was cancelled/);
+  assert.deepEqual(executed, []);
+});
+
+test("a stopping worker does not wait for a step that the handler has left behind", async (t) => {
+  const { app, queue, start } = setUp(t);
+  const hang = defineJob<null>("hang", { queue });
+  const started = new EventTarget();
+  app.job(hang, ({ step }) => void step("hang", () => new Promise(() => started.dispatchEvent(new Event("step")))));
+  const worker = await start();
+  const [job] = await Promise.all([app.enqueue(hang, null), once(started, "step")]);
+  worker.stop("0s");
+  await eventually(async () => (await job.get()).lastAttempt?.state === "released");
+  await job.cancel();
+});
+
+test("middleware wraps jobs, children and schedules, and sees no suspension as an error", async (t) => {
+  const { app, queue, start } = setUp(t);
+  const child = defineJob("child", { queue, payload: z.number(), result: z.number() });
+  const parent = defineJob("parent", { queue, payload: z.number(), result: z.number(), retry: { attempts: 3 } });
+  const seen: string[] = [];
+  app.use({
+    enqueue: (jobs, next) => next(jobs.map((job) => ({ ...job, payload: { wrapped: job.payload } }))),
+    execute: (_, payload, next) => next((payload as { wrapped: unknown }).wrapped),
+  });
+  app.use({
+    async execute({ job }, payload, next) {
+      const execution = await next(payload);
+      seen.push(`${job.handler} ${payload}: ${execution.suspended ? "suspended" : execution.result}`);
+      return execution;
+    },
+  });
+  app.job(child, (context, n) => (context.job.lastAttempt!.claim === 1 ? context.snooze("1m") : n + 1));
+  app.job(parent, ({ call }, n) => call(child, n));
+  app.schedule(queue, parent, 1, { every: "1h", count: 1, labels: { a: "1" } });
+  await start({ concurrency: 1 });
+  const { job, retry } = await node.client.getSchedule(queue);
+  assert.deepEqual([job?.payload, job?.labels, retry?.attempts], [{ wrapped: 1 }, { a: "1" }, 3]);
+  await node.advance("2h");
+  assert.deepEqual(seen, ["parent 1: suspended", "child 1: suspended", "child 1: 2", "parent 1: 2"]);
+});
+
+test("an invalid schedule stops the worker", async (t) => {
+  const { app, queue } = setUp(t);
+  const job = defineJob<null>("a", { queue });
+  app.job(job, () => {});
+  app.schedule("invalid", job, null, { cron: "never" });
+  await assert.rejects(app.worker().run(), InvalidRequest);
+});
+
+test("the low-level client records steps and suspends a job", async (t) => {
+  const job = await setUp(t).run(async ({ job, token, wait }) => {
+    if (job.stepCount) return wait("a");
+    const { steps } = await node.client.recordJobSteps(job.id, token, [{ kind: "wait", name: "a", delay: { hours: 1 } }]);
+    assert.equal(steps[0]!.state, "pending");
+    return node.client.suspendJob(job.id, token);
+  });
+  await eventually(async () => (await job.get()).state === "waiting");
+  await job.signal("a", 1);
+  assert.deepEqual(await job.result(), { payload: 1 });
+});
+
+test("console output reaches the log of its own job", async (t) => {
+  const { app, queue, start } = setUp(t);
+  const talk = defineJob<string>("talk", { queue });
+  app.job(talk, async ({ step }, name) => {
+    console.log("%s begins", name);
+    await step("a", () => nextTurn().then(() => console.error({ name })));
+  });
+  const logsOf = async (...names: string[]) => {
+    const logs: string[] = [];
+    for (const job of await app.enqueueMany(talk, names)) {
+      await job.result();
+      for await (const { text, stderr } of node.client.readJobLog(job.id)) logs.push(`${stderr ? 2 : 1}> ${text}`);
+    }
+    return logs;
+  };
+  const worker = await start();
+  assert.deepEqual(await logsOf("a", "b"), ["1> a begins\n", "2> { name: 'a' }\n", "1> b begins\n", "2> { name: 'b' }\n"]);
+  await node.client.drainWorker(worker.id);
+  await start({ captureConsole: false });
+  assert.deepEqual(await logsOf("c"), []);
+});
