@@ -1,8 +1,10 @@
 // Sends the queued emails and the nightly report. Start as many copies as you need.
-import { Boomerang, type Job, JobFailure, Worker } from "boomerang-sdk";
+import { App, JobFailure } from "boomerang-sdk";
+
+import { queue, report, send } from "./jobs.js";
 
 const DAY_MS = 24 * 60 * 60 * 1000;
-const boomerang = new Boomerang({ url: process.env.BOOMERANG_URL });
+const app = new App();
 
 /** Stands in for your mail provider. One mailbox does not exist, and one is busy at first. */
 let isBusy = true;
@@ -16,32 +18,29 @@ async function sendMail(to: string, subject: string): Promise<number> {
   return 250;
 }
 
-async function send(job: Job): Promise<void> {
-  const { to, subject } = job.payload as { to: string; subject: string };
+async function countEmails(): Promise<{ sent: number; failed: number }> {
+  const counts = { sent: 0, failed: 0 };
+  const endedAfter = new Date(Date.now() - DAY_MS);
+  for await (const { state } of app.client.listJobs({ queue, name: "welcome", endedAfter })) {
+    if (state === "succeeded") counts.sent++;
+    if (state === "failed") counts.failed++;
+  }
+  return counts;
+}
+
+app.job(send, async (_ctx, { to, subject }) => {
   const status = await sendMail(to, subject);
   // Any error fails the attempt, and Boomerang retries the job unless the failure is permanent.
   if (status >= 500) throw new JobFailure(`SMTP status ${status}`, { permanent: true });
   if (status >= 400) throw new Error(`SMTP status ${status}`);
-}
+});
 
-async function report(job: Job): Promise<void> {
-  const { to } = job.payload as { to: string };
-  let [sent, failed] = [0, 0];
-  for await (const email of boomerang.listJobs({ queue: job.queue, name: "welcome" })) {
-    if (!email.ended || email.ended.getTime() < Date.now() - DAY_MS) continue;
-    if (email.state === "succeeded") sent++;
-    if (email.state === "failed") failed++;
-  }
-  await boomerang.createJob({
-    queue: job.queue,
-    handler: "send",
-    payload: { to, subject: `${sent} welcome emails sent, ${failed} failed` },
-    // If this handler runs twice, it still queues one email.
-    idempotencyKey: job.id,
-  });
-}
+app.job(report, async (ctx, { to }) => {
+  // However often this handler runs, it uses the stored counts and starts one child job.
+  const { sent, failed } = await ctx.step("count", countEmails);
+  await ctx.call(send, { to, subject: `${sent} welcome emails sent, ${failed} failed` });
+});
 
-const options = { queues: "example-emails", concurrency: 4 };
-const worker = new Worker(boomerang, { send, report }, options);
+const worker = app.worker({ concurrency: 4 });
 process.once("SIGTERM", () => worker.stop());
 await worker.run();
