@@ -1,6 +1,7 @@
 package boomerang
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/json"
@@ -140,10 +141,15 @@ func TestValuesSurviveStepsAndCalls(t *testing.T) {
 }
 
 func TestStoredResultMustFitItsType(t *testing.T) {
-	for _, stored := range []string{`null`, `"ada"`, `{"Name": "ada"}`} {
+	for _, stored := range []string{`null`, `"ada"`, `{"Name": "ada"}`, `{"Customer": "ada"}`} {
 		_, err := stepResult[order](&JobStep{Kind: JobStepKindRun, Name: "load", Result: Value{json: []byte(stored)}})
 		contains(t, err, `step "load" does not fit`)
 	}
+	type extended struct {
+		Customer string
+		Cents    int `json:",omitzero"`
+	}
+	must(stepResult[extended](&JobStep{Kind: JobStepKindRun, Result: Value{json: []byte(`{"Customer":"\":"}`)}}))
 }
 
 func TestMisuseOfStepsFailsPermanently(t *testing.T) {
@@ -156,8 +162,13 @@ func TestMisuseOfStepsFailsPermanently(t *testing.T) {
 		"cannot be nested": func(ctx context.Context) error {
 			return errorOf(Step(ctx, "outer", func(ctx context.Context) (int, error) { return Step(ctx, "inner", returning(1)) }))
 		},
+		`"captured" is inside another step`: func(ctx context.Context) error {
+			return errorOf(Step(ctx, "outer", func(context.Context) (int, error) { return Step(ctx, "captured", returning(1)) }))
+		},
 		"run at once": func(ctx context.Context) error {
-			return errorOf(Step(ctx, "same", func(context.Context) (int, error) { return Step(ctx, "same", returning(1)) }))
+			return errorOf(Step(ctx, "same", func(context.Context) (int, error) {
+				return 0, concurrently(1, func(int) error { return errorOf(Step(ctx, "same", returning(1))) })
+			}))
 		},
 		"cannot be stored": func(ctx context.Context) error {
 			return errorOf(Step(ctx, strings.Repeat("x", 129), returning(1)))
@@ -171,35 +182,66 @@ func TestMisuseOfStepsFailsPermanently(t *testing.T) {
 	is(t, Sleep(t.Context(), "", 0), errNoJob)
 }
 
+// firstError runs branches as errgroup.WithContext does.
+func firstError(ctx context.Context, branches ...func(context.Context) error) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	_ = concurrently(len(branches), func(i int) error {
+		if err := branches[i](ctx); err != nil {
+			cancel(err)
+		}
+		return nil
+	})
+	return context.Cause(ctx)
+}
+
+func sleepLong(ctx context.Context) error { return Sleep(ctx, "long", time.Hour) }
+
+// slowStep outlasts the request that stores another goroutine's sleep.
+func slowStep(ctx context.Context, name string, err error) error {
+	return errorOf(Step(ctx, name, func(ctx context.Context) (any, error) {
+		sleep(ctx, 3*quietPeriod)
+		return nil, cmp.Or(ctx.Err(), err)
+	}))
+}
+
 func TestSuspensionDoesNotHoldBackOtherGoroutine(t *testing.T) {
-	firstStarted := make(chan struct{})
-	secondStarted := make(chan struct{})
 	job := startJob(t, Config{}, func(ctx context.Context) error {
-		suspended := make(chan error, 1)
-		go func() {
-			<-firstStarted
-			if LeaseFromContext(ctx).Job().StepCount > 0 {
-				<-secondStarted
+		return firstError(ctx, sleepLong, func(ctx context.Context) error {
+			if err := slowStep(ctx, "first", nil); err != nil {
+				return err
 			}
-			_, _, err := Wait[any](ctx, "reply", 0)
-			suspended <- err
-			close(suspended)
-		}()
-		var waitErr error
-		// This step ends after the suspension, and is stored anyway.
-		must(Step(ctx, "first", func(context.Context) (any, error) {
-			close(firstStarted)
-			waitErr = <-suspended
+			if err := Sleep(ctx, "short", 5*quietPeriod); err != nil {
+				return err
+			}
+			return slowStep(ctx, "last", Permanent(errors.New("not hidden")))
+		})
+	})
+	contains(t, errorOf(job.Result(t.Context())), `step "last": not hidden`)
+}
+
+func TestLateStepRunsInNextAttempt(t *testing.T) {
+	job := startJob(t, Config{}, func(ctx context.Context) error {
+		isFirstAttempt := LeaseFromContext(ctx).Job().StepCount == 0
+		return firstError(ctx, sleepLong, func(ctx context.Context) error {
+			if isFirstAttempt {
+				<-ctx.Done()
+			}
+			return slowStep(ctx, "late", Permanent(errors.New("it ran")))
+		})
+	})
+	contains(t, errorOf(job.Result(t.Context())), "it ran")
+}
+
+func TestHandlerMayReturnBeforeSleepingGoroutine(t *testing.T) {
+	job := startJob(t, Config{}, func(ctx context.Context) error {
+		return errorOf(Step(ctx, "winner", func(context.Context) (any, error) {
+			go sleepLong(ctx)
+			for lease := LeaseFromContext(ctx); must(lease.worker.client.GetJob(ctx, lease.jobID)).StepCount == 0; {
+			}
 			return nil, nil
 		}))
-		_, err := Step(ctx, "second", func(context.Context) (any, error) {
-			close(secondStarted)
-			return nil, nil
-		})
-		return errors.Join(err, waitErr, <-suspended)
 	})
-	<-secondStarted
-	check(job.Signal(t.Context(), "reply", nil))
 	must(job.Result(t.Context()))
 }
 

@@ -8,13 +8,18 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"runtime"
 	"slices"
 	"sync"
 	"time"
 )
 
-// Larger groups of calls are split over several requests.
-const stepRequestBytesMax = 500_000
+const (
+	// Larger groups of calls are split over several requests.
+	stepRequestBytesMax = 500_000
+	// How long a suspension waits for another goroutine's next step.
+	quietPeriod = 100 * time.Millisecond
+)
 
 var (
 	errNoJob = errors.New("boomerang: the context belongs to no job: pass the context that the handler got")
@@ -22,7 +27,7 @@ var (
 	errStepPending = errors.New("a step is pending")
 )
 
-// insideStepKey is the context key for the name of the step whose function is running.
+// insideStepKey marks the context of a step's function.
 type insideStepKey struct{}
 
 type stepName struct {
@@ -44,13 +49,16 @@ type stepState struct {
 	inFlight map[stepName]bool
 	idle     signal // Notified when a step leaves inFlight.
 	closed   bool   // The handler has returned.
+	parked   int    // The steps in inFlight that are pending, and wait to suspend the job.
+	// The last sign of steps on several goroutines.
+	active time.Time
 	// errStepPending, or the release of a snooze.
 	suspension error
 	// The handler has returned ErrSuspended.
 	acknowledged bool
 	// A step that did not start because of the suspension.
 	postponed string
-	// This attempt has stored a new step.
+	// This attempt has stored a new step, or the end of a pending one.
 	progressed bool
 }
 
@@ -103,8 +111,8 @@ func resolve(
 	if l == nil {
 		return nil, errNoJob
 	}
-	if outer := ctx.Value(insideStepKey{}); outer != nil {
-		return nil, Permanent(fmt.Errorf("step %q is inside step %q, but steps cannot be nested: move it out", name, outer))
+	if ctx.Value(insideStepKey{}) != nil || isReentered() {
+		return nil, Permanent(fmt.Errorf("step %q is inside another step, but steps cannot be nested: move it out", name))
 	}
 	key := stepName{kind, name}
 	steps, open, err := l.steps.begin(key, count)
@@ -126,14 +134,41 @@ func resolve(
 	s := &l.steps
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.progressed = s.progressed || s.stored[stepID{key, open[len(open)-1].request.Occurrence}] == nil
-	if !slices.ContainsFunc(steps, func(step *JobStep) bool { return step.State == JobStepStatePending }) {
+	isNew := s.stored[stepID{key, open[len(open)-1].request.Occurrence}] == nil
+	isPending := slices.ContainsFunc(steps, func(step *JobStep) bool { return step.State == JobStepStatePending })
+	s.progressed = s.progressed || isNew || !isPending
+	if !isPending {
 		return steps, nil
 	}
-	if s.suspension == nil {
+	if !isNew {
+		// The job woke before this step ended, so probably for another goroutine.
+		s.active = time.Now()
+	}
+	// ErrSuspended would stop the other goroutines' steps, and an errgroup would hide their errors.
+	s.parked++
+	for s.suspension == nil && !s.closed && l.handlerCtx.Err() == nil &&
+		(len(s.inFlight) > s.parked || time.Since(s.active) < quietPeriod) {
+		s.mu.Unlock()
+		sleep(l.handlerCtx, quietPeriod/4)
+		s.mu.Lock()
+	}
+	s.parked--
+	if err := context.Cause(l.handlerCtx); err != nil {
+		return nil, err
+	}
+	if s.suspension == nil && !s.closed {
 		s.suspension = errStepPending
 	}
 	return nil, ErrSuspended
+}
+
+// isReentered reports whether its caller is on the stack twice. That reveals a nested step even if
+// it uses the handler's context.
+func isReentered() bool {
+	var callers [128]uintptr
+	count := runtime.Callers(2, callers[:])
+	entry := runtime.FuncForPC(callers[0]).Entry()
+	return slices.ContainsFunc(callers[1:count], func(pc uintptr) bool { return runtime.FuncForPC(pc).Entry() == entry })
 }
 
 // begin numbers the next count steps. If it returns open steps, the caller must call end.
@@ -173,6 +208,9 @@ func (s *stepState) end(key stepName) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.inFlight, key)
+	if len(s.inFlight) > 0 {
+		s.active = time.Now()
+	}
 	s.idle.notify()
 }
 
@@ -237,9 +275,7 @@ func (l *Lease) suspension() error {
 		return s.suspension
 	}
 	if s.progressed {
-		// The step may belong to another goroutine than the pending one, and need not wait for it.
-		// In the next attempt, that goroutine passes its stored steps at once, and starts it in
-		// time.
+		// The step may belong to another goroutine, which gets quietPeriod to reach it next time.
 		return Release(fmt.Errorf("step %q runs in the next attempt", s.postponed), 0, ReleaseScopeJob)
 	}
 	l.warn("job handler continued after ErrSuspended, step postponed until the job wakes", "step", s.postponed)

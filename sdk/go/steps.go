@@ -19,15 +19,15 @@ var ErrSuspended = errors.New("boomerang: the job is suspended")
 // Step runs fn and stores its result, at most 64 KiB of JSON. In later attempts it returns the
 // stored result instead. If fn fails, nothing is stored. A step that is interrupted may run again.
 //
-// The result is always decoded from the stored JSON. If that does not fit T, for example because it
-// has a field that T lacks, the error is permanent.
+// The result is always decoded from the stored JSON. If that does not fit T, for example because a
+// field was removed, or added without the tag omitzero, the error is permanent.
 //
 // A repeated name is numbered in the order of the calls, so steps on different goroutines need
-// different names. fn must use the context that it gets, and cannot contain other steps.
+// different names. fn cannot contain other steps, or wait for those of another goroutine.
 func Step[T any](ctx context.Context, name string, fn func(context.Context) (T, error)) (result T, err error) {
 	step, err := resolveOne(ctx, JobStepKindRun, name, func(step *NewJobStep) error {
 		started := time.Now()
-		value, err := fn(context.WithValue(ctx, insideStepKey{}, name))
+		value, err := fn(context.WithValue(ctx, insideStepKey{}, true))
 		if err != nil {
 			return fmt.Errorf("step %q: %w", name, err)
 		}
@@ -156,6 +156,11 @@ func stepResult[T any](step *JobStep) (result T, err error) {
 		decoder := json.NewDecoder(bytes.NewReader(step.Result.json))
 		decoder.DisallowUnknownFields()
 		err = decoder.Decode(&result)
+		// If the result has more keys when it is encoded again, a field has been added.
+		keyEnd := []byte(`":`)
+		if again, _ := marshal(result); err == nil && bytes.Count(again, keyEnd) > bytes.Count(step.Result.json, keyEnd) {
+			err = fmt.Errorf("%T has a new field without the JSON tag omitzero", result)
+		}
 	} else {
 		result, err = decode[T](step.Result)
 	}
