@@ -10,7 +10,7 @@ import { checkOptions, pick } from "./options.js";
 import { JobRelease, Suspended } from "./output.js";
 import { platform } from "./platform.js";
 import { isKey } from "./requests.js";
-import { type Schema, decode, encode } from "./schema.js";
+import { decode, encode } from "./schema.js";
 import type { Duration } from "./times.js";
 import { PREPARE, WORKER_OPTIONS, Worker, type WorkerOptions } from "./worker.js";
 
@@ -83,24 +83,26 @@ export class JobHandle<Result> {
   /** Whether `enqueue` found this job by its `key` or `idempotencyKey`, and so stored nothing. */
   readonly duplicate: boolean;
   readonly #client: Boomerang;
-  readonly #schema: Schema<unknown, Result> | undefined;
+  readonly #definition: JobDefinition<any, any, any, Result>;
   /** Set only for a key. */
   readonly #queue: string | undefined;
 
-  constructor(client: Boomerang, schema: Schema<unknown, Result> | undefined, job: Pick<Created, "id" | "duplicate">, queue?: string) {
+  constructor(client: Boomerang, definition: JobDefinition<any, any, any, Result>, job: Pick<Created, "id" | "duplicate">, queue?: string) {
     this.id = job.id;
     this.duplicate = job.duplicate;
     this.#client = client;
-    this.#schema = schema;
+    this.#definition = definition;
     this.#queue = queue;
   }
 
   /** Waits for the result. Rejects with `JobFailed`, or after `timeout` with `ResultTimeout`. */
   async result(options: CallOptions & { timeout?: Duration } = {}): Promise<Result> {
     const job = await this.#client.waitForJob(this.id, { ...checkCall(options, "timeout"), queue: this.#queue });
+    const { name, options: declared } = this.#definition;
+    if (job.handler !== name) throw new TypeError(`job ${job.id} has the handler "${job.handler}", not "${name}"; check the ID or key`);
     if (job.state === "failed" || job.state === "cancelled") throw new JobFailed(job);
     if (job.state !== "succeeded") throw new ResultTimeout(job);
-    return decode(this.#schema, job.result, (problem) => typeError(`invalid result of job ${job.id}: ${problem}`));
+    return decode(declared.result, job.result, (problem) => typeError(`invalid result of job ${job.id}: ${problem}`));
   }
 
   /** Sends a signal for `JobContext.wait`. See `Boomerang.signalJob`. */
@@ -155,7 +157,7 @@ export class App {
     const { signal, ...settings } = checkOptions(options, ENQUEUE_OPTIONS, "signal");
     const job = await newJob(definition, payload, settings, typeError);
     const created = await this.#submit([job], (jobs) => this.client.createJob(jobs[0]!, { signal }));
-    return new JobHandle(this.client, definition.options.result, created);
+    return new JobHandle(this.client, definition, created);
   }
 
   /**
@@ -171,8 +173,7 @@ export class App {
     const { signal, ...settings } = checkOptions(options, names, "signal");
     const jobs = await Promise.all(Array.from(payloads, (payload) => newJob(definition, payload, settings, typeError)));
     const results = await this.#submit(jobs, (jobs) => this.client.createJobs(jobs, { signal }));
-    const { result: schema } = definition.options;
-    const handles = results.map((result) => (result instanceof BoomerangError ? result : new JobHandle(this.client, schema, result)));
+    const handles = results.map((result) => (result instanceof BoomerangError ? result : new JobHandle(this.client, definition, result)));
     if (handles.every((handle) => handle instanceof JobHandle)) return handles;
     throw new EnqueueFailed(handles);
   }
@@ -180,7 +181,7 @@ export class App {
   /** Takes a job ID, or `key:` and a key. The default `queue` is that of the definition. */
   handle<Result>(definition: JobDefinition<any, any, any, Result>, id: string, options: { queue?: string } = {}): JobHandle<Result> {
     const { queue = definition.options.queue } = checkOptions(options, "queue");
-    return new JobHandle(this.client, definition.options.result, { id, duplicate: false }, isKey(id) ? queue : undefined);
+    return new JobHandle(this.client, definition, { id, duplicate: false }, isKey(id) ? queue : undefined);
   }
 
   /** Declares a schedule that enqueues a job. A starting worker or `putSchedules` stores it. */
@@ -208,7 +209,6 @@ export class App {
   worker(options: AppWorkerOptions = {}): Worker {
     const { captureConsole = true, handlers: untyped, ...workerOptions } = checkOptions(options, WORKER_OPTIONS, "captureConsole", "handlers");
     if (!this.#handlers.size) throw new TypeError("the app has no handlers; call app.job before app.worker");
-    platform.ignoreUnwinding?.();
     const scope = captureConsole ? platform.scope : undefined;
     if (scope) platform.captureConsole?.();
     const handlers: Record<string, Handler> = { ...untyped };

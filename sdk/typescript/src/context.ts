@@ -13,11 +13,10 @@ import { type Duration, durationToWire } from "./times.js";
 
 /** Keeps a request with many calls below the server's limit for a request body. */
 const CALLS_BYTES_MAX = 500_000;
-/**
- * Where nested steps cannot be detected, a running step may be waiting for a pending one. The
- * handler is then suspended after this time, which reveals the mistake.
- */
-const NESTING_TIMEOUT_MS = 60_000;
+/** Where nested steps cannot be detected, a step that delays a suspension this long is reported. */
+const NESTING_WARNING_MS = 60_000;
+/** How long a call's error may take to leave the handler before another branch suspends the job. */
+const UNWINDING_MS = 2_000;
 /** The result of an operation whose step has not ended. */
 const PENDING = Symbol("pending");
 
@@ -36,8 +35,8 @@ export type CallStepOptions = ChildOptions & { name?: string };
  * already ended returns its stored outcome. A repeated name is numbered in the order of the calls,
  * so concurrent branches need distinct names.
  *
- * `sleep`, `wait`, `call` and `callAll` free the worker by rejecting with `Suspended`, which the
- * handler must let propagate.
+ * If `sleep`, `wait`, `call` or `callAll` has to wait, its promise never settles in this attempt,
+ * so no `catch` or `finally` block runs. `Promise.race` and `Promise.any` are not supported.
  */
 export interface JobContext extends Omit<Lease, "sleep"> {
   readonly job: Job;
@@ -93,16 +92,16 @@ export class ChildFailed extends JobFailure {
 /** Applies the enqueue middleware to jobs, and passes them on to `send`. */
 export type Submit = <T>(jobs: NewJob[], send: (jobs: NewJob[]) => Promise<T>) => Promise<T>;
 
+interface Uses {
+  count: number;
+  unsettled: number;
+  turn: object;
+}
+
 export const permanentFailure = (message: string) => new JobFailure(message, { permanent: true });
 
 const keyOf = ({ kind, name, occurrence }: StepId) => `${kind} ${occurrence} ${name}`;
 const describe = ({ kind, name, occurrence }: StepId) => `${kind === "run" ? "step" : kind} "${name}"${occurrence > 1 ? ` #${occurrence}` : ""}`;
-const nested = (outer: StepId) => permanentFailure(`${describe(outer)} uses another step, sleep, wait or call; move that out of its function`);
-
-function involvesSuspension(error: unknown): boolean {
-  const causes = error instanceof AggregateError ? error.errors : [(error as Error | undefined)?.cause];
-  return [error, ...causes].some((cause) => cause instanceof Suspended);
-}
 
 function timeFields(time: Duration | Date | undefined, option: string): object {
   if (time === undefined) return {};
@@ -113,44 +112,55 @@ function decodeStep<T>(schema: Schema<unknown, T> | undefined, step: JobStep): T
   return decode(schema, step.result, (problem) => permanentFailure(`the stored result of ${describe(step)} does not fit its schema: ${problem}`));
 }
 
-/** The promise of a context call. It knows whether it is awaited, and is never unhandled. */
-class StepPromise<T> implements Promise<T> {
-  readonly [Symbol.toStringTag] = "Promise";
+/** The promise of a context call. It reports how it is used, and is never unhandled. */
+class StepPromise<T> extends Promise<T> {
   isAwaited = false;
-  resolve!: (value: T) => void;
-  #reject!: (error: unknown) => void;
-  readonly #promise = new Promise<T>((resolve, reject) => {
-    this.resolve = resolve;
-    this.#reject = reject;
-  });
+  readonly resolve: (value: T) => void;
+  readonly #reject: (error: unknown) => void;
+  #isObserving = true;
 
-  constructor(private readonly onAwaited: () => void) {}
+  static {
+    // `await` and the combinators read `constructor`. If it is `Promise`, they do not wrap the
+    // promise, so `then` receives the combinator's own callbacks.
+    Object.defineProperty(this.prototype, "constructor", {
+      get(this: StepPromise<unknown>) {
+        if (#isObserving in this && this.#isObserving) {
+          this.isAwaited = true;
+          this.onAwaited();
+        }
+        return Promise;
+      },
+    });
+  }
+
+  constructor(
+    private readonly onAwaited: () => void,
+    private readonly onThen: (callback: Function) => void,
+  ) {
+    let settlers!: [(value: T) => void, (error: unknown) => void];
+    super((...both) => (settlers = both));
+    [this.resolve, this.#reject] = settlers;
+  }
 
   reject(error: unknown): void {
-    this.#promise.catch(() => {});
+    this.#isObserving = false;
+    this.catch(() => {});
+    this.#isObserving = true;
     this.#reject(error);
   }
 
-  then<A, B>(onValue?: ((value: T) => A | PromiseLike<A>) | null, onError?: ((error: any) => B | PromiseLike<B>) | null): Promise<A | B> {
-    this.isAwaited = true;
-    this.onAwaited();
-    return this.#promise.then(onValue, onError);
-  }
-
-  catch<B>(onError?: ((error: any) => B | PromiseLike<B>) | null): Promise<T | B> {
-    return this.then<T, B>(undefined, onError);
-  }
-
-  finally(onSettled?: (() => void) | null): Promise<T> {
-    return this.then<T, never>().finally(onSettled);
+  override then<A, B>(onValue?: ((value: T) => A | PromiseLike<A>) | null, onError?: ((error: any) => B | PromiseLike<B>) | null): Promise<A | B> {
+    if (onValue && onError) this.onThen(onValue);
+    return super.then(onValue, onError);
   }
 }
 
 /**
  * The context of one attempt.
  *
- * A pending step does not suspend the handler at once. Its promise stays unsettled until no other
- * step is running or being recorded, so that concurrent branches get as far as they can.
+ * The promise of a pending step never settles. Once no other step is running or being recorded,
+ * `run` abandons the handler. Rejecting the promise instead would end the process whenever a
+ * handler awaits its branches in turn, because the later rejections would be unhandled.
  */
 export class Attempt implements JobContext {
   readonly job: Job;
@@ -161,8 +171,13 @@ export class Attempt implements JobContext {
   readonly #lease: ActiveLease;
   readonly #submit: Submit;
   readonly #stored = new Map<string, JobStep>();
-  /** How often each kind and name has been used. */
-  readonly #counts = new Map<string, number>();
+  /** For each kind and name: its uses, how many have not settled, and the turn of the last one. */
+  readonly #uses = new Map<string, Uses>();
+  /** The uses of the call that is starting. */
+  #starting: Uses[] = [];
+  /** Identifies the current run of synchronous code, once it has used a step. */
+  #turn: object | undefined;
+  #lastCallback: Function | undefined;
   /** The calls that are pending or have failed. */
   readonly #pending: StepPromise<any>[] = [];
   readonly #failed: { promise: StepPromise<any>; error: unknown }[] = [];
@@ -172,11 +187,13 @@ export class Attempt implements JobContext {
   #suspensionTimer: ReturnType<typeof setTimeout> | undefined;
   /** The step whose function is on the call stack. */
   #executing: StepId | undefined;
-  #suspension: Suspended | undefined;
+  #suspend!: (suspension: Suspended | JobRelease) => void;
+  /** Whether a call has failed since the last one started. */
+  #isUnwinding = false;
   #snooze: JobRelease | undefined;
-  /** Why a step could not be recorded. It ends the attempt even if the handler catches it. */
-  #recordingError: unknown;
-  #ending: "returned" | "threw" | undefined;
+  /** A mistake, or why a step could not be recorded. Catching it has no effect. */
+  #fatalError: unknown;
+  #ending: "returned" | "threw" | "suspended" | undefined;
 
   constructor(lease: ActiveLease, steps: readonly JobStep[], submit: Submit) {
     this.job = lease.job;
@@ -242,11 +259,18 @@ export class Attempt implements JobContext {
     let result: unknown;
     let thrown: { error: unknown } | undefined;
     try {
-      result = await handler();
+      result = await new Promise((resolve, reject) => {
+        this.#suspend = reject;
+        const warnIfLate = () => {
+          if (this.#ending !== "suspended") return;
+          this.#lease.warn(new Error("the handler ended after the job was suspended, and runs again when it resumes; await every sleep, wait and call"));
+        };
+        Promise.resolve(handler()).then(resolve, reject).then(warnIfLate);
+      });
     } catch (error) {
       thrown = { error };
     }
-    this.#ending = thrown ? "threw" : "returned";
+    this.#ending ??= thrown ? "threw" : "returned";
     clearTimeout(this.#suspensionTimer);
     if (this.#active && !this.stopped) {
       await new Promise<void>((resolve) => {
@@ -254,16 +278,9 @@ export class Attempt implements JobContext {
         this.signal.addEventListener("abort", () => resolve());
       });
     }
-    // Lets the remaining branches run their `finally` blocks.
-    for (const promise of this.#pending) promise.reject(new Suspended());
-    if (this.#recordingError) throw this.#recordingError;
-    // Any other error may have started to propagate before the suspension, so it counts as usual.
-    const hasContinued = thrown ? thrown.error !== this.#suspension && involvesSuspension(thrown.error) : this.#suspension || this.#snooze;
-    if (hasContinued) {
-      const advice = "rethrow Suspended and JobRelease from catch blocks, and use Promise.all instead of allSettled, any or race";
-      throw Object.assign(permanentFailure(`the handler continued after it was suspended; ${advice}`), { cause: thrown?.error });
-    }
+    if (this.#fatalError) throw this.#fatalError;
     if (thrown) throw thrown.error;
+    if (this.#snooze) throw permanentFailure("the handler continued after it was snoozed; rethrow JobRelease from catch blocks");
     if (this.#active) this.check();
     for (const { promise, error } of this.#failed) if (!promise.isAwaited) throw error;
     if (this.#pending.some(({ isAwaited }) => !isAwaited)) throw permanentFailure("the handler returned without awaiting a sleep, wait or call");
@@ -272,74 +289,99 @@ export class Attempt implements JobContext {
 
   /** Runs a context call. `operation` starts synchronously, so steps are numbered in call order. */
   #start<T>(operation: () => Promise<T | typeof PENDING>): Promise<T> {
-    const promise = new StepPromise<T>(() => this.#scheduleSuspension());
-    const finish = () => {
-      this.#active -= 1;
-      if (!this.#active) this.#onIdle?.();
-      this.#scheduleSuspension();
+    const promise = new StepPromise<T>(this.#scheduleSuspension, this.#rejectRace);
+    const uses: Uses[] = (this.#starting = []);
+    const finish = (settle?: () => void) => {
+      const deliver = () => {
+        if (settle) for (const use of uses) use.unsettled -= 1;
+        settle?.();
+        this.#active -= 1;
+        if (!this.#active) this.#onIdle?.();
+        this.#scheduleSuspension();
+      };
+      // Concurrent branches continue in separate turns, so that `#nextId` can tell them apart.
+      if (this.#active > 1) (platform.setImmediate ?? setTimeout)(deliver);
+      else deliver();
     };
     this.#active += 1;
+    this.#isUnwinding = false;
     this.#scheduleSuspension();
     operation().then(
       (value) => {
-        if (value === PENDING) this.#pending.push(promise);
-        else promise.resolve(value);
+        if (value !== PENDING) return finish(() => promise.resolve(value));
+        this.#pending.push(promise);
         finish();
       },
       (error: unknown) => {
-        this.#failed.push({ promise, error });
-        promise.reject(error);
-        finish();
+        if (error === PENDING) return finish();
+        finish(() => {
+          this.#isUnwinding = true;
+          this.#failed.push({ promise, error });
+          promise.reject(error);
+        });
       },
     );
     return promise;
   }
 
-  #scheduleSuspension(): void {
+  /** Only `race` and `any` pass the same anonymous callback to each of their promises. */
+  readonly #rejectRace = (callback: Function): void => {
+    if (callback === this.#lastCallback && !callback.name) {
+      const advice = "use the timeout of a wait, or race inside one step";
+      throw (this.#fatalError ??= permanentFailure(`Promise.race or Promise.any over steps could pick another winner in the next attempt; ${advice}`));
+    }
+    this.#lastCallback = callback;
+  };
+
+  readonly #scheduleSuspension = (): void => {
     clearTimeout(this.#suspensionTimer);
     if (this.#ending || (this.#active && platform.scope) || !this.#pending.some(({ isAwaited }) => isAwaited)) return;
-    // The timer lets the branches whose steps have just ended start their next ones.
     const suspend = () => {
-      this.#suspension ??= new Suspended();
-      for (const promise of this.#pending.splice(0)) promise.reject(this.#suspension);
+      if (this.#active) return this.#lease.warn(new Error("a step is still running; if it contains a sleep, wait or call, it never ends, so move that out"));
+      this.#ending = "suspended";
+      this.#suspend(this.#snooze ?? new Suspended());
     };
-    this.#suspensionTimer = setTimeout(suspend, this.#active ? NESTING_TIMEOUT_MS : 0);
-  }
+    // The timer lets the branches whose steps have just ended start their next ones.
+    this.#suspensionTimer = setTimeout(suspend, this.#active ? NESTING_WARNING_MS : this.#isUnwinding ? UNWINDING_MS : 0);
+  };
 
   /** Numbers a step, or throws if no step may start. */
   #nextId(kind: StepId["kind"], name: string): StepId {
     const step = platform.scope?.getStore()?.step;
     const outer = step?.attempt === this ? step.id : this.#executing;
-    if (outer) throw nested(outer);
+    if (outer) throw permanentFailure(`${describe(outer)} uses another step, sleep, wait or call; move that out of its function`);
     if (typeof name !== "string") throw new TypeError(`the name of a step or signal must be a string, but is of type ${typeof name}`);
-    if (this.#recordingError || this.#snooze) throw this.#recordingError ?? this.#snooze;
-    if (this.#suspension || this.#ending) {
-      // The handler does not see the error of a concurrent branch, so warn as well.
+    if (this.#fatalError || this.#snooze) throw this.#fatalError ?? this.#snooze;
+    if (this.#ending) {
       const warn = (text: string) => this.#lease.warn(new Error(`${describe({ kind, name, occurrence: 1 })} ${text}`));
-      if (this.#suspension) warn("was reached after the job was suspended, and runs when it resumes; move the asynchronous work before it into a step");
+      if (this.#ending === "suspended") warn("was reached after the job was suspended, and runs when it resumes; move the asynchronous work before it into a step");
       else if (this.#ending === "returned") warn("was reached after the handler had returned, and does not run; add the missing await");
-      // A new error, by which `run` recognizes a handler that has continued.
-      throw new Suspended();
+      throw PENDING;
     }
     this.check();
-    const occurrence = (this.#counts.get(`${kind} ${name}`) ?? 0) + 1;
-    this.#counts.set(`${kind} ${name}`, occurrence);
-    return { kind, name, occurrence };
+    if (!this.#turn) void Promise.resolve((this.#turn = {})).then(() => (this.#turn = undefined));
+    const uses = this.#uses.get(`${kind} ${name}`) ?? { count: 0, unsettled: 0, turn: this.#turn };
+    // Calls in one turn, as from `items.map`, have the same order in every attempt.
+    if (uses.unsettled && uses.turn !== this.#turn) {
+      const problem = "is used by concurrent branches, whose results could be swapped in the next attempt; give each its own name";
+      throw (this.#fatalError ??= permanentFailure(`${describe({ kind, name, occurrence: 1 })} ${problem}`));
+    }
+    uses.count += 1;
+    uses.unsettled += 1;
+    uses.turn = this.#turn;
+    this.#uses.set(`${kind} ${name}`, uses);
+    this.#starting.push(uses);
+    return { kind, name, occurrence: uses.count };
   }
 
   async #execute(id: StepId, run: () => unknown): Promise<JobStep> {
     const startedAt = performance.now();
-    let value: unknown;
-    try {
-      value = await this.#callStepFunction(id, run);
-    } catch (error) {
-      throw error instanceof Suspended ? nested(id) : error;
-    }
+    const value = await this.#callStepFunction(id, run);
     let result: object;
     try {
       result = encodeField("result", encode(undefined, value, permanentFailure), RESULT_BYTES_MAX);
     } catch (error) {
-      throw (this.#recordingError ??= permanentFailure(`${describe(id)} cannot be stored: ${(error as Error).message}`));
+      throw (this.#fatalError ??= permanentFailure(`${describe(id)} cannot be stored: ${(error as Error).message}`));
     }
     const elapsed = `${Math.round(performance.now() - startedAt)}ms`;
     return (await this.#record(id, [JSON.stringify({ ...id, ...result, elapsed })]))[0]!;
@@ -387,7 +429,7 @@ export class Attempt implements JobContext {
       return await this.#lease.recordSteps(steps);
     } catch (error) {
       const isPermanent = error instanceof InvalidRequest;
-      throw (this.#recordingError ??= isPermanent ? permanentFailure(`${describe(id)} cannot be stored: ${error.detail}`) : error);
+      throw (this.#fatalError ??= isPermanent ? permanentFailure(`${describe(id)} cannot be stored: ${error.detail}`) : error);
     }
   }
 }

@@ -33,12 +33,12 @@ export class Stopped extends Error {
   }
 }
 
-/** Unwinds a handler whose job has to wait for a step. Handlers must let it propagate. */
+/** Thrown by an untyped handler to suspend its job until a pending step has ended. */
 export class Suspended extends Error {
   override readonly name = "Suspended";
 
   constructor() {
-    super("the job continues in a later attempt; do not catch this error");
+    super("the job continues in a later attempt");
   }
 }
 
@@ -69,6 +69,8 @@ export class JobRelease extends Error {
   constructor(message: string, options: { delay: Duration; scope?: "job" | "key" }) {
     super(message);
     const { delay, scope = "job" } = checkOptions(options, "delay", "scope");
+    // The server would reject the report, and the job would stay leased.
+    if (scope !== "job" && scope !== "key") throw new TypeError(`scope must be "job" or "key", but is "${scope}"`);
     this.delay = { milliseconds: Math.max(0, toMillis(delay, "delay")) };
     this.scope = scope;
   }

@@ -20,7 +20,7 @@ export const platform: {
   environment?: Record<string, string | undefined>;
   /** An `AsyncLocalStorage`. */
   scope?: { run<T>(scope: HandlerScope | undefined, run: () => T): T; getStore(): HandlerScope | undefined };
-  /** These install the hooks in node/handlers.ts. */
+  /** Installs the hook in node/handlers.ts. */
   captureConsole?: () => void;
-  ignoreUnwinding?: () => void;
+  setImmediate?: (run: () => void) => unknown;
 } = {};

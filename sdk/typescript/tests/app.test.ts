@@ -15,6 +15,7 @@ import {
   InvalidRequest,
   type JobContext,
   JobFailed,
+  MaybeDone,
   ResultTimeout,
   type Worker,
   defineJob,
@@ -102,6 +103,7 @@ test("options override defaults, and a handle works by key", async (t) => {
   });
   await byKey.signal("a");
   await assert.rejects(byKey.result({ timeout: "1ms" }), ResultTimeout);
+  await assert.rejects(app.handle(defineJob("other"), id).result({ timeout: "1ms" }), /has the handler "keyed", not "other"/);
   await byKey.cancel();
   await assert.rejects(first.result(), JobFailed);
 });
@@ -142,17 +144,88 @@ test("a branch that is late for the suspension is reported, and continues later"
   const { warnings, run } = setUp(t);
   let reachStep = () => {};
   const gate = new Promise<void>((resolve) => (reachStep = resolve));
-  const job = await run(({ step, sleep }) => Promise.all([sleep("1h").finally(reachStep), gate.then(nextTurn).then(() => step("late", () => 1))]));
+  const job = await run(({ step, sleep }) => Promise.all([sleep("1h"), gate.then(() => step("late", () => 1))]));
+  await eventually(async () => (await job.get()).state === "waiting");
+  reachStep();
   await node.advance("2h");
   assert.deepEqual(await job.result(), [null, 1]);
   assert.match(warnings.join(), /step "late" was reached after the job was suspended/);
 });
 
+test("a handler that ends after its suspension is reported", async (t) => {
+  const { warnings, run } = setUp(t);
+  const gate = new EventTarget();
+  const job = await run(({ wait }) => Promise.race([wait("a"), once(gate, "open")]));
+  await eventually(async () => (await job.get()).state === "waiting");
+  gate.dispatchEvent(new Event("open"));
+  await eventually(async () => /ended after the job was suspended/.test(warnings.join()));
+});
+
+test("catch, finally and allSettled do not see a suspension, and process.emit is unchanged", async (t) => {
+  const seen: string[] = [];
+  const job = await setUp(t).run(async ({ sleep, step }) => {
+    await sleep("1h").catch(() => seen.push("catch")).finally(() => seen.push("finally"));
+    return (await Promise.allSettled([sleep("1h"), step("a", () => 1)])).map(({ status }) => status);
+  });
+  await node.advance("30m");
+  assert.equal(seen.length, 0);
+  await node.advance("3h");
+  assert.deepEqual(await job.result(), ["fulfilled", "fulfilled"]);
+  assert(!seen.includes("catch") && !Object.hasOwn(process, "emit"));
+});
+
+test("steps that start together, or follow each other, can share a name", async (t) => {
+  const job = await setUp(t).run(async ({ step, sleep }) => {
+    const round = (...items: number[]) => Promise.all(items.map((n) => step("item", () => new Promise((resolve) => setTimeout(resolve, n, n)))));
+    const loop = async (name: string) => [await step(name, () => 1), await step(name, () => 2)];
+    const results = [await round(20, 1), await round(10, 2), ...(await Promise.all([loop("a"), loop("b")]))];
+    await Promise.all([sleep("1h"), sleep("2h")]);
+    return results;
+  });
+  await node.advance("3h");
+  assert.deepEqual(await job.result(), [[20, 1], [10, 2], [1, 2], [1, 2]]);
+});
+
+test("branches that used one name at different times fail on replay instead of swapping results", async (t) => {
+  const job = await setUp(t).run(async ({ step, sleep }) => {
+    const branch = (name: string, before?: Promise<unknown>) => step(name, () => before).then(() => step("save", () => name));
+    let openGate = () => {};
+    const saved = await Promise.all([branch("slow", new Promise<void>((resolve) => (openGate = resolve))), branch("fast").finally(openGate)]);
+    await sleep("1ms");
+    return saved;
+  });
+  await assert.rejects(job.result(), failsAtOnce(/step "save" is used by concurrent branches/));
+});
+
+test("a child or a schedule rejects an explicit key", async (t) => {
+  const { app, run } = setUp(t);
+  const child = defineJob<null>("child");
+  assert.throws(() => app.schedule("a", child, null, { every: "1h", key: "a" } as never), /unknown option "key"/);
+  await assert.rejects((await run(({ call }) => call(child, null, { key: "a" } as never))).result(), /unknown option "key"/);
+});
+
+test("a snooze with an invalid scope fails the attempt", async (t) => {
+  const job = await setUp(t).run(({ snooze }) => snooze("1h", { scope: "queue" as never }));
+  await assert.rejects(job.result(), /scope must be "job" or "key"/);
+});
+
+test("a signal by key is not repeated if its response is lost", async (t) => {
+  let signals = 0;
+  const { app, queue } = setUp(t, async (path, _, send) => {
+    const response = await send();
+    if (path.includes("/signals/") && ++signals === 1) throw new TypeError("fetch failed");
+    return response;
+  });
+  const job = defineJob<null>("keyed", { queue, key: () => "a" });
+  await app.enqueue(job, null);
+  await assert.rejects(app.handle(job, "key:a").signal("go"), MaybeDone);
+  assert.equal(signals, 1);
+});
+
 const MISTAKES: [string, (context: JobContext) => unknown, RegExp][] = [
-  ["catching a suspension", ({ sleep }) => sleep("1h").catch(() => {}), /continued after it was suspended/],
-  ["a step after a suspension", ({ sleep, step }) => sleep("1h").finally(() => step("a", () => assert.fail())), /continued after/],
-  ["wrapping a suspension", ({ wait }) => wait("a").catch((cause) => Promise.reject(new Error("x", { cause }))), /continued after/],
-  ["Promise.any", ({ wait }) => Promise.any([wait("a"), wait("b")]), /continued after/],
+  ["Promise.race", ({ wait, sleep }) => Promise.race([wait("a"), sleep("1h")]).catch(() => {}), /another winner/],
+  ["Promise.any", ({ step }) => Promise.any([step("a", () => 1), step("b", () => 2)]), /another winner/],
+  ["one name in two branches", ({ step }) => Promise.all(["a", "b"].map((name) => step(name, () => 1).then(() => step("save", () => 1)))), /concurrent branches/],
   ["catching a snooze", (context) => (async () => context.snooze("1h"))().catch(() => {}), /continued after/],
   ["a missing await", ({ sleep }) => void sleep("1h"), /without awaiting/],
   ["a nested step", ({ step }) => step("outer", () => nextTurn().then(() => step("inner", () => 1))), /step "outer" uses another step/],
@@ -191,13 +264,12 @@ test("an attempt that fails lets its running steps finish, and a step that is no
   assert.equal(executions, 1);
 });
 
-test("a step's failure is retried although the job is suspended while the handler cleans up", async (t) => {
+test("a step's failure is retried although another branch waits while the handler cleans up", async (t) => {
   const job = await setUp(t).run(async ({ step, sleep }) => {
-    const sleeping = sleep("1h");
     try {
-      await Promise.all([sleeping, step("a", () => assert.fail("declined"))]);
+      await Promise.all([sleep("1h"), step("a", () => assert.fail("declined"))]);
     } finally {
-      await sleeping.catch(() => {});
+      await new Promise((resolve) => setTimeout(resolve, 20));
     }
   });
   await assert.rejects(job.result(), ({ message, job }: JobFailed) => /declined/.test(message) && job.attempt === 2);

@@ -5,7 +5,7 @@ import { webcrypto } from "node:crypto";
 import { readFileSync } from "node:fs";
 
 import { platform } from "../platform.js";
-import { captureConsole, ignoreUnwinding, scope } from "./handlers.js";
+import { captureConsole, scope } from "./handlers.js";
 import { NodeTransport } from "./transport.js";
 
 platform.crypto = webcrypto as Crypto;
@@ -20,6 +20,6 @@ platform.readProc = (name) => {
 platform.environment = process.env;
 platform.scope = scope;
 platform.captureConsole = captureConsole;
-platform.ignoreUnwinding = ignoreUnwinding;
+platform.setImmediate = setImmediate;
 
 export * from "../index.js";
