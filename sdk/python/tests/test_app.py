@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import sys
 import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -24,7 +26,9 @@ from boomerang_sdk import (
     Context,
     EnqueueFailed,
     InvalidRequest,
+    Job,
     JobFailed,
+    JobFailure,
     JobHandle,
     NewJob,
     ValidationError,
@@ -65,6 +69,26 @@ def error_of(job: JobHandle[Any]) -> str:
         job.result(timeout="1m")
     assert raised.value.job.attempt == 1, "the failure must be permanent"
     return str(raised.value)
+
+
+async def until_suspending(ctx: AsyncContext) -> None:
+    while not ctx._ending:
+        await asyncio.sleep(0.001)
+
+
+def after_first_attempt(dev: DevNode, queue: str, handler: Callable[[AsyncContext, None], Any]) -> tuple[Job, list[str]]:
+    """Runs an async handler. Returns its job and the names of its steps."""
+    app = AsyncApp()
+    job = app.job(queue=queue, retry={"attempts": 2, "interval": "1h"})(handler)
+
+    async def run() -> str:
+        async with dev.serve_async(app):
+            handle = await job.enqueue(None)
+            await dev.advance_async("0s")
+            return handle.id
+
+    id = asyncio.run(run())
+    return dev.client.get_job(id), sorted(step.name for step in dev.client.list_job_steps(id))
 
 
 def log_of(dev: DevNode, id: str) -> str:
@@ -115,6 +139,7 @@ def test_json_values_are_unchanged(dev: DevNode, queue: str, value: Any) -> None
 
 def test_mistakes_are_rejected_before_any_request() -> None:
     app: Any = App()
+    async_app: Any = AsyncApp()
 
     def collect(ctx: Context, invoice: Invoice) -> None: ...
     async def coroutine(ctx: Context, invoice: Invoice) -> None: ...
@@ -129,7 +154,10 @@ def test_mistakes_are_rejected_before_any_request() -> None:
         "unexpected keyword argument 'slots'": lambda: app.worker(slots=1),
         "must be functions": lambda: app.job(key="a"),
         "two jobs": lambda: app.job()(collect),
-        "need the async app": lambda: app.job()(coroutine),
+        "job 'coroutine': an App cannot run `async def`": lambda: app.job()(coroutine),
+        "job 'collect': an AsyncApp needs `async def`": lambda: async_app.job()(collect),
+        "execute middleware: an AsyncApp needs": lambda: async_app.execute_middleware(collect),
+        "enqueue middleware: an App cannot": lambda: app.enqueue_middleware(coroutine),
         "all jobs one key": lambda: job.enqueue_many([INVOICE], key="a"),
         "payload.totl: Invoice has no such field": lambda: job.enqueue({"customer": "ada", "totl": 1}),
     }
@@ -319,13 +347,11 @@ def test_step_that_fails_after_a_suspension_fails_the_attempt(dev: DevNode, queu
 
     @app.job(queue=queue, retry={"attempts": 1})
     async def approve(ctx: AsyncContext, _: None) -> None:
-        waiting = asyncio.create_task(ctx.wait("approved"))
-
         async def request() -> None:
-            await asyncio.wait([waiting])
+            await until_suspending(ctx)
             raise OSError("mail is down")
 
-        await asyncio.gather(waiting, ctx.step("request", request))
+        await asyncio.gather(ctx.wait("approved"), ctx.step("request", request), return_exceptions=True)
 
     async def run() -> None:
         async with dev.serve_async(app):
@@ -333,3 +359,111 @@ def test_step_that_fails_after_a_suspension_fails_the_attempt(dev: DevNode, queu
                 await (await approve.enqueue(None)).result(timeout="1m")
 
     asyncio.run(run())
+
+
+def test_branches_cannot_share_a_name(dev: DevNode, queue: str) -> None:
+    async def handler(ctx: AsyncContext, _: None) -> None:
+        saved = asyncio.Event()
+
+        async def slow() -> None:
+            # A replay would skip this step, and the next one would get the other branch's result.
+            await ctx.step("fetch", saved.wait)
+            await ctx.step("save", str, "slow")
+
+        async def fast() -> None:
+            await ctx.step("save", str, "fast")
+            saved.set()
+
+        await asyncio.gather(slow(), fast())
+
+    job, _ = after_first_attempt(dev, queue, handler)
+    assert job.failure and "two threads or tasks use step 'save'" in job.failure.error
+
+
+def test_pool_thread_runs_another_branch_after_a_suspension(dev: DevNode, queue: str) -> None:
+    app = App()
+    requests: list[int] = []
+
+    @app.job(queue=queue)
+    def approve(ctx: Context, _: None) -> None:
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(ctx.wait, "approved")
+            pool.submit(lambda: ctx.step("request", requests.append, 1)).result()
+        ctx.wait("never reached")
+
+    with dev.serve(app):
+        job = approve.enqueue(None)
+        dev.advance("0s")
+        assert (job.get().state, requests) == ("waiting", [1])
+
+
+def test_snooze_overrides_a_concurrent_wait(dev: DevNode, queue: str) -> None:
+    async def handler(ctx: AsyncContext, _: None) -> None:
+        async def request() -> None:
+            await until_suspending(ctx)
+            ctx.snooze("1h")
+
+        await asyncio.gather(ctx.wait("approved"), ctx.step("request", request))
+
+    job, _ = after_first_attempt(dev, queue, handler)
+    assert job.last_attempt and job.last_attempt.state == "released"
+
+
+def test_step_after_the_attempt_is_reported(dev: DevNode, queue: str, caplog: pytest.LogCaptureFixture) -> None:
+    app = App()
+    contexts: list[Context] = []
+
+    @app.job(queue=queue)
+    def leak(ctx: Context, _: None) -> None:
+        contexts.append(ctx)
+
+    with dev.serve(app):
+        leak.enqueue(None).result(timeout="1m")
+    with pytest.raises(RuntimeError):
+        contexts[0].step("late", pytest.fail)
+    assert "step 'late' did not run" in caplog.text
+
+
+def test_invalid_arguments_fail_before_they_have_an_effect(dev: DevNode, queue: str) -> None:
+    app = App()
+
+    @app.job(queue=queue, retry={"attempts": 1})
+    def named(ctx: Context, name: str) -> None:
+        ctx.step(name, pytest.fail)
+
+    @app.job(queue=queue, retry={"attempts": 1})
+    def snoozing(ctx: Context, options: Any) -> None:
+        ctx.snooze(**options)
+
+    with dev.serve(app):
+        for name in ["", "é" * 65, "a\nb"]:
+            assert "a step's name needs" in error_of(named.enqueue(name))
+        assert "scope must be" in error_of(snoozing.enqueue({"delay": "1s", "scope": "queue"}))
+        assert "parsecs" in error_of(snoozing.enqueue({"delay": "5 parsecs"}))
+
+
+if sys.version_info >= (3, 11):
+
+    def test_task_group_finishes_its_steps_before_a_suspension(dev: DevNode, queue: str) -> None:
+        async def handler(ctx: AsyncContext, _: None) -> None:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(ctx.wait("approved"))
+                group.create_task(ctx.step("audit", until_suspending, ctx))
+                await ctx.step("draft", until_suspending, ctx)
+                await ctx.step("request", int)
+
+        job, steps = after_first_attempt(dev, queue, handler)
+        assert (job.state, steps) == ("waiting", ["approved", "audit", "draft", "request"])
+
+    def test_task_group_keeps_a_failure_permanent(dev: DevNode, queue: str) -> None:
+        async def handler(ctx: AsyncContext, _: None) -> None:
+            async def reject() -> None:
+                await ctx.step("check", until_suspending, ctx)
+                raise JobFailure("no such user", permanent=True)
+
+            async with asyncio.TaskGroup() as group:
+                group.create_task(ctx.wait("approved"))
+                group.create_task(reject())
+
+        job, _ = after_first_attempt(dev, queue, handler)
+        assert job.failure and job.failure.error == "no such user"

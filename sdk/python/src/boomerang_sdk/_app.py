@@ -19,6 +19,7 @@ from ._framework import (
     JobDefaults,
     JobFailed,
     WorkerOptions,
+    check_kind,
     client_options_from_environment,
     job_log,
 )
@@ -90,6 +91,7 @@ class App:
         It may change the jobs, whose payloads are JSON, and must return `call_next(jobs)`.
         The middleware that is added first is the outermost.
         """
+        check_kind("enqueue middleware", middleware, inspect.iscoroutinefunction(self._enqueue))
         self._enqueue_middleware.append(middleware)
         return middleware
 
@@ -99,6 +101,7 @@ class App:
         It gets the JSON payload before validation. `call_next(payload)` returns the JSON result.
         The middleware that is added first is the outermost.
         """
+        check_kind("execute middleware", middleware, inspect.iscoroutinefunction(self._enqueue))
         self._execute_middleware.append(middleware)
         return middleware
 
@@ -167,9 +170,7 @@ class JobDefinition(Generic[P, R]):
         defaults: JobDefaults,
         computed: Mapping[str, Callable[[Any], str]],
     ) -> None:
-        is_async = inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(inspect.unwrap(handler))
-        if is_async != inspect.iscoroutinefunction(self.enqueue):
-            raise TypeError(f"job {name!r}: coroutine handlers need the async app, and other handlers the blocking one")
+        check_kind(f"job {name!r}", handler, inspect.iscoroutinefunction(self.enqueue))
         parameters = list(inspect.signature(handler).parameters)
         if len(parameters) != 2:
             raise TypeError(f"job {name!r}: the handler must take a context and a payload, which may have the type None")

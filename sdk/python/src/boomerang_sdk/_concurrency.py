@@ -60,7 +60,11 @@ class Runtime:
 
     @staticmethod
     def current_task() -> object:
-        return threading.current_thread()
+        """Identifies a branch of a handler: a function that a thread pool runs, or else a thread."""
+        frame = inspect.currentframe()
+        while frame and frame.f_globals.get("__name__") != "concurrent.futures.thread":
+            frame = frame.f_back
+        return frame or threading.current_thread()
 
     @staticmethod
     def resolve(value: Any) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from contextlib import contextmanager
 from datetime import datetime, timedelta
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Awaitable, Callable, Iterable, Iterator, 
 
 from . import _codec, _output, _requests
 from ._concurrency import AsyncRuntime
-from ._framework import CallOptions, ChildFailed, Signal, current_step
+from ._framework import CallOptions, ChildFailed, Signal, current_step, first_error
 from ._lease_async import AsyncLease
 from ._output import JobFailure, JobRelease, StopReason, Suspended
 from ._protocol import decode_field
@@ -32,21 +33,19 @@ R = TypeVar("R")
 _Step = dict[str, Any]
 
 _REQUEST_BYTES_MAX = 500_000
+_NAME_BYTES_MAX = 128
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
 def _identity(step: _Step) -> tuple[str, str, int]:
     return step["kind"], step["name"], step["occurrence"]
 
 
-def _time_field(time: Union[Duration, datetime, None]) -> _Step:
-    return _requests.to_wire({"due" if isinstance(time, datetime) else "delay": time})
-
-
 class AsyncContext:
     """A handler's first argument.
 
-    A step is identified by its name and by how often the handler has used that name before, so
-    concurrent steps need different names.
+    A step is identified by its name and by how often the handler has used that name before. The
+    order of concurrent branches varies between attempts, so only one of them may use a name.
     """
 
     def __init__(self, app: AsyncApp, lease: AsyncLease) -> None:
@@ -59,10 +58,13 @@ class AsyncContext:
         self._app = app
         self._lease = lease
         self._stored = {_identity(step): step for step in lease._claim.get("steps", [])}
-        self._occurrences: dict[tuple[str, str], int] = {}
+        # For each kind and name: how often it was used, and by which task.
+        self._uses: dict[tuple[str, str], tuple[int, object]] = {}
         self._active_steps = 0
         # The suspension or error that the attempt ends with, once that is certain.
         self._ending: Optional[BaseException] = None
+        self._suspension = Suspended(("suspend", {}))
+        self._too_late = RuntimeError("its attempt had ended: wait for every branch, and keep a branch's slow work inside steps")
         self._handler_task = AsyncRuntime.current_task()
         self._suspended_tasks: set[object] = set()
 
@@ -99,15 +101,15 @@ class AsyncContext:
                 try:
                     result = await AsyncRuntime.resolve(function(*args, **kwargs))
                 except BaseException as error:
-                    # The handler has already ended, so it cannot report this error.
-                    if isinstance(self._ending, Suspended) and not isinstance(error, Suspended) and not self.stopped:
+                    # Otherwise the step would not be retried until the job wakes, if it ever does.
+                    if self._ending is self._suspension and not isinstance(error, Suspended) and not self.stopped:
                         self._ending = JobFailure(f"step {name!r} ended with {error!r} while a concurrent step suspended the job")
                     raise
                 finally:
                     current_step.reset(reset)
                 elapsed = f"{round((monotonic() - started_at) * 1_000)}ms"
                 await self._record([{**step, "result": self._convert(step, codec.encode, result), "elapsed": elapsed}])
-        decoded: R = self._convert(step, codec.decode, self._outcome(step).get("result"))
+        decoded: R = self._convert(step, codec.decode, self._stored[_identity(step)].get("result"))
         return decoded
 
     async def sleep(self, time: Union[Duration, datetime], *, name: str = "sleep") -> None:
@@ -145,7 +147,7 @@ class AsyncContext:
             if unfinished:
                 new_job = partial(job._new_job, options=options, omit=("key", "on_conflict", "dead_letters"))
                 await self._app._enqueue([self._convert(step, new_job, payload, "") for step, payload in unfinished], record)
-        outcomes = [self._outcome(step) for step in steps]
+        outcomes = await self._outcomes(steps)
         for stored in outcomes:
             if stored["state"] == "failed":
                 raise ChildFailed(stored)
@@ -161,20 +163,26 @@ class AsyncContext:
     async def _wait(self, kind: str, name: str, time: Union[Duration, datetime, None]) -> _Step:
         with self._begin(kind, name) as (step,):
             if self._is_unfinished(step):
-                await self._record([{**step, **_time_field(time)}])
-        return self._outcome(step)
+                await self._record([{**step, **_requests.to_wire({"due" if isinstance(time, datetime) else "delay": time})}])
+        return (await self._outcomes([step]))[0]
 
     @contextmanager
     def _begin(self, kind: str, name: str, count: int = 1) -> Iterator[list[_Step]]:
         """Numbers `count` steps. The attempt is not reported before the block has ended."""
         if outer := current_step.get():
             self._end(JobFailure(f"step {name!r} is nested in step {outer!r}: move it into the handler", permanent=True))
+        # The server would reject the name only after the function has had its effect.
+        if not isinstance(name, str) or not 0 < len(name.encode()) <= _NAME_BYTES_MAX or _CONTROL_CHARACTER.search(name):
+            self._end(JobFailure(f"a step's name needs 1 to {_NAME_BYTES_MAX} bytes and no control characters: {name!r}", permanent=True))
+        task = AsyncRuntime.current_task()
         with self._lease._state.lock:
             if self._ending:
-                self._check_may_continue(self._ending)
+                self._check_may_continue(self._ending, task, name)
             self._lease.check()
-            used = self._occurrences.get((kind, name), 0)
-            self._occurrences[kind, name] = used + count
+            used, user = self._uses.get((kind, name), (0, task))
+            if user is not task:
+                self._end(JobFailure(f"two threads or tasks use step {name!r}, and could swap results: name each one", permanent=True))
+            self._uses[kind, name] = used + count, task
             self._active_steps += 1
         try:
             yield [{"kind": kind, "name": name, "occurrence": used + 1 + index} for index in range(count)]
@@ -182,10 +190,12 @@ class AsyncContext:
             with self._lease._state:
                 self._active_steps -= 1
 
-    def _check_may_continue(self, ending: BaseException) -> None:
+    def _check_may_continue(self, ending: BaseException, task: object, name: str) -> None:
         """After a suspension, only concurrent branches continue: the wake-up may depend on them."""
-        task = AsyncRuntime.current_task()
-        is_handler = task == self._handler_task
+        if ending is self._too_late:
+            self._lease._logger.warning("job %s: step %r did not run: %s", self.job.id, name, ending)
+        # Once a branch has raised the suspension, the handler may have received it.
+        is_handler = task == self._handler_task and bool(self._suspended_tasks)
         is_suspended = task in self._suspended_tasks
         # A `finally` block may reach a step while the suspension is still propagating.
         if is_handler and is_suspended and not sys.exc_info()[1]:
@@ -197,10 +207,14 @@ class AsyncContext:
         stored = self._stored.get(_identity(step))
         return stored is None or stored["state"] == "pending"
 
-    def _outcome(self, step: _Step) -> _Step:
-        if self._is_unfinished(step):
-            self._end(Suspended(("suspend", {})))
-        return self._stored[_identity(step)]
+    async def _outcomes(self, steps: list[_Step]) -> list[_Step]:
+        if any(map(self._is_unfinished, steps)):
+            with self._lease._state.lock:
+                self._ending = self._ending or self._suspension
+                # Other branches get as far as they can first, because a `TaskGroup` cancels them.
+                await self._lease._state.until(lambda: not self._active_steps or self.stopped)
+                self._end(self._ending)
+        return [self._stored[_identity(step)] for step in steps]
 
     async def _record(self, steps: list[_Step]) -> None:
         try:
@@ -222,9 +236,10 @@ class AsyncContext:
             self._end(JobFailure(f"step {step['name']!r} does not fit its type: {error}", permanent=True))
 
     def _end(self, ending: BaseException) -> NoReturn:
-        """Ends the attempt, even if the handler catches this. An error overrides a suspension."""
+        """Ends the attempt, even if the handler catches this. A suspension has the least priority."""
         with self._lease._state.lock:
-            if self._ending is None or (isinstance(self._ending, Suspended) and not isinstance(ending, Suspended)):
+            is_error_after_snooze = isinstance(self._ending, Suspended) and not isinstance(ending, Suspended)
+            if self._ending is None or self._ending is self._suspension or is_error_after_snooze:
                 self._ending = ending
             self._suspended_tasks.add(AsyncRuntime.current_task())
             raise self._ending
@@ -242,14 +257,15 @@ class AsyncContext:
         try:
             result = await handler()
             self._fail_if_suspended()
-        except BaseException as error:
+        except BaseException as raised:
+            error = first_error(raised)
             if self._ending is None or (isinstance(self._ending, Suspended) and isinstance(error, Exception)):
                 self._ending = error
         with self._lease._state.lock:
             if self._active_steps:
                 await self._lease._state.until(lambda: not self._active_steps or self.stopped)
             ending = self._ending
-            self._ending = RuntimeError("a step started after its handler had ended")
+            self._ending = self._too_late
         if isinstance(ending, Suspended):
             # The stop may have interrupted a concurrent step, which must not wait for the wake-up.
             self._lease.check()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import builtins
+import inspect
 import logging
 import os
 from contextvars import ContextVar
@@ -94,6 +96,20 @@ class EnqueueFailed(BoomerangError):
         super().__init__(f"{len(errors)} of {len(results)} jobs failed to enqueue; the first error: {errors[0]}")
         self.results = results
         """A handle or a `BoomerangError` for each payload, in input order."""
+
+
+def check_kind(what: str, function: Callable[..., Any], is_async: bool) -> None:
+    if is_async != any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__))):
+        fix = "an AsyncApp needs `async def`: add it, or use App" if is_async else "an App cannot run `async def`: use AsyncApp"
+        raise TypeError(f"{what}: {fix}")
+
+
+def first_error(error: BaseException) -> BaseException:
+    """Unwraps a `TaskGroup`'s exceptions, so that a failure keeps its options and is not hidden."""
+    group: Any = error
+    if isinstance(error, getattr(builtins, "BaseExceptionGroup", ())) and (failures := group.subgroup(Exception)):
+        return first_error(failures.exceptions[0])
+    return error
 
 
 def client_options_from_environment() -> dict[str, Any]:

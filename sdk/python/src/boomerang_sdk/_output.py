@@ -67,6 +67,8 @@ class JobRelease(Exception):
     """
 
     def __init__(self, message: str, *, delay: Duration, scope: Literal["job", "key"] = "job") -> None:
+        if scope not in ("job", "key"):
+            raise ValueError(f'scope must be "job" or "key", not {scope!r}')
         super().__init__(message)
         self.delay = timedelta(seconds=max(0.0, to_seconds(delay, "delay")))
         self.scope = scope
