@@ -11,19 +11,29 @@ use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::schedules::{Reason, TimetableCursor};
-use boomerang_schema::rows::{CursorRow, TaskRow};
+use boomerang_schema::rows::{CursorRow, Parking, TaskKind, TaskRow};
 
 use crate::interval::rewound_interval_due;
 use crate::recur::is_within_count;
 use crate::{Effect, Reply, RewindClock, Shard, ShardClock, timing_of};
 
 /// Whether a clock that ran ahead has moved a recurring task past due times that are still in the
-/// future. A backfill has no such due times.
+/// future, or [postponed](is_postponed) the task. A backfill has no such due times.
 pub fn is_ahead(id: TaskId, task: &TaskRow, cursor: &CursorRow, now_ms: InstantMs) -> bool {
     match timing_of(task, cursor) {
         Some(timing) => timing.is_ahead(now_ms) && task.parent_task().is_none(),
-        None => rewound_interval_due(id, task, cursor, now_ms).is_some(),
+        None => {
+            is_postponed(id, task, cursor, now_ms)
+                || rewound_interval_due(id, task, cursor, now_ms).is_some()
+        }
     }
+}
+
+/// Whether the task should start, cancel or report a job at once, but was created in the future.
+fn is_postponed(id: TaskId, task: &TaskRow, cursor: &CursorRow, now_ms: InstantMs) -> bool {
+    matches!(task.kind, TaskKind::Call(_) | TaskKind::CancelJob(_) | TaskKind::Notify(_))
+        && task.first_due_ms == id.created_at()
+        && (now_ms + 1..=cursor.due_ms).contains(&task.first_due_ms)
 }
 
 impl Shard<'_, '_> {
@@ -31,6 +41,18 @@ impl Shard<'_, '_> {
     pub(crate) fn replan(&mut self, id: TaskId) -> Result<Reply, StoreError> {
         let Some((task, cursor)) = self.task_and_cursor(id)? else { return Ok(Reply::Stale) };
         let now_ms = self.meta.now_ms;
+        if is_postponed(id, &task, &cursor, now_ms) {
+            let to = CursorRow {
+                due_ms: now_ms,
+                in_flight_due_ms: Some(0),
+                parking: Parking::recheck(),
+                expires_ms: task.expiry_from(now_ms),
+                ..cursor.clone()
+            };
+            self.reschedule(id, &task, &cursor, &to);
+            self.emit_scheduled(id, &task, to.timer_ms());
+            return Ok(Reply::Done);
+        }
         // Do not reuse an occurrence number that a receiver may have seen. The receiver would
         // discard the new occurrence as a duplicate.
         let attempts = self.attempts_made(&cursor);

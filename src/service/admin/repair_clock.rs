@@ -113,13 +113,14 @@ pub(crate) async fn repair(
 }
 
 /// Recomputes the next due time of each recurring task that the skewed clock advanced, starting
-/// from the current time.
+/// from the current time. Also makes the internal tasks of jobs due, if that clock created them.
 async fn replan(node: &Node, group: GroupId) -> Result<(), Problem> {
     let now_ms = node.clock.now_ms();
     let mut range = table::DueIndex::range(group).at_least(now_ms);
     while !range.is_empty() {
         let tasks = scan_batch(node, &mut range, move |store, id, row| {
-            let found = if row.recurring { read_task(store, group, id)? } else { None };
+            let may_be_ahead = row.recurring || id.created_at() > now_ms;
+            let found = if may_be_ahead { read_task(store, group, id)? } else { None };
             Ok(found.is_some_and(|(task, cursor)| is_ahead(id, &task, &cursor, now_ms)))
         })
         .await?;

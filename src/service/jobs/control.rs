@@ -6,8 +6,9 @@ use boomerang_core::{
     AccessScope, Due, Headers, JobState, Owner, Permission, QuotaResource, TaskId,
 };
 use boomerang_schema::keys::Key;
+use boomerang_schema::rows::job_steps::Suspension;
 use boomerang_schema::rows::jobs::JobRow;
-use boomerang_shard::jobs::{JobChange, JobRequest};
+use boomerang_shard::jobs::{JobChange, JobRejection, JobRequest};
 use boomerang_wire::proto::{
     CancelJobRequest, CancelJobResponse, RetryJobRequest, RetryJobResponse, UpdateJobRequest,
     UpdateJobResponse, job,
@@ -16,6 +17,7 @@ use boomerang_wire::proto::{
 use super::convert::priority_from_proto;
 use super::queues;
 use super::read::{change_job, job_id};
+use super::state::rejection_to_problem;
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
@@ -136,8 +138,12 @@ async fn validate_update(
     let access_scope = session.caller.access_scope(permission);
     let mut reservation = QuotaReservation::unlimited();
     if let Some(job) = find(node, id, access_scope)? {
+        let group = node.slots().group_of(id.slot());
+        // The shard rejects this too, but its conflicts are reported as `too_late`.
+        if change.due.is_some() && job.suspension() == Suspension::Indefinite {
+            return Err(rejection_to_problem(JobRejection::Suspended, group));
+        }
         if let Some(priority) = priority {
-            let group = node.slots().group_of(id.slot());
             let queue = queues::of_partition(node, group, job.partition)?;
             change.priority = Some(priority_from_proto(&queue.settings, priority)?);
         }

@@ -310,13 +310,25 @@ fn elapsed_sleep_does_not_hold_back_the_rest_of_its_request() {
     let (mut shard, id) = shard_with_leased_job(1);
     let steps = vec![step("a", StepAction::Sleep(Due::In(9))), step("a", StepAction::Wait(None))];
     shard.request(1, JobRequest::RecordSteps(shard.leases[0], steps));
-    shard.request(1, finish(shard.leases[0], Report::Suspend));
+    shard.apply_and_check(1, finish(shard.leases[0], Report::Suspend)).unwrap();
     shard.meta.now_ms += 100;
     let lease = shard.lease(id);
     shard.request(1, finish(lease, Report::Suspend));
     assert!(!shard.jobs()[&id].is_in_lane());
     shard.request(1, signal(id, "a", ""));
     assert!(shard.jobs()[&id].is_in_lane());
+}
+
+#[test]
+fn clock_repair_makes_a_call_due() {
+    let (mut shard, _) = shard_with_leased_job(9_000_000);
+    shard.request(0, JobRequest::RecordSteps(shard.leases[0], vec![step("a", call())]));
+    let (task, _) = shard.calls()[0];
+    shard.meta.now_ms = 1;
+    assert_eq!(shard.apply(0, Request::Replan(task)), Reply::Done);
+    let (_, cursor) = crate::read_task(&shard.rows, GROUP, task).unwrap().unwrap();
+    assert_eq!((cursor.due_ms, cursor.expires_ms), (1, Some(60_001)));
+    assert_eq!(shard.apply(0, Request::Replan(task)), Reply::Stale);
 }
 
 #[test]
