@@ -172,10 +172,10 @@ async fn handle_lease<D: Transport + Clone>(
                 return;
             }
         }
-        Behavior::Pause => wait_for_takeover(&context, &lease.job.id, lease_duration * 3).await,
+        Behavior::Pause => wait_for_takeover(&context, &lease.job.id, lease_duration * 10).await,
         Behavior::Disconnect => {
             call_and_drop_response(&requester, heartbeat()).await;
-            wait_for_takeover(&context, &lease.job.id, lease_duration * 3).await;
+            wait_for_takeover(&context, &lease.job.id, lease_duration * 10).await;
             let _ = call_recorded(&requester, heartbeat()).await;
         }
     }
