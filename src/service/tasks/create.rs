@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use boomerang_base::events::{Details, EventType, Events, Subject};
+use boomerang_base::random::new_rng;
 use boomerang_core::{
     AccessScope, Due, GroupId, IdempotencyHash, InstantMs, Invalid, Owner, Policy, PolicyId,
     QuotaResource, Retry, SLOTS, Tags, TaskId,
@@ -20,10 +21,10 @@ use boomerang_wire::proto::{Headers, Origin, RegistrationResponse, Task, TaskSta
 use boomerang_wire::routing::{Access, Unroutable, group_of_task, is_deduplicated, slot_of_origin};
 use futures::FutureExt;
 use prost::Message;
+use rand::RngExt;
 use sha2::{Digest, Sha256};
 
 use super::{current_state, due_or_zero, keys};
-use crate::auth::authenticator::random_hex;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::operation::{Respond, response_channel};
@@ -45,7 +46,6 @@ const IDEMPOTENCY_TTL_MS_MAX: u64 = 366 * 24 * 3600 * 1000;
 /// resend.
 const GENERATED_KEY_TTL_MS: u64 = 10 * 60_000;
 const EXPIRES_AFTER_MS_MAX: u64 = 366 * 24 * 3600 * 1000;
-const GENERATED_KEY_BYTES: usize = 16;
 
 pub(crate) async fn create(
     service: &Arc<Service>,
@@ -150,7 +150,7 @@ async fn forward_create(
 /// Gives the task a random idempotency key, so it is stored once even if it is resent after a
 /// lost response.
 pub(crate) fn generate_idempotency_key(task: &mut Task) {
-    task.idempotency_key = format!("node-{}", random_hex(GENERATED_KEY_BYTES));
+    task.idempotency_key = format!("node-{:032x}", new_rng().random::<u128>());
     task.idempotency_ttl_ms = GENERATED_KEY_TTL_MS;
 }
 
