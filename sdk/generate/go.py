@@ -159,7 +159,7 @@ def method(entry: str) -> str:
         signature.append(f"params {declare(body, True)}")
         members.append("body: params")
         if "idempotency_key" in body.field_names:
-            prelude = 'if params.IdempotencyKey == "" {\nparams.IdempotencyKey = rand.Text()\n}\n'
+            prelude = 'if params.IdempotencyKey == "" {\nparams.IdempotencyKey = randomKey()\n}\n'
     if prelude or entry.endswith("*") or verb == "PUT":
         members.append("idempotent: true")
 
@@ -242,6 +242,6 @@ def generate() -> dict[Path, str]:
     declare(step_job(), True)
     methods.append(job_options())
     return {
-        SDK_DIR / "go/methods.go": go_file(["cmp", "context", "crypto/rand", "iter", "maps"], methods),
+        SDK_DIR / "go/methods.go": go_file(["cmp", "context", "iter", "maps"], methods),
         SDK_DIR / "go/models.go": go_file(["encoding/json", "time"], [declared[name][0] for name in sorted(declared)]),
     }

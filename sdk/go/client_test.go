@@ -186,6 +186,16 @@ func TestConcurrentCallsShareBatch(t *testing.T) {
 	equal(t, requests, map[string]int{"jobs": 1})
 }
 
+func TestGeneratedKeysShareSlots(t *testing.T) {
+	slots := map[string]bool{}
+	for range 10_000 {
+		slots[strings.Split(randomKey(), "~")[1]] = true
+	}
+	if len(slots) < 2 || len(slots) > 1_000 {
+		t.Fatalf("got %d slots, want about 10", len(slots))
+	}
+}
+
 func TestInvalidCallFailsAlone(t *testing.T) {
 	for _, invalid := range []NewJob{{Priority: 10}, {Delay: -time.Second}} {
 		alone, _ := createTogether(t, []NewJob{invalid})

@@ -7,15 +7,45 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	mathrand "math/rand/v2"
 	"net/http"
 	"regexp"
 	"strconv"
+	"sync"
 	"sync/atomic"
 	"time"
 )
 
 // An item above this size gets its own request, so that it does not delay smaller ones.
 const coalescedBytesMax = 64 << 10
+
+const (
+	slotCount = 4096
+	// Generated keys name the same slot for this long, or until they would fill a batch request.
+	slotWindow = 50 * time.Millisecond
+)
+
+var currentSlot struct {
+	sync.Mutex
+	prefix   string
+	endsAt   time.Time
+	keysLeft int
+}
+
+// randomKey generates an idempotency key of the form ~SLOT~RANDOM. The slot selects the shard, so
+// items that are created together share a Raft log entry.
+func randomKey() string {
+	unique := rand.Text()
+	currentSlot.Lock()
+	defer currentSlot.Unlock()
+	if now := time.Now(); now.After(currentSlot.endsAt) || currentSlot.keysLeft == 0 {
+		currentSlot.prefix = fmt.Sprintf("~%d~", mathrand.N(slotCount))
+		currentSlot.endsAt = now.Add(slotWindow)
+		currentSlot.keysLeft = batchItemsMax
+	}
+	currentSlot.keysLeft--
+	return currentSlot.prefix + unique
+}
 
 // CreateTask creates a task, and returns once a quorum of nodes has it on disk.
 //
@@ -75,7 +105,7 @@ func (t NewTask) encode() (newItem, error) {
 	item := newItem{lane: createLane{resource: "tasks"}, key: t.Key, idempotencyKey: t.IdempotencyKey}
 	if t.IdempotencyKey == "" {
 		// The key only has to outlive this call's retries, and takes disk space on each replica.
-		t.IdempotencyKey, t.IdempotencyTTL = rand.Text(), cmp.Or(t.IdempotencyTTL, time.Hour)
+		t.IdempotencyKey, t.IdempotencyTTL = randomKey(), cmp.Or(t.IdempotencyTTL, time.Hour)
 	}
 	var err error
 	item.body, err = t.MarshalJSON()
@@ -86,7 +116,7 @@ func (j NewJob) encode() (newItem, error) {
 	lane := createLane{resource: "jobs", queue: cmp.Or(j.Queue, "default")}
 	item := newItem{lane: lane, key: j.Key, idempotencyKey: j.IdempotencyKey}
 	if j.IdempotencyKey == "" {
-		j.IdempotencyKey = rand.Text()
+		j.IdempotencyKey = randomKey()
 	}
 	var err error
 	item.body, err = j.MarshalJSON()

@@ -6,7 +6,6 @@ package boomerang
 import (
 	"cmp"
 	"context"
-	"crypto/rand"
 	"iter"
 	"maps"
 )
@@ -281,7 +280,7 @@ func (c *Client) ListJobSteps(ctx context.Context, id string, opts *ListJobSteps
 // stored until it is. Fails with too_late if the job has finished.
 func (c *Client) SignalJob(ctx context.Context, id string, signal string, params JobSignal) error {
 	if params.IdempotencyKey == "" {
-		params.IdempotencyKey = rand.Text()
+		params.IdempotencyKey = randomKey()
 	}
 	return c.do(ctx, request{method: "POST", path: "/v1/jobs/%s/signals/%s", args: []string{id, signal}, body: params, idempotent: true}, nil)
 }
@@ -410,7 +409,7 @@ func (c *Client) DeleteWorkflow(ctx context.Context, name string) error {
 // Responds after a quorum of replicas has stored the run on disk.
 func (c *Client) CreateRun(ctx context.Context, params NewRun) (*RunCreated, error) {
 	if params.IdempotencyKey == "" {
-		params.IdempotencyKey = rand.Text()
+		params.IdempotencyKey = randomKey()
 	}
 	return fetch[RunCreated](ctx, c, request{method: "POST", path: "/v1/runs", body: params, idempotent: true})
 }
@@ -421,7 +420,7 @@ func (c *Client) CreateRun(ctx context.Context, params NewRun) (*RunCreated, err
 // by the calling client or by an administrator. The event itself is not stored.
 func (c *Client) PublishWorkflowEvent(ctx context.Context, event string, params WorkflowEvent) ([]WorkflowEventRun, error) {
 	if params.IdempotencyKey == "" {
-		params.IdempotencyKey = rand.Text()
+		params.IdempotencyKey = randomKey()
 	}
 	return fetchList[WorkflowEventRun](ctx, c, request{method: "POST", path: "/v1/workflow-events/%s", args: []string{event}, body: params, idempotent: true}, "runs")
 }

@@ -193,9 +193,9 @@ impl IdempotencyHash {
         Self(digest[..16].try_into().expect("slice has 16 bytes"))
     }
 
-    /// Hashes `key` for `owner`. Fails if the key is longer than 256 bytes.
+    /// Hashes an idempotency key for `owner`. Fails if the key is longer than 256 bytes.
     pub fn new(owner: Owner, key: &str) -> Result<Self, Invalid> {
-        Self::for_field("idempotency_key", owner, key)
+        Ok(Self::for_field("idempotency_key", owner, key)?.in_slot_of(key))
     }
 
     fn for_field(field: &str, owner: Owner, key: &str) -> Result<Self, Invalid> {
@@ -241,6 +241,11 @@ impl IdempotencyHash {
         let rest = u16::from_be_bytes([hash[0], hash[1]]) & 0xf;
         hash[..2].copy_from_slice(&(slot.0 << 4 | rest).to_be_bytes());
         Self(hash)
+    }
+
+    /// Applies the slot that an idempotency key names, if any. See [`Slot::in_idempotency_key`].
+    pub fn in_slot_of(self, key: &str) -> Self {
+        Slot::in_idempotency_key(key).map_or(self, |slot| self.in_slot(slot))
     }
 
     /// The slot for this key. A retried request maps to the same slot as the original.
@@ -349,6 +354,22 @@ mod tests {
         assert_eq!([0, 7, SLOTS - 1].map(|slot| for_sender(slot).slot().0), [0, 7, SLOTS - 1]);
         assert_ne!(for_sender(1), for_sender(2), "each slot should have its own sequence");
         assert!(IdempotencyHash::new(owner(1, 0), &"x".repeat(257)).is_err());
+    }
+
+    #[test]
+    fn idempotency_key_can_name_its_slot() {
+        let owner = Owner::default();
+        let hash = |key: &str| IdempotencyHash::new(owner, key).unwrap();
+        let plain_hash = |key: &str| IdempotencyHash::of(&[&owner.to_bytes(), key.as_bytes()]);
+        for slot in [0, 7, SLOTS - 1].map(Slot) {
+            assert_eq!(hash(&slot.idempotency_key("a~b")).slot(), slot);
+        }
+        assert_ne!(hash("~7~a"), hash("~7~b"));
+        assert_ne!(hash("~7~a"), hash("~07~a"));
+        for key in ["~", "~7", "~~a", "~x~a", "~+7~a", "~-7~a", "~4096~a", "~99999~a", "a~7~a"] {
+            assert_eq!(hash(key), plain_hash(key), "{key} should be an ordinary key");
+        }
+        assert_eq!(IdempotencyHash::for_task_key(owner, "~7~a"), Ok(plain_hash("~7~a")));
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::Invalid;
+use super::{InstantMs, Invalid};
 
 /// Number of slots in every cluster. A slot number fits in the 12 `rand_a` bits of a UUIDv7.
 pub const SLOTS: u16 = 4096;
@@ -82,6 +82,33 @@ impl fmt::Display for ShardId {
 /// shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Slot(pub u16);
+
+impl Slot {
+    /// How long [`Self::for_time`] returns the same slot.
+    const WINDOW_MS: u64 = 50;
+
+    /// A slot for the items that are created at about this time, so that they share log entries.
+    /// Over time, all slots are used equally often, so any slot map gets an even load. The result
+    /// must never change, because the PostgreSQL relay derives idempotency keys from it.
+    pub fn for_time(at_ms: InstantMs) -> Self {
+        let hash = (at_ms / Self::WINDOW_MS).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        Self(u16::try_from(hash >> (u64::BITS - SLOTS.ilog2())).expect("the value has 12 bits"))
+    }
+
+    /// Formats an idempotency key that routes to this slot: `~SLOT~UNIQUE`.
+    pub fn idempotency_key(self, unique: impl fmt::Display) -> String {
+        format!("~{}~{unique}", self.0)
+    }
+
+    /// The slot in an idempotency key that starts with `~SLOT~`, where `SLOT` is a decimal number
+    /// below [`SLOTS`]. Any other key is valid too, and is placed by its hash.
+    pub fn in_idempotency_key(key: &str) -> Option<Self> {
+        let (number, _) = key.strip_prefix('~')?.split_once('~')?;
+        let slot: u16 = number.parse().ok()?;
+        // `parse` accepts a sign.
+        (slot < SLOTS && !number.starts_with('+')).then_some(Self(slot))
+    }
+}
 
 /// A range of consecutive slots owned by one shard. It ends where the next range starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -342,6 +369,26 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::*;
+
+    #[test]
+    fn time_windows_load_shards_evenly() {
+        assert_eq!([50, 99, 100].map(|at_ms| Slot::for_time(at_ms).0), [2_531, 2_531, 966]);
+        let mut grown = Slots::even(4);
+        while let Some(next) = grown.next_move(7) {
+            grown = grown.reassigned(&next.slots, next.to);
+        }
+        for (slots, shards) in [(Slots::even(3), 3), (Slots::even(16), 16), (grown, 7)] {
+            for interval_ms in [50, 1_000, 60_000] {
+                let mut counts = vec![0; shards];
+                for number in 0..100 * shards as u64 {
+                    let shard = slots.shard_of(Slot::for_time(number * interval_ms));
+                    counts[usize::from(shard.0)] += 1;
+                }
+                let is_even = counts.iter().all(|count| (80..=120).contains(count));
+                assert!(is_even, "one task every {interval_ms} ms: {counts:?}");
+            }
+        }
+    }
 
     #[test]
     fn group_displays_and_parses_as_its_shard() {

@@ -171,9 +171,9 @@ impl RoutingContext<'_> {
 
 /// Returns the shard that must store a new task, or `None` if the node may choose.
 ///
-/// A schedule is placed by the hash of its name, and a task by the hash of its key or else of its
-/// idempotency key. Any other task goes to the slot that its sender chose, if it has one. A sender
-/// is a client instance that numbers its create requests to make retries idempotent.
+/// A schedule is placed by its name, and a task by its key or else by its idempotency key (see
+/// [`IdempotencyHash`]). Any other task goes to the slot that its sender chose, if it has one. A
+/// sender is a client instance that numbers its create requests to make retries idempotent.
 pub fn group_of_task(
     task: &proto::Task,
     owner: Option<Owner>,

@@ -30,6 +30,7 @@ from boomerang_sdk import (
     Unreachable,
     Worker,
     Workflow,
+    _requests,
 )
 
 CREATED = {"id": "a", "due": "2030-01-31T08:00:00.250Z", "state": "scheduled", "duplicate": False, "replaced": False}
@@ -208,6 +209,21 @@ def test_create_tasks_splits_batches_by_count_and_size() -> None:
     assert caught.value.detail == "tasks[1002].delay: is invalid"
     keys = {task["idempotency_key"] for body in node.bodies() for task in body["tasks"]}
     assert len(keys) == 1003, "each task must have its own idempotency key"
+
+
+def test_generated_keys_change_their_slot_after_50_ms_or_1000_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    def slots(count: int) -> set[int]:
+        return {int(_requests.random_key().split("~")[1]) for _ in range(count)}
+
+    now = time.monotonic()
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    quarters = set()
+    for _ in range(200):
+        now += 0.051
+        (slot,) = slots(10)
+        quarters.add(slot // 1024)
+    assert quarters == {0, 1, 2, 3}
+    assert 1 < len(slots(10_000)) <= 11
 
 
 def test_create_tasks_retries_only_transient_failures(sleeps: list[float]) -> None:

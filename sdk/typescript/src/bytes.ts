@@ -6,9 +6,14 @@ const KEY_BYTES = 18;
 const KEY_CHARS = (KEY_BYTES / 3) * 4;
 /** Random bytes are fetched in bulk, because each fetch has a high fixed cost. */
 const KEYS_PER_FETCH = 128;
+const SLOTS = 4_096;
+/** Keys name the same slot for this long, or until they would fill a batch request. */
+const SLOT_WINDOW_MS = 50;
+const KEYS_PER_SLOT = 1_000;
 
 const ENCODER = new TextEncoder();
 let unusedKeys = "";
+let slotWindow = { prefix: "", endsAt: 0, keysLeft: 0 };
 
 export function utf8Length(text: string): number {
   return ENCODER.encode(text).length;
@@ -36,12 +41,19 @@ export function webCrypto(): Crypto {
 }
 
 /**
- * Generates a random idempotency key. Avoids `randomUUID`, which is unavailable on pages served
- * without TLS.
+ * Generates an idempotency key of the form `~SLOT~RANDOM`. The slot selects the shard, so items
+ * that are created together share a Raft log entry. Avoids `randomUUID`, which is unavailable on
+ * pages served without TLS.
  */
 export function randomKey(): string {
+  const now = performance.now();
+  if (now >= slotWindow.endsAt || slotWindow.keysLeft === 0) {
+    slotWindow = { prefix: `~${Math.floor(Math.random() * SLOTS)}~`, endsAt: now + SLOT_WINDOW_MS, keysLeft: KEYS_PER_SLOT };
+  }
+  slotWindow.keysLeft--;
   unusedKeys ||= toBase64(webCrypto().getRandomValues(new Uint8Array(KEY_BYTES * KEYS_PER_FETCH)));
   const key = unusedKeys.slice(0, KEY_CHARS);
   unusedKeys = unusedKeys.slice(KEY_CHARS);
-  return key;
+  return slotWindow.prefix + key;
 }
+

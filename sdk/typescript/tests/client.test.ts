@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
+import { randomKey } from "../src/bytes.js";
 import {
   Boomerang,
   BoomerangError,
@@ -68,7 +69,7 @@ test("retries after a lost response or overload reuse the idempotency key", asyn
   assert.deepEqual(requests[0]!.body, requests[2]!.body);
   assert.equal(delays[1], 450, "the backoff honors retry_after_ms");
   const { idempotency_key: key, ...body } = requests[0]!.body;
-  assert.equal(key.length, 24);
+  assert.match(key, /^~\d{1,4}~.{24}$/);
   const callback = { url: "http://here", follow_redirects: true };
   assert.deepEqual(body, { payload: "x", delay: "2ms", callback, idempotency_ttl: "1h" });
 });
@@ -191,6 +192,18 @@ test("createTasks splits tasks into batches by count and size", async () => {
   assert.deepEqual(requests.map(({ body }) => body.tasks.length), [1000, 1, 1, 1]);
   const keys = requests.flatMap(({ body }) => body.tasks).map((task) => task.idempotency_key);
   assert.equal(new Set(keys).size, 1003, "each task has a distinct idempotency key");
+});
+
+test("generated idempotency keys change their slot after 50 ms or 1,000 keys", (context) => {
+  const slots = (count: number) => new Set(Array.from({ length: count }, () => Number(randomKey().split("~")[1])));
+  let now = performance.now();
+  context.mock.method(performance, "now", () => now);
+  const windows = Array.from({ length: 200 }, () => ((now += 51), slots(10)));
+  assert(windows.every(({ size }) => size === 1));
+  const quarters = new Set(windows.flatMap((window) => [...window]).map((slot) => Math.floor(slot / 1_024)));
+  assert.deepEqual([...quarters].sort(), [0, 1, 2, 3]);
+  const { size } = slots(10_000);
+  assert(size > 1 && size <= 11, `${size} slots`);
 });
 
 test("createTasks retries only the tasks with transient errors", async () => {

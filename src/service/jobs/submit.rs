@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use boomerang_base::events::EventType;
 use boomerang_core::{
-    ClientNumber, GroupId, InstantMs, QueueName, QueueSettings, Resources, Retry, TaskId,
+    ClientNumber, GroupId, InstantMs, QueueName, QueueSettings, Resources, Retry, Slot, TaskId,
 };
 use boomerang_schema::codec;
 use boomerang_schema::rows::Waiter;
@@ -69,9 +69,11 @@ pub(super) fn partition_of_key(key: &str, partitions: u8) -> Option<u8> {
 /// The partition of the job's placement key: the first that it has of `key`, `concurrency_key` and
 /// `idempotency_key`. A repeated submission has the same keys, so it reaches the same partition.
 fn partition_of_job(job: &proto::NewJob, partitions: u8) -> Option<u8> {
-    [&job.key, &job.concurrency_key, &job.idempotency_key]
-        .into_iter()
-        .find_map(|key| partition_of_key(key, partitions))
+    let of_slot = |slot: Slot| u8::try_from(slot.0 % u16::from(partitions)).ok();
+    partition_of_key(&job.key, partitions)
+        .or_else(|| partition_of_key(&job.concurrency_key, partitions))
+        .or_else(|| Slot::in_idempotency_key(&job.idempotency_key).and_then(of_slot))
+        .or_else(|| partition_of_key(&job.idempotency_key, partitions))
 }
 
 /// The task that submits a job.

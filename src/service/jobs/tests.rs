@@ -439,6 +439,20 @@ async fn idempotency_key_is_scoped_by_the_placement_key() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn idempotency_keys_with_one_slot_share_a_partition() {
+    let fixture = Fixture::start(with_partitions(4)).await;
+    let mut used = std::collections::BTreeSet::new();
+    for slot in 0..4 {
+        let keyed = |key: usize| NewJob { idempotency_key: format!("~{slot}~{key}"), ..named("") };
+        for job in fixture.submit((0..10).map(keyed)).await {
+            let id: boomerang_core::TaskId = job.job_id.parse().unwrap();
+            used.insert((slot, id.slot()));
+        }
+    }
+    assert_eq!(used.len(), 4, "each batch should be in one partition: {used:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn batch_keeps_its_order_in_each_partition() {
     for concurrency in [0, 2] {
         let fixture =

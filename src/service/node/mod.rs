@@ -11,11 +11,13 @@ use std::time::Duration;
 use boomerang_base::budget::Budgets;
 use boomerang_base::clock::Clock;
 use boomerang_base::metrics::Metrics;
+use boomerang_base::random::new_rng;
 use boomerang_base::virtual_clock::VirtualClock;
 use boomerang_callback::guard::AddressGuard;
 use boomerang_cluster::Cluster;
 use boomerang_core::{
-    Due, GroupId, InstantMs, Invalid, Limits, NamespaceId, Policy, RetryDefaults, Slot, Slots,
+    Due, GroupId, InstantMs, Invalid, Limits, NamespaceId, Policy, RetryDefaults, SLOTS, Slot,
+    Slots,
 };
 use boomerang_dispatch::propose::{DispatchTracker, Proposal, ProposeError, Proposer};
 use boomerang_schema::sealing::Keyring;
@@ -24,6 +26,7 @@ use boomerang_store::Store;
 use boomerang_wire::convert::merge_policy;
 use boomerang_wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
 use boomerang_wire::routing::Access;
+use rand::RngExt;
 use router::Router;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -153,6 +156,16 @@ impl Node {
                 .next_local_shard(tasks)
                 .unwrap_or_else(|| self.proposer.next_shard(tasks)),
         }
+    }
+
+    /// Picks a random slot of the shard that is next in the node's round-robin order. Items that
+    /// are created together thus go to the same shard and share log entries.
+    pub(crate) fn any_slot(&self) -> Slot {
+        let group = self.any_shard(1);
+        let slots = self.slots();
+        let mut random = new_rng();
+        let mut candidates = (0..SLOTS).map(|_| Slot(random.random_range(0..SLOTS)));
+        candidates.find(|slot| slots.group_of(*slot) == group).unwrap_or(Slot(0))
     }
 
     /// Merges a request's settings into `defaults` and encrypts the secrets for storage.

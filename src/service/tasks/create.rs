@@ -137,7 +137,7 @@ async fn forward_create(
     session: &Arc<Session>,
     mut task: Task,
 ) -> Result<RegistrationResponse, Problem> {
-    generate_idempotency_key(&mut task);
+    generate_idempotency_key(node, &mut task);
     let group = group_of_task(&task, Some(session.caller.owner), &node.slots())
         .ok()
         .flatten()
@@ -149,8 +149,9 @@ async fn forward_create(
 
 /// Gives the task a random idempotency key, so it is stored once even if it is resent after a
 /// lost response.
-pub(crate) fn generate_idempotency_key(task: &mut Task) {
-    task.idempotency_key = format!("node-{:032x}", new_rng().random::<u128>());
+pub(crate) fn generate_idempotency_key(node: &Node, task: &mut Task) {
+    let unique: u128 = new_rng().random();
+    task.idempotency_key = node.any_slot().idempotency_key(format_args!("{unique:032x}"));
     task.idempotency_ttl_ms = GENERATED_KEY_TTL_MS;
 }
 
@@ -691,6 +692,25 @@ mod tests {
             first.scheduled_time_ms.abs_diff(now_ms + HOUR_MS) < 1_000,
             "{first:?} at {now_ms}"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn tasks_with_generated_keys_share_a_shard() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        let client = fixture.client();
+        let mut tasks = vec![unrouted_task(); 20];
+        for task in &mut tasks {
+            generate_idempotency_key(&fixture.node, task);
+        }
+        let mut groups = Vec::new();
+        for task in tasks {
+            let response = fixture.call(&client, task).await.unwrap();
+            assert!(!response.duplicate, "each task should have its own key");
+            let id: TaskId = response.task_id.parse().unwrap();
+            groups.push(fixture.node.slots().group_of(id.slot()));
+        }
+        groups.dedup();
+        assert_eq!(groups.len(), 1, "{groups:?}");
     }
 
     /// Finds an idempotency key that routes this session's task to `shard`.

@@ -269,7 +269,7 @@ impl Batch for CreateTasksRequest {
     /// resending it safe.
     fn prepare(node: &Node, task: &mut Task) {
         if !is_deduplicated(task) && !node.router.leads_any() {
-            generate_idempotency_key(task);
+            generate_idempotency_key(node, task);
         }
     }
 

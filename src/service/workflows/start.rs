@@ -36,7 +36,6 @@ use crate::auth::sessions::Session;
 use crate::jobs::check_field_size;
 use crate::jobs::queues::wait_for_registry;
 use crate::jobs::state::call_leader;
-use crate::node::Node;
 use crate::problem::Problem;
 use crate::{Service, common};
 
@@ -169,6 +168,7 @@ fn idempotency_key(session: &Session, request: &PlaceRunRequest) -> Option<Idemp
     let owner = session.caller.owner.to_bytes();
     (!idempotency_key.is_empty()).then(|| {
         hash_fields(&[&owner, name.as_bytes(), started_by.as_bytes(), idempotency_key.as_bytes()])
+            .in_slot_of(idempotency_key)
     })
 }
 
@@ -179,16 +179,6 @@ fn waiter_of(request: &PlaceRunRequest) -> Result<Option<Waiter>, Problem> {
 fn parse_slot(number: u32) -> Result<Slot, Problem> {
     let slot = u16::try_from(number).ok().filter(|number| *number < SLOTS);
     slot.map(Slot).ok_or_else(|| Problem::invalid("slot: is out of range"))
-}
-
-/// Picks a random slot of the shard that is next in the node's round-robin order. Runs started
-/// together thus go to the same shard and share log entries.
-fn any_slot(node: &Node) -> Slot {
-    let group = node.any_shard(1);
-    let slots = node.slots();
-    let mut random = random::new_rng();
-    let mut candidates = (0..SLOTS).map(|_| Slot(random.random_range(0..SLOTS)));
-    candidates.find(|slot| slots.group_of(*slot) == group).unwrap_or(Slot(0))
 }
 
 /// Waits until this node has applied every previously acknowledged change to the namespace's
@@ -266,7 +256,7 @@ pub(crate) async fn start(
     request.version = version;
     request.serial = catalog_serial(&service.node, session.caller.owner.namespace)?;
     let key_slot = idempotency_key(session, &request).map(IdempotencyHash::slot);
-    let run_slot = required_slot.or(key_slot).unwrap_or_else(|| any_slot(&service.node));
+    let run_slot = required_slot.or(key_slot).unwrap_or_else(|| service.node.any_slot());
     // If the run goes to another slot than its idempotency key, first record the run's slot under
     // the key. If the key already has a run or a different slot, an earlier request used it.
     let mut earlier_start = None;

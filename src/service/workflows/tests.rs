@@ -185,6 +185,17 @@ async fn run_keeps_its_version_and_workflow_keeps_its_owner() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn run_is_stored_in_the_slot_that_its_idempotency_key_names() {
+    let fixture = start_node().await;
+    put(&fixture, "w", single_callback()).await;
+    let request = CreateRunRequest { idempotency_key: "~7~a".into(), ..start_request("w") };
+    let first = fixture.call(&fixture.client(), request.clone()).await.unwrap();
+    assert_eq!(first.run_id.parse::<boomerang_core::TaskId>().unwrap().slot().0, 7);
+    let again = fixture.call(&fixture.client(), request).await.unwrap();
+    assert_eq!(again.run_id, first.run_id);
+}
+
+#[tokio::test(start_paused = true)]
 async fn idempotency_key_survives_concurrency_key_changes() {
     let fixture = start_node().await;
     let start = async |key: &str, customer: u32| {

@@ -19,7 +19,11 @@ const SHARDS_AFTER: u16 = 24;
 const TASKS: usize = 3_000;
 
 fn task_due_in_an_hour(number: usize) -> proto::Task {
-    let idempotency_key = format!("key-{number}");
+    // Half of the keys name their slot.
+    let idempotency_key = match number % 2 {
+        0 => format!("key-{number}"),
+        _ => format!("~{}~{number}", number % 100 * 41),
+    };
     proto::Task {
         payload: Bytes::from(vec![b'x'; 100]),
         delay_ms: 3_600_000,
@@ -84,6 +88,10 @@ async fn rebalance_to_more_shards_loses_no_tasks() {
     let slots = client.slots().await.unwrap();
     let owners: BTreeSet<u16> = all_ids.iter().map(|id| slots.shard_of(id.slot()).0).collect();
     assert_eq!(owners.len(), usize::from(SHARDS_AFTER), "every shard should own some tasks");
+    let repeated = create_all(&client, (0..TASKS).map(task_due_in_an_hour).collect()).await;
+    for (again, first) in repeated.iter().zip(&registered) {
+        assert!(again.duplicate && again.task_id == first.task_id, "{again:?} after {first:?}");
+    }
     // New tasks go to the new shards too, and all tasks survive a restart.
     let added_tasks =
         create_all(&client, (TASKS..2 * TASKS).map(task_due_in_an_hour).collect()).await;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
+use boomerang_core::Slot;
 use boomerang_core::time_format::parse_duration;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::value::RawValue;
@@ -107,7 +108,8 @@ fn create(row: &Row, resource: Resource, fields: &Fields<'_>, json_bytes: usize)
         let _ = write!(body, r#""due":{due},"#);
     }
     if !has_own_key {
-        body.extend([r#""idempotency_key":"outbox-"#, &row.id, r#"","#]);
+        let key = Slot::for_time(row.created_ms).idempotency_key(format_args!("outbox-{}", row.id));
+        body.extend([r#""idempotency_key":""#, &key, r#"","#]);
     }
     for (&name, value) in fields {
         match name {
@@ -166,7 +168,8 @@ mod tests {
             (r#"{"delay": "9999999w"}"#, r#"{KEY,"delay":"9999999w"}"#),
         ] {
             let Request::Create(create) = request("create_task", json) else { panic!("{json}") };
-            assert_eq!(create.body, expected.replace("KEY", r#""idempotency_key":"outbox-7""#));
+            let key = r#""idempotency_key":"~2784~outbox-7""#;
+            assert_eq!(create.body, expected.replace("KEY", key));
         }
     }
 

@@ -39,8 +39,10 @@ mod tasks;
 mod tests;
 mod workflows;
 
-use std::time::Duration;
+use std::sync::LazyLock;
+use std::time::{Duration, UNIX_EPOCH};
 
+use boomerang_core::Slot;
 use boomerang_wire::operations::WAIT_MS_MAX;
 use boomerang_wire::proto;
 use serde::Serialize;
@@ -62,6 +64,10 @@ const BATCH_ITEMS_MAX: usize = 1_000;
 const BATCH_OVERHEAD_BYTES: usize = 1_024;
 /// Delay between reads of something that has no long poll, or whose long poll returned early.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Added to the time that selects the slot of a generated idempotency key. Otherwise all processes
+/// would load the same shard at once.
+static SLOT_OFFSET_MS: LazyLock<u32> = LazyLock::new(rand::random);
 
 /// An optional JSON value, such as a payload, an input or a result.
 pub type Json = Option<Box<RawValue>>;
@@ -113,7 +119,10 @@ impl Client {
         let is_needed =
             key.is_empty() && self.router.is_cluster() && self.router.options().retry_creation;
         if is_needed {
-            *key = format!("{:032x}", rand::random::<u128>());
+            let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+            let now_ms = u64::try_from(now_ms).unwrap_or_default();
+            let slot = Slot::for_time(now_ms + u64::from(*SLOT_OFFSET_MS));
+            *key = slot.idempotency_key(format_args!("{:032x}", rand::random::<u128>()));
         }
         is_needed
     }

@@ -88,7 +88,7 @@ async fn task_with_key_is_resent_after_lost_response() {
         .await
         .unwrap();
     let stored = cluster.stored();
-    assert!(stored.len() == 1 && !stored[0].idempotency_key.is_empty(), "{stored:?}");
+    assert!(stored.len() == 1 && stored[0].idempotency_key.starts_with('~'), "{stored:?}");
 }
 
 #[tokio::test]

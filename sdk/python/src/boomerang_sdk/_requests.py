@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import base64
 import difflib
+import itertools
 import json
 import re
-import uuid
+import secrets
+import time
 from datetime import datetime, timedelta
 from typing import Any, Iterable, Iterator, Mapping, Optional, Sequence, TypeVar, Union
 from urllib.parse import quote, urlencode
@@ -23,6 +25,9 @@ _OBJECT_FIELDS = set(OBJECT_FIELDS)
 # The node's limits per request. The byte limit leaves a margin for the rest of the body.
 _BATCH_ITEMS_MAX = 1_000
 BATCH_BYTES_MAX = 1_000_000
+
+_SLOTS = 4_096
+_SLOT_WINDOW_SECONDS = 0.05
 
 _Options = TypeVar("_Options", bound=Mapping[str, Any])
 
@@ -100,13 +105,34 @@ def to_wire(options: Mapping[str, Any]) -> dict[str, Any]:
     return wire
 
 
+def _new_slot_window() -> tuple[int, float, Iterator[int]]:
+    """Returns a slot, the time until which keys may name it, and a counter of those keys."""
+    return secrets.randbelow(_SLOTS), time.monotonic() + _SLOT_WINDOW_SECONDS, itertools.count()
+
+
+_slot_window = _new_slot_window()
+
+
+def random_key() -> str:
+    """Generates an idempotency key of the form `~SLOT~RANDOM`.
+
+    The slot selects the shard, so items that are created together share a Raft log entry. If two
+    threads start a window at once, their keys are still unique.
+    """
+    global _slot_window
+    _, ends_at, count = _slot_window
+    if time.monotonic() >= ends_at or next(count) >= _BATCH_ITEMS_MAX - 1:
+        _slot_window = _new_slot_window()
+    return f"~{_slot_window[0]}~{secrets.token_hex(16)}"
+
+
 def new_task(options: Mapping[str, Any]) -> dict[str, Any]:
     """Encodes a task. Adds a random idempotency key if it has none, so that retries are safe."""
     wire = to_wire(options)
     if "idempotency_key" not in wire:
         # Use a short TTL: the key only has to outlive this call's retries, and every retained key
         # takes disk space on each replica.
-        wire.update(idempotency_key=str(uuid.uuid4()), idempotency_ttl="1h")
+        wire.update(idempotency_key=random_key(), idempotency_ttl="1h")
     return wire
 
 
@@ -116,7 +142,7 @@ def with_idempotency_key(options: Mapping[str, Any]) -> dict[str, Any]:
     A `key` does not make a retry safe: it could undo another client's later `replace`, or create
     the item again after it has finished.
     """
-    return {"idempotency_key": str(uuid.uuid4()), **to_wire(options)}
+    return {"idempotency_key": random_key(), **to_wire(options)}
 
 
 def batches(items: Iterable[Mapping[str, Any]]) -> Iterator[tuple[Optional[str], list[int], list[bytes]]]:

@@ -1,5 +1,6 @@
 //! Tests that one namespace's flood of requests does not cause another's to be rejected.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use boomerang_client::{Client, Credentials, Options};
@@ -52,10 +53,20 @@ impl Tenants {
     /// Keeps `in_flight` copies of `flood` in flight on each flooding connection. Meanwhile, the
     /// quiet namespace sends `request` 20 times, and each must succeed.
     async fn assert_isolated(&self, flood: impl Request, in_flight: usize, request: impl Request) {
+        self.assert_isolated_with(|| flood.clone(), in_flight, || request.clone()).await;
+    }
+
+    /// Like [`Self::assert_isolated`], but builds each request anew.
+    async fn assert_isolated_with<F: Request, R: Request>(
+        &self,
+        flood: impl Fn() -> F,
+        in_flight: usize,
+        request: impl Fn() -> R,
+    ) {
         let senders = self.flooding.iter().flat_map(|client| vec![client; in_flight]);
         let flooding = senders.map(async |client| {
             loop {
-                if client.call(flood.clone()).await.is_err() {
+                if client.call(flood()).await.is_err() {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
             }
@@ -63,7 +74,7 @@ impl Tenants {
         let quiet = async {
             for number in 0..20 {
                 tokio::time::sleep(Duration::from_millis(100)).await;
-                if let Err(error) = self.quiet.call(request.clone()).await {
+                if let Err(error) = self.quiet.call(request()).await {
                     panic!("request {number} of the quiet namespace failed: {error}");
                 }
             }
@@ -105,4 +116,20 @@ async fn flood_of_writes_does_not_reject_another_namespace() {
     let tenants = Tenants::start().await;
     let batch = proto::CreateTasksRequest { tasks: vec![task(); 1_000], origin: None };
     tenants.assert_isolated(batch, 2, task()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "ci: floods a node for several seconds"]
+async fn flood_of_one_slot_does_not_reject_another_namespace_in_that_slot() {
+    let tenants = Tenants::start().await;
+    let count = AtomicU64::new(0);
+    let task_in_slot = || {
+        let idempotency_key = format!("~7~{}", count.fetch_add(1, Ordering::Relaxed));
+        proto::Task { idempotency_key, ..task() }
+    };
+    let batch = || proto::CreateTasksRequest {
+        tasks: (0..1_000).map(|_| task_in_slot()).collect(),
+        origin: None,
+    };
+    tenants.assert_isolated_with(batch, 2, task_in_slot).await;
 }
