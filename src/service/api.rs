@@ -18,7 +18,7 @@ use crate::auth::sessions::Session;
 use crate::handlers::Variant;
 use crate::jobs::keys;
 use crate::metrics::requests::RequestTimer;
-use crate::operation::{AnyResponse, Call, Turn, response_channel};
+use crate::operation::{AnyResponse, Call, Source, Turn, response_channel};
 use crate::problem::Problem;
 use crate::routing::erased::{Forwardable, typed};
 use crate::routing::leader;
@@ -72,7 +72,7 @@ pub fn handle<'a>(
         respond(response.unwrap_or_else(|problem| Box::new((operation.reject)(problem.into()))));
     });
     dispatch(
-        Call { service, session, disconnected: Some(disconnected), respond },
+        Call { service, session, source: Source::Connection(disconnected), respond },
         Box::new(payload),
     )
 }
@@ -194,9 +194,7 @@ pub(crate) fn call_unobserved(
 ) -> BoxFuture<'_, AnyResponse> {
     Box::pin(async move {
         let (respond, response) = response_channel();
-        let disconnected = CancellationToken::new();
-        let _cancel_on_drop = disconnected.drop_guard_ref();
-        let call = Call { service, session, disconnected: Some(&disconnected), respond };
+        let call = Call { service, session, source: Source::Future, respond };
         if let Some(turn) = dispatch(call, request) {
             turn.await;
         }

@@ -37,13 +37,23 @@ pub(crate) fn response_channel<A: Send + 'static>()
     (respond, async { response.await.unwrap_or_else(|_| Err(ProposeError::Stopping.into())) })
 }
 
+/// Where a request comes from, which decides whether its handler needs a Tokio task.
+#[derive(Clone, Copy)]
+pub(crate) enum Source<'a> {
+    /// A connection that carries other requests. The token is cancelled when it closes.
+    Connection(&'a CancellationToken),
+    /// A future that waits only for this request, and is dropped if the client disconnects.
+    Future,
+    /// Routing. The request delays no connection, and may already hold a permit.
+    Routed,
+}
+
 /// The context of one request. Each method runs `work`, the handler's future, and responds with its
 /// result.
 pub(crate) struct Call<'a> {
     pub service: &'a Arc<Service>,
     pub session: Arc<Session>,
-    /// Cancelled when the client disconnects. `None` once the request has been routed.
-    pub disconnected: Option<&'a CancellationToken>,
+    pub source: Source<'a>,
     pub respond: Respond<Box<Payload>>,
 }
 
@@ -56,8 +66,7 @@ impl<'a> Call<'a> {
     /// For slow work that must not delay the connection's next request, such as calling the shard
     /// leaders.
     pub fn spawned(self, request_bytes: usize, work: Pending<Box<Payload>>) -> Turn<'a> {
-        // A request that has been routed delays no connection, and may already hold a permit.
-        if self.disconnected.is_none() {
+        if matches!(self.source, Source::Routed) {
             return self.in_order(work);
         }
         let holder = self.session.caller.holder();
@@ -67,7 +76,8 @@ impl<'a> Call<'a> {
     /// Like [`Self::spawned`], but drops `work` when the client disconnects. The handler calls the
     /// shard leaders itself.
     pub fn long_poll(self, work: Pending<Box<Payload>>) -> Turn<'a> {
-        let Some(disconnected) = self.disconnected.cloned() else { return self.in_order(work) };
+        let Source::Connection(disconnected) = self.source else { return self.in_order(work) };
+        let disconnected = disconnected.clone();
         let closing = || {
             Err(Problem::maybe_done(
                 "the connection is closing; the request was abandoned and its outcome is unknown",

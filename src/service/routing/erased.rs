@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 use crate::auth::sessions::Session;
 use crate::handlers::{self, Variant};
 use crate::node::Node;
-use crate::operation::{AnyResponse, Call, response_channel};
+use crate::operation::{AnyResponse, Call, Source, response_channel};
 use crate::problem::Problem;
 use crate::{Service, api, feed, jobs, targets, workflows};
 
@@ -54,7 +54,7 @@ impl Forwardable for Box<Payload> {
     ) -> BoxFuture<'a, AnyResponse> {
         Box::pin(async move {
             let (respond, response) = response_channel();
-            let call = Call { service, session: session.clone(), disconnected: None, respond };
+            let call = Call { service, session: session.clone(), source: Source::Routed, respond };
             if let Some(turn) = handlers::run(call, self, Variant::Local) {
                 turn.await;
             }
