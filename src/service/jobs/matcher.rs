@@ -45,6 +45,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::convert::{job_to_proto, resources_from_proto};
+use super::held_reports::{self, HELD_REPORTS, HeldReports};
 use super::queues::Queue;
 use super::ready::{Handlers, PartitionStore, ReadyJobs, WorkerOffer};
 use super::state::{is_shard_paused, propose_and_wait};
@@ -102,6 +103,8 @@ pub(super) struct Poll {
     lease_ms_max: Option<u64>,
     /// Maximum number of jobs to claim. 0 for a peek.
     slots: usize,
+    /// The worker's reports, to be proposed with the claim.
+    reports: Option<Arc<HeldReports>>,
     received_at: Instant,
     deadline: Instant,
     responder: oneshot::Sender<Result<PartitionResponse, Problem>>,
@@ -223,6 +226,7 @@ pub(crate) async fn claim(
         offer,
         lease_ms_max: Some(request.lease_ms_max).filter(|lease_ms| *lease_ms > 0),
         slots: request.slots as usize,
+        reports: held_reports::current(),
         received_at,
         deadline,
         responder,
@@ -511,7 +515,7 @@ impl Matcher {
                 chosen.push((*key, jobs));
             }
         }
-        let assignments: Vec<_> =
+        let mut assignments: Vec<_> =
             chosen.into_iter().filter_map(|(key, jobs)| Some((polls.remove(key)?, jobs))).collect();
         self.wake_peeks(&mut polls, now, &mut unmatched_offers)?;
         if let Some(worker) = self.ready.reserved_worker() {
@@ -524,7 +528,12 @@ impl Matcher {
                 }
             }
         }
-        while let Some(poll) = polls.pop_expired(now) {
+        while let Some(mut poll) = polls.pop_expired(now) {
+            let jobs = self.jobs_after_reports(&mut poll, &polls)?;
+            if !jobs.is_empty() {
+                assignments.push((poll, jobs));
+                continue;
+            }
             let reserved = self.ready.is_reserved(&poll.offer.worker);
             let _ = poll.responder.send(Ok(PartitionResponse { reserved, ..Default::default() }));
         }
@@ -593,6 +602,32 @@ impl Matcher {
             jobs.push(head.0);
         }
         Ok(jobs)
+    }
+
+    /// Chooses jobs that can start only because the poll's reports complete other jobs. Chooses
+    /// none while another worker is waiting, which would otherwise never get its turn.
+    fn jobs_after_reports(
+        &mut self,
+        poll: &mut Poll,
+        waiting: &WaitingPolls,
+    ) -> Result<Vec<LanePosition>, StoreError> {
+        let Some(reports) = &poll.reports else { return Ok(Vec::new()) };
+        let is_rival =
+            |other: &Poll| other.reports.is_none() && other.offer.worker != poll.offer.worker;
+        if self.ready.lane_count() == 0 || waiting.by_key.values().any(is_rival) {
+            return Ok(Vec::new());
+        }
+        for lease in reports.completed() {
+            if let Some(job) =
+                Key::job(self.context.group, lease.id).read(&self.context.node.store)?
+                && job.partition == self.context.partition
+                && job.running().is_some_and(|attempt| attempt.token == lease.token)
+            {
+                self.usage.running = self.usage.running.saturating_sub(1);
+                self.ready.assume_completed(job.flow(), &self.context)?;
+            }
+        }
+        self.jobs_for(poll, &mut HashSet::new())
     }
 
     fn wake_peeks(
@@ -676,8 +711,9 @@ impl PartitionContext {
             jobs: jobs.iter().map(|position| position.id).collect(),
             numbers: jobs.iter().map(|position| position.number).collect(),
         };
+        let reply = Box::pin(propose_and_wait(node, *group, JobRequest::Claim(claim)));
         let JobReply::Claimed(mut claimed) =
-            propose_and_wait(node, *group, JobRequest::Claim(claim)).await?
+            HELD_REPORTS.scope(poll.reports.clone(), reply).await?
         else {
             unreachable!("unexpected reply to a claim")
         };

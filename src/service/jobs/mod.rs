@@ -14,6 +14,7 @@
 pub(crate) mod concurrency_keys;
 pub(crate) mod control;
 pub(crate) mod convert;
+pub mod held_reports;
 pub(crate) mod keys;
 pub(crate) mod leases;
 pub(crate) mod list;

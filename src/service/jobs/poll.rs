@@ -37,7 +37,7 @@ use super::queues::Queue;
 use super::ready::Handlers;
 use super::state::call_leader;
 use super::workers::QUEUES_MAX;
-use super::{WAIT_SLICE, millis, wait_duration, workers};
+use super::{WAIT_SLICE, held_reports, millis, wait_duration, workers};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::router::Route;
@@ -368,6 +368,9 @@ impl ActivePoll {
     ) -> Result<PartitionResponse, Problem> {
         if self.route(target) == Route::Local {
             return target.queue.call(&self.service, &self.session, target.number, action).await;
+        }
+        if let Some(reports) = held_reports::current() {
+            reports.release();
         }
         let service = self.service.clone();
         let session = self.session.clone();

@@ -158,10 +158,12 @@ impl ClientQueue {
 struct FlowControl {
     /// The limits of a concurrency key that has no overrides.
     limits: ClaimLimits,
-    /// The keys that have allowed a claim in this round.
+    /// The keys that have allowed a claim in this round, or one of whose jobs it completes.
     keys: BTreeMap<Hash, ConcurrencyKeyRow>,
     /// The ordered flows from which a job was taken in this round.
     started: BTreeSet<Flow>,
+    /// The ordered flows whose started job this round completes.
+    completed: BTreeSet<Flow>,
     /// When to check a key again that is held back for a known time.
     wake_ups: BTreeSet<(InstantMs, Hash)>,
 }
@@ -174,7 +176,8 @@ impl FlowControl {
         store: &impl PartitionStore,
     ) -> Result<bool, StoreError> {
         if flow.order == Order::Queued
-            && (self.started.contains(&flow) || store.has_order_holder(flow)?)
+            && (self.started.contains(&flow)
+                || !self.completed.contains(&flow) && store.has_order_holder(flow)?)
         {
             return Ok(false);
         }
@@ -202,6 +205,7 @@ impl FlowControl {
 
     /// Starts a round, and returns the keys that may no longer be held back.
     fn begin_round(&mut self, now_ms: InstantMs) -> Vec<Option<Hash>> {
+        self.completed.clear();
         let mut keys: Vec<_> = std::mem::take(&mut self.keys).into_keys().map(Some).collect();
         keys.extend(std::mem::take(&mut self.started).into_iter().map(|flow| flow.key));
         while let Some(&(at_ms, key)) = self.wake_ups.first().filter(|(at_ms, _)| *at_ms <= now_ms)
@@ -406,6 +410,25 @@ impl ReadyJobs {
         }
         self.reservation
             .take_if(|reservation| reservation.polled_ms + RESERVATION_IDLE_MS <= now_ms);
+    }
+
+    /// For the rest of this round, treats a running job of `flow` as complete.
+    pub fn assume_completed(
+        &mut self,
+        flow: Flow,
+        store: &impl PartitionStore,
+    ) -> Result<(), StoreError> {
+        if flow.order == Order::Started {
+            self.control.completed.insert(Flow { order: Order::Queued, ..flow });
+        }
+        if let Some(key) = flow.key {
+            let known = self.control.keys.remove(&key);
+            let mut row = known.map_or_else(|| store.concurrency_key(key), Ok)?;
+            row.usage.running = row.usage.running.saturating_sub(1);
+            self.control.keys.insert(key, row);
+        }
+        self.unblock_key(flow.key);
+        Ok(())
     }
 
     /// Returns the worker's next job and its size in bytes. May reserve the worker as a side

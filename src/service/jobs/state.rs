@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use boomerang_base::budget::{Budget, Budgets, Holder};
 use boomerang_core::{GroupId, JobState};
-use boomerang_dispatch::propose::{Proposal, ProposeError};
+use boomerang_dispatch::propose::{Proposal, ProposeError, ReplyCallback};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_shard::Reply;
@@ -21,6 +21,7 @@ use tokio::sync::oneshot;
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::convert::ordered_conflict;
+use crate::jobs::held_reports;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::erased::{Forwardable, erase, typed};
@@ -158,8 +159,29 @@ fn holder(request: &JobRequest) -> Option<Holder> {
     })
 }
 
+pub(super) struct JobProposal {
+    group: GroupId,
+    pub request: Box<JobRequest>,
+    on_reply: ReplyCallback,
+}
+
+/// Proposes requests of one holder. Those for the same shard share a log entry, if they fit into
+/// one and into the holder's budget.
+pub(super) async fn propose_together(node: &Node, proposals: Vec<JobProposal>) {
+    let mut admission = match proposals.first().and_then(|first| holder(&first.request)) {
+        Some(holder) => node.proposer.admission_for(holder),
+        None => node.proposer.admission(),
+    };
+    for JobProposal { group, request, on_reply } in proposals {
+        let proposal = Proposal::Plain(boomerang_shard::Request::Job(request));
+        admission.put(group, proposal, on_reply).await;
+    }
+    admission.send();
+}
+
 /// Proposes a request to a shard that this node leads, and returns once the request's order in the
-/// Raft log is fixed. `on_reply` receives the reply and must not block.
+/// Raft log is fixed, or once it is held (see [`held_reports`]). `on_reply` receives the reply and
+/// must not block.
 pub(crate) async fn propose(
     node: &Node,
     group: GroupId,
@@ -176,14 +198,8 @@ pub(crate) async fn propose(
             Err(error) => Err(error.into()),
         });
     };
-    node.proposer
-        .submit(
-            holder(&request),
-            group,
-            Proposal::Plain(boomerang_shard::Request::Job(Box::new(request))),
-            Box::new(callback),
-        )
-        .await;
+    let proposal = JobProposal { group, request: Box::new(request), on_reply: Box::new(callback) };
+    propose_together(node, held_reports::combine(proposal)).await;
 }
 
 /// Like [`propose`], but returns the future of the reply.

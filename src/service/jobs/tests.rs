@@ -2,6 +2,7 @@
 //! so `sleep` only advances the clock.
 
 mod flow_control;
+mod held_reports;
 mod steps;
 
 use std::sync::Arc;

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use axum::extract::State;
 use axum::response::Response;
 use boomerang_model::{
     AttemptEnd, AttemptEnded, JobClaim, LeasePath, Leases, QueuePath, QueuePoll, ReportItem,
     ReportResults, StepRequests, StepResult, StepResults, WorkerPath, WorkerReport,
 };
 use boomerang_openapi::endpoint;
+use boomerang_service::jobs::held_reports::report_and_claim;
 use boomerang_service::problem::Problem;
 use boomerang_wire::proto::PollQueuesRequest;
 use boomerang_wire::proto::finish_job_request::Outcome;
@@ -19,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::rest::auth::caller::HttpCaller;
 use crate::rest::error::Failure;
 use crate::rest::json::{Json, Path, ok};
-use crate::rest::long_poll;
+use crate::rest::{Rest, long_poll};
 
 /// Maximum number of reports in one request. A poll can claim the same number of jobs.
 const REPORTS_MAX: usize = 256;
@@ -57,6 +59,7 @@ pub(super) async fn poll_queue(
     responses((status = 200, description = "The result of each report, and the claimed jobs", body = ReportResults))
 )]
 pub(super) async fn report_jobs(
+    State(rest): State<Rest>,
     caller: HttpCaller,
     Path(worker): Path<WorkerPath>,
     Json(WorkerReport { reports, claim }): Json<WorkerReport>,
@@ -99,7 +102,7 @@ pub(super) async fn report_jobs(
         }
         leases
     };
-    let ((), leases) = Box::pin(futures::future::join(report_all, claim_next)).await;
+    let leases = report_and_claim(&rest.service, Box::pin(report_all), Box::pin(claim_next)).await;
     let timed_out = || Err(Problem::maybe_done("the report timed out; send it again").into());
     let results = results.into_iter().map(|result| match result.unwrap_or_else(timed_out) {
         Ok(ended) => ReportItem::Ended(ended),

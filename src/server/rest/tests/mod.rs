@@ -885,6 +885,31 @@ async fn responses_have_request_id_and_cors_headers() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn report_and_claim_take_one_log_entry() {
+    let server = TestServer::start().await;
+    server.post("/v1/jobs/batch", json!({"jobs": vec![json!({"handler": "send"}); 4]})).await;
+    let claim = async |path: &str, body: Value| {
+        let response = server.call("root", Method::POST, path, &[], &body).await;
+        response.body["leases"][0].clone()
+    };
+    // A lease token ends with the index of the entry that claimed the job.
+    let index = |lease: &Value| {
+        lease["token"].as_str().unwrap().parse::<boomerang_core::Fence>().unwrap().seq
+    };
+    let mut lease = claim("/v1/queues/default/poll", json!({"worker_id": "w"})).await;
+    for _ in 0..3 {
+        let report = json!({
+            "job_id": lease["job"]["id"], "outcome": "complete", "report": {"token": lease["token"]},
+        });
+        let body = json!({"reports": [report], "claim": {"queues": ["default"]}});
+        let next = claim("/v1/workers/w/report", body).await;
+        assert_eq!(index(&next), index(&lease) + 1);
+        lease = next;
+    }
+    assert_eq!(server.node.service.metrics().jobs_succeeded.get(), 3);
+}
+
+#[tokio::test(start_paused = true)]
 async fn batch_reports_each_result() {
     let server = TestServer::start().await;
     let large = merged(task(), json!({"payload": "x".repeat(600 * 1024)}));
