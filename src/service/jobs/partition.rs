@@ -36,8 +36,14 @@ async fn find(
     request: &PartitionRequest,
 ) -> Result<(Queue, GroupId, u8), Problem> {
     let namespace = session.caller.owner.namespace;
-    queues::catch_up(service, namespace, request.version).await?;
-    let queue = Queue::existing(&service.node, namespace, &request.queue.parse()?)?;
+    let name = request.queue.parse()?;
+    let queue = match Queue::find(&service.node, namespace, &name)? {
+        Some(queue) if queue.version >= request.version => queue,
+        _ => {
+            queues::catch_up(service, namespace, request.version).await?;
+            Queue::existing(&service.node, namespace, &name)?
+        }
+    };
     let number =
         u8::try_from(request.partition).ok().filter(|number| *number < queue.settings.partitions);
     let number = number.ok_or_else(|| {
