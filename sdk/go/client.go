@@ -134,6 +134,7 @@ func NewClient(config Config) (*Client, error) {
 			MaxIdleConnsPerHost: 128,
 			IdleConnTimeout:     20 * time.Second,
 			TLSHandshakeTimeout: config.AttemptTimeout,
+			DisableCompression:  true, // Otherwise the node compresses every batch of jobs.
 		}
 	}
 	c.http.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }

@@ -16,8 +16,8 @@ use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, StatusC
 use axum::middleware::{self, Next};
 use axum::response::Response;
 use boomerang_service::auth::authenticator::random_hex;
-use tower_http::compression::CompressionLayer;
 use tower_http::compression::predicate::{DefaultPredicate, Predicate, SizeAbove};
+use tower_http::compression::{CompressionLayer, CompressionLevel};
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
 use tracing::Instrument;
 
@@ -95,7 +95,9 @@ pub(super) fn with_security_headers_and_compression<S: Clone + Send + Sync + 'st
     let finish = |request: Request, next: Next| async {
         finish_compression(add_security_headers(request, next).await).await
     };
-    routes.layer((middleware::from_fn(finish), CompressionLayer::new().compress_when(predicate)))
+    // Most HTTP libraries ask for gzip, so this also applies to the jobs that workers claim.
+    let compression = CompressionLayer::new().quality(CompressionLevel::Fastest);
+    routes.layer((middleware::from_fn(finish), compression.compress_when(predicate)))
 }
 
 /// Allows cross-origin requests from `origins`, such as `https://panel.example`.
