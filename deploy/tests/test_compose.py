@@ -126,8 +126,6 @@ class ComposeTest(unittest.TestCase):
     def setUpClass(cls):
         directory = temp_dir(cls.addClassCleanup)
         cls.stages = build_images(directory)
-        # The default number of shards is slow to start in a debug build.
-        cls.stages["server"].env["BOOMERANG_SHARDS"] = "3"
         cls.third_party = third_party_images(directory, cls.stages["server"].layers[-1])
 
     def setUp(self):

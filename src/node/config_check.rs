@@ -49,7 +49,7 @@ Exit codes: 0 valid; 1 the data directory or the open file limit is unusable; 2 
 
 Examples:
   boomerang config check --config /etc/boomerang.toml
-  boomerang config check --data-dir /var/lib/boomerang --shards 4 > boomerang.toml")]
+  boomerang config check --data-dir /var/lib/boomerang --shards 8 > boomerang.toml")]
     Check(CheckOptions),
 }
 

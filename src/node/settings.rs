@@ -42,7 +42,7 @@ use crate::scheduled_backups::{BackupFlags, BackupSettings};
 use crate::telemetry;
 use crate::virtual_clock::VirtualClockSettings;
 
-const SHARDS_DEFAULT: u16 = 16;
+const SHARDS_DEFAULT: u16 = 4;
 
 /// Unvalidated settings. Clap requires none of them, because they may come from the config file.
 #[derive(Debug, Clone, clap::Args)]
@@ -83,7 +83,7 @@ pub struct NodeFlags {
     #[arg(long, value_name = "NAME", env = "BOOMERANG_CLUSTER", default_value = "boomerang")]
     pub cluster: String,
     /// Initial number of shards. Must match on all nodes and never change; add shards with
-    /// 'boomtool cluster rebalance' [default: the data directory's, or 16]
+    /// 'boomtool cluster rebalance' [default: the data directory's, or 4]
     #[arg(long, value_name = "N", env = "BOOMERANG_SHARDS", value_parser = range(1, SHARDS_MAX))]
     pub shards: Option<u16>,
     #[command(flatten)]

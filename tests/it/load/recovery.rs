@@ -174,7 +174,7 @@ async fn random_kills_under_load_lose_nothing() {
 async fn overdue_tasks_dispatch_in_due_order() {
     // Enough for every shard to get a few hundred tasks.
     const TASKS: u64 = 9_000;
-    let mut node = NodeProcess::start_on_fixed_port(&[]);
+    let mut node = NodeProcess::start_on_fixed_port(&["--shards", "16"]);
     let (receiver, mut deliveries) = Receiver::channel("127.0.0.1:0", 10_000).await.unwrap();
     let client = Client::connect(options(&node, &receiver)).await.unwrap();
     let tasks = (0..TASKS).map(|n| {

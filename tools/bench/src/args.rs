@@ -359,7 +359,7 @@ impl OpenLoopArgs {
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Local nodes")]
 pub struct ServerArgs {
-    /// Number of shards [default: 16]
+    /// Number of shards [default: 4]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=4096))]
     pub shards: Option<u16>,
     /// Server binary to run [default: 'boomerang' in this program's directory]

@@ -22,7 +22,7 @@ use boomtool::{Global, ToolError, note};
 
 /// The admin password. It is not a secret: the nodes exist only for the benchmark.
 const PASSWORD: &str = "bench";
-const SHARDS_DEFAULT: u16 = 16;
+const SHARDS_DEFAULT: u16 = 4;
 /// Time limit for a backup or a restore.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The backup repository, in the nodes' directory.

@@ -158,7 +158,7 @@ Examples:
                       cannot be reduced.",
         after_help = "\
 Examples:
-  boomtool cluster rebalance --shards 64
+  boomtool cluster rebalance --shards 16
   boomtool cluster slots                # check progress"
     )]
     Rebalance {
