@@ -322,7 +322,7 @@ impl Host {
             store: storage.store.clone(),
             keyring: settings.keyring.clone(),
         };
-        let core = NodeCore::open(NodeDeps {
+        let mut core = NodeCore::open(NodeDeps {
             cluster: settings.cluster.clone(),
             node_id: settings.node_id,
             shards: settings.shards,
@@ -330,7 +330,7 @@ impl Host {
             writer: storage.writer.clone(),
             staging: data_dir.staging(),
             clock: clock.clone(),
-            network,
+            network: network.clone(),
             log_retention: settings.log_retention,
             dispatch: settings.dispatch.sized_for_disk(data_dir.path()),
             audit,
@@ -345,6 +345,18 @@ impl Host {
             ],
         })
         .await?;
+        // Divide the replication budget again whenever the cluster adds shards.
+        let mut slot_maps = core.slots.changes();
+        let replication_bytes = self.budgets.replication;
+        core.spawn_background("replication budget", async move {
+            loop {
+                let groups = usize::from(slot_maps.borrow_and_update().shards) + 1;
+                network.limit_in_flight(replication_bytes, groups);
+                if slot_maps.changed().await.is_err() {
+                    return;
+                }
+            }
+        });
         if clock.as_held().is_none() {
             last_run::check_clock_against_store(&storage.store, &core.groups, clock.now_ms())?;
         }
