@@ -638,7 +638,13 @@ fn definition_hash(task: &mut Task, tags: &Tags, policy: PolicyId) -> [u8; 16] {
     task.callback = None;
     task.retry = None;
     task.dlq = None;
-    let mut hash = Sha256::new().chain_update(policy.0).chain_update(task.encode_to_vec());
+    // Hash the payload separately, because encoding it would copy it.
+    let payload = std::mem::take(&mut task.payload);
+    let mut hash = Sha256::new().chain_update(policy.0);
+    hash.update((payload.len() as u64).to_be_bytes());
+    hash.update(&payload);
+    hash.update(task.encode_to_vec());
+    task.payload = payload;
     for text in tags.labels().iter().flat_map(|(key, value)| [key, value]) {
         hash.update((text.len() as u64).to_be_bytes());
         hash.update(text);
