@@ -1,21 +1,15 @@
-//! Indexes tasks by name, key and label, and counts the tasks that have each label.
+//! Indexes tasks by name, key and label.
 //!
 //! The label index is ordered by due time, so a task's entries move whenever it is rescheduled.
 //!
-//! Rows changed: name index, label index, label counter.
+//! Rows changed: name index, label index.
 
-use std::collections::BTreeMap;
-
-use boomerang_core::{GroupId, InstantMs, Owner, Tags, TaskId};
+use boomerang_core::{GroupId, InstantMs, Tags, TaskId};
 use boomerang_schema::keys::{Key, RowKey, TagKind};
-use boomerang_schema::rows::{CursorRow, DueIndexRow, LabelUseRow, TaskRow};
-use boomerang_schema::{StoreError, table};
+use boomerang_schema::rows::{CursorRow, DueIndexRow, TaskRow};
+use boomerang_schema::table;
 
 use crate::{DUE_INDEX_ROW_BYTES, Shard};
-
-/// The counts that a batch adds to and subtracts from each label's counter row, by row key. Written
-/// once, at the end of the batch.
-pub(crate) type LabelChanges = BTreeMap<RowKey<table::LabelUse>, (LabelUseRow, LabelUseRow)>;
 
 /// The tags to index. Internal tasks are not indexed.
 fn tags(task: &TaskRow) -> Option<&Tags> {
@@ -55,51 +49,12 @@ impl Shard<'_, '_> {
         for label in labels(task) {
             let key = Key::by_label(self.group, task.owner, &label, due_ms, id);
             self.rows.put_sized(key, row, DUE_INDEX_ROW_BYTES);
-            self.count_label(task.owner, &label, due_ms, row.attempt, 1);
         }
     }
 
     pub(crate) fn unschedule_labels(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) {
         for label in labels(task) {
             self.rows.delete(Key::by_label(self.group, task.owner, &label, cursor.due_ms, id));
-            self.count_label(task.owner, &label, cursor.due_ms, cursor.attempt, -1);
         }
-    }
-
-    /// Adds a task to a label's counter (`change` is 1) or subtracts it (-1).
-    pub(crate) fn count_label(
-        &mut self,
-        owner: Owner,
-        label: &str,
-        due_ms: InstantMs,
-        attempt: u32,
-        change: i64,
-    ) {
-        let (added, removed) =
-            self.labels.entry(Key::label_use(self.group, owner, label)).or_default();
-        let counts = if change > 0 { added } else { removed };
-        *counts = counts.plus(LabelUseRow::for_task(due_ms, attempt));
-    }
-
-    pub(crate) fn store_labels(&mut self) -> Result<(), StoreError> {
-        let mut changes = std::mem::take(&mut self.labels);
-        // Skip counters whose additions and subtractions cancel out. This is common: advancing a
-        // recurring task subtracts it from its labels' counters and then adds it again.
-        changes.retain(|_, (added, removed)| added != removed);
-        self.rows.prefetch(changes.keys().map(|key| Key::clone(key)).collect())?;
-        for (key, (added, removed)) in changes {
-            let before = self.rows.get(&key)?;
-            let after = before
-                .unwrap_or_default()
-                .plus(added)
-                .minus(removed)
-                .expect("label count does not underflow");
-            if after == LabelUseRow::default() {
-                self.rows.delete(key);
-            } else {
-                self.rows.put(key, &after);
-            }
-        }
-        Ok(())
     }
 }

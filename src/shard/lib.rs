@@ -103,7 +103,6 @@ pub use history::HISTORY_FULL_FOR_MS;
 use interval::occurrence_due;
 pub use interval::past_occurrences;
 use jobs::JobEffect;
-use labels::LabelChanges;
 pub use parking::{Park, ParkingRequest};
 use payloads::PayloadChanges;
 pub use payloads::with_payload;
@@ -253,7 +252,6 @@ pub fn apply(
         policy_changes: BTreeMap::new(),
         payloads: PayloadChanges::default(),
         usage: Usage::new(),
-        labels: LabelChanges::new(),
         expiries: BTreeMap::new(),
         senders: BTreeMap::new(),
         new_key_holders: BTreeSet::new(),
@@ -279,7 +277,6 @@ pub fn apply(
     }
     shard.store_policy_changes()?;
     shard.store_payloads()?;
-    shard.store_labels()?;
     shard.store_history()?;
     shard.store_schedule_outcomes()?;
     shard.store_usage();
@@ -321,7 +318,6 @@ struct Shard<'a, 'b> {
     policy_changes: BTreeMap<PolicyId, i64>,
     payloads: PayloadChanges,
     usage: Usage,
-    labels: LabelChanges,
     /// The idempotency keys added by this batch, by expiry time.
     expiries: BTreeMap<InstantMs, Vec<IdempotencyHash>>,
     /// The deduplication state of each sender (client instance) that has create requests in this

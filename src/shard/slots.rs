@@ -29,7 +29,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::rows::feed::FeedSettingsRow;
 use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::workflows::RunRow;
-use boomerang_schema::rows::{DueIndexRow, IdempotencyRow, MigrationRow, OwnedRow, SlotsRow};
+use boomerang_schema::rows::{IdempotencyRow, MigrationRow, OwnedRow, SlotsRow};
 use boomerang_schema::table::StateKey;
 use boomerang_schema::{StoreError, codec};
 use bytes::Bytes;
@@ -359,10 +359,6 @@ impl Shard<'_, '_> {
                 self.count_schedule_history(&codec::decode(value)?, change)?
             }
             StateKey::Parked(_) => usage::add(&mut self.meta.parked, change),
-            StateKey::ByLabel(key) => {
-                let row: DueIndexRow = codec::decode(value)?;
-                self.count_label(key.owner, &key.label, key.due_ms, row.attempt, change);
-            }
             _ => {}
         }
         Ok(())

@@ -187,13 +187,11 @@ async fn labels(client: &Client, args: Labels, output: &Output) -> Result<(), To
     let page = client.call(request).await?;
     let labels = Vec::from_iter(page.labels.into_iter().map(LabelCount::from));
     output.rows(&["LABEL", "SCHEDULED", "RETRYING", "PAUSED"], &labels, |count| {
-        row![count.label, count.scheduled, count.retrying, count.paused]
+        let cell = |tasks: u64| format!("{tasks}{}", if count.truncated { "+" } else { "" });
+        row![count.label, cell(count.scheduled), cell(count.retrying), cell(count.paused)]
     })?;
     if !page.next_token.is_empty() {
-        note(&format!(
-            "there are more than {limit} labels: give a prefix to narrow the list, or raise \
-             --limit"
-        ));
+        note("there are more labels: give a prefix to narrow the list, or raise --limit");
     }
     Ok(())
 }

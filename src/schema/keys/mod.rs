@@ -24,7 +24,7 @@ use crate::table::{self, RowKind, StateRow};
 const TASK: u8 = table::Task::TAG[0];
 const CURSOR: u8 = table::Cursor::TAG[0];
 const BY_TAG: u8 = table::ByTag::TAG[0];
-const LABEL_USE: u8 = table::LabelUse::TAG[0];
+const BY_LABEL: u8 = table::ByLabel::TAG[0];
 const USAGE: u8 = table::Usage::TAG[0];
 
 /// An encoded key of any kind of row, or a bound of a range.
@@ -183,7 +183,7 @@ pub enum TagKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Index {
     Tags(TagKind),
-    LabelUses,
+    Labels,
     Usage,
 }
 
@@ -207,7 +207,7 @@ impl Index {
     fn tag(self) -> u8 {
         match self {
             Self::Tags(_) => BY_TAG,
-            Self::LabelUses => LABEL_USE,
+            Self::Labels => BY_LABEL,
             Self::Usage => USAGE,
         }
     }
@@ -222,7 +222,7 @@ pub fn parse_index_prefix(key: &[u8]) -> Option<(GroupId, Index, Owner)> {
         (BY_TAG, Some(0)) => Index::Tags(TagKind::Name),
         (BY_TAG, Some(1)) => Index::Tags(TagKind::Schedule),
         (BY_TAG, Some(2)) => Index::Tags(TagKind::Key),
-        (LABEL_USE, _) => Index::LabelUses,
+        (BY_LABEL, _) => Index::Labels,
         (USAGE, _) => Index::Usage,
         _ => return None,
     };

@@ -573,50 +573,6 @@ pub struct UsageRow {
     pub postponed_until_ms: InstantMs,
 }
 
-/// Counts an owner's tasks with one label in one shard, by state. Deleted when all counts reach
-/// zero.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LabelUseRow {
-    /// Tasks on their first attempt.
-    pub scheduled: u64,
-    /// Tasks on a later attempt.
-    pub retrying: u64,
-    pub paused: u64,
-}
-
-impl LabelUseRow {
-    /// The counts for a single task with this due time and attempt.
-    pub fn for_task(due_ms: InstantMs, attempt: u32) -> Self {
-        let zero = Self::default();
-        match (due_ms, attempt) {
-            (NEVER, _) => Self { paused: 1, ..zero },
-            (_, 1) => Self { scheduled: 1, ..zero },
-            _ => Self { retrying: 1, ..zero },
-        }
-    }
-
-    pub fn plus(self, other: Self) -> Self {
-        Self {
-            scheduled: self.scheduled + other.scheduled,
-            retrying: self.retrying + other.retrying,
-            paused: self.paused + other.paused,
-        }
-    }
-
-    /// `None` if any count would become negative.
-    pub fn minus(self, other: Self) -> Option<Self> {
-        Some(Self {
-            scheduled: self.scheduled.checked_sub(other.scheduled)?,
-            retrying: self.retrying.checked_sub(other.retrying)?,
-            paused: self.paused.checked_sub(other.paused)?,
-        })
-    }
-
-    pub fn total(self) -> u64 {
-        self.scheduled + self.retrying + self.paused
-    }
-}
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaRow(pub Quota);
 

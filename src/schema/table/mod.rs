@@ -124,8 +124,6 @@ rows! {
     /// The owner's due-time index for `label`, which has the form `key=value`.
     ByLabel [25]: by_label(owner: Owner, label: Terminated, due_ms: InstantMs, id: TaskId)
         -> DueIndexRow, SCAN | WRITE_ONCE, slot = id.slot();
-    /// Counts the owner's tasks that have `label`.
-    LabelUse [26]: label_use(owner: Owner, label: String) -> LabelUseRow, POINT;
     /// The tasks that wait for a destination that is paused or has limits.
     Parked [105]: parked(destination: DestinationId, due_ms: InstantMs, id: TaskId) -> (),
         SCAN | WRITE_ONCE, slot = id.slot();

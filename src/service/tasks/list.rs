@@ -1,7 +1,7 @@
 //! Lists tasks page by page, ordered by due time, name or label.
 //!
 //! Each selective filter has its own index: by client, by client and label, and by client and name.
-//! Given several labels, each shard scans the index of the rarest one and checks the other labels'
+//! Given several labels, each shard scans the smallest-looking index and checks the other labels'
 //! indexes before it reads a task. The remaining filters (state, recurring, name substring) are
 //! applied to the scanned rows. The indexes of several clients are merged into one scan. A page
 //! ends early, with a page token, if it would scan too many rows or exceed the frame size. The cost
@@ -13,6 +13,7 @@
 //! index: lowercase requests the page after the boundary, and uppercase the page before it.
 
 use std::cell::RefCell;
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -20,10 +21,10 @@ use boomerang_core::{
     AccessScope, GroupId, InstantMs, Invalid, NamespaceId, Owner, Permission, PolicyId, Tags,
     TaskId,
 };
-use boomerang_schema::keys::{HistoryTag, Index, Key, RowKey, TagKind, prefix_end};
+use boomerang_schema::keys::{HistoryTag, Index, Key, TagKind, prefix_end};
 use boomerang_schema::rows::{CursorRow, DueIndexRow, HistoryRow, NEVER, TaskRow};
 use boomerang_schema::{StoreError, codec, table};
-use boomerang_store::Store;
+use boomerang_store::{Row, Store};
 use boomerang_wire::convert::redacted_url;
 use boomerang_wire::proto::{ListTasksRequest, ListTasksResponse, TaskDetails, TaskState};
 
@@ -47,6 +48,10 @@ const SCAN_LIMIT_PER_TASK: usize = 20;
 const SCAN_LIMIT_MIN: usize = 1_000;
 /// Limit on the clients per shard whose name or label indexes are merged into one scan.
 const CLIENTS_MAX: usize = 1_000;
+/// Rows per shard that are read to choose among the indexes of several labels.
+const LABEL_SAMPLE_ROWS: usize = 1_024;
+/// A smaller sample of one index is not worth its seek, so the first label's index is used.
+const LABEL_SAMPLE_ROWS_MIN: usize = 8;
 /// Maximum number of a shard's policies that are checked against a callback prefix. If the shard
 /// has fewer and none matches, its tasks are not scanned.
 const POLICIES_MAX: usize = 64;
@@ -266,23 +271,29 @@ pub(crate) fn owners(
     })
 }
 
-/// The label that the fewest tasks have. `None` if any label is unused, so that no task can match.
-fn rarest_label<'a>(
+/// Estimates which of several ranges of the label index has the fewest rows, from at most
+/// `sample_rows` rows of each. Among equal samples, the one that spans the most time wins.
+fn sparsest_range(
     store: &Store,
-    group: GroupId,
-    owner: Owner,
-    labels: &'a [String],
-) -> Result<Option<&'a str>, StoreError> {
-    let keys = labels.iter().map(|label| Key::label_use(group, owner, label));
-    let mut rarest = None;
-    for (label, row) in labels.iter().zip(RowKey::read_many(keys, store)?) {
-        let Some(row) = row else { return Ok(None) };
-        let uses = row.total();
-        if rarest.is_none_or(|(fewest, _)| uses < fewest) {
-            rarest = Some((uses, label.as_str()));
-        }
+    mut ranges: Vec<ShardRange>,
+    sample_rows: usize,
+) -> Result<ShardRange, StoreError> {
+    if ranges.len() == 1 || sample_rows < LABEL_SAMPLE_ROWS_MIN {
+        return Ok(ranges.swap_remove(0));
     }
-    Ok(rarest.map(|(_, label)| label))
+    let mut estimates = Vec::new();
+    for (index, range) in ranges.iter().enumerate() {
+        let from = range.prefix.join(&range.from);
+        let until = range.end();
+        let rows =
+            if from < until { store.scan_state(&from, &until, sample_rows)? } else { Vec::new() };
+        let due_ms = |row: Option<&Row>| {
+            let due = row.and_then(|(key, _)| key[range.prefix.as_ref().len()..].first_chunk());
+            due.map_or(0, |due| InstantMs::from_be_bytes(*due))
+        };
+        estimates.push((rows.len(), Reverse(due_ms(rows.last()) - due_ms(rows.first())), index));
+    }
+    Ok(ranges.swap_remove(estimates.into_iter().min().map_or(0, |(.., index)| index)))
 }
 
 pub(crate) struct Filter {
@@ -439,16 +450,18 @@ impl Filter {
                 shard_ranges.push(by_due(table::ByClient::range(group).owner(*owner).from))
             }
             Order::Labels(access_scope, labels) => {
-                for owner in owners(store, group, Index::LabelUses, *access_scope)? {
-                    if let Some(label) = rarest_label(store, group, owner, labels)? {
-                        shard_ranges.push(by_due(
-                            table::ByLabel::range(group).owner(owner).label(label).from,
-                        ));
-                    }
+                let owners = owners(store, group, Index::Labels, *access_scope)?;
+                let labels = &labels[..labels.len().min(Tags::LABELS_MAX)];
+                let sample_rows = LABEL_SAMPLE_ROWS / (owners.len() * labels.len()).max(1);
+                for owner in owners {
+                    let ranges = labels.iter().map(|label| {
+                        by_due(table::ByLabel::range(group).owner(owner).label(label).from)
+                    });
+                    shard_ranges.push(sparsest_range(store, ranges.collect(), sample_rows)?);
                 }
             }
             Order::LabelPrefix(access_scope, text) => {
-                for owner in owners(store, group, Index::LabelUses, *access_scope)? {
+                for owner in owners(store, group, Index::Labels, *access_scope)? {
                     shard_ranges
                         .push(by_text(table::ByLabel::range(group).owner(owner).from, text));
                 }
@@ -810,6 +823,26 @@ mod tests {
                 request.next_token = page.next_token;
             }
             assert_eq!(found, *expected);
+        }
+    }
+
+    #[test]
+    fn sample_selects_smallest_or_sparsest_label() {
+        let store = boomerang_store::memory::MemoryDisk::default().open();
+        let group = GroupId(1);
+        let owner = Owner::default();
+        let id = TaskId::from_stored([7; 16]);
+        for (label, tasks, interval_ms) in [("dense", 50, 1), ("sparse", 50, 9), ("few", 5, 1)] {
+            let keys = (0..tasks).map(|n| Key::by_label(group, owner, label, n * interval_ms, id));
+            let write = boomerang_schema::overlay::Write::Put(Vec::new());
+            store.write_state(keys.map(|key| (Key::from(key), write.clone()))).unwrap();
+        }
+        let range = |label: &str| {
+            ShardRange::all(group, table::ByLabel::range(group).owner(owner).label(label))
+        };
+        for other in ["sparse", "few", "unused"] {
+            let chosen = sparsest_range(&store, vec![range("dense"), range(other)], 10).unwrap();
+            assert_eq!(chosen.prefix, range(other).prefix, "{other}");
         }
     }
 

@@ -1,14 +1,15 @@
 //! Lists labels in sorted order, with the number of tasks that have each one.
 //!
-//! Each shard stores one row per client and label. Each node sums the rows of the shards that it
-//! leads, and the node that received the request sums those partial results.
+//! Each node counts rows of the label index in the shards that it leads, and the node that received
+//! the request sums those partial results.
 
 use std::sync::Arc;
 
-use boomerang_core::{GroupId, Permission};
-use boomerang_schema::keys::{Index, prefix_end};
-use boomerang_schema::rows::LabelUseRow;
-use boomerang_schema::{codec, table};
+use boomerang_core::{GroupId, InstantMs, Permission};
+use boomerang_schema::keys::fields::{Field, Terminated};
+use boomerang_schema::keys::{Index, Key, prefix_end};
+use boomerang_schema::rows::{DueIndexRow, NEVER};
+use boomerang_schema::{StoreError, codec, table};
 use boomerang_wire::proto::{LabelCount, ListLabelsRequest, ListLabelsResponse};
 
 use super::list::owners;
@@ -24,6 +25,11 @@ use crate::scan::{
 
 /// Upper bound on the encoded size of a label's key, value and counts.
 const LABEL_BYTES_MAX: usize = 2 * 128 + 1 + 40;
+/// A node counts at most this many tasks with one label.
+const COUNT_MAX: u64 = 1_000;
+/// A page ends at the next label once it has cost this much. Reading one row costs 1.
+const COST_MAX: usize = 200_000;
+const SEEK_COST: usize = 16;
 /// First character of this list's page tokens.
 const TOKEN_PREFIX: char = 'u';
 
@@ -45,43 +51,66 @@ pub(crate) fn read_part(
     groups: &[GroupId],
 ) -> Result<Part<LabelCount>, Problem> {
     let access_scope = node.directory.scope(session, &request.client_id, Permission::Read)?;
-    let from = page_start(TOKEN_PREFIX, &request.next_token)?;
-    let mut shard_ranges = Vec::new();
+    let mut from = page_start(TOKEN_PREFIX, &request.next_token)?;
+    let mut indexes = Vec::new();
     for &group in groups {
-        for owner in owners(&node.store, group, Index::LabelUses, access_scope)? {
-            let prefix = table::LabelUse::range(group).owner(owner).from;
-            let from = request.prefix.as_bytes().to_vec();
-            let until = prefix_end(request.prefix.as_bytes());
-            shard_ranges.push(ShardRange { group, prefix, from, until });
+        for owner in owners(&node.store, group, Index::Labels, access_scope)? {
+            indexes.push((group, table::ByLabel::range(group).owner(owner).from));
         }
     }
-    let mut scan = Scan::new(
-        &node.store,
-        ScanSpec { ranges: shard_ranges, from, owners: None, with_values: true },
-    )?;
+    let range = |(group, prefix): &(GroupId, Key)| ShardRange {
+        group: *group,
+        prefix: prefix.clone(),
+        from: request.prefix.as_bytes().to_vec(),
+        until: prefix_end(request.prefix.as_bytes()),
+    };
     let mut part: Part<LabelCount> = Part::default();
-    while let Some((_, label, row)) = scan.next()? {
-        let row: LabelUseRow = codec::decode(&row)?;
-        let label = String::from_utf8_lossy(&label).into_owned();
-        let counts = LabelCount {
-            label,
-            scheduled: row.scheduled,
-            retrying: row.retrying,
-            paused: row.paused,
-        };
-        let is_full = part.items.len() == page_limit(request.limit);
-        match part.items.last_mut() {
-            Some((_, last)) if last.label == counts.label => add(last, &counts),
-            Some((_, last)) if is_full => {
-                part.resume_after = Some(label_end(&last.label));
-                break;
+    let mut cost = 0;
+    // Each pass ends at a label with too many tasks. The next one seeks past that label.
+    'pass: loop {
+        let ranges = indexes.iter().map(range).collect();
+        let owners = Some(node.proposer.slots().as_ref());
+        let mut scan =
+            Scan::new(&node.store, ScanSpec { ranges, from, owners, with_values: true })?;
+        cost += SEEK_COST * indexes.len();
+        while let Some((_, position, row)) = scan.next()? {
+            let counts = counts_of_task(&position, &row)?;
+            cost += 1;
+            let is_full = part.items.len() == page_limit(request.limit) || cost > COST_MAX;
+            match part.items.last_mut() {
+                Some((_, last)) if last.label == counts.label => {
+                    if last.scheduled + last.retrying + last.paused == COUNT_MAX {
+                        last.truncated = true;
+                        from = label_end(&last.label);
+                        continue 'pass;
+                    }
+                    add(last, &counts);
+                }
+                Some((_, last)) if is_full => {
+                    part.resume_after = Some(label_end(&last.label));
+                    break;
+                }
+                // Other nodes may report the same label, so the position includes the ID of this
+                // node's first shard to make it unique.
+                _ => part.items.push((label_position(&counts.label, groups[0].0.into()), counts)),
             }
-            // Other nodes may report the same label, so the position includes the ID of this
-            // node's first shard to make it unique.
-            _ => part.items.push((label_position(&counts.label, u128::from(groups[0].0)), counts)),
         }
+        return Ok(part);
     }
-    Ok(part)
+}
+
+/// The counts for one row of the label index.
+fn counts_of_task(mut position: &[u8], row: &[u8]) -> Result<LabelCount, StoreError> {
+    let (label, due_ms) = <(Terminated, InstantMs)>::read(&mut position)
+        .ok_or_else(|| StoreError::corrupt("the label index", "a key is malformed"))?;
+    let row: DueIndexRow = codec::decode(row)?;
+    let mut counts = LabelCount { label, ..LabelCount::default() };
+    match (due_ms, row.attempt) {
+        (NEVER, _) => counts.paused = 1,
+        (_, 1) => counts.scheduled = 1,
+        _ => counts.retrying = 1,
+    }
+    Ok(counts)
 }
 
 /// The sort position of one node's counts for a label. `tiebreaker` takes the place of the 16-byte
@@ -99,6 +128,7 @@ fn add(total: &mut LabelCount, counts: &LabelCount) {
     total.scheduled += counts.scheduled;
     total.retrying += counts.retrying;
     total.paused += counts.paused;
+    total.truncated |= counts.truncated;
 }
 
 fn to_response(
@@ -143,8 +173,8 @@ mod tests {
 
     fn format_counts(response: &ListLabelsResponse) -> Vec<String> {
         let format_one = |counts: &LabelCount| {
-            let LabelCount { label, scheduled, retrying, paused } = counts;
-            format!("{label} {scheduled}/{retrying}/{paused}")
+            let LabelCount { label, scheduled, retrying, paused, truncated } = counts;
+            format!("{label} {scheduled}/{retrying}/{paused}{}", if *truncated { "+" } else { "" })
         };
         response.labels.iter().map(format_one).collect()
     }
@@ -191,6 +221,20 @@ mod tests {
             Code::InvalidRequest,
             "next_token",
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn count_stops_at_limit_and_list_continues() {
+        let fixture = TestNode::start().await;
+        let client = fixture.client();
+        for _ in 0..COUNT_MAX / 100 {
+            let task = labelled(&[("a", "over"), ("b", "exact")]);
+            let calls = (0..100).map(|_| fixture.call(&client, task.clone()));
+            futures::future::try_join_all(calls).await.unwrap();
+        }
+        fixture.call(&client, labelled(&[("a", "over"), ("c", "one")])).await.unwrap();
+        let page = fixture.call(&client, ListLabelsRequest::default()).await.unwrap();
+        assert_eq!(format_counts(&page), ["a=over 1000/0/0+", "b=exact 1000/0/0", "c=one 1/0/0"]);
     }
 
     #[test]

@@ -31,8 +31,8 @@ use boomerang_schema::keys::{HistoryId, Key, history_hour};
 use boomerang_schema::overlay::MemoryRows;
 use boomerang_schema::rows::{
     AuditRow, COUNTED_ROW_BYTES, ChildTasksRow, CopyState, DeadLetterRow, HISTORY_ENTRY_BYTES,
-    HistoryUseRow, IdempotencyRow, LabelUseRow, NEVER, PayloadId, PayloadRow, PayloadUsesRow,
-    Schedule, ScheduleRow, SenderRow, TaskKeyRow, UsageRow,
+    HistoryUseRow, IdempotencyRow, NEVER, PayloadId, PayloadRow, PayloadUsesRow, Schedule,
+    ScheduleRow, SenderRow, TaskKeyRow, UsageRow,
 };
 use boomerang_schema::table::{self, StateKey};
 use boomerang_seed as seed;
@@ -165,9 +165,8 @@ impl TestShard {
         let mut tags = 0;
         let mut by_client = 0;
         let mut by_tag = 0;
-        let mut labels = BTreeMap::<Key, LabelUseRow>::new();
+        let mut labels = 0;
         let mut by_label = 0;
-        let mut label_uses = BTreeMap::new();
         let mut idempotency_rows = BTreeSet::new();
         let mut idempotency_expiries = BTreeSet::new();
         let mut policy_uses: BTreeMap<PolicyId, u64> = BTreeMap::new();
@@ -253,10 +252,7 @@ impl TestShard {
                             Some(row),
                             "label index entry of {id} for {label}"
                         );
-                        let uses = labels
-                            .entry(Key::from(Key::label_use(GROUP, task.owner, &label)))
-                            .or_default();
-                        *uses = uses.plus(LabelUseRow::for_task(cursor.due_ms, cursor.attempt));
+                        labels += 1;
                     }
                     let due_ms = timing_of(&task, &cursor).map_or(
                         occurrence_due(&task, cursor.occurrence),
@@ -300,9 +296,6 @@ impl TestShard {
                 StateKey::ByClient(_) => by_client += 1,
                 StateKey::ByTag(_) => by_tag += 1,
                 StateKey::ByLabel(_) => by_label += 1,
-                StateKey::LabelUse(_) => {
-                    label_uses.insert(key.clone(), self.get(key).unwrap());
-                }
                 StateKey::ChildTasks(table::ChildTasks { id: parent }) => {
                     let ChildTasksRow(ids) = self.get(key).unwrap();
                     assert!(!ids.is_empty(), "the child task list of {parent} should not be empty");
@@ -458,9 +451,7 @@ impl TestShard {
         );
         assert_eq!((parked_index, self.meta.parked), (parked, parked), "parked tasks");
         assert_eq!(by_tag, tags, "every tag index entry should belong to a task");
-        assert_eq!(label_uses, labels, "task count per label");
-        let total: u64 = labels.into_values().map(LabelUseRow::total).sum();
-        assert_eq!(by_label, total, "every label index entry should belong to a task");
+        assert_eq!(by_label, labels, "every label index entry should belong to a task");
         assert!(
             idempotency_rows.is_subset(&idempotency_expiries),
             "every idempotency key must be in the expiry index, or it is never pruned"

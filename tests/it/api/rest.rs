@@ -381,8 +381,9 @@ async fn every_node_serves_stats_quotas_and_redirects() {
         );
         let (_, page) =
             call(&client, *node, Method::GET, "/v1/labels?prefix=team", &Value::Null).await;
-        let expected_labels =
-            json!({"labels": [{"label": "team=blue", "scheduled": 9, "retrying": 0, "paused": 0}]});
+        let expected_labels = json!({"labels": [
+            {"label": "team=blue", "scheduled": 9, "retrying": 0, "paused": 0, "truncated": false}
+        ]});
         assert_eq!(page, expected_labels);
         let (_, settings) = call(&client, *node, Method::GET, "/v1/settings", &Value::Null).await;
         assert!(settings["settings"].as_array().is_some_and(|all| all.len() > 20), "{settings}");

@@ -74,6 +74,8 @@ Examples:
         id: String,
     },
     /// List task labels with the number of tasks that have each
+    ///
+    /// Each node counts up to 1,000 tasks per label. A count that ends in `+` is a lower bound.
     #[command(after_help = "\
 Examples:
   boomtool task labels                 # all labels

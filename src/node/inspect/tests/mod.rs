@@ -24,10 +24,9 @@ use boomerang_schema::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkAction, BulkChange, BulkProgress,
     BulkResource, BulkRow, BulkSpec, BulkState, ChildTasksRow, ClientRow, CopyState, CreatedTask,
     CursorRow, DeadLetterRow, DueIndexRow, EndedTask, FailedAttempt, FinishedTask, HistoryRow,
-    HistoryUseRow, IdempotencyRow, LabelUseRow, MigrationRow, NamespaceRow, OccurrenceEnd,
-    OwnedRow, Parking, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow,
-    Redacted, Schedule, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, TaskKeyRow, TaskKind,
-    TaskRow, UsageRow,
+    HistoryUseRow, IdempotencyRow, MigrationRow, NamespaceRow, OccurrenceEnd, OwnedRow, Parking,
+    Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, Redacted, Schedule,
+    ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, TaskKeyRow, TaskKind, TaskRow, UsageRow,
 };
 use boomerang_schema::sealing::{KeyFingerprint, WrappedKey};
 use boomerang_schema::table::{StateKey, StateRow};
@@ -445,8 +444,6 @@ pub fn fill(store: &Store) {
     put(store, Key::by_client(GROUP, owner, 5, id()), &row);
     put(store, Key::by_tag(GROUP, owner, TagKind::Name, "nightly", id()), &());
     put(store, Key::by_label(GROUP, owner, "env=test", 5, id()), &row);
-    let uses = LabelUseRow { scheduled: 1, retrying: 300, paused: 0 };
-    put(store, Key::label_use(GROUP, owner, "env=test"), &uses);
     let failure = Failure::new(FailureClass::Refused, "refused");
     let failed_attempt =
         FailedAttempt { attempt: 1, dispatched_ms: 3, ended_ms: 4, failure: failure.clone() };
