@@ -3,7 +3,6 @@
 use boomerang_base::metrics::Metrics;
 use boomerang_core::{GroupId, InstantMs};
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::Key;
 use boomerang_schema::rows::Notification;
 use boomerang_shard::{Reply, Request};
 use boomerang_store::Store;
@@ -29,10 +28,10 @@ pub async fn settle<E: From<StoreError> + From<ProposeError>>(
     let mut attempt_events = None;
     if let Some((task, cursor)) = boomerang_shard::read_task(store, group, waiter.task)?
         && !task.kind.is_internal()
-        && let Some(row) = Key::policy(group, task.policy).read(store)?
+        && let Some(policy) = boomerang_shard::read_policy(store, group, &task)?
     {
         attempt_events =
-            AttemptEvents::for_attempt(waiter.task, &task, &cursor, &row.policy, now_ms, events);
+            AttemptEvents::for_attempt(waiter.task, &task, &cursor, &policy, now_ms, events);
     }
     let is_acknowledged = notification.failure.is_none();
     let outcome = notification.clone().outcome(Bytes::new());

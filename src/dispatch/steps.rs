@@ -1017,7 +1017,7 @@ fn read(
             None => boomerang_shard::first_cursor(&task),
         };
         let policy =
-            policies.get(store, group, task.policy)?.filter(|_| task_cursor.timer_ms() <= due_ms);
+            policies.for_task(store, group, &task)?.filter(|_| task_cursor.timer_ms() <= due_ms);
         let policy = match policy {
             Some(policy) if policy.callback.is_client_default() => {
                 Some(with_client_callback(store, &task, policy)?)
@@ -1064,9 +1064,32 @@ fn with_client_callback(
 struct PolicyCache {
     policies: HashMap<PolicyId, Arc<Policy>>,
     bytes: usize,
+    /// The latest policy that was given a URL path. Consecutive tasks often have the same one.
+    last: Option<(PolicyId, Arc<Policy>)>,
 }
 
 impl PolicyCache {
+    /// Like [`Self::get`], with the task's URL path.
+    fn for_task(
+        &mut self,
+        store: &Store,
+        group: GroupId,
+        task: &TaskRow,
+    ) -> Result<Option<Arc<Policy>>, StoreError> {
+        if task.url_path.is_empty() {
+            return self.get(store, group, task.policy);
+        }
+        let is_last = self.last.as_ref().is_some_and(|(id, policy)| {
+            *id == task.policy && policy.callback.url_path() == &*task.url_path
+        });
+        if !is_last {
+            self.last = self.get(store, group, task.policy)?.map(|shared| {
+                (task.policy, Arc::new(Policy::clone(&shared).with_url_path(&task.url_path)))
+            });
+        }
+        Ok(self.last.as_ref().map(|(_, policy)| policy.clone()))
+    }
+
     /// Returns `None` if the policy was deleted, which happens only after the last task that used
     /// it was deleted.
     fn get(
@@ -1186,6 +1209,7 @@ mod tests {
                 owner: Owner::default(),
                 client: "me".parse().unwrap(),
                 policy: POLICY,
+                url_path: Box::default(),
                 policy_bytes: 0,
                 expires_after_ms: 0,
                 first_due_ms,

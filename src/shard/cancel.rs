@@ -78,7 +78,7 @@ impl Shard<'_, '_> {
     ) -> Result<(), StoreError> {
         self.record_cancelled(id, task, cursor, attempts, None);
         self.remove(id, task, cursor)?;
-        if maybe_in_flight && cursor.is_planned() && self.policy(task.policy)?.callback.is_queue() {
+        if maybe_in_flight && cursor.is_planned() && self.policy(task)?.callback.is_queue() {
             self.add_cancellation_task(id, task, cursor)?;
         }
         Ok(())

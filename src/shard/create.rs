@@ -85,6 +85,7 @@ impl Shard<'_, '_> {
             StoreError::corrupt("a log entry", "a create request's policy index is out of range")
         })?;
         let policy = *policy;
+        let url_path = content.callback.url_path().into();
         let policy_bytes = content.bytes();
         // Check the quota after deduplication, so that a retry succeeds even when the client is
         // over quota. A task needs no additional quota if it is no larger than the one that it
@@ -120,6 +121,7 @@ impl Shard<'_, '_> {
             owner,
             client,
             policy,
+            url_path,
             policy_bytes,
             first_due_ms: start_ms,
             first_occurrence: 0,

@@ -36,7 +36,7 @@ impl Shard<'_, '_> {
         cursor: &CursorRow,
         failure: Failure,
     ) -> Result<(), StoreError> {
-        let policy = self.policy(task.policy)?;
+        let policy = self.policy(task)?;
         let (delivered_id, occurrence) = delivered_as(id, task, cursor.occurrence);
         let dead_letter_id = self.free_dead_letter_id(delivered_id)?;
         let due_ms = delivered_due(task, cursor);
@@ -167,6 +167,7 @@ impl Shard<'_, '_> {
         let task = TaskRow {
             owner: row.owner,
             client: row.client.clone(),
+            url_path: policy.callback.url_path().into(),
             policy_bytes: policy.bytes(),
             policy: self.add_policy(policy),
             first_due_ms: self.meta.now_ms,
@@ -226,13 +227,12 @@ impl Shard<'_, '_> {
             None => (child_task, 1, 0, tags.and_then(Tags::without_key)),
         };
         let payload = new_payload.map_or(payload, |bytes| self.add_payload(id, version, bytes));
-        let policy_bytes = policy.bytes();
-        let policy = self.add_policy(policy);
         let task = TaskRow {
             owner,
             client,
-            policy,
-            policy_bytes,
+            url_path: policy.callback.url_path().into(),
+            policy_bytes: policy.bytes(),
+            policy: self.add_policy(policy),
             first_due_ms: self.meta.now_ms,
             first_occurrence,
             recurrence: None,

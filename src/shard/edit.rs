@@ -43,12 +43,13 @@ impl Shard<'_, '_> {
             task.payload = self.add_payload(id, task.version, payload);
         }
         if callback.is_some() || retry.is_some() || dead_letter.is_some() {
-            let current = self.policy(before.policy)?;
+            let current = self.policy(&before)?;
             let policy = Policy {
                 callback: callback.unwrap_or(current.callback),
                 retry: retry.unwrap_or(current.retry),
                 dead_letter: dead_letter.unwrap_or(current.dead_letter),
             };
+            task.url_path = policy.callback.url_path().into();
             task.policy_bytes = policy.bytes();
             task.policy = self.add_policy(policy);
         }
@@ -106,7 +107,7 @@ impl Shard<'_, '_> {
         if Policy::fits_all_protocols(payload_bytes) {
             return Ok(Ok(()));
         }
-        let mut policy = self.policy(task.policy)?;
+        let mut policy = self.policy(task)?;
         policy.callback = change.callback.clone().unwrap_or(policy.callback);
         policy.dead_letter = change.dead_letter.clone().unwrap_or(policy.dead_letter);
         Ok(policy.check_payload(payload_bytes))

@@ -248,7 +248,7 @@ pub fn apply(
         history_per_namespace_max,
         history: BTreeMap::new(),
         schedule_outcomes: Vec::new(),
-        policies: policies.into_iter().map(|policy| (policy.id(), policy)).collect(),
+        policies: policies.into_iter().map(|policy| (policy.shared_id(), policy)).collect(),
         policy_changes: BTreeMap::new(),
         payloads: PayloadChanges::default(),
         usage: Usage::new(),
@@ -497,6 +497,7 @@ impl Shard<'_, '_> {
             if let Payload::Inline(payload) = &task.payload { payload.len() } else { 0 };
         let bytes = TASK_ROW_BYTES
             + payload_bytes
+            + task.url_path.len()
             + task.client.as_str().len()
             + task.tags.as_ref().map_or(0, Tags::bytes)
             + task.headers.as_ref().map_or(0, |headers| headers.bytes());
@@ -632,24 +633,25 @@ impl Shard<'_, '_> {
 
     /// Adds a policy that a request has created or imported, so that tasks can refer to it.
     fn add_policy(&mut self, policy: Policy) -> PolicyId {
-        let id = policy.id();
+        let id = policy.shared_id();
         self.policies.push((id, policy));
         id
     }
 
-    /// Returns a policy that a task refers to. It may be new in this batch and not stored yet.
-    fn policy(&self, id: PolicyId) -> Result<Policy, StoreError> {
-        let stored = self.rows.get(&Key::policy(self.group, id))?;
+    /// Returns a task's policy. It may be new in this batch and not stored yet.
+    fn policy(&self, task: &TaskRow) -> Result<Policy, StoreError> {
+        let stored = self.rows.get(&Key::policy(self.group, task.policy))?;
         let pending = || {
             self.policies
                 .iter()
-                .find(|(pending, _)| *pending == id)
+                .find(|(pending, _)| *pending == task.policy)
                 .map(|(_, policy)| policy.clone())
         };
-        stored.map(|row| row.policy).or_else(pending).ok_or_else(missing_policy)
+        let policy = stored.map(|row| row.policy).or_else(pending).ok_or_else(missing_policy)?;
+        Ok(policy.with_url_path(&task.url_path))
     }
 
-    /// Consumes the batch's policies. There can be one per request, if each task has its own URL.
+    /// Consumes the batch's policies. There can be one per request.
     fn store_policy_changes(&mut self) -> Result<(), StoreError> {
         let changes = std::mem::take(&mut self.policy_changes);
         if changes.len() > 1 {
@@ -669,7 +671,7 @@ impl Shard<'_, '_> {
                 continue;
             }
             let policy = existing.map(|row| row.policy).or_else(|| pending.remove(&id));
-            let policy = policy.ok_or_else(missing_policy)?;
+            let policy = policy.ok_or_else(missing_policy)?.with_url_path("");
             let bytes = POLICY_ROW_BYTES + policy.bytes();
             self.rows.put_sized(key, &PolicyRow { policy, tasks }, bytes);
         }
@@ -803,6 +805,17 @@ pub fn read_task(
     let stored = cursor.as_ref().map(|cursor| codec::decode(cursor)).transpose()?;
     let cursor = stored.unwrap_or_else(|| first_cursor(&task));
     Ok(Some((task, cursor)))
+}
+
+/// Reads a task's policy from outside the state machine. Returns `None` if the policy has since
+/// been deleted with its last task.
+pub fn read_policy(
+    rows: &dyn Rows,
+    group: GroupId,
+    task: &TaskRow,
+) -> Result<Option<Policy>, StoreError> {
+    let row = Key::policy(group, task.policy).read(rows)?;
+    Ok(row.map(|row| row.policy.with_url_path(&task.url_path)))
 }
 
 /// Loads the payload of a task that [`read_task`] returned. Returns `None` if the task has since

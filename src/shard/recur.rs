@@ -360,10 +360,12 @@ impl Shard<'_, '_> {
                 continue;
             };
             let attempts = self.attempts_made(&cursor);
-            if (task.policy, &task.payload) == (current.policy, &current.payload) {
+            if (task.policy, &task.url_path, &task.payload)
+                == (current.policy, &current.url_path, &current.payload)
+            {
                 started.extend(timing.supersedes.iter().copied().filter(|_| cursor.attempt == 1));
                 started.extend((attempts == cursor.attempt).then_some((id, occurrence, attempts)));
-            } else if self.policy(task.policy)?.callback.is_long_running() {
+            } else if self.policy(&task)?.callback.is_long_running() {
                 // After an edit, the next child task might look in another queue or partition.
                 self.add_cancellation_task(id, &task, &cursor)?;
             }

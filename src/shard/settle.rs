@@ -79,7 +79,7 @@ impl Shard<'_, '_> {
                 }
             }
             Outcome::Failed(failure) => {
-                let policy = self.policy(task.policy)?;
+                let policy = self.policy(&task)?;
                 let random = deterministic_random(id, occurrence, attempt.into());
                 // A workflow has no outages to wait for. Its run may be rejected for a quota that
                 // the copies themselves fill, and unlimited retries would then never free it.

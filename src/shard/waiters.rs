@@ -161,6 +161,7 @@ impl Shard<'_, '_> {
         TaskRow {
             owner,
             client: client.clone(),
+            url_path: policy.callback.url_path().into(),
             policy_bytes: policy.bytes(),
             policy: self.add_policy(policy),
             first_due_ms: self.meta.now_ms,

@@ -2,7 +2,8 @@
 //!
 //! Policies are interned: each shard stores a policy once under its content hash, and tasks refer
 //! to that hash. A task therefore keeps its settings after the session that created it ends, and
-//! a million tasks can share one copy.
+//! a million tasks can share one copy. Each task stores its own [URL path](Callback::url_path), so
+//! tasks that differ only in it share a policy too.
 
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
@@ -328,6 +329,15 @@ impl Callback {
     /// The URL of an HTTP callback, for sealing its credentials.
     pub fn http_url_mut(&mut self) -> Option<&mut String> {
         (self.protocol == Protocol::Http).then_some(&mut self.endpoint.0)
+    }
+
+    /// The path, query and fragment of an HTTP callback. Empty for other protocols.
+    pub fn url_path(&self) -> &str {
+        if self.protocol == Protocol::Http { UrlParts::new(&self.endpoint.0).rest } else { "" }
+    }
+
+    fn without_url_path(&self) -> &str {
+        &self.endpoint.0[..self.endpoint.0.len() - self.url_path().len()]
     }
 
     /// Sets the options. Fails if one is out of range or does not apply to the protocol.
@@ -674,8 +684,25 @@ impl Policy {
         Ok(())
     }
 
+    /// Replaces the callback's [URL path](Callback::url_path). `path` must be empty, or come from a
+    /// policy with the same [`Self::shared_id`].
+    pub fn with_url_path(mut self, path: &str) -> Self {
+        let origin_bytes = self.callback.without_url_path().len();
+        self.callback.endpoint.0.replace_range(origin_bytes.., path);
+        self
+    }
+
     /// Returns the content hash. Equal policies have equal IDs.
     pub fn id(&self) -> PolicyId {
+        self.id_with_endpoint(self.callback.endpoint.as_str())
+    }
+
+    /// The ID of the policy without its URL path, which is the form that a shard stores.
+    pub fn shared_id(&self) -> PolicyId {
+        self.id_with_endpoint(self.callback.without_url_path())
+    }
+
+    fn id_with_endpoint(&self, endpoint: &str) -> PolicyId {
         // Hash a dedicated representation, so that IDs survive changes to the storage encoding.
         let mut hash = Sha256::new();
         let retry = &self.retry;
@@ -685,7 +712,7 @@ impl Policy {
             text,
             "{}\0{}\0{}\0{:?}\0{}\0{}\0{}",
             self.callback.protocol,
-            self.callback.endpoint,
+            endpoint,
             retry.attempts_max,
             retry.backoff,
             retry.interval_ms,
@@ -811,6 +838,25 @@ mod tests {
         };
         assert_eq!(policy("tcp://h:1").id(), policy("h:1").id());
         assert_ne!(policy("h:2").id(), policy("h:1").id());
+    }
+
+    #[test]
+    fn shared_id_ignores_only_the_url_path() {
+        let policy = |url: &str| {
+            let callback = Callback::from_url(url).unwrap().unwrap();
+            Policy { callback, retry: Retry::default(), dead_letter: None }
+        };
+        for (url, shared) in [
+            ("https://u:p@h:1/a@b?c=http://d#envelope", "https://u:p@h:1"),
+            ("http://h?a", "http://h"),
+            ("http://h", "http://h"),
+            ("udp://h:1#envelope", "udp://h:1#envelope"),
+        ] {
+            let full = policy(url);
+            assert_eq!(full.shared_id(), policy(shared).id(), "{url}");
+            assert_eq!(full.clone().with_url_path(""), policy(shared));
+            assert_eq!(policy(shared).with_url_path(full.callback.url_path()), full);
+        }
     }
 
     #[test]

@@ -130,6 +130,7 @@ impl Fixture {
             owner: Owner::default(),
             client: "me".parse().unwrap(),
             policy: PolicyId([0; 16]),
+            url_path: Box::default(),
             policy_bytes: 0,
             expires_after_ms: 0,
             first_due_ms,

@@ -110,8 +110,12 @@ pub struct TaskRow {
     pub owner: Owner,
     /// The owner's name at creation, which is sent to receivers.
     pub client: ClientId,
+    /// See [`Policy::shared_id`].
     pub policy: PolicyId,
-    /// [`Policy::bytes`] of `policy`. Every task counts them, even if it shares the policy.
+    /// The part of the callback that the policy row omits. See [`Policy::with_url_path`].
+    pub url_path: Box<str>,
+    /// [`Policy::bytes`], including `url_path`. Every task counts them, even if it shares the
+    /// policy.
     pub policy_bytes: usize,
     pub first_due_ms: InstantMs,
     /// The occurrence that is due at `first_due_ms`: 0, unless the task was rescheduled.
@@ -484,8 +488,8 @@ impl CursorRow {
     }
 }
 
-/// A policy and the number of tasks in the shard that use it. The row is deleted when that number
-/// reaches zero.
+/// A policy without its URL path, and the number of tasks in the shard that use it. The row is
+/// deleted when that number reaches zero.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyRow {
     pub policy: Policy,

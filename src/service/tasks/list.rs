@@ -15,11 +15,12 @@
 use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use boomerang_core::{
-    AccessScope, GroupId, InstantMs, Invalid, NamespaceId, Owner, Permission, PolicyId, Tags,
-    TaskId,
+    AccessScope, GroupId, InstantMs, Invalid, NamespaceId, Owner, Permission, Policy, PolicyId,
+    Protocol, Tags, TaskId,
 };
 use boomerang_schema::keys::{HistoryTag, Index, Key, TagKind, prefix_end};
 use boomerang_schema::rows::{CursorRow, DueIndexRow, HistoryRow, NEVER, TaskRow};
@@ -312,8 +313,8 @@ pub(crate) struct Filter {
     name_part: String,
     labels: Vec<LabelFilter>,
     callback_prefix: String,
-    /// Caches whether each policy's callback starts with `callback_prefix`.
-    callback_matches: RefCell<HashMap<PolicyId, bool>>,
+    /// Caches [`Self::matched_bytes`], because many tasks share a policy.
+    callback_matches: RefCell<HashMap<PolicyId, Option<usize>>>,
 }
 
 impl Filter {
@@ -540,7 +541,7 @@ impl Filter {
         else {
             return Ok(None);
         };
-        if !self.policy_matches_callback(node, group, found.0.policy)? {
+        if !self.matches_callback(node, group, &found.0)? {
             return Ok(None);
         }
         Ok(Some((id, found.0, found.1)))
@@ -570,30 +571,40 @@ impl Filter {
             return Ok(true);
         }
         let rows = table::Policy::range(group).scan(store, POLICIES_MAX)?;
-        let mut urls = rows.iter().map(|(_, row)| redacted_url(&row.policy.callback));
-        Ok(rows.len() == POLICIES_MAX || urls.any(|url| url.starts_with(&self.callback_prefix)))
+        let may_match = rows.iter().any(|(_, row)| self.matched_bytes(&row.policy).is_some());
+        Ok(rows.len() == POLICIES_MAX || may_match)
     }
 
-    /// Whether the policy's callback matches `callback_prefix`. Cached, because many tasks share a
-    /// policy.
-    fn policy_matches_callback(
+    /// How much of `callback_prefix` a stored policy matches. A task's URL path must start with the
+    /// rest. `None` if no task with the policy can match.
+    fn matched_bytes(&self, policy: &Policy) -> Option<usize> {
+        let url = redacted_url(&policy.callback);
+        if url.starts_with(&self.callback_prefix) {
+            return Some(self.callback_prefix.len());
+        }
+        let has_path = policy.callback.protocol == Protocol::Http;
+        (has_path && self.callback_prefix.starts_with(&url)).then_some(url.len())
+    }
+
+    fn matches_callback(
         &self,
         node: &Node,
         group: GroupId,
-        policy: PolicyId,
+        task: &TaskRow,
     ) -> Result<bool, StoreError> {
         if self.callback_prefix.is_empty() {
             return Ok(true);
         }
-        if let Some(cached) = self.callback_matches.borrow().get(&policy) {
-            return Ok(*cached);
-        }
-        let row = Key::policy(group, policy).read(&node.store)?;
-        // The policy may have been deleted with its last task.
-        let Some(row) = row else { return Ok(false) };
-        let is_match = redacted_url(&row.policy.callback).starts_with(&self.callback_prefix);
-        self.callback_matches.borrow_mut().insert(policy, is_match);
-        Ok(is_match)
+        let matched = match self.callback_matches.borrow_mut().entry(task.policy) {
+            Entry::Occupied(cached) => *cached.get(),
+            Entry::Vacant(vacant) => {
+                let row = Key::policy(group, task.policy).read(&node.store)?;
+                // The policy may have been deleted with its last task.
+                let Some(row) = row else { return Ok(false) };
+                *vacant.insert(self.matched_bytes(&row.policy))
+            }
+        };
+        Ok(matched.is_some_and(|bytes| task.url_path.starts_with(&self.callback_prefix[bytes..])))
     }
 
     fn matches(&self, task: &TaskRow, cursor: &CursorRow) -> bool {
@@ -857,9 +868,14 @@ mod tests {
         for endpoint in ["http://shop/a", "http://me:swordfish@shop/b", "http://other/"] {
             fixture.call(&fixture.client(), task_calling(endpoint)).await.unwrap();
         }
-        for (callback_prefix, count) in
-            [("http://shop/", 2), ("http://me:", 0), ("http", 3), ("tcp://", 0)]
-        {
+        for (callback_prefix, count) in [
+            ("http://shop/", 2),
+            ("http://shop/b", 1),
+            ("http://shop/c", 0),
+            ("http://me:", 0),
+            ("http", 3),
+            ("tcp://", 0),
+        ] {
             let request =
                 ListTasksRequest { callback_prefix: callback_prefix.into(), ..Default::default() };
             let found = fixture.call(&fixture.client(), request).await.unwrap().tasks;

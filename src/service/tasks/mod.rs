@@ -213,8 +213,7 @@ pub(crate) fn details(
     id: TaskId,
     (task, cursor, payload): (TaskRow, CursorRow, Bytes),
 ) -> Result<TaskDetails, Problem> {
-    let policy = Key::policy(group, task.policy).read(&node.store)?;
-    let policy = policy.map(|row| row.policy);
+    let policy = boomerang_shard::read_policy(&node.store, group, &task)?;
     let (_, occurrence) = boomerang_shard::delivered_as(id, &task, cursor.occurrence);
     let (timetable, anchor_ms) = task
         .timetable()

@@ -6,7 +6,7 @@ use boomerang_base::events::EventType;
 use boomerang_core::Invalid;
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::{PolicyRow, TaskRow};
+use boomerang_schema::rows::TaskRow;
 use boomerang_shard::{Change, Reply};
 use boomerang_wire::convert::{callback_from, dead_letter_from, headers_from, retry_from};
 use boomerang_wire::proto::{UpdateTaskRequest, UpdateTaskResponse};
@@ -51,8 +51,8 @@ fn check_kept_targets(
     let Some(task) = task.filter(|task| target.access_scope.contains(task.owner)) else {
         return Ok(());
     };
-    let row = Key::policy(target.group, task.policy).read(&node.store)?;
-    let PolicyRow { policy, .. } = row.ok_or_else(|| {
+    let policy = boomerang_shard::read_policy(&node.store, target.group, &task)?;
+    let policy = policy.ok_or_else(|| {
         Problem::overloaded("the task is being changed; nothing was changed", BUSY_RETRY)
     })?;
     let callback = change.callback.is_none().then_some(&policy.callback);

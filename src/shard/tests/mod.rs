@@ -10,6 +10,7 @@ mod dead_letter_copies;
 pub(crate) mod feed;
 mod golden;
 mod parking;
+mod policies;
 mod quotas;
 mod recurrence_races;
 mod restore;
@@ -193,8 +194,7 @@ impl TestShard {
                     tasks += 1;
                     let (task, cursor) = read_task(&self.rows, GROUP, id).unwrap().unwrap();
                     *policy_uses.entry(task.policy).or_default() += 1;
-                    let PolicyRow { policy, .. } =
-                        self.get(&Key::policy(GROUP, task.policy)).unwrap();
+                    let policy = read_policy(&self.rows, GROUP, &task).unwrap().unwrap();
                     assert_eq!(task.policy_bytes, policy.bytes(), "policy size of {id}");
                     for usage_owner in task.owner.usage_owners() {
                         let usage = expected_usage.entry(usage_owner).or_default();

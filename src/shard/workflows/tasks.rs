@@ -43,7 +43,7 @@ impl Shard<'_, '_> {
             Outcome::AcknowledgedWithOutput(output) => Ok(output.clone()),
             Outcome::Failed(failure)
                 if !failure.is_final
-                    && cursor.attempt < self.policy(task.policy)?.retry.attempts_max
+                    && cursor.attempt < self.policy(task)?.retry.attempts_max
                     && !self.is_stopping(id, step_task)? =>
             {
                 return Ok(false);
@@ -257,8 +257,7 @@ impl Driver<'_, '_, '_> {
         let Some((task, cursor)) = self.shard.task_and_cursor(id)? else { return Ok(()) };
         let maybe_in_flight = self.shard.is_covered_by_watermark(&cursor);
         row.attempts = self.shard.attempts_made(&cursor);
-        let must_cancel =
-            maybe_in_flight && self.shard.policy(task.policy)?.callback.is_long_running();
+        let must_cancel = maybe_in_flight && self.shard.policy(&task)?.callback.is_long_running();
         // A running step has a reason only if its queue has not accepted its job.
         if must_cancel && self.may_compensate() && row.reason.is_empty() {
             self.run.active_steps += 1;
@@ -317,6 +316,7 @@ impl Driver<'_, '_, '_> {
         TaskRow {
             owner: self.spec.owner,
             client: self.spec.client.clone(),
+            url_path: policy.callback.url_path().into(),
             policy_bytes: policy.bytes(),
             policy: self.shard.add_policy(policy),
             first_due_ms: due_ms,

@@ -415,6 +415,7 @@ pub fn fill(store: &Store) {
             owner,
             client: client.clone(),
             policy: policy().id(),
+            url_path: "/orders/17".into(),
             policy_bytes: policy().bytes(),
             expires_after_ms: 0,
             first_due_ms: 5,
