@@ -149,6 +149,20 @@ impl<'a> Overlay<'a> {
         self.put_sized(key, value, codec::DEFAULT_CAPACITY);
     }
 
+    /// Like [`Overlay::put`], but writes nothing if the row has this value. It reads the row, so use
+    /// it only for cached kinds.
+    pub fn put_if_changed<K: StateRow>(
+        &mut self,
+        key: RowKey<K>,
+        value: &K::Value,
+    ) -> Result<(), StoreError> {
+        let value = codec::encode(self.format, value);
+        if self.get_encoded(&key)?.as_deref() != Some(&value[..]) {
+            self.put_encoded(key.0, value, K::FLAGS);
+        }
+        Ok(())
+    }
+
     /// Like [`Overlay::put`]. `bytes` is the approximate encoded size.
     pub fn put_sized<K: StateRow>(&mut self, key: RowKey<K>, value: &K::Value, bytes: usize) {
         self.put_encoded(key.0, codec::encode_sized(self.format, value, bytes), K::FLAGS);
@@ -341,6 +355,18 @@ mod tests {
         let writes = rows.into_writes();
         base.store(writes);
         assert_eq!(base.0.keys().cloned().collect::<Vec<_>>(), [key(2).0, key(3).0]);
+    }
+
+    #[test]
+    fn unchanged_row_is_not_written() {
+        let base = stored(1..3);
+        let mut rows = Overlay::new(&base);
+        rows.set_format(Format::NEWEST);
+        for number in 1..4 {
+            rows.put_if_changed(key(number), &1u64).unwrap();
+        }
+        let written = sort_writes(rows.into_writes()).into_iter().map(|(key, _)| key);
+        assert_eq!(written.collect::<Vec<_>>(), [key(2).0, key(3).0]);
     }
 
     #[test]

@@ -279,11 +279,11 @@ pub fn apply(
     shard.store_payloads()?;
     shard.store_history()?;
     shard.store_schedule_outcomes()?;
-    shard.store_usage();
+    shard.store_usage()?;
     shard.store_feed_records()?;
     shard.store_expiries();
     shard.store_senders();
-    shard.store_partitions();
+    shard.store_partitions()?;
     shard.store_concurrency_keys();
     Ok(Applied { replies, effects: shard.effects })
 }
@@ -653,7 +653,8 @@ impl Shard<'_, '_> {
 
     /// Consumes the batch's policies. There can be one per request.
     fn store_policy_changes(&mut self) -> Result<(), StoreError> {
-        let changes = std::mem::take(&mut self.policy_changes);
+        let mut changes = std::mem::take(&mut self.policy_changes);
+        changes.retain(|_, change| *change != 0);
         if changes.len() > 1 {
             self.rows
                 .prefetch(changes.keys().map(|id| Key::policy(self.group, *id).into()).collect())?;

@@ -118,14 +118,15 @@ impl Shard<'_, '_> {
         })
     }
 
-    pub(crate) fn store_usage(&mut self) {
+    pub(crate) fn store_usage(&mut self) -> Result<(), StoreError> {
         for (owner, usage) in std::mem::take(&mut self.usage) {
             let key = Key::usage(self.group, owner);
             // Every task and dead letter has a size.
             match usage.bytes_without_history() + usage.history_bytes {
                 0 => self.rows.delete(key),
-                _ => self.rows.put(key, &usage),
+                _ => self.rows.put_if_changed(key, &usage)?,
             }
         }
+        Ok(())
     }
 }

@@ -154,7 +154,9 @@ impl Store {
         self.owner_index.write(
             self.engine.as_ref(),
             writes.into_iter().inspect(|(key, write)| guard.invalidate(key, write)),
-        )
+        )?;
+        guard.succeed();
+        Ok(())
     }
 
     pub fn get_state(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {

@@ -1,12 +1,13 @@
-//! Caches rows that almost every request reads but that rarely change: queue settings, workers and
-//! the calendar revision.
+//! Caches small rows that almost every request reads: settings, such as those of queues, and the
+//! counters that each log entry rewrites, such as quota usage.
 //!
-//! These rows are slow to look up. Each one soon ends up in the oldest SST file, or does not exist
-//! at all, so a lookup checks the Bloom filter of every file. On a node that leases jobs or fires
-//! cron schedules, those lookups would be a tenth of the work without this cache.
+//! Settings are slow to look up. Each one soon ends up in the oldest SST file, or does not exist at
+//! all, so a lookup checks the Bloom filter of every file. On a node that leases jobs or fires cron
+//! schedules, those lookups would be a tenth of the work without this cache.
 //!
-//! The cache never returns stale data: a row is evicted before it is written, and a read that
-//! overlaps such a write is not cached.
+//! The cache is write-through, and never returns stale data. A row is evicted before it is written,
+//! and its new value is cached once the write has succeeded. A read or write that overlaps another
+//! write of cacheable rows caches nothing.
 
 use std::collections::HashMap;
 
@@ -25,11 +26,13 @@ const ENTRY_BYTES: usize = 96;
 #[derive(Default)]
 pub(crate) struct RowCache(Mutex<CacheState>);
 
+/// `None` stands for the absence of a row.
+type CachedRows = HashMap<Key, Option<Vec<u8>>>;
+
 #[derive(Default)]
 struct CacheState {
-    /// `None` caches the absence of a row.
-    rows: HashMap<Key, Option<Vec<u8>>>,
-    /// Total size of all entries inserted since the last clear, including evicted ones.
+    rows: CachedRows,
+    /// Total size of the entries.
     bytes: usize,
     /// Number of writes in progress that affect cacheable rows.
     writes_in_progress: usize,
@@ -38,18 +41,41 @@ struct CacheState {
     writes_completed: u64,
 }
 
+fn entry_bytes(key: &Key, value: Option<&[u8]>) -> usize {
+    ENTRY_BYTES + key.as_ref().len() + value.map_or(0, <[u8]>::len)
+}
+
 impl CacheState {
+    fn insert(&mut self, key: Key, value: Option<Vec<u8>>) {
+        if self.bytes > BYTES_MAX {
+            self.clear();
+        }
+        self.remove(&key);
+        self.bytes += entry_bytes(&key, value.as_deref());
+        self.rows.insert(key, value);
+    }
+
+    /// Returns whether the row was cached.
+    fn remove(&mut self, key: &Key) -> bool {
+        let Some(value) = self.rows.remove(key) else { return false };
+        self.bytes -= entry_bytes(key, value.as_deref());
+        true
+    }
+
     fn clear(&mut self) {
         self.rows.clear();
         self.bytes = 0;
     }
 }
 
-/// Covers one write to the engine. From its first invalidation until it is dropped, nothing is
-/// added to the cache.
+/// Covers one write to the engine. From its first invalidation until it is dropped, nothing else
+/// adds to the cache.
 pub(crate) struct WriteGuard<'a> {
     cache: &'a RowCache,
-    has_invalidated: bool,
+    /// [`CacheState::writes_completed`] at the first invalidation, if there was one.
+    started_at: Option<u64>,
+    /// The new values of the evicted rows.
+    updates: CachedRows,
 }
 
 impl RowCache {
@@ -72,45 +98,58 @@ impl RowCache {
         let value = read()?;
         let mut state = self.0.lock();
         if state.writes_in_progress == 0 && state.writes_completed == writes_completed {
-            if state.bytes > BYTES_MAX {
-                state.clear();
-            }
-            state.bytes += ENTRY_BYTES + key.as_ref().len() + value.as_ref().map_or(0, Vec::len);
-            state.rows.insert(key.clone(), value.clone());
+            state.insert(key.clone(), value.clone());
         }
         Ok(value)
     }
 
     pub fn start_write(&self) -> WriteGuard<'_> {
-        WriteGuard { cache: self, has_invalidated: false }
+        WriteGuard { cache: self, started_at: None, updates: HashMap::new() }
     }
 }
 
 impl WriteGuard<'_> {
     /// Evicts the rows that `write` changes. Call it before the write reaches the engine.
     pub fn invalidate(&mut self, key: &Key, write: &Write) {
-        if matches!(write, Write::DeleteRange(_)) {
-            self.invalidate_all();
-        } else if StateKey::flags(key.as_ref()).is_cached() {
-            self.evict(|state| drop(state.rows.remove(key)));
+        let value = match write {
+            Write::DeleteRange(_) => return self.invalidate_all(),
+            _ if !StateKey::flags(key.as_ref()).is_cached() => return,
+            Write::Put(value) | Write::PutOnce(value) | Write::ReplaceOnce(value) => Some(value),
+            Write::Delete | Write::DeleteOnce => None,
+        };
+        // One write to the engine can change a row several times.
+        if self.evict(|state| state.remove(key)) || self.updates.contains_key(key) {
+            self.updates.insert(key.clone(), value.cloned());
         }
     }
 
     pub fn invalidate_all(&mut self) {
+        self.updates.clear();
         self.evict(CacheState::clear);
     }
 
-    fn evict(&mut self, evict: impl FnOnce(&mut CacheState)) {
+    /// Caches the new values. Call it only if the engine has stored them.
+    pub fn succeed(mut self) {
+        let Some(started_at) = self.started_at else { return };
         let mut state = self.cache.0.lock();
-        state.writes_in_progress +=
-            usize::from(!std::mem::replace(&mut self.has_invalidated, true));
-        evict(&mut state);
+        if state.writes_in_progress == 1 && state.writes_completed == started_at {
+            self.updates.drain().for_each(|(key, value)| state.insert(key, value));
+        }
+    }
+
+    fn evict<T>(&mut self, evict: impl FnOnce(&mut CacheState) -> T) -> T {
+        let mut state = self.cache.0.lock();
+        if self.started_at.is_none() {
+            self.started_at = Some(state.writes_completed);
+            state.writes_in_progress += 1;
+        }
+        evict(&mut state)
     }
 }
 
 impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
-        if self.has_invalidated {
+        if self.started_at.is_some() {
             let mut state = self.cache.0.lock_ignoring_poison();
             state.writes_in_progress -= 1;
             state.writes_completed += 1;
@@ -138,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn caches_only_rarely_written_rows_within_limit() {
+    fn caches_only_flagged_rows_within_limit() {
         let cache = RowCache::default();
         assert_eq!([1, 2].map(|stored| get(&cache, &key(0), stored)), [1, 1]);
         assert_eq!([1, 2].map(|stored| get(&cache, &Key::applied(GROUP), stored)), [1, 2]);
@@ -170,6 +209,33 @@ mod tests {
         overlapping(&mut || {});
         overlapping(&mut || guard = None);
         assert_eq!([2, 3].map(|stored| get(&cache, &key(0), stored)), [2, 2]);
+    }
+
+    #[test]
+    fn only_successful_undisturbed_write_is_cached() {
+        let put = |value: u8| (key(0), Write::Put(vec![value]));
+        let delete_range = (key(0), Write::DeleteRange(key(1)));
+        // The engine returns 9, so any other value comes from the cache.
+        for (name, writes, overlaps, succeeds, expected) in [
+            ("one put", vec![put(2)], false, true, 2),
+            ("two puts", vec![put(2), put(3)], false, true, 3),
+            ("range deletion", vec![put(2), delete_range], false, true, 9),
+            ("overlapping write", vec![put(2)], true, true, 9),
+            ("failed write", vec![put(2)], false, false, 9),
+        ] {
+            let cache = RowCache::default();
+            get(&cache, &key(0), 1);
+            let mut guard = cache.start_write();
+            writes.iter().for_each(|(key, write)| guard.invalidate(key, write));
+            if overlaps {
+                cache.start_write().invalidate_all();
+            }
+            match succeeds {
+                true => guard.succeed(),
+                false => drop(guard),
+            }
+            assert_eq!(get(&cache, &key(0), 9), expected, "{name}");
+        }
     }
 
     #[test]

@@ -28,7 +28,7 @@ pub struct Flags(pub(super) u8);
 pub(super) const SCAN: u8 = 0;
 /// Read by point lookup, and therefore added to Bloom filters.
 pub(super) const POINT: u8 = 1;
-/// Small, and read far more often than written.
+/// Small, and read by most requests or log entries. The store's row cache holds it.
 pub(super) const CACHED: u8 = 2;
 /// Never written twice without a delete in between. See [`crate::overlay`].
 pub(super) const WRITE_ONCE: u8 = 4;

@@ -74,7 +74,7 @@ rows! {
 
     LastApplied [8, 1]: applied() -> Applied, POINT;
     Membership [8, 2]: membership() -> AppliedMembershipRow, POINT;
-    ShardMeta [8, 3]: shard_meta() -> ShardMetaRow, POINT;
+    ShardMeta [8, 3]: shard_meta() -> ShardMetaRow, POINT | CACHED;
     /// The slots that the shard owns.
     Owned [8, 5]: owned() -> OwnedRow, POINT | CACHED;
     /// The cluster's slot map.
@@ -89,7 +89,7 @@ rows! {
     Cursor [3]: cursor(id: TaskId) -> CursorRow, POINT, slot = id.slot();
     /// Lists the task's child tasks.
     ChildTasks [14]: child_tasks(id: TaskId) -> ChildTasksRow, POINT, slot = id.slot();
-    Policy [4]: policy(id: PolicyId) -> PolicyRow, POINT;
+    Policy [4]: policy(id: PolicyId) -> PolicyRow, POINT | CACHED;
     Payload [19]: payload(id: PayloadId) -> PayloadRow,
         POINT | WRITE_ONCE | OPAQUE, slot = id.task.slot();
     /// The payload's reference count.
@@ -109,7 +109,7 @@ rows! {
     /// Deduplication state for a sender: a client instance that numbers its create requests.
     Sender [16]: sender(hash: IdempotencyHash) -> SenderRow, POINT, slot = hash.slot();
     /// The owner's quota usage in this shard.
-    Usage [21]: usage(owner: Owner) -> UsageRow, POINT;
+    Usage [21]: usage(owner: Owner) -> UsageRow, POINT | CACHED;
 
     // Indexes of unfinished tasks.
 
@@ -145,7 +145,7 @@ rows! {
         history_by_tag(hour: Hour, namespace: NamespaceId, tag: Finished, id: HistoryId) -> (),
         SCAN, slot = id.task.slot();
     /// Counts the history entries of a client or namespace in the hour.
-    HistoryUse [22]: history_use(hour: Hour, owner: Owner) -> HistoryUseRow, POINT;
+    HistoryUse [22]: history_use(hour: Hour, owner: Owner) -> HistoryUseRow, POINT | CACHED;
     /// Maps the hash of a task key to the last task that finished with it in the hour.
     FinishedTaskKey [81]: finished_task_key(hour: Hour, key: IdempotencyHash) -> TaskKeyRow,
         POINT, slot = key.slot();
@@ -197,7 +197,7 @@ rows! {
     /// Counts the queues whose [creator](QueueRow::creator) is this client. Deleted at 0.
     CreatedQueues [74] in SYSTEM: created_queues(owner: Owner) -> u64, POINT;
     QueuePartition [32]: partition(partition: Partition) -> PartitionRow,
-        POINT, slot = partition.slot;
+        POINT | CACHED, slot = partition.slot;
     /// Keeps a delayed request from adding a job to a deleted queue. The value is the version that
     /// the queue's settings had when the queue was deleted.
     ///
@@ -217,7 +217,8 @@ rows! {
     JobStep [113]: job_step(id: TaskId, number: u32) -> JobStepRow,
         POINT | OPAQUE, slot = id.slot();
     RemovedSteps [114]: removed_steps(id: TaskId) -> RemovedStepsRow, POINT, slot = id.slot();
-    Lane [33]: lane(partition: Partition, lane: Hash) -> LaneRow, POINT, slot = partition.slot;
+    Lane [33]: lane(partition: Partition, lane: Hash) -> LaneRow,
+        POINT | CACHED, slot = partition.slot;
     /// The state of a concurrency key that has unfinished jobs, overrides or a recent claim.
     ConcurrencyKey [34]: concurrency_key(partition: Partition, hash: Hash) -> ConcurrencyKeyRow,
         POINT, slot = partition.slot;

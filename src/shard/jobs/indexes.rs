@@ -91,10 +91,11 @@ impl Shard<'_, '_> {
             .ok_or_else(|| StoreError::corrupt("a job", "its partition is missing"))
     }
 
-    pub(crate) fn store_partitions(&mut self) {
+    pub(crate) fn store_partitions(&mut self) -> Result<(), StoreError> {
         for (partition, row) in std::mem::take(&mut self.partitions) {
-            self.rows.put(Key::partition(self.group, partition), &row);
+            self.rows.put_if_changed(Key::partition(self.group, partition), &row)?;
         }
+        Ok(())
     }
 
     /// Writes a row if `change` is 1, and deletes it if `change` is -1.
