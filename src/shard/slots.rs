@@ -291,6 +291,7 @@ impl Shard<'_, '_> {
             }
             match &parsed {
                 StateKey::DueIndex(key) => self.meta.due_index_start.schedule(key.due_ms),
+                StateKey::Job(key) => self.meta.job_id_max = self.meta.job_id_max.max(Some(key.id)),
                 StateKey::Idempotency(key) => {
                     let idempotency: IdempotencyRow = codec::decode(&value)?;
                     expiries.entry(idempotency.expires_ms).or_default().push(key.hash);

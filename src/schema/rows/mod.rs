@@ -862,6 +862,8 @@ pub struct ShardMetaRow {
     /// When the shard was last restored from a backup or recovered from a lost quorum; 0 if never.
     /// In the system shard, the latest recovery that any shard has reported.
     pub rollback_ms: InstantMs,
+    /// No job in the shard has a greater ID, so a greater one is known to be free without a lookup.
+    pub job_id_max: Option<TaskId>,
     pub test_field: TestField,
 }
 

@@ -247,7 +247,8 @@ impl Shard<'_, '_> {
             );
             // Skip an ID that is taken: another queue in this slot could have a name crafted to
             // produce the same IDs.
-            if self.job(id)?.is_none() {
+            if Some(id) > self.meta.job_id_max || self.job(id)?.is_none() {
+                self.meta.job_id_max = self.meta.job_id_max.max(Some(id));
                 return Ok((id, number));
             }
         }

@@ -2,6 +2,7 @@
 //! check all indexes and counters against the job rows.
 
 pub(crate) mod flow_control;
+mod ids;
 pub(crate) mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
