@@ -64,6 +64,8 @@ use crate::spans::AttemptSpans;
 const END_WAIT_BATCH_MAX: usize = 1_024;
 /// Up to this many rows are read without telling the runtime that the thread will block.
 const INLINE_READ_ROWS_MAX: usize = 16;
+/// The same for the size of a payload.
+const INLINE_READ_BYTES_MAX: usize = 4 * 1024;
 /// Limits how long a burst (many tasks of one client that are due at once) is throttled. Throttling
 /// stops when a recurring task in the burst is late by more than its interval divided by this
 /// number. Otherwise the tasks at the end of the burst could still be queued when their next
@@ -742,9 +744,11 @@ impl Dispatcher {
         let owned_before = owns_slot();
         let reread =
             || Ok(boomerang_shard::read_task(store, group, id)?.map(|(task, _)| task.payload));
-        match blocking::in_place(|| {
-            boomerang_shard::with_payload(store, group, payload, |payload| payload, reread)
-        }) {
+        let is_small = payload.size() <= INLINE_READ_BYTES_MAX;
+        let load =
+            || boomerang_shard::with_payload(store, group, payload, |payload| payload, reread);
+        let loaded = if is_small { load() } else { blocking::in_place(load) };
+        match loaded {
             // The slot is migrating. A migration does not add or remove a task's rows atomically,
             // so a missing payload is not an error.
             Err(_) if !(owned_before && owns_slot()) => Ok(None),

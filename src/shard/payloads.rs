@@ -19,8 +19,9 @@ use bytes::Bytes;
 use crate::Shard;
 
 /// Payloads up to this size are stored inline in the task row. A separate row adds about as much
-/// overhead as a whole task, which is too much for a small payload.
-const INLINE_BYTES_MAX: usize = 1024;
+/// overhead as a whole task, which is too much for a small payload. The limit keeps a
+/// typical task row below the size at which the store moves a value to a blob file.
+const INLINE_BYTES_MAX: usize = 256;
 /// Upper bound on the bytes that encoding adds to a payload in its row.
 const ROW_BYTES: usize = 16;
 
@@ -54,8 +55,11 @@ impl Shard<'_, '_> {
     }
 
     pub(crate) fn store_payloads(&mut self) -> Result<(), StoreError> {
-        let PayloadChanges { mut new, uses } = std::mem::take(&mut self.payloads);
-        for (id, change) in uses.into_iter().filter(|(_, change)| *change != 0) {
+        let PayloadChanges { mut new, mut uses } = std::mem::take(&mut self.payloads);
+        uses.retain(|_, change| *change != 0);
+        let stored = uses.keys().filter(|id| !new.contains_key(*id));
+        self.rows.prefetch(stored.map(|id| Key::payload_uses(self.group, *id).into()).collect())?;
+        for (id, change) in uses {
             let key = Key::payload(self.group, id);
             let uses_key = Key::payload_uses(self.group, id);
             let payload = new.remove(&id);

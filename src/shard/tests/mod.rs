@@ -10,6 +10,7 @@ mod dead_letter_copies;
 pub(crate) mod feed;
 mod golden;
 mod parking;
+mod payloads;
 mod policies;
 mod quotas;
 mod recurrence_races;
