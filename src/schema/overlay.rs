@@ -149,8 +149,8 @@ impl<'a> Overlay<'a> {
         self.put_sized(key, value, codec::DEFAULT_CAPACITY);
     }
 
-    /// Like [`Overlay::put`], but writes nothing if the row has this value. It reads the row, so use
-    /// it only for cached kinds.
+    /// Like [`Overlay::put`], but writes nothing if the row has this value. It reads the row, so
+    /// use it only for cached kinds.
     pub fn put_if_changed<K: StateRow>(
         &mut self,
         key: RowKey<K>,

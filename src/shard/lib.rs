@@ -343,6 +343,11 @@ impl Shard<'_, '_> {
         let mut keys = Vec::new();
         let mut last_sender = None;
         for request in requests {
+            if let Request::Create(Create { owner, tags: Some(tags), .. }) = request
+                && let Some(key) = tags.key_hash(*owner)
+            {
+                keys.push(Key::task_key(self.group, key).into());
+            }
             match request {
                 Request::Settle(Settle { id, .. }) | Request::SettleOverdue(id) => {
                     keys.extend(task_row_keys(self.group, *id));
@@ -655,10 +660,6 @@ impl Shard<'_, '_> {
     fn store_policy_changes(&mut self) -> Result<(), StoreError> {
         let mut changes = std::mem::take(&mut self.policy_changes);
         changes.retain(|_, change| *change != 0);
-        if changes.len() > 1 {
-            self.rows
-                .prefetch(changes.keys().map(|id| Key::policy(self.group, *id).into()).collect())?;
-        }
         let mut pending = BTreeMap::from_iter(std::mem::take(&mut self.policies));
         for (id, change) in changes {
             let key = Key::policy(self.group, id);
