@@ -20,6 +20,7 @@ use jepsen::fault::FaultKind;
 use jepsen::history::{Meta, stored};
 use jepsen::report;
 use jepsen::run::{self, Outcome, RunError, RunSettings};
+use jepsen::sim::scale::{self, ScaleSettings, Stage};
 use jepsen::sim::{self, BatchSettings};
 use jepsen::soak;
 use jepsen::workload::{self, WorkloadSettings};
@@ -36,6 +37,7 @@ Examples:
   jepsen run --time 1h --seed 7 --faults kill,partition,clock
   jepsen run --soak --time 30m
   jepsen sim --runs 10000 --seed 1
+  jepsen scale --stages 3/4,6/16 --time-limit 5m
   jepsen backup
   jepsen check jepsen-report/history.jsonl"
 )]
@@ -59,6 +61,10 @@ enum Command {
     #[command(after_help = "To reproduce a failed simulation, run `jepsen sim --runs 1 --seed N` \
                             with its seed and the same build.")]
     Sim(Sim),
+    /// Grow a simulated cluster under load, and count its messages and log entries
+    #[command(after_help = "Injects no faults. Fails if an acknowledged task is lost. Use an \
+                            optimized build for the default stages.")]
+    Scale(Scale),
     /// Back up a three-node cluster under load, destroy it, and restore it into a new one
     #[command(after_help = "Runs on loopback, and does not require root.")]
     Backup(Backup),
@@ -188,6 +194,23 @@ struct Sim {
     out: PathBuf,
 }
 
+#[derive(Args)]
+struct Scale {
+    /// Sizes to grow through. The shard count can grow by at most a factor of 8 per stage
+    #[arg(long, value_name = "NODES/SHARDS", value_delimiter = ',')]
+    #[arg(default_value = "3/4,6/16,12/64,24/192,48/512")]
+    stages: Vec<Stage>,
+    /// Real time after which to stop and report what was reached
+    #[arg(long, value_name = "DURATION", default_value = "20m", value_parser = parse_duration)]
+    time_limit: Duration,
+    /// Requests per second and node
+    #[arg(long, value_name = "N", default_value_t = 10, value_parser = value_parser!(u16).range(1..=10_000))]
+    rate: u16,
+    /// Seed for all random choices
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    seed: u64,
+}
+
 fn main() -> ExitCode {
     let cli = Cli::parse();
     match EnvFilter::try_new(&cli.log) {
@@ -199,6 +222,7 @@ fn main() -> ExitCode {
     match cli.command {
         Command::Run(run) => run_cluster(run),
         Command::Sim(sim) => simulate(sim),
+        Command::Scale(args) => measure_scale(args),
         Command::Backup(args) => test_backup(args),
         Command::Check(check) => check_history(check),
     }
@@ -389,6 +413,30 @@ fn simulate(args: Sim) -> ExitCode {
         Err(error) => eprintln!("error: cannot write the report: {error}"),
     }
     ExitCode::FAILURE
+}
+
+fn measure_scale(args: Scale) -> ExitCode {
+    let Scale { stages, time_limit, rate, seed } = args;
+    if !stages.is_sorted_by(|a, b| a.nodes <= b.nodes && a.shards <= b.shards) {
+        return usage_error("--stages: the numbers of nodes and shards must not decrease");
+    }
+    print_line(scale::NOTES);
+    let started = std::time::Instant::now();
+    let settings =
+        ScaleSettings { seed, stages, rate, window: Duration::from_secs(10), time_limit };
+    let outcome = scale::run(&settings, |report| {
+        let elapsed = started.elapsed().as_secs_f64();
+        print_line(&format!("\n{}\n  real time so far: {elapsed:.0} s", report.table()));
+    });
+    if let Some(progress) = &outcome.interrupted {
+        print_line(&format!("\n--time-limit reached: {progress}"));
+    }
+    if outcome.failures.is_empty() {
+        print_line(&format!("\n{} tasks acknowledged, none lost", outcome.acknowledged));
+        return ExitCode::SUCCESS;
+    }
+    outcome.failures.iter().take(PRINTED_VIOLATIONS_MAX).for_each(|failure| print_line(failure));
+    failed(&format!("{} failures", outcome.failures.len()))
 }
 
 fn check_history(args: Check) -> ExitCode {

@@ -10,6 +10,8 @@
 const PREFACE_BYTES: usize = 24;
 /// Frame header: length (3 bytes), type, flags, and stream ID (4 bytes).
 const HEADER_BYTES: usize = 9;
+/// The type of a frame that carries a message.
+const DATA: u8 = 0;
 /// The type of a frame that resets a stream.
 const RST_STREAM: u8 = 3;
 /// The error code of a reset sent in response to a frame for an expired stream.
@@ -19,15 +21,21 @@ const STREAM_CLOSED: u8 = 5;
 pub struct FrameFilter {
     /// Bytes until the next frame starts.
     remaining: usize,
+    /// Non-empty data frames since the last call of [`Self::take_messages`].
+    messages: u64,
 }
 
 impl FrameFilter {
     pub fn for_client() -> Self {
-        Self { remaining: PREFACE_BYTES }
+        Self { remaining: PREFACE_BYTES, messages: 0 }
     }
 
     pub fn for_server() -> Self {
-        Self { remaining: 0 }
+        Self { remaining: 0, messages: 0 }
+    }
+
+    pub fn take_messages(&mut self) -> u64 {
+        std::mem::take(&mut self.messages)
     }
 
     /// Returns `bytes`, the next write on the connection, with redundant resets removed. A frame
@@ -44,9 +52,10 @@ impl FrameFilter {
                 [0, 0, 4, RST_STREAM, _, _, _, _, _, 0, 0, 0, STREAM_CLOSED, ref rest @ ..] => {
                     bytes = rest
                 }
-                [high, middle, low, ..] => {
-                    self.remaining =
-                        HEADER_BYTES + u32::from_be_bytes([0, high, middle, low]) as usize
+                [high, middle, low, kind, ..] => {
+                    let length = u32::from_be_bytes([0, high, middle, low]) as usize;
+                    self.remaining = HEADER_BYTES + length;
+                    self.messages += u64::from(kind == DATA && length > 0);
                 }
                 _ => panic!("frame header is split across writes: {next_frames:?}"),
             }
@@ -74,5 +83,6 @@ mod tests {
             "a data payload that resembles a reset must be kept"
         );
         assert_eq!(sent(&[&repeated, &repeated]), [0_u8; 0]);
+        assert_eq!(frames.take_messages(), 1, "only the data frame should count");
     }
 }

@@ -13,7 +13,7 @@
 //! ([`boomerang_store::memory`]), the network ([`net`]), clocks, etcd ([`placement`]) and
 //! receivers. There are no client listeners. Only simulations with a [`FlowPlan`] include the
 //! system shard and the service layer ([`service`], [`transport`]). One kind of these simulations
-//! covers a whole [`year`].
+//! covers a whole [`year`]. [`scale`] uses the same nodes to measure a growing cluster.
 //!
 //! A simulation has two phases:
 //!
@@ -49,6 +49,7 @@ mod net;
 mod node;
 mod placement;
 mod receivers;
+pub mod scale;
 mod service;
 mod slots;
 mod transport;
@@ -151,6 +152,8 @@ pub enum StateLoss {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
     pub nodes: u64,
+    /// How many of the nodes, those with the highest IDs, are not in the cluster at first.
+    pub spare_nodes: u64,
     pub shards: u16,
     /// Replicas per shard.
     pub replicas: usize,
@@ -196,6 +199,7 @@ impl Plan {
         let clock_jumps = matches!(seed % 16, 10 | 11 | 15);
         Self {
             nodes: if five_replicas || moves { 5 } else { 3 },
+            spare_nodes: 0,
             shards: 2,
             replicas: if five_replicas { 5 } else { 3 },
             moves,
@@ -230,6 +234,10 @@ impl Plan {
             fault_duration: Duration::from_secs(2),
             ..Self::from_seed(0)
         }
+    }
+
+    fn initial_nodes(&self) -> u64 {
+        self.nodes - self.spare_nodes
     }
 
     /// A longer failover timeout delays both the first election after a fault and its retries.
@@ -278,20 +286,8 @@ impl Outcome {
 
 /// Runs one simulation on the current thread and checks its history.
 pub fn run(seed: u64, plan: &Plan) -> Outcome {
-    install_panic_hook();
-    boomerang_base::random::seed_this_thread(Some(seed));
-    boomerang_faults::on_this_thread(&plan.inject);
-    PANICS.set(Some(Vec::new()));
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    #[cfg(tokio_unstable)]
-    runtime.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
-    let runtime = runtime.enable_time().start_paused(true).build();
-    let runtime = runtime.expect("failed to create the tokio runtime");
-    let (history, node_failures, placement_errors) = runtime.block_on(simulate(seed, plan));
-    drop(runtime);
-    let panics = PANICS.take().unwrap_or_default();
-    boomerang_faults::on_this_thread(&[]);
-    boomerang_base::random::seed_this_thread(None);
+    let ((history, node_failures, placement_errors), panics) =
+        block_on_seeded(seed, &plan.inject, simulate(seed, plan));
     let mut verdicts = check::all(&history, &plan.limits());
     verdicts.push(observed_verdict(
         "nodes",
@@ -304,6 +300,30 @@ pub fn run(seed: u64, plan: &Plan) -> Outcome {
         placement_errors,
     ));
     Outcome { seed, history, verdicts }
+}
+
+/// Runs `future` on the current thread in simulated time, with all random numbers drawn from
+/// `seed`. Also returns the messages of any panics in other Tokio tasks.
+fn block_on_seeded<T>(
+    seed: u64,
+    inject: &[Fault],
+    future: impl Future<Output = T>,
+) -> (T, Vec<String>) {
+    install_panic_hook();
+    boomerang_base::random::seed_this_thread(Some(seed));
+    boomerang_faults::on_this_thread(inject);
+    PANICS.set(Some(Vec::new()));
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    #[cfg(tokio_unstable)]
+    runtime.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
+    let runtime = runtime.enable_time().start_paused(true).build();
+    let runtime = runtime.expect("failed to create the tokio runtime");
+    let output = runtime.block_on(future);
+    drop(runtime);
+    let panics = PANICS.take().unwrap_or_default();
+    boomerang_faults::on_this_thread(&[]);
+    boomerang_base::random::seed_this_thread(None);
+    (output, panics)
 }
 
 /// Returns the history, unexpected node failures, and placement errors.

@@ -45,6 +45,12 @@ const SLOW_LATENCY_MS: (u64, u64) = (10, 120);
 /// Maximum retransmission delay after a link is healed.
 const RETRANSMIT_MS_MAX: u64 = 200;
 
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Traffic {
+    pub messages: u64,
+    pub bytes: u64,
+}
+
 #[derive(Clone)]
 pub struct Net {
     inner: Arc<Mutex<NetInner>>,
@@ -59,6 +65,7 @@ struct NetInner {
     slow: BTreeMap<Link, u32>,
     listeners: BTreeMap<NodeId, (IncarnationId, mpsc::UnboundedSender<PeerConnection>)>,
     pipes: Vec<Weak<Mutex<Pipe>>>,
+    received: BTreeMap<NodeId, Traffic>,
 }
 
 /// One direction of a connection.
@@ -125,12 +132,25 @@ impl Net {
             slow: BTreeMap::new(),
             listeners: BTreeMap::new(),
             pipes: Vec::new(),
+            received: BTreeMap::new(),
         };
         Self { inner: Arc::new(Mutex::new(inner)), healed: Arc::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, NetInner> {
         self.inner.lock()
+    }
+
+    /// Returns the traffic that has been sent to each node so far.
+    pub fn received(&self) -> BTreeMap<NodeId, Traffic> {
+        self.lock().received.clone()
+    }
+
+    fn count_traffic(&self, to: NodeId, messages: u64, bytes: usize) {
+        let mut inner = self.lock();
+        let traffic = inner.received.entry(to).or_default();
+        traffic.messages += messages;
+        traffic.bytes += bytes as u64;
     }
 
     /// Returns the peer address of `node`.
@@ -396,6 +416,7 @@ impl AsyncWrite for Socket {
             None => {}
         }
         let link = pipe.link();
+        socket.net.count_traffic(link.1, socket.frames.take_messages(), kept_bytes.len());
         let latency = socket.net.latency(link, &mut pipe.rng);
         let arrival = pipe.last_arrival.max(Instant::now() + latency);
         pipe.last_arrival = arrival;

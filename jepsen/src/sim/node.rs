@@ -16,6 +16,8 @@ use boomerang_base::metrics::Metrics;
 use boomerang_callback::{CallbackSettings, Callbacks};
 use boomerang_cluster::assembly::{Components as Assembled, NodeCore, NodeDeps};
 use boomerang_cluster::lost::{self, OnLoss};
+use boomerang_cluster::rebalance::leaders::MigrationService;
+use boomerang_cluster::rebalance::local::LocalMigrator;
 use boomerang_cluster::verify::DigestRegistry;
 use boomerang_cluster::{Cluster, NodeInfo, NodesService, PlacementError, PlacementTable, nodes};
 use boomerang_core::GroupId;
@@ -129,7 +131,7 @@ pub struct DiskLatency {
 /// The state of a node that survives restarts.
 pub struct Machine {
     pub node: NodeId,
-    /// Number of nodes in the cluster. Node IDs start at 1.
+    /// Number of nodes that the cluster starts with. Node IDs start at 1.
     pub nodes: u64,
     pub shards: u16,
     /// Whether the node runs a [`Service`].
@@ -191,6 +193,8 @@ pub struct Incarnation {
     pub proposer: Proposer,
     pub router: Router,
     pub service: Option<Arc<Service>>,
+    /// Rejects all requests until it is given a migrator.
+    pub migrations: MigrationService,
     pub clock: Arc<NodeClock>,
     /// Cancelled when the incarnation crashes or stops.
     pub stopped: CancellationToken,
@@ -263,6 +267,7 @@ impl Machine {
             connections.recv().await.map(|connection| (connection, connections))
         });
         let service = PeerService::new(node_core.groups.clone());
+        let migrations = MigrationService::new();
         let mut routes = NodesService::new(
             cluster.clone(),
             clock.clone(),
@@ -270,7 +275,8 @@ impl Machine {
             DigestRegistry::new(store.clone()),
             node_core.outcomes.clone(),
         )
-        .routes();
+        .routes()
+        .add_service(migrations.server());
         if let Some(builder) = &builder {
             routes = routes.add_service(builder.forwarding.server());
         }
@@ -327,6 +333,7 @@ impl Machine {
             proposer,
             router,
             service,
+            migrations,
             clock,
             stopped,
             running,
@@ -344,6 +351,15 @@ impl Incarnation {
             tokio::spawn(async move {
                 let _ = group.raft.shutdown().await;
             });
+        }
+    }
+
+    pub fn local_migrator(&self) -> LocalMigrator {
+        LocalMigrator {
+            groups: self.groups.clone(),
+            store: self.store.clone(),
+            leader_state: self.leader_state.clone(),
+            proposer: self.proposer.clone(),
         }
     }
 

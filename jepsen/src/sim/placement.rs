@@ -48,7 +48,7 @@ impl Placement {
     pub fn new(plan: &Plan) -> Self {
         // A node's first store has the node's ID (see `Machine::format_disk`).
         let alive = |node| NodeState { alive: true, store_id: Some(node), ..NodeState::default() };
-        let nodes: Nodes = (1..=plan.nodes).map(|node| (node, alive(node))).collect();
+        let nodes: Nodes = (1..=plan.initial_nodes()).map(|node| (node, alive(node))).collect();
         let mut table =
             plan::add_initial_rows(PlacementTable::new(), plan.shards, &nodes, plan.replicas);
         if plan.flows.is_none() {

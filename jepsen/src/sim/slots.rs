@@ -73,14 +73,7 @@ impl SimMigrator {
             .world
             .current_leader(group)
             .ok_or_else(|| RequestError::failed("shard has no leader"))?;
-        let groups = incarnation.groups.clone();
-        let store = incarnation.store.clone();
-        let local = LocalMigrator {
-            groups,
-            store,
-            leader_state: incarnation.leader_state.clone(),
-            proposer: incarnation.proposer.clone(),
-        };
+        let local = incarnation.local_migrator();
         let result = tokio::select! {
             biased;
             () = incarnation.stopped.cancelled() => {

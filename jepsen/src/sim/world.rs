@@ -96,7 +96,7 @@ impl World {
         let placement = Placement::new(&plan);
         let machines = (1..=plan.nodes).map(|node| Machine {
             node,
-            nodes: plan.nodes,
+            nodes: plan.initial_nodes(),
             shards: plan.shards,
             has_service: plan.flows.is_some(),
             has_background_tasks: plan.flows == Some(FlowPlan::Jobs),

@@ -2,8 +2,10 @@
 //! CI runs the tests named `simulated_*` in the background.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use boomerang_faults::Fault;
+use jepsen::sim::scale::{self, ScaleSettings, Stage};
 use jepsen::sim::{
     BatchSettings, FLOWS_SEED, FlowPlan, JOBS_SEED, JOBS_SEED_END, KEYS_SEED, MIXED_FAILOVER_SEED,
     Outcome, Plan, StateLoss, run, run_batch,
@@ -236,6 +238,29 @@ fn nightly_every_due_time_of_a_year_is_accounted_for() {
     let fired =
         count(&run_and_assert_holds(0, &Plan::year(FlowPlan::WholeYear)), "instants", "fired");
     assert!(fired > 12 * 365, "twelve daily cron expressions fired only {fired} times");
+}
+
+#[test]
+fn growing_cluster_is_measured_and_loses_no_task() {
+    let settings = ScaleSettings {
+        seed: 0,
+        stages: vec![Stage { nodes: 3, shards: 2 }, Stage { nodes: 4, shards: 3 }],
+        rate: 10,
+        window: Duration::from_secs(3),
+        time_limit: Duration::from_secs(600),
+    };
+    let mut reports = Vec::new();
+    let outcome = scale::run(&settings, |report| reports.push(report));
+    assert!(outcome.failures.is_empty() && outcome.acknowledged > 200, "{outcome:?}");
+    assert_eq!(reports.len(), 2, "{outcome:?}");
+    for report in &reports {
+        // A request needs an append to two followers, and their responses.
+        assert!(report.messages_per_request() > 3.0, "{}", report.table());
+        assert!((0.8..2.0).contains(&report.entries_per_request()), "{}", report.table());
+    }
+    let grown = &reports[1];
+    assert!(grown.growth.system_entries > grown.idle.system_entries, "{}", grown.table());
+    assert!(grown.growth.etcd_bytes > grown.idle.etcd_bytes, "{}", grown.table());
 }
 
 fn run_and_assert_holds(seed: u64, plan: &Plan) -> Outcome {
