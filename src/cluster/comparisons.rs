@@ -1,8 +1,9 @@
 //! Remembers which replicas of each shard differ. [`crate::verify`] compares them.
 //!
-//! A [`ShardComparison`] holds the position and the last result. Every node reports all of them in
-//! its status, keeps the newest that it hears of, and saves them in a file. So every node raises
-//! the alarm, and a comparison continues after a leader change or a restart.
+//! A [`ShardComparison`] holds the position and the last result. A node's status has those of the
+//! shards that it hosts, and all that found a difference. Every node keeps the newest that it hears
+//! of, and saves them in a file. So every node raises the alarm, and a comparison continues after a
+//! leader change or a restart.
 //!
 //! A comparison stays at a range that differs, and checks it again regularly. The difference is
 //! cleared once that range and the rest of the shard are equal.
@@ -34,6 +35,15 @@ impl Comparisons {
 
     pub(crate) fn all(&self) -> Vec<ShardComparison> {
         self.0.lock().values().cloned().collect()
+    }
+
+    /// The comparisons for this node's status, whose size must not grow with the cluster.
+    pub(crate) fn to_report(&self, is_hosted: impl Fn(GroupId) -> bool) -> Vec<ShardComparison> {
+        let mut comparisons = self.all();
+        comparisons.retain(|known| {
+            differs(known) || u16::try_from(known.group).is_ok_and(|id| is_hosted(GroupId(id)))
+        });
+        comparisons
     }
 
     pub(crate) fn get(&self, group: GroupId) -> ShardComparison {
@@ -155,6 +165,16 @@ mod tests {
         let range = DigestRange { from: previous.resume_from.to_vec(), bytes_max: 10 };
         comparisons.record(&previous, &range, &digests(hashes, resume_from));
         comparisons.get(GROUP)
+    }
+
+    #[test]
+    fn only_hosted_or_differing_shards_are_reported() {
+        let comparisons = Comparisons::default();
+        let equal = step(&comparisons, "aaa", "");
+        assert_eq!(comparisons.to_report(|group| group == GROUP), [equal]);
+        assert!(comparisons.to_report(|_| false).is_empty());
+        let differing = step(&comparisons, "baa", "");
+        assert_eq!(comparisons.to_report(|_| false), [differing]);
     }
 
     #[test]

@@ -199,7 +199,7 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
         lost_replicas: lost_replicas.collect(),
         polled_by_member: cluster.polled_by_member(),
         removed_stores: cluster.removed_stores().all(),
-        comparisons: cluster.comparisons().all(),
+        comparisons: cluster.comparisons().to_report(|id| cluster.groups().get(id).is_some()),
         stall: progress.stall.map(|stall| stall.to_string()).unwrap_or_default(),
         blocked_ms: u64::try_from(progress.blocked.as_millis()).unwrap_or(u64::MAX),
         clock_skewed: cluster.groups().is_clock_skewed(),
@@ -226,7 +226,10 @@ fn group_status(cluster: &Cluster, group: &Group) -> peer::GroupStatus {
     let voters: BTreeSet<ReplicaId> = membership.voter_ids().collect();
     let matching =
         |replica: &ReplicaId| metrics.replication.as_ref()?.get(replica)?.as_ref().map(to_log_id);
-    let members = membership.nodes().map(|(replica, member)| peer::GroupMember {
+    let members = membership
+        .nodes()
+        .filter(|(id, _)| is_leader || reports_member(group.replica, **id, &voters));
+    let members = members.map(|(replica, member)| peer::GroupMember {
         replica: *replica,
         node_id: member.node_id,
         voter: voters.contains(replica),
@@ -246,6 +249,12 @@ fn group_status(cluster: &Cluster, group: &Group) -> peer::GroupStatus {
         joint: membership.get_joint_config().len() > 1 || !committed,
         snapshot_rows: group.snapshot_rows(),
     }
+}
+
+/// A learner omits the other learners from its status. Every node has a replica of the system
+/// shard, so each status would otherwise list all nodes.
+fn reports_member(reporter: ReplicaId, member: ReplicaId, voters: &BTreeSet<ReplicaId>) -> bool {
+    reporter == member || voters.contains(&reporter) || voters.contains(&member)
 }
 
 /// Polls the status of every peer periodically. Runs until dropped.
@@ -507,4 +516,19 @@ pub async fn request_status(
         wall_ahead_us,
         round_trip,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn learner_omits_other_learners_from_its_status() {
+        let voters = BTreeSet::from([1, 2, 3]);
+        let reported = |reporter| -> Vec<ReplicaId> {
+            (1..=6).filter(|member| reports_member(reporter, *member, &voters)).collect()
+        };
+        assert_eq!(reported(2), [1, 2, 3, 4, 5, 6]);
+        assert_eq!(reported(5), [1, 2, 3, 5]);
+    }
 }
