@@ -475,7 +475,13 @@ impl<'a> Planner<'a> {
     /// Considers only groups unchanged since `before`. Returns whether a voter was moved.
     fn spread_zones(&mut self, converged: &[GroupId], before: &PlacementTable) -> bool {
         let loads = self.loads();
+        let eligible_nodes = self.nodes.keys().filter(|node| self.accepts_replicas(**node));
+        let zones: BTreeSet<&str> = eligible_nodes.map(|node| self.zone(*node)).collect();
         for &group in converged.iter().filter(|group| self.can_rebalance(**group, before)) {
+            // `best_node` reads the whole table, so call it only if it can find an unused zone.
+            if zones.iter().all(|zone| self.voters_in_zone(group, zone) > 0) {
+                continue;
+            }
             let crowded_zone_nodes = self.voter_nodes(group).into_iter().filter(|node| {
                 self.accepts_replicas(*node) && self.voters_in_zone(group, self.zone(*node)) > 1
             });
