@@ -135,10 +135,13 @@ async fn try_remove(
         cluster.groups().remove_replica(id).await?;
         return Ok(row.replica_on(cluster.node_id()).is_none());
     }
-    // Query every node: the current leader may not be in the row. Use fresh statuses. A cached one
-    // could be from before this replica joined the group, and would wrongly suggest that the
-    // replica has been removed.
+    // Query every node that may host the group: the current leader may not be in the row. Decide by
+    // fresh statuses. A cached one could be from before this replica joined the group, and would
+    // wrongly suggest that the replica has been removed.
     for node in cluster.peer_ids() {
+        if cluster.status(node).is_some_and(|peer| find_group(&peer.status, id).is_none()) {
+            continue;
+        }
         let Ok(peer) = fetch_status(cluster, &**clock, node).await else { continue };
         // A recovery may have given the replica a new ID in the meantime.
         if find_group(&peer.status, id).is_some_and(|status| confirms_removal(status, replica))
