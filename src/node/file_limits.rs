@@ -18,8 +18,8 @@ const BASE_FILES: usize = 160;
 const DNS_SOCKETS_MIN: usize = 64;
 /// An unanswered query is sent three times, each from a new socket.
 const SOCKETS_PER_LOOKUP: usize = 3;
-/// Maximum number of SST files that the store keeps open. Any further ones are reopened for each
-/// read.
+/// Maximum number of SST and blob files that the store keeps open. Any further ones are reopened
+/// for each read.
 const SST_FILES_MAX: usize = 512;
 const SST_FILES_MIN: usize = 32;
 /// The store's other files: the WAL, and files being compacted or ingested.

@@ -40,7 +40,7 @@ impl LatentCorruption {
         }
     }
 
-    /// Describes the first corruption found, and names the file. Never empty, and never blocks.
+    /// Describes the first corruption found. Never empty, and never blocks.
     pub fn reason(&self) -> Option<&str> {
         self.reason.get().map(String::as_str)
     }

@@ -169,6 +169,11 @@ pub trait Engine: Send + Sync {
         BTreeMap::new()
     }
 
+    /// The size in bytes of each live blob file, by file number.
+    fn blob_files(&self) -> BTreeMap<u64, u64> {
+        BTreeMap::new()
+    }
+
     /// Memory used by unflushed writes, in bytes.
     fn memtable_bytes(&self) -> u64 {
         0

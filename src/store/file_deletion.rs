@@ -44,15 +44,21 @@ const BACKLOG_DIVISOR: u64 = 1_000;
 /// Handle to the truncation thread, which exits when this is dropped.
 pub(crate) struct FileDeleter {
     _stop: mpsc::Sender<()>,
-    /// The space that SST files took at the last scan. It includes the files that a compaction is
-    /// writing, and deleted files that are not freed yet.
+    /// The space that SST and blob files took at the last scan. It includes the files that a
+    /// compaction is writing, and deleted files that are not freed yet.
     pub allocated_bytes: Arc<AtomicU64>,
 }
 
-/// The space that the SST files in `dir` take, including preallocated blocks.
-pub(crate) fn sst_bytes(dir: &Path) -> u64 {
+const DATA_EXTENSIONS: &[&str] = &["sst", "blob"];
+
+fn has_extension(path: &Path, extensions: &[&str]) -> bool {
+    path.extension().is_some_and(|found| extensions.iter().any(|extension| found == *extension))
+}
+
+/// The space that the files in `dir` with these extensions take, including preallocated blocks.
+pub(crate) fn disk_bytes(dir: &Path, extensions: &[&str]) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let files = entries.filter(|entry| entry.path().extension().is_some_and(|kind| kind == "sst"));
+    let files = entries.filter(|entry| has_extension(&entry.path(), extensions));
     let stats = files.filter_map(|file| file.metadata().ok());
     stats.map(|stats| stats.len().max(stats.blocks() * STAT_BLOCK_BYTES)).sum()
 }
@@ -77,7 +83,7 @@ impl FileDeleter {
     pub fn start(dir: &Path, open_max: usize) -> io::Result<Self> {
         let (stop, stopped) = mpsc::channel();
         let mut files = OpenFiles::new(dir, open_max);
-        let allocated_bytes = Arc::new(AtomicU64::new(sst_bytes(dir)));
+        let allocated_bytes = Arc::new(AtomicU64::new(disk_bytes(dir, DATA_EXTENSIONS)));
         let published = allocated_bytes.clone();
         let run = move || {
             let mut last_scan = Instant::now();
@@ -85,7 +91,7 @@ impl FileDeleter {
                 if last_scan.elapsed() >= POLL_INTERVAL {
                     last_scan = Instant::now();
                     // List the files first, so that one that is deleted meanwhile is not missed.
-                    let linked_bytes = sst_bytes(&files.dir);
+                    let linked_bytes = disk_bytes(&files.dir, DATA_EXTENSIONS);
                     files.scan();
                     published.store(linked_bytes + files.backlog(), Ordering::Relaxed);
                 }
@@ -138,8 +144,11 @@ impl OpenFiles {
         }
         for entry in std::fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             let path = entry.path();
-            if self.linked.len() + self.deleted.len() < self.open_max
-                && path.extension().is_some_and(|kind| kind == "sst" || kind == "log")
+            // Blob files are many and long-lived, and must leave descriptors for the other files.
+            let is_blob = has_extension(&path, &["blob"]);
+            let open_max = if is_blob { self.open_max / 2 } else { self.open_max };
+            if self.linked.len() + self.deleted.len() < open_max
+                && has_extension(&path, &["sst", "blob", "log"])
                 && !self.linked.contains_key(&path)
                 && entry.metadata().is_ok_and(|metadata| metadata.len() > STEP_BYTES)
                 && let Ok(file) = File::options().write(true).open(&path)
@@ -189,6 +198,19 @@ mod tests {
     fn deleted_file_is_truncated_in_steps() {
         assert_eq!(length_after(1, delete), 2);
         assert_eq!(length_after(0, delete), 3, "a file beyond open_max should not be truncated");
+    }
+
+    #[test]
+    fn blob_files_are_counted_and_take_half_of_the_descriptors() {
+        let dir = tempfile::tempdir().unwrap();
+        for number in 0..4 {
+            let file = File::create(dir.path().join(format!("{number}.blob"))).unwrap();
+            file.set_len(2 * STEP_BYTES).unwrap();
+        }
+        assert_eq!(disk_bytes(dir.path(), DATA_EXTENSIONS), 8 * STEP_BYTES);
+        let mut files = OpenFiles::new(dir.path(), 4);
+        files.scan();
+        assert_eq!(files.linked.len(), 2);
     }
 
     #[test]

@@ -44,7 +44,7 @@ pub struct StoreLimits {
     #[arg(long = "compaction-rate-max", value_name = "MIB", env = "BOOMERANG_COMPACTION_RATE_MAX")]
     #[arg(value_parser = mebibytes::<u64>(1, 1 << 20))]
     pub compaction_bytes_per_second: Option<u64>,
-    /// Maximum number of open SST files. RocksDB also opens a few dozen other files.
+    /// Maximum number of open SST and blob files. RocksDB also opens a few dozen other files.
     #[arg(skip = 512_usize)]
     pub open_files_max: usize,
 }

@@ -15,6 +15,7 @@
 //! [`writer`] and one fsync ([`syncer`]). Keys and rows are defined in [`boomerang_schema`].
 
 pub mod activity;
+mod blob;
 pub mod corruption;
 pub mod data_dir;
 pub mod engine;

@@ -10,6 +10,11 @@
 //! With universal compaction, `CompactRange` ignores its key range and rewrites the whole family.
 //! It writes only the live rows, so that is the free space that it needs. The node rejects new work
 //! before its own data can take that space; see [`Reclaimer::compaction_space`].
+//!
+//! Large values are in blob files, which take up to two compactions to reclaim. The first drops the
+//! references to dead values. RocksDB then deletes the blob files that are entirely dead, and
+//! counts the dead values in the others as *garbage*. If much garbage remains, the second
+//! compaction copies all live values to new blob files.
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +28,7 @@ use boomerang_core::locks::Mutex;
 use rocksdb::{BoundColumnFamily, CompactOptions, FlushOptions, LiveFile, Range};
 
 use crate::rocks::{Db, LOG_FAMILY, STATE_FAMILY, scan_options};
-use crate::space;
+use crate::{blob, space};
 
 const MIB: u64 = 1024 * 1024;
 /// The log comes first, because it is quick to compact and that makes room for the state.
@@ -44,6 +49,10 @@ const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(90);
 const DEAD_BYTES_MIN: u64 = 8 * MIB;
 /// Number of tombstones that slow scans noticeably. About 100,000 deleted tasks leave this many.
 const TOMBSTONES_MIN: u64 = 300_000;
+
+/// Every flush of a large value adds a blob file, however small. They are merged if there are more
+/// than this many, and more than one per MiB of the family.
+const BLOB_FILES_MIN: u64 = 256;
 
 /// A large family is measured by reading this many key ranges of up to [`SAMPLE_BYTES`] each.
 const SAMPLES: u64 = 32;
@@ -71,13 +80,20 @@ pub(crate) fn space_to_compact(bytes: u64) -> u64 {
 #[derive(Debug, Clone, Default)]
 pub struct CompactionProgress {
     pub is_running: bool,
-    /// Size of the SST files when the compaction was requested.
+    /// Size of the SST and blob files when the compaction was requested.
     pub bytes_before: u64,
-    /// Size of the SST files when it ended.
+    /// Their size when it ended.
     pub bytes_after: u64,
     /// Approximate size of the output so far.
     pub written_bytes: u64,
     pub error: Option<String>,
+}
+
+/// What a compaction does with the live values in blob files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Blobs {
+    Keep,
+    Rewrite,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -122,10 +138,15 @@ impl Reclaimer {
         Ok(Self { shared, thread: Mutex::new(Some(thread)) })
     }
 
-    /// The free space, in bytes, that a copy of all SST files would take. Space that a compaction
-    /// is using or about to free is not needed a second time.
+    /// The free space, in bytes, that a copy of all SST and blob files would take. Space that a
+    /// compaction is using or about to free is not needed a second time.
     pub fn compaction_space(&self) -> u64 {
         self.shared.store_bytes().saturating_sub(self.shared.temporary_bytes())
+    }
+
+    /// The part of [`Self::compaction_space`] that automatic compactions need.
+    pub(crate) fn sst_compaction_space(&self) -> u64 {
+        self.compaction_space().saturating_sub(self.shared.blob_bytes(STATE_FAMILY))
     }
 
     /// Sets how many more bytes the disk can take before the node rejects new work.
@@ -179,7 +200,7 @@ struct Watched {
     name: &'static str,
     checked_at: Instant,
     pause: Duration,
-    /// The sizes of the SST files and memtables at the last measurement.
+    /// The sizes of the files and memtables at the last measurement.
     measured_sizes: (u64, u64),
     live_bytes: u64,
     /// Corrects a measurement that was so low that it caused a compaction that freed nothing.
@@ -247,7 +268,13 @@ impl Shared {
     }
 
     fn compact_all(&self) {
-        let results = FAMILIES.map(|name| self.compact(name, self.free_bytes()));
+        let results = FAMILIES.map(|name| -> Result<(), ReclaimError> {
+            self.compact(name, Blobs::Keep, self.free_bytes())?;
+            if self.garbage_bytes(name) > 0 {
+                self.compact(name, Blobs::Rewrite, self.free_bytes())?;
+            }
+            Ok(())
+        });
         let error = results.into_iter().find_map(Result::err);
         let bytes_after = self.store_bytes();
         if let Some(progress) = &mut *self.requested.lock() {
@@ -259,7 +286,7 @@ impl Shared {
 
     fn check_if_due(&self, family: &mut Watched) {
         let headroom = self.headroom.load(Relaxed);
-        let is_short = headroom <= self.sst_bytes(family.name) / 10;
+        let is_short = headroom <= self.file_bytes(family.name) / 10;
         let interval = if is_short { POLL_INTERVAL } else { CHECK_INTERVAL };
         // Without headroom, the node is rejecting new work until space is reclaimed.
         let pause = if headroom == 0 { family.pause / PAUSE_FACTOR } else { family.pause };
@@ -292,51 +319,70 @@ impl Shared {
         {
             self.db.flush_cf_opt(&self.family(name), &FlushOptions::default())?;
         }
-        let bytes = self.sst_bytes(name);
+        let bytes = self.file_bytes(name);
         if bytes >= DEAD_BYTES_MIN && family.measured_sizes != (bytes, memtable_bytes) {
-            family.live_bytes = match bytes <= SAMPLES * SAMPLE_BYTES {
-                true => self.live_bytes(name, &[], &KEY_MAX, bytes)?,
-                false => self.sample_live_bytes(name, bytes)?,
-            };
+            family.live_bytes = self.measure_live_bytes(name)?;
             family.measured_sizes = (bytes, memtable_bytes);
             tracing::debug!(family = name, bytes, live_bytes = family.live_bytes, "store measured");
         }
         let live_bytes = family.live_bytes * family.live_percent / 100;
-        if !frees_enough(bytes, live_bytes, self.headroom.load(Relaxed))
-            && !is_mostly_tombstones(&self.files(name)?)
-        {
-            return Ok(());
+        let headroom = self.headroom.load(Relaxed);
+        let is_worthwhile = frees_enough(bytes, live_bytes, headroom);
+        // The first compaction is useless if the dead bytes are already counted as garbage.
+        let is_all_garbage = live_bytes + self.garbage_bytes(name) > bytes - bytes / 20;
+        if (is_worthwhile && !is_all_garbage) || is_mostly_tombstones(&self.files(name)?) {
+            let had_snapshots = self.has_snapshots();
+            let output_bytes = self.compact(name, Blobs::Keep, self.free_bytes())?;
+            let kept_bytes = output_bytes.saturating_sub(self.garbage_bytes(name));
+            let was_futile = kept_bytes > bytes - bytes / 20 && !had_snapshots;
+            family.live_percent = match was_futile {
+                true => (100 * kept_bytes / family.live_bytes.max(1)).clamp(100, 400),
+                false => 100,
+            };
         }
-        let had_snapshots = self.has_snapshots();
-        let output_bytes = self.compact(name, self.free_bytes())?;
-        let was_futile = output_bytes > bytes - bytes / 20 && !had_snapshots;
-        family.live_percent = match was_futile {
-            true => (100 * output_bytes / family.live_bytes.max(1)).clamp(100, 400),
-            false => 100,
-        };
+        let bytes = self.file_bytes(name);
+        // Half of the usual amount suffices. Otherwise, a sample that is slightly too low would
+        // cause the first compaction again and again, but never the second.
+        let has_much_garbage =
+            frees_enough(bytes, bytes.saturating_sub(2 * self.garbage_bytes(name)), headroom);
+        let has_small_files =
+            self.property(name, "rocksdb.num-blob-files") > BLOB_FILES_MIN.max(bytes / MIB);
+        if (is_worthwhile && has_much_garbage) || (has_small_files && headroom > 0) {
+            self.compact(name, Blobs::Rewrite, self.free_bytes())?;
+        }
         Ok(())
     }
 
     /// Rewrites the family without its dead rows, if that fits into `free_bytes`. Returns the size
-    /// of the output.
-    fn compact(&self, name: &'static str, free_bytes: u64) -> Result<u64, ReclaimError> {
+    /// of the output and the blob files.
+    fn compact(
+        &self,
+        name: &'static str,
+        blobs: Blobs,
+        free_bytes: u64,
+    ) -> Result<u64, ReclaimError> {
         let started = Instant::now();
         let family = self.family(name);
-        let bytes_before = self.sst_bytes(name);
-        // The compaction first flushes the memtables.
-        let room = free_bytes.saturating_sub(self.memtable_bytes(name));
-        let set_file_bytes = |bytes: u64| {
-            // The option takes effect even if a full disk prevents RocksDB from recording it.
-            let value = bytes.to_string();
-            let _ = self.db.set_options_cf(&family, &[("target_file_size_base", value.as_str())]);
+        let bytes_before = self.file_bytes(name);
+        let sst_bytes = self.sst_bytes(name);
+        let copied_blob_bytes = match blobs {
+            Blobs::Keep => 0,
+            Blobs::Rewrite => self.blob_bytes(name).saturating_sub(self.garbage_bytes(name)),
         };
+        // The compaction first flushes the memtables.
+        let room = free_bytes.saturating_sub(self.memtable_bytes(name) + copied_blob_bytes);
+        let set_option = |option: &str, value: &str| {
+            // The option takes effect even if a full disk prevents RocksDB from recording it.
+            let _ = self.db.set_options_cf(&family, &[(option, value)]);
+        };
+        let set_file_bytes = |bytes: u64| set_option("target_file_size_base", &bytes.to_string());
         // A compaction that fills the disk can make a WAL write fail, which stops the node. So a
         // sample is not good enough here.
-        let is_cramped = room < space_to_compact(bytes_before);
+        let is_cramped = room < space_to_compact(sst_bytes);
         if is_cramped {
             let output_bytes = match self.has_snapshots() {
-                true => bytes_before,
-                false => self.live_bytes(name, &[], &KEY_MAX, room)?,
+                true => sst_bytes,
+                false => self.live_bytes(name, &[], &KEY_MAX, room.min(sst_bytes))?.min(sst_bytes),
             };
             if room < output_bytes + output_bytes / 4 + MARGIN_BYTES {
                 return Err(ReclaimError::NoSpace(free_bytes));
@@ -348,7 +394,15 @@ impl Shared {
         // Let automatic compactions continue, or newly flushed files would accumulate until writes
         // stall.
         options.set_exclusive_manual_compaction(false);
+        // The Rust bindings cannot enable garbage collection for a single compaction.
+        if blobs == Blobs::Rewrite {
+            set_option("blob_garbage_collection_age_cutoff", "1");
+            set_option("enable_blob_garbage_collection", "true");
+        }
         self.db.compact_range_cf_opt(&family, None::<&[u8]>, None::<&[u8]>, &options);
+        if blobs == Blobs::Rewrite {
+            set_option("enable_blob_garbage_collection", "false");
+        }
         if is_cramped {
             set_file_bytes(FILE_BYTES);
         }
@@ -359,13 +413,31 @@ impl Shared {
         }
         let last_level = files.iter().map(|file| file.level).max();
         let output = files.iter().filter(|file| Some(file.level) == last_level);
-        let bytes_after: u64 = output.map(|file| file.size as u64).sum();
+        let bytes_after = output.map(|file| file.size as u64).sum::<u64>() + self.blob_bytes(name);
         let elapsed_ms = started.elapsed().as_millis();
-        tracing::info!(family = name, bytes_before, bytes_after, elapsed_ms, "store compacted");
+        tracing::info!(
+            family = name,
+            ?blobs,
+            bytes_before,
+            bytes_after,
+            elapsed_ms,
+            "store compacted"
+        );
         Ok(bytes_after)
     }
 
-    /// Estimates the live part of the family's `bytes`. It divides the keys into [`SAMPLES`] ranges
+    fn measure_live_bytes(&self, name: &str) -> Result<u64, ReclaimError> {
+        let sst_bytes = self.sst_bytes(name);
+        let in_sst_files = match sst_bytes <= SAMPLES * SAMPLE_BYTES {
+            true => self.live_bytes(name, &[], &KEY_MAX, sst_bytes)?.min(sst_bytes),
+            false => self.sample_live_bytes(name, sst_bytes)?,
+        };
+        let in_blob_files = blob::sample_live_bytes(&self.db, &self.family(name))?;
+        let referenced_bytes = self.blob_bytes(name).saturating_sub(self.garbage_bytes(name));
+        Ok(in_sst_files + in_blob_files.min(referenced_bytes))
+    }
+
+    /// Estimates the live part of `bytes` of SST files. It divides the keys into [`SAMPLES`] ranges
     /// of equal size on disk, and measures a random part of each.
     fn sample_live_bytes(&self, name: &str, bytes: u64) -> Result<u64, ReclaimError> {
         let family = self.family(name);
@@ -401,7 +473,8 @@ impl Shared {
     }
 
     /// The approximate size of an SST file that holds the live rows of `from..until`. Stops reading
-    /// once the result exceeds `limit`.
+    /// once the result exceeds `limit`. An iterator does not tell where a value is stored, so the
+    /// result includes values in blob files, and is then only an upper bound.
     fn live_bytes(
         &self,
         name: &str,
@@ -454,6 +527,19 @@ impl Shared {
         self.property(name, "rocksdb.live-sst-files-size")
     }
 
+    fn blob_bytes(&self, name: &str) -> u64 {
+        self.property(name, "rocksdb.live-blob-file-size")
+    }
+
+    /// The part of [`Self::blob_bytes`] that no SST file refers to.
+    fn garbage_bytes(&self, name: &str) -> u64 {
+        self.property(name, "rocksdb.live-blob-file-garbage-size")
+    }
+
+    fn file_bytes(&self, name: &str) -> u64 {
+        self.sst_bytes(name) + self.blob_bytes(name)
+    }
+
     fn memtable_bytes(&self, name: &str) -> u64 {
         self.property(name, "rocksdb.cur-size-all-mem-tables")
     }
@@ -472,10 +558,10 @@ impl Shared {
     }
 
     fn store_bytes(&self) -> u64 {
-        FAMILIES.into_iter().map(|name| self.sst_bytes(name)).sum()
+        FAMILIES.into_iter().map(|name| self.file_bytes(name)).sum()
     }
 
-    /// Size of the SST files that are being written or freed.
+    /// Size of the files that are being written or freed.
     fn temporary_bytes(&self) -> u64 {
         // Files that become obsolete during a compaction are not freed before it ends.
         let obsolete_bytes = self.property(STATE_FAMILY, "rocksdb.obsolete-sst-files-size");
@@ -504,9 +590,21 @@ mod tests {
         options.create_missing_column_families(true);
         options.set_compaction_style(DBCompactionStyle::Universal);
         options.set_disable_auto_compactions(true);
+        options.set_max_open_files(64);
         let families = FAMILIES.map(|name| (name, options.clone()));
         let db = Db::open_cf_with_opts(&options, dir, families).unwrap();
         Shared::new(Arc::new(db), Arc::default())
+    }
+
+    fn open_with_blob_files(dir: &Path) -> Shared {
+        let store = open(dir);
+        let options = [("enable_blob_files", "true"), ("blob_compression_type", "kLZ4Compression")];
+        store.db.set_options_cf(&store.family(STATE_FAMILY), &options).unwrap();
+        store
+    }
+
+    fn blob_files(store: &Shared) -> Vec<u64> {
+        blob::live_files(&store.db, &store.family(STATE_FAMILY)).into_keys().collect()
     }
 
     /// Applies `change` to the state and flushes the result to a new file.
@@ -533,7 +631,7 @@ mod tests {
     }
 
     fn state_mib(store: &Shared) -> u64 {
-        store.sst_bytes(STATE_FAMILY) / MIB
+        store.file_bytes(STATE_FAMILY) / MIB
     }
 
     #[test]
@@ -578,7 +676,7 @@ mod tests {
     fn compaction_needs_space_only_for_the_rows_that_it_keeps() {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path());
-        let compact = || store.compact(STATE_FAMILY, MARGIN_BYTES + 8 * MIB);
+        let compact = || store.compact(STATE_FAMILY, Blobs::Keep, MARGIN_BYTES + 8 * MIB);
         fill(&store);
         let snapshot = store.db.snapshot();
         delete_first(&store, ROWS / 4 * 3);
@@ -586,8 +684,58 @@ mod tests {
         drop(snapshot);
         assert_eq!(compact().unwrap() / MIB, 4);
         delete_first(&store, ROWS / 8 * 7);
-        let result = store.compact(STATE_FAMILY, MARGIN_BYTES + MIB);
+        let result = store.compact(STATE_FAMILY, Blobs::Keep, MARGIN_BYTES + MIB);
         assert!(matches!(result, Err(ReclaimError::NoSpace(_))), "2 MiB are live: {result:?}");
+    }
+
+    #[test]
+    fn blob_files_are_rewritten_once_mostly_dead() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open_with_blob_files(dir.path());
+        fill(&store);
+        delete_first(&store, ROWS / 4);
+        store.check(&mut Watched::new(STATE_FAMILY)).unwrap();
+        assert_eq!(state_mib(&store), 16, "should not compact while most bytes are live");
+        delete_first(&store, ROWS / 4 * 3);
+        store.check(&mut Watched::new(STATE_FAMILY)).unwrap();
+        assert_eq!(state_mib(&store), 4);
+        let files = blob_files(&store);
+        store.compact(STATE_FAMILY, Blobs::Keep, u64::MAX).unwrap();
+        assert_eq!(blob_files(&store), files, "garbage collection should be off again");
+    }
+
+    #[test]
+    fn overwritten_blob_files_are_freed_without_copying() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open_with_blob_files(dir.path());
+        (0..3).for_each(|_| fill(&store));
+        let files = blob_files(&store);
+        store.check(&mut Watched::new(STATE_FAMILY)).unwrap();
+        assert_eq!(blob_files(&store), files[2..]);
+    }
+
+    #[test]
+    fn only_rewriting_needs_space_for_live_blobs() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open_with_blob_files(dir.path());
+        let compact =
+            |blobs, mib: u64| store.compact(STATE_FAMILY, blobs, MARGIN_BYTES + mib * MIB);
+        fill(&store);
+        delete_first(&store, ROWS / 4 * 3);
+        assert_eq!(compact(Blobs::Keep, 2).unwrap() / MIB, 16);
+        assert!(matches!(compact(Blobs::Rewrite, 2), Err(ReclaimError::NoSpace(_))));
+        assert_eq!(compact(Blobs::Rewrite, 6).unwrap() / MIB, 4);
+    }
+
+    #[test]
+    fn small_blob_files_are_merged() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open_with_blob_files(dir.path());
+        for row in 0..=BLOB_FILES_MIN {
+            write(&store, |batch, family| batch.put_cf(family, row.to_be_bytes(), [1_u8; 600]));
+        }
+        store.check(&mut Watched::new(STATE_FAMILY)).unwrap();
+        assert_eq!(blob_files(&store).len(), 1);
     }
 
     #[test]

@@ -38,7 +38,7 @@ use crate::reclaim::{Reclaimer, space_to_compact};
 use crate::snapshot::Page;
 use crate::space;
 use crate::traffic::{Traffic, Workload};
-use crate::{StoreLimits, multi_get, wal};
+use crate::{StoreLimits, blob, multi_get, wal};
 
 pub(crate) const LOG_FAMILY: &str = "log";
 pub(crate) const STATE_FAMILY: &str = "state";
@@ -102,6 +102,8 @@ const SLOWDOWN_FACTOR: i32 = 3;
 /// Files whose sizes differ by less than this percentage count as similarly sized.
 const SIZE_RATIO: i32 = 10;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
+/// Maximum size of a blob file. A file is freed only once all of its values are dead or rewritten.
+const BLOB_FILE_BYTES: u64 = 64 * MIB as u64;
 
 /// The open file budget is divided by this number to get the share of [`FileDeleter`]. With the
 /// default budget, that share is enough for the files of a 10 GB compaction.
@@ -227,8 +229,19 @@ pub(crate) fn clear_recorded_corruption(path: &Path) -> Result<(), StoreError> {
 /// justifies rebuilding this node's replicas. Other RocksDB corruption errors may come from a
 /// Boomerang bug that affects every replica.
 fn is_bit_rot(error: &rocksdb::Error) -> bool {
-    let mentions = |word| error.as_ref().contains(word);
-    error.kind() == ErrorKind::Corruption && (mentions("checksum") || mentions("truncated"))
+    const PHRASES: [&str; 8] = [
+        "checksum",
+        "truncated",
+        // A blob file's header has no checksum, and a record's key is compared before its CRC.
+        "CRC mismatch",
+        "blob file",
+        "blob log",
+        "blob offset",
+        "Column family ID mismatch",
+        "mismatch when reading",
+    ];
+    let message: &str = error.as_ref();
+    error.kind() == ErrorKind::Corruption && PHRASES.iter().any(|phrase| message.contains(*phrase))
 }
 
 fn engine_error(
@@ -267,7 +280,7 @@ impl RocksEngine {
         }
         options.create_if_missing(true);
         options.create_missing_column_families(true);
-        let is_paused = !has_space_to_compact(path, file_deletion::sst_bytes(path));
+        let is_paused = !has_space_to_compact(path, file_deletion::disk_bytes(path, &["sst"]));
         let db = Db::open_cf_descriptors(&options, path, families(&cache, limits, is_paused))
             .map_err(engine_error("open", "the database"))?;
         let deleter = FileDeleter::start(path, deleter_open_max)
@@ -305,7 +318,8 @@ impl RocksEngine {
         let cache = Cache::new_lru_cache(DATA_CACHE_BYTES);
         let limits = StoreLimits::default();
         let mut options = database_options(limits);
-        // Open all files up front, so that they stay readable if a node deletes them.
+        // Open all SST files up front, so that they stay readable if a node deletes them. RocksDB
+        // opens a blob file at its first read, which fails if the file is gone.
         let reader_lock = ReaderLock::acquire(path);
         options.set_max_open_files(-1);
         // If the WAL needs repair, use repaired copies of its files and leave the originals
@@ -621,6 +635,10 @@ impl Engine for RocksEngine {
         files.into_iter().filter_map(number_and_size).collect()
     }
 
+    fn blob_files(&self) -> BTreeMap<u64, u64> {
+        blob::live_files(&self.db, &self.family(ColumnFamily::State))
+    }
+
     fn memtable_bytes(&self) -> u64 {
         let bytes_of = |family| {
             let family = self.family(family);
@@ -645,7 +663,7 @@ impl Engine for RocksEngine {
         } else if tuning.workload.is_quiet() {
             self.cache.clone().set_capacity(SMALL_CACHE_BYTES.min(self.limits.cache_bytes_max));
         }
-        let needed_bytes = self.reclaimer.as_ref().map_or(0, Reclaimer::compaction_space);
+        let needed_bytes = self.reclaimer.as_ref().map_or(0, Reclaimer::sst_compaction_space);
         let is_paused = !has_space_to_compact(self.db.path(), needed_bytes);
         // On a full disk, the pause takes effect although RocksDB fails to record it.
         if is_paused != tuning.is_paused
@@ -890,8 +908,11 @@ impl StagedRows for StagedFiles {
         let clear = self.dir.0.join("clear.sst");
         let (from, until) = Key::group_range(self.group);
         let mut writer = open_writer(&clear)?;
+        // If a file has only a range deletion, compactions drop the SST files that it covers
+        // unread, and never count their blobs as garbage. The redundant deletion prevents that.
         writer
-            .delete_range(from.as_ref(), until.as_ref())
+            .delete(&from)
+            .and_then(|()| writer.delete_range(from.as_ref(), until.as_ref()))
             .and_then(|()| writer.finish())
             .map_err(engine_error("write", "a snapshot"))?;
         self.files.push(clear);
@@ -1033,6 +1054,13 @@ fn state_options(cache: &Cache, limits: StoreLimits) -> Options {
         Some(|key| StateKey::flags(key).is_point_lookup()),
     ));
     options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
+    // Compactions copy only references to large values. Blob garbage collection stays off, because
+    // it rewrites old blob files however little of them is dead. The reclaimer turns it on.
+    options.set_enable_blob_files(true);
+    options.set_min_blob_size(blob::VALUE_BYTES_MIN);
+    options.set_blob_file_size(BLOB_FILE_BYTES);
+    options.set_blob_compression_type(DBCompressionType::Lz4);
+    options.set_blob_cache(cache);
     // Use universal compaction. New rows are spread over the key ranges of all groups, so leveled
     // compaction would rewrite a whole level each time. In a test with leveled compaction, the
     // creation rate fell to a fifth over the course of 15 million tasks.
@@ -1266,8 +1294,9 @@ mod tests {
         let engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
         engine.set_compaction_mode(true).unwrap();
         for n in 0..STATE_FILES_MAX.unsigned_abs() + 10 {
-            let value = (0..n % 2 * 20_000).map(|_| rand::random()).collect();
-            engine.write_state(&mut std::iter::once((key(n), Write::Put(value)))).unwrap();
+            let value = || Write::Put((0..400).map(|_| rand::random()).collect());
+            let mut rows = (0..=n % 2 * 50).map(|row| (key(100 * n + row), value()));
+            engine.write_state(&mut rows).unwrap();
             engine.flush_state(true).unwrap();
             engine.db.wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
             assert!(
@@ -1275,6 +1304,25 @@ mod tests {
                 "no backlog should remain once compactions are idle, after flush {n}"
             );
         }
+    }
+
+    #[test]
+    fn compactions_do_not_rewrite_large_values() {
+        let temp = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
+        for n in 0..6 {
+            let mut rows = (0..2).map(|row| (key(2 * n + row), Write::PutOnce(vec![1; 512])));
+            engine.write_state(&mut rows).unwrap();
+            engine.flush_state(true).unwrap();
+        }
+        let mut files = engine.blob_files();
+        assert_eq!(files.len(), 6);
+        // Both values of the first file, and one of the second.
+        engine.write_state(&mut (0..3).map(|n| (key(n), Write::DeleteOnce))).unwrap();
+        engine.compact_state();
+        files.pop_first();
+        assert_eq!(engine.blob_files(), files);
+        assert_eq!(read_all(&engine, ColumnFamily::State).len(), 9);
     }
 
     #[test]

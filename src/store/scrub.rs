@@ -1,10 +1,11 @@
-//! The *scrub* reads all SST files at a limited rate, to find corruption long before the data is
-//! needed. It records what it finds as [latent corruption](crate::corruption).
+//! The *scrub* reads all SST and blob files at a limited rate, to find corruption long before the
+//! data is needed. It records what it finds as [latent corruption](crate::corruption).
 //!
 //! A *pass* covers the files that exist when it starts, in order of their numbers. It pins none of
 //! them. A file that is compacted away in the meantime is skipped, and the next pass covers the
 //! compaction's output. Progress is saved after every read, so a pass continues after a restart.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -16,8 +17,8 @@ use boomerang_base::clock::unix_time;
 use boomerang_base::metrics::Metrics;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::Store;
-use crate::sst::{Verifier, VerifyError};
+use crate::sst::{self, Verify, VerifyError};
+use crate::{Store, blob};
 
 /// File in the database directory that holds the [`Progress`].
 const PROGRESS_FILE: &str = "scrub-progress";
@@ -32,7 +33,7 @@ const PERIOD_SECONDS_MAX: u64 = 24 * 3600;
 struct Progress {
     /// The number of the file that is being verified.
     file: u64,
-    /// See [`Verifier::position`].
+    /// See [`Verify::position`].
     position: u64,
     /// The number of the pass's last file, or 0 between passes.
     last_file: u64,
@@ -83,6 +84,23 @@ pub fn period(bytes: u64, bytes_per_second: u64) -> Duration {
     Duration::from_secs(seconds.clamp(PERIOD_SECONDS_MIN, PERIOD_SECONDS_MAX))
 }
 
+#[derive(Clone, Copy)]
+enum FileKind {
+    Sst,
+    Blob,
+}
+
+/// The kind and size of each live file. RocksDB numbers all kinds of files in one sequence.
+fn live_files(store: &Store) -> BTreeMap<u64, (FileKind, u64)> {
+    let mut files = BTreeMap::new();
+    for (kind, sizes) in
+        [(FileKind::Sst, store.engine.sst_files()), (FileKind::Blob, store.engine.blob_files())]
+    {
+        files.extend(sizes.into_iter().map(|(number, bytes)| (number, (kind, bytes))));
+    }
+    files
+}
+
 struct Scrub {
     store: Store,
     database: PathBuf,
@@ -92,19 +110,24 @@ struct Scrub {
 }
 
 impl Scrub {
-    /// Finishes the interrupted pass, or runs a new one. Returns the size of all SST files.
+    /// Finishes the interrupted pass, or runs a new one. Returns the size of all files.
     async fn run_pass(&mut self) -> u64 {
         let store = self.store.clone();
-        let files = unblock(move || store.engine.sst_files()).await;
+        let files = unblock(move || live_files(&store)).await;
         if self.progress.last_file == 0 {
             let last_file = files.keys().copied().max().unwrap_or(0);
             self.progress = Progress { file: 0, position: 0, last_file, ..self.progress };
         }
         let remaining = self.progress.file..=self.progress.last_file;
         let mut is_complete = true;
-        for (&number, &bytes) in &files {
+        for (&number, &(kind, bytes)) in &files {
             if remaining.contains(&number) {
-                is_complete &= self.scrub_file(number, bytes).await;
+                is_complete &= match kind {
+                    FileKind::Sst => self.scrub_file::<sst::Verifier>(number, "sst", bytes).await,
+                    FileKind::Blob => {
+                        self.scrub_file::<blob::Verifier>(number, "blob", bytes).await
+                    }
+                };
             }
         }
         self.progress.last_file = 0;
@@ -113,25 +136,25 @@ impl Scrub {
         }
         self.save_progress().await;
         self.publish_completion();
-        files.values().sum()
+        files.values().map(|(_, bytes)| bytes).sum()
     }
 
     /// Returns false if the file could not be checked.
-    async fn scrub_file(&mut self, number: u64, bytes: u64) -> bool {
+    async fn scrub_file<V: Verify>(&mut self, number: u64, extension: &str, bytes: u64) -> bool {
         if self.progress.file != number {
             self.progress.file = number;
             self.progress.position = 0;
         }
-        let path = self.database.join(format!("{number:06}.sst"));
+        let path = self.database.join(format!("{number:06}.{extension}"));
         // Try twice, so that one failed read does not cost the node its store.
-        if self.verify(&path, bytes).await.is_ok() {
+        if self.verify::<V>(&path, bytes).await.is_ok() {
             return true;
         }
-        let Err(error) = self.verify(&path, bytes).await else { return true };
+        let Err(error) = self.verify::<V>(&path, bytes).await else { return true };
         let store = self.store.clone();
         unblock(move || match error {
             // A compaction has replaced the file, which was then deleted or truncated.
-            _ if !store.engine.sst_files().contains_key(&number) => true,
+            _ if !live_files(&store).contains_key(&number) => true,
             VerifyError::Corrupt(reason) => {
                 store.latent_corruption.record(&format!("{}: {reason}", path.display()));
                 true
@@ -144,10 +167,10 @@ impl Scrub {
         .await
     }
 
-    async fn verify(&mut self, path: &Path, bytes: u64) -> Result<(), VerifyError> {
+    async fn verify<V: Verify>(&mut self, path: &Path, bytes: u64) -> Result<(), VerifyError> {
         let path = path.to_owned();
         let position = self.progress.position;
-        let mut verifier = unblock(move || Verifier::open(&path, bytes, position)).await?;
+        let mut verifier = unblock(move || V::open(&path, bytes, position)).await?;
         loop {
             let (step, returned) = unblock(move || (verifier.step(), verifier)).await;
             verifier = returned;
@@ -192,7 +215,7 @@ mod tests {
     use super::*;
     use crate::LogWrite;
     use crate::export::Staging;
-    use crate::sst::FOOTER_BYTES;
+    use crate::sst::{FOOTER_BYTES, Verifier};
 
     const RATE: u64 = 256 * 1024;
     /// Enough for one pass, and less than the time until the next.
@@ -210,10 +233,10 @@ mod tests {
         // Reopening flushes the log.
         drop(store);
         let store = Store::open(dir).unwrap();
-        let value = || (0..256).flat_map(|_| rand::random::<u64>().to_le_bytes()).collect();
-        store.write_state((0..1_000).map(|number| (key(1, number), Write::Put(value())))).unwrap();
+        let value = || (0..63).flat_map(|_| rand::random::<u64>().to_le_bytes()).collect();
+        store.write_state((0..4_000).map(|number| (key(1, number), Write::Put(value())))).unwrap();
         store.flush_state(true).unwrap();
-        store.write_state([(key(1, 0), Write::DeleteRange(key(1, 1_000)))]).unwrap();
+        store.write_state([(key(1, 0), Write::DeleteRange(key(1, 4_000)))]).unwrap();
         store.flush_state(true).unwrap();
         let mut staging = Staging::start(&store, GroupId(2), dir.join("staging")).unwrap();
         staging.add(&[(key(2, 0).into_bytes(), vec![1])]).unwrap();
@@ -268,6 +291,36 @@ mod tests {
         drop(store);
         assert_eq!(Store::recorded_corruption(dir.path()), None, "the store should be kept");
         let store = Store::open(dir.path()).unwrap();
+        let reason = store.latent_corruption().reason().unwrap();
+        assert!(reason.starts_with(&format!("{}: checksum mismatch", path.display())), "{reason}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn blob_files_are_verified_across_restarts() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
+        // The first value is larger than one read.
+        let size = |number: u32| if number == 0 { 300_000_usize } else { 2_000 };
+        let value = |number: u32| (0..size(number)).map(|_| rand::random::<u8>()).collect();
+        let rows = (0..800).map(|number| (key(1, number), Write::Put(value(number))));
+        store.write_state(rows).unwrap();
+        store.flush_state(true).unwrap();
+        let (number, bytes) = store.engine.blob_files().pop_first().unwrap();
+        let sst_bytes: u64 = store.engine.sst_files().values().map(|n| n - FOOTER_BYTES).sum();
+        let metrics = scrub_for(&store, dir.path(), PASS_TIME).await;
+        let record_bytes = bytes - blob::HEADER_BYTES - blob::FOOTER_BYTES;
+        assert_eq!(metrics.scrubbed_bytes.get(), sst_bytes + record_bytes);
+        assert_eq!(store.latent_corruption().reason(), None);
+
+        let path = dir.path().join(format!("{number:06}.blob"));
+        flip_bit(&path, bytes - 1_000);
+        let mut restarts = 0;
+        while store.latent_corruption().reason().is_none() {
+            scrub_for(&store, dir.path(), Duration::from_secs(2)).await;
+            restarts += 1;
+            assert!(restarts < 10, "the scrub should continue where it stopped");
+        }
+        assert!(restarts > 1, "the rate should be limited");
         let reason = store.latent_corruption().reason().unwrap();
         assert!(reason.starts_with(&format!("{}: checksum mismatch", path.display())), "{reason}");
     }

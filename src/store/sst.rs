@@ -29,8 +29,8 @@ use twox_hash::XxHash3_64;
 
 use crate::os;
 
-/// The most that one step reads, unless a single block is larger.
-const STEP_BYTES: u64 = 256 * 1024;
+/// The most that one step reads, apart from the rest of a single block or record.
+pub(crate) const STEP_BYTES: u64 = 256 * 1024;
 /// Direct I/O needs the buffer, the offset and the length to be multiples of this.
 const ALIGNMENT: usize = 4096;
 
@@ -64,6 +64,66 @@ impl From<io::Error> for VerifyError {
     }
 }
 
+/// Verifies a file in steps, between which the scrub pauses.
+pub(crate) trait Verify: Sized + Send + 'static {
+    /// Opens a file that should be `file_bytes` long, and verifies its footer. `position` is 0, or
+    /// the [`Verify::position`] at which an earlier verifier stopped.
+    fn open(path: &Path, file_bytes: u64, position: u64) -> Result<Self, VerifyError>;
+
+    /// The offset up to which all data blocks or records have been verified.
+    fn position(&self) -> u64;
+
+    /// Verifies the next blocks or records, and returns their size. Returns `None` at the end.
+    fn step(&mut self) -> Result<Option<u64>, VerifyError>;
+}
+
+/// A file that is read without the page cache, if the file system allows that.
+pub(crate) struct DirectFile {
+    file: File,
+}
+
+impl DirectFile {
+    /// Fails unless the file is `file_bytes` long.
+    pub fn open(path: &Path, file_bytes: u64) -> Result<Self, VerifyError> {
+        let file = File::open(path)?;
+        let found_bytes = file.metadata()?.len();
+        if found_bytes != file_bytes || file_bytes < FOOTER_BYTES {
+            let reason = format!("the file has {found_bytes} bytes instead of {file_bytes}");
+            return Err(VerifyError::Corrupt(reason));
+        }
+        let _ = os::bypass_page_cache(&file);
+        Ok(Self { file })
+    }
+
+    pub fn read(&self, start: u64, end: u64) -> io::Result<Vec<u8>> {
+        match self.read_aligned(start, end) {
+            // Some file systems accept the flag for direct I/O, and then reject the reads.
+            Err(error) if error.kind() == ErrorKind::InvalidInput => {
+                fcntl_setfl(&self.file, OFlags::empty())?;
+                self.read_aligned(start, end)
+            }
+            result => result,
+        }
+    }
+
+    fn read_aligned(&self, start: u64, end: u64) -> io::Result<Vec<u8>> {
+        let from = start - start % ALIGNMENT as u64;
+        let needed = (end - from) as usize;
+        let length = needed.next_multiple_of(ALIGNMENT);
+        let mut allocation = vec![0_u8; length + ALIGNMENT];
+        let padding = allocation.as_ptr().align_offset(ALIGNMENT);
+        let buffer = &mut allocation[padding..padding + length];
+        let mut filled = 0;
+        while filled < needed {
+            match self.file.read_at(&mut buffer[filled..], from + filled as u64)? {
+                0 => return Err(ErrorKind::UnexpectedEof.into()),
+                count => filled += count,
+            }
+        }
+        Ok(buffer[(start - from) as usize..needed].to_vec())
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BlockKind {
     Metaindex,
@@ -83,7 +143,7 @@ struct Block {
 }
 
 pub(crate) struct Verifier {
-    file: File,
+    file: DirectFile,
     file_bytes: u64,
     /// Mixed into each checksum, together with the block's offset.
     checksum_base: u32,
@@ -92,31 +152,20 @@ pub(crate) struct Verifier {
     position: u64,
 }
 
-impl Verifier {
-    /// Opens a file that should be `file_bytes` long, and verifies its footer. `position` is 0, or
-    /// the [`Verifier::position`] at which an earlier verifier stopped.
-    pub fn open(path: &Path, file_bytes: u64, position: u64) -> Result<Self, VerifyError> {
-        let file = File::open(path)?;
-        let found_bytes = file.metadata()?.len();
-        if found_bytes != file_bytes || file_bytes < FOOTER_BYTES {
-            let reason = format!("the file has {found_bytes} bytes instead of {file_bytes}");
-            return Err(VerifyError::Corrupt(reason));
-        }
-        // Not every file system allows this.
-        let _ = os::bypass_page_cache(&file);
+impl Verify for Verifier {
+    fn open(path: &Path, file_bytes: u64, position: u64) -> Result<Self, VerifyError> {
+        let file = DirectFile::open(path, file_bytes)?;
         let mut verifier =
             Self { file, file_bytes, checksum_base: 0, pending: Vec::new(), position };
         verifier.read_footer()?;
         Ok(verifier)
     }
 
-    /// The offset up to which all data blocks have been verified.
-    pub fn position(&self) -> u64 {
+    fn position(&self) -> u64 {
         self.position
     }
 
-    /// Verifies the next blocks with one read, and returns their size. Returns `None` at the end.
-    pub fn step(&mut self) -> Result<Option<u64>, VerifyError> {
+    fn step(&mut self) -> Result<Option<u64>, VerifyError> {
         let Some(first) = self.pending.pop() else { return Ok(None) };
         let mut blocks = vec![first];
         let mut end = first.end;
@@ -129,7 +178,7 @@ impl Verifier {
             blocks.push(next);
             end = next.end;
         }
-        let bytes = self.read(first.start, end)?;
+        let bytes = self.file.read(first.start, end)?;
         let mut rest = &bytes[..];
         for block in blocks {
             let (current, after) = rest.split_at((block.end - block.start) as usize);
@@ -148,10 +197,12 @@ impl Verifier {
         }
         Ok(Some(end - first.start))
     }
+}
 
+impl Verifier {
     fn read_footer(&mut self) -> Result<(), VerifyError> {
         let start = self.file_bytes - FOOTER_BYTES;
-        let mut footer = self.read(start, self.file_bytes)?;
+        let mut footer = self.file.read(start, self.file_bytes)?;
         if footer[45..] != MAGIC_NUMBER.to_le_bytes() {
             return Err(VerifyError::Corrupt("the footer has a wrong magic number".into()));
         }
@@ -184,34 +235,6 @@ impl Verifier {
             return Err(VerifyError::Corrupt(format!("checksum mismatch at offset {offset}")));
         }
         Ok(())
-    }
-
-    fn read(&self, start: u64, end: u64) -> io::Result<Vec<u8>> {
-        match self.read_aligned(start, end) {
-            // Some file systems accept the flag for direct I/O, and then reject the reads.
-            Err(error) if error.kind() == ErrorKind::InvalidInput => {
-                fcntl_setfl(&self.file, OFlags::empty())?;
-                self.read_aligned(start, end)
-            }
-            result => result,
-        }
-    }
-
-    fn read_aligned(&self, start: u64, end: u64) -> io::Result<Vec<u8>> {
-        let from = start - start % ALIGNMENT as u64;
-        let needed = (end - from) as usize;
-        let length = needed.next_multiple_of(ALIGNMENT);
-        let mut allocation = vec![0_u8; length + ALIGNMENT];
-        let padding = allocation.as_ptr().align_offset(ALIGNMENT);
-        let buffer = &mut allocation[padding..padding + length];
-        let mut filled = 0;
-        while filled < needed {
-            match self.file.read_at(&mut buffer[filled..], from + filled as u64)? {
-                0 => return Err(ErrorKind::UnexpectedEof.into()),
-                count => filled += count,
-            }
-        }
-        Ok(buffer[(start - from) as usize..needed].to_vec())
     }
 }
 
@@ -267,7 +290,7 @@ fn decompress(block: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-fn varint(input: &mut &[u8]) -> Option<u64> {
+pub(crate) fn varint(input: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for shift in (0..u64::BITS).step_by(7) {
         let byte = *input.split_off_first()?;
@@ -279,6 +302,6 @@ fn varint(input: &mut &[u8]) -> Option<u64> {
     None
 }
 
-fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+pub(crate) fn u32_at(bytes: &[u8], offset: usize) -> u32 {
     u32::from_le_bytes(*bytes[offset..].first_chunk().expect("the field is within the bytes"))
 }

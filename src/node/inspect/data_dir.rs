@@ -24,6 +24,8 @@ impl OfflineDataDir {
         if !database.join("CURRENT").try_exists().map_err(|source| unreadable(&database, source))? {
             return Err(InspectError::NoDatabase { path: path_text(path) });
         }
+        // A read-only store keeps every file open that it has read.
+        crate::file_limits::raise_limit();
         let store = Store::open_read_only(&database);
         // Check again: a node that started in the meantime may have changed the files while they
         // were being opened.

@@ -480,8 +480,9 @@ fn nightly_scrub_finds_corruption_and_node_repairs_itself() {
     cluster.node(3).restart();
     wait_for("node 1 shows the corruption, and node 3 waits", || {
         let nodes = cluster.node_list(1).ok_or("no response")?.nodes;
-        let is_shown =
-            nodes.iter().any(|node| node.node_id == 3 && node.corruption.contains(&file));
+        // A replica comparison may find it before the scrub, and cannot name the file.
+        let is_reported = |reason: &str| reason.contains(&file) || reason.contains("Blob CRC");
+        let is_shown = nodes.iter().any(|node| node.node_id == 3 && is_reported(&node.corruption));
         let is_waiting = cluster.nodes[&3].log().contains("corrupt-db-7");
         if is_shown && is_waiting { Ok(()) } else { Err("not yet") }
     });

@@ -63,7 +63,7 @@ pub fn corrupt_sst_files(data_dir: &Path) {
     assert!(corrupted > 0, "no state SST files in {}", data_dir.display());
 }
 
-/// Payloads that do not compress, and so large that each has an SST block to itself.
+/// Payloads that do not compress, and that [`corrupt_payload`] can find.
 pub fn random_payloads(count: usize, bytes: usize) -> Vec<Vec<u8>> {
     let payload = |_| {
         let mut payload = vec![0; bytes];
@@ -77,33 +77,31 @@ pub fn random_payloads(count: usize, bytes: usize) -> Vec<Vec<u8>> {
 const PAYLOAD_MARKER: &[u8] = b"random payload";
 
 /// Flips a bit in one of the [`random_payloads`], each of `payload_bytes`, in the `state` column
-/// family of a gracefully stopped node. Returns the name of the SST file.
+/// family of a gracefully stopped node. Returns the name of the blob file.
 ///
 /// It picks a payload near the end of a shard, because a starting node reads about the first 1 MiB
-/// of each shard. The payload lies between others, because a scan of the neighboring key ranges
-/// reads the blocks of the first and the last one.
+/// of each shard.
 pub fn corrupt_payload(data_dir: &Path, payload_bytes: usize) -> String {
     for entry in std::fs::read_dir(data_dir.join("db")).unwrap().map(Result::unwrap) {
         let name = entry.file_name().into_string().unwrap();
         let path = entry.path();
         let mut bytes = std::fs::read(&path).unwrap();
-        if !name.ends_with(".sst")
-            || !bytes.windows(STATE_MARKER.len()).any(|window| window == STATE_MARKER)
-        {
+        if !name.ends_with(".blob") {
             continue;
         }
         let windows = bytes.windows(PAYLOAD_MARKER.len()).enumerate();
         let offsets: Vec<usize> =
             windows.filter(|(_, window)| *window == PAYLOAD_MARKER).map(|(at, _)| at).collect();
-        // Between adjacent payloads, there is only a key and a block trailer.
-        let is_contiguous = |run: &&[usize]| run[4] - run[0] < 4 * (payload_bytes + 100);
+        // Between adjacent payloads, there is only a key, a header and LZ4's overhead.
+        let is_contiguous =
+            |run: &&[usize]| run[4] - run[0] < 4 * (payload_bytes + payload_bytes / 100);
         if let Some(run) = offsets.windows(5).rfind(is_contiguous) {
             bytes[run[2]] ^= 1;
             std::fs::write(path, bytes).unwrap();
             return name;
         }
     }
-    panic!("the payloads are in no state SST file in {}", data_dir.display());
+    panic!("the payloads are in no blob file in {}", data_dir.display());
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
