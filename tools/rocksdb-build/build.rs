@@ -22,6 +22,8 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 const PLACEHOLDER: &str = "boomerang-rocksdb-build";
 const LIBRARY: &str = "librocksdb.a";
+/// Compiled instead of RocksDB's `util/crc32c.cc`.
+const CRC32C_SOURCE: &str = include_str!("crc32c.cc");
 /// Number of translation units. Fewer units compile faster but need more memory each.
 const UNITS: usize = 8;
 /// Must match what `librocksdb-sys` defines on 64-bit systems with the `lz4` feature.
@@ -124,7 +126,7 @@ fn cache_key(build: &cc::Build, sources: &Path) -> Result<String> {
         format!("cannot run {}: {error}; run `make setup`", compiler.path().display())
     })?;
     let mut hasher = DefaultHasher::new();
-    include_str!("build.rs").hash(&mut hasher);
+    (include_str!("build.rs"), CRC32C_SOURCE).hash(&mut hasher);
     // The manifest contains the version of the crate and of RocksDB.
     (fs::read(sources.join("Cargo.toml"))?, env::var("TARGET")?, version.stdout, compiler.args())
         .hash(&mut hasher);
@@ -137,11 +139,13 @@ fn compile(mut build: cc::Build, sources: &Path, out: &Path) -> Result<()> {
         fs::remove_dir_all(&work)?;
     }
     fs::create_dir(&work)?;
+    fs::write(work.join("crc32c.cc"), CRC32C_SOURCE)?;
     let list = fs::read_to_string(sources.join("rocksdb_lib_sources.txt"))?;
     // The crate ships a generated build_version.cc in its root directory.
     let files: Vec<_> = list
         .split_whitespace()
         .map(|file| file.replace("util/build_version.cc", "build_version.cc"))
+        .map(|file| file.replace("util/crc32c.cc", "crc32c.cc"))
         .collect();
     for (index, files) in files.chunks(files.len().div_ceil(UNITS)).enumerate() {
         let unit = work.join(format!("unit{index}.cc"));
