@@ -1,25 +1,30 @@
 """Takes one measurement with Boomerang's Python SDK or BullMQ, and prints it as JSON.
 
-Both run the same asyncio code, apart from their adapters. The method is that of jobs.mjs.
+Both run the same asyncio code, apart from their adapters. The warm-up uses the measured queue and
+worker, because BullMQ opens a pool of connections for each.
 
-Usage: python jobs.py boomerang|bullmq submit|work PORT CONCURRENCY SECONDS
+Usage: python jobs.py boomerang|bullmq submit|work PORT CONCURRENCY JOBS SECONDS
 """
 
 import asyncio
-import itertools
 import json
 import math
+import os
 import secrets
 import sys
 import time
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[3] / "sdk/python/src"))
 
 SYSTEM, MODE = sys.argv[1:3]
-PORT, CONCURRENCY, SECONDS = int(sys.argv[3]), int(sys.argv[4]), float(sys.argv[5])
-# Concurrent calls that fill a queue before its worker starts.
-FILL_CONCURRENCY = 32
-# With this text, a payload is about 100 bytes of JSON.
-TEXT = secrets.token_hex(40)
-QUEUE_NAMES = (f"bench-{number}" for number in itertools.count())
+PORT, CONCURRENCY, JOBS = map(int, sys.argv[3:6])
+SECONDS = float(sys.argv[6])
+# The warm-up ends at the first of these limits.
+WARM_UP_JOBS = math.ceil(JOBS / 10)
+WARM_UP_SECONDS = 0.5
+# With one of these texts, a payload is about 1 KB of JSON.
+TEXTS = [secrets.token_urlsafe(750) for _ in range(4096)]
 
 
 class BoomerangQueue:
@@ -48,13 +53,6 @@ class BoomerangQueue:
         self.worker = AsyncWorker(self.client, {"bench": handler}, queues=self.name, concurrency=CONCURRENCY)
         self.running = asyncio.create_task(self.worker.run())
 
-    async def stop_worker(self):
-        self.worker.stop()
-        await self.running
-
-    async def close(self):
-        await self.client.aclose()
-
 
 class BullQueue:
     OPTIONS = {"connection": f"redis://127.0.0.1:{PORT}"}
@@ -82,81 +80,81 @@ class BullQueue:
 
         self.worker = Worker(self.queue.name, handler, {**self.OPTIONS, "concurrency": CONCURRENCY})
 
-    async def stop_worker(self):
-        # All jobs have completed. Without `force`, the worker waits for its blocking read to end.
-        await self.worker.close(force=True)
 
-    async def close(self):
-        await self.queue.close()
+def start_clock():
+    """Returns a function that describes the throughput since this call, given the number of jobs."""
+    started = time.perf_counter()
+    cpu_before = time.process_time()
+
+    def read(count):
+        elapsed = time.perf_counter() - started
+        cpu = time.process_time() - cpu_before
+        return {"value": count / elapsed, "count": count, "seconds": elapsed, "client_cpu_us": cpu * 1e6 / count}
+
+    return read
 
 
-async def timed(awaitable):
-    """Returns the duration and this process's CPU time, in seconds."""
-    started, cpu_before = time.perf_counter(), time.process_time()
-    await awaitable
-    return time.perf_counter() - started, time.process_time() - cpu_before
-
-
-async def submit(queue, count, callers):
-    numbers = iter(range(count))
+async def submit(queue, count_max, seconds_max):
+    stored_before = await queue.waiting()
+    read_clock = start_clock()
+    deadline = time.perf_counter() + seconds_max
+    count = 0
 
     async def caller():
-        for n in numbers:
-            await queue.submit({"n": n, "text": TEXT})
+        nonlocal count
+        while count < count_max and time.perf_counter() < deadline:
+            count += 1
+            await queue.submit({"n": count, "text": TEXTS[count % len(TEXTS)]})
 
-    times = await timed(asyncio.gather(*(caller() for _ in range(callers))))
-    if (stored := await queue.waiting()) != count:
+    await asyncio.gather(*(caller() for _ in range(CONCURRENCY)))
+    result = read_clock(count)
+    if (stored := await queue.waiting() - stored_before) != count:
         sys.exit(f"{SYSTEM}: stored {stored} of {count} jobs")
-    return times
+    return result
 
 
-async def work(queue, count):
-    """The time runs from the first handler call until the server has recorded the last completion."""
+async def work(queue):
+    """Counts the handler calls between the end of the warm-up and the deadline."""
     handled = []
-    first, last = asyncio.Event(), asyncio.Event()
+    finished = asyncio.get_running_loop().create_future()
+    read_clock = None
+    warm_up_count = 0
+    deadline = math.inf
 
     def handle(payload):
+        nonlocal read_clock, warm_up_count, deadline
+        if not handled:
+            deadline = time.perf_counter() + WARM_UP_SECONDS
         handled.append(payload["n"])
-        first.set()
-        if len(handled) == count:
-            last.set()
-
-    async def all_completed():
-        await last.wait()
-        while await queue.completed() < count:
-            await asyncio.sleep(0.001)
+        is_past_deadline = time.perf_counter() > deadline
+        if not read_clock:
+            if is_past_deadline or len(handled) == WARM_UP_JOBS:
+                read_clock = start_clock()
+                warm_up_count = len(handled)
+                deadline = time.perf_counter() + SECONDS
+        elif (is_past_deadline or len(handled) == JOBS) and not finished.done():
+            finished.set_result(read_clock(len(handled) - warm_up_count))
 
     queue.start_worker(handle)
-    await first.wait()
-    times = await timed(all_completed())
-    await queue.stop_worker()
-    if sorted(handled) != list(range(count)):
-        sys.exit(f"{SYSTEM}: a job was lost or ran twice")
-    return times
-
-
-async def run_round(count):
-    queue = {"boomerang": BoomerangQueue, "bullmq": BullQueue}[SYSTEM]()
-    await queue.open(next(QUEUE_NAMES))
-    times = await submit(queue, count, CONCURRENCY if MODE == "submit" else FILL_CONCURRENCY)
-    if MODE == "work":
-        times = await work(queue, count)
-    await queue.close()
-    return times
+    result = await finished
+    while await queue.completed() < warm_up_count + result["count"]:
+        await asyncio.sleep(0.001)
+    if len(set(handled)) != len(handled):
+        sys.exit(f"{SYSTEM}: a job ran twice")
+    return result
 
 
 async def main():
-    """Warms up with growing rounds, whose rate determines the size of the measured round."""
-    count = 4 * CONCURRENCY + 16
-    elapsed, _ = await run_round(count)
-    while True:
-        count = math.ceil(count * min(8, max(1, SECONDS / 3 / elapsed)))
-        elapsed, _ = await run_round(count)
-        if elapsed >= SECONDS / 6:
-            break
-    count = max(4 * CONCURRENCY, math.ceil(count * SECONDS / elapsed))
-    elapsed, cpu = await run_round(count)
-    print(json.dumps({"value": count / elapsed, "count": count, "seconds": elapsed, "client_cpu_us_per_job": cpu * 1e6 / count}))
+    queue = {"boomerang": BoomerangQueue, "bullmq": BullQueue}[SYSTEM]()
+    await queue.open("bench")
+    if MODE == "submit":
+        await submit(queue, WARM_UP_JOBS, WARM_UP_SECONDS)
+        result = await submit(queue, JOBS, SECONDS)
+    else:
+        result = await work(queue)
+    print(json.dumps(result), flush=True)
+    # An orderly shutdown would wait for the worker's poll.
+    os._exit(0)
 
 
 asyncio.run(main())

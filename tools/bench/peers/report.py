@@ -1,6 +1,7 @@
 """Turns the results of run.py into a Markdown table and an SVG chart."""
 
 import re
+import statistics
 import textwrap
 from html import escape
 from pathlib import Path
@@ -13,21 +14,34 @@ def figure(value, unit):
     return f"{value:,.0f}/s" if unit == "per_second" else f"{value:,.1f} ms"
 
 
-def ratio(row):
-    """Formats the ratio, so that a narrow loss is never rounded up to a tie."""
-    value = row["ratio"]
-    return f"{min(value, 0.99):.2f}×" if value < 1 else f"{value:.1f}×"
+def ratio(value):
+    """Formats a ratio, so that a narrow loss is never rounded up to a tie."""
+    if value < 1:
+        return f"{min(value, 0.99):.2f}"
+    return f"{value:.2f}" if value < 2 else f"{value:.1f}"
 
 
 def markdown(results):
-    lines = ["| Client | Workload | Boomerang | Peer | Peer's result | Ratio |", "| --- | --- | ---: | --- | ---: | ---: |"]
+    lines = [
+        "| Client | Workload | Boomerang | Peer | Peer's result | Ratio | Range | Floor |",
+        "| --- | --- | ---: | --- | ---: | ---: | ---: | ---: |",
+    ]
     for row in results["rows"]:
-        ours, theirs = (figure(row[side], row["unit"]) for side in ("boomerang", "peer"))
-        shown = f"**{ratio(row)}**" if row["ratio"] < 1 else ratio(row)
-        lines.append(f"| {row['client']} | {row['workload']} | {ours} | {row['peer_name']} | {theirs} | {shown} |")
+        ours, theirs, floor = (figure(row[side], row["unit"]) if side in row else "" for side in ("boomerang", "peer", "floor"))
+        median = f"**{ratio(row['ratio'])}×**" if row["ratio"] < 1 else f"{ratio(row['ratio'])}×"
+        spread = f"{ratio(min(row['ratios']))}–{ratio(max(row['ratios']))}"
+        lines.append(f"| {row['client']} | {row['workload']} | {ours} | {row['peer_name']} | {theirs} | {median} | {spread} | {floor} |")
+    medians = ""
+    for row in results["rows"]:
+        if row["unit"] == "ms":
+            ours, theirs = (figure(statistics.median(sample["p50"] for sample in row["samples"][side]), "ms") for side in ("boomerang", "peer"))
+            medians = f"The p50 from due time to handler is {ours}, against {theirs} for {row['peer_name']}. "
     note = (
         "A ratio above 1 means that Boomerang is faster, and a **bold** one that it is slower. "
-        f"Medians of {results['pairs']} alternating pairs, measured on {results['date']} on {results['machine']}. "
+        f"Each figure is the median of {results['pairs']} alternating pairs, and the range shows their lowest and highest ratio. "
+        "The floor is a server that only writes each request to a file, syncs it and responds. "
+        f"{medians}"
+        f"Measured with 1 KB payloads and queues of {results['jobs']:,} jobs, on {results['date']} on {results['machine']}. "
         f"Versions: {', '.join(results['versions'].values())}."
     )
     return "\n".join(lines) + "\n\n" + textwrap.fill(note, 100, break_on_hyphens=False, break_long_words=False)
@@ -39,7 +53,7 @@ def svg(results):
     The chart has its own background, because a page's theme can differ from the system's.
     """
     rows = [row for row in results["rows"] if row["unit"] == "per_second"]
-    width, left, bar_max, top, step = 800, 300, 240, 48, 48
+    width, left, bar_max, top, step = 840, 340, 240, 48, 48
     height = top + step * len(rows) + 4
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" role="img">',
@@ -63,7 +77,7 @@ def svg(results):
             length = max(1, round(bar_max * row[side] / max(row["boomerang"], row["peer"])))
             parts.append(f'<rect class="{side}" x="{left}" y="{bar_y}" width="{length}" height="15" rx="2"/>')
             parts.append(f'<text x="{left + length + 6}" y="{bar_y + 12}">{figure(row[side], row["unit"])} {escape(name)}</text>')
-        parts.append(f'<text class="bold end" x="{width - 16}" y="{y + 21}">{ratio(row)}</text>')
+        parts.append(f'<text class="bold end" x="{width - 16}" y="{y + 21}">{ratio(row["ratio"])}×</text>')
     return "\n".join([*parts, "</svg>\n"])
 
 

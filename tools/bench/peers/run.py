@@ -2,8 +2,7 @@
 """Compares Boomerang with BullMQ and NATS JetStream. docs/operations/performance.md has the method.
 
 Installs the peers under target/peers, and writes results.json, table.md and chart.svg there. BIN is
-the directory of `boomerang`, `boomerang-bench` and `cluster` (default: target/release). $TMPDIR must
-be on a real disk.
+the directory of `boomerang` and `cluster` (default: target/release). $TMPDIR must be on a real disk.
 """
 
 import argparse
@@ -11,7 +10,6 @@ import contextlib
 import datetime
 import hashlib
 import json
-import math
 import os
 import re
 import shutil
@@ -38,13 +36,14 @@ os.environ["BIN"] = str(BIN)
 import report
 from harness import Cluster, free_port
 
-# jetstream/go.mod pins NATS and its client. Redis has the version of the system's release.
+# go/go.mod pins NATS and its client. Redis has the version of the system's release.
 NODE_PACKAGES = {"bullmq": "6.9.0", "ioredis": "6.2.0"}
 PYTHON_BULLMQ = "3.4.4"
 
 HOST = "127.0.0.1"
 PASSWORD = "bench"
-TIMEOUT_SECONDS = 120
+TIMEOUT_SECONDS = 300
+JOBS_DEFAULT = 50_000
 # BOOMERANG_* variables would override the default settings.
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("BOOMERANG_")}
 
@@ -54,11 +53,13 @@ class Row(NamedTuple):
     mode: str
     concurrency: int
     workload: str
+    # Whether the row ends after --seconds, on a queue that already has --jobs jobs.
+    is_timed: bool = True
 
 
 ROWS = {
-    "ts-submit": Row("typescript", "submit", 64, "Submit jobs, 64 concurrent calls"),
-    "ts-work": Row("typescript", "work", 64, "Process jobs, concurrency 64"),
+    "ts-submit": Row("typescript", "submit", 64, "Submit jobs, 64 concurrent calls", is_timed=False),
+    "ts-work": Row("typescript", "work", 64, "Process jobs, concurrency 64", is_timed=False),
     "ts-submit-1": Row("typescript", "submit", 1, "Submit jobs, one at a time"),
     "ts-work-1": Row("typescript", "work", 1, "Process jobs, one at a time"),
     "ts-latency": Row("typescript", "latency", 64, "p99 from due time to handler, 1,000 jobs/s"),
@@ -66,9 +67,20 @@ ROWS = {
     "py-work": Row("python", "work", 32, "Process jobs, concurrency 32"),
     "py-submit-1": Row("python", "submit", 1, "Submit jobs, one at a time"),
     "py-work-1": Row("python", "work", 1, "Process jobs, one at a time"),
-    "cluster": Row("rust", "register", 64, "Create tasks on three nodes, 64 in flight"),
+    "cluster-tasks": Row("go", "tasks", 64, "Three nodes: create tasks, 64 concurrent calls", is_timed=False),
+    "cluster-orders": Row("go", "orders", 64, "Three nodes: create orders, 64 concurrent calls", is_timed=False),
 }
-CLIENTS = {"typescript": "TypeScript SDK", "python": "Python SDK (asyncio)", "rust": "Rust client"}
+CLIENTS = {"typescript": "TypeScript SDK", "python": "Python SDK (asyncio)", "go": "Go SDK"}
+
+
+class Build(NamedTuple):
+    """A Boomerang server to measure."""
+
+    directory: Path
+    flags: list
+
+    def __str__(self):
+        return " ".join([str(self.directory / "boomerang"), *self.flags])
 
 
 def run(*command, cwd=None, timeout=None):
@@ -148,25 +160,31 @@ def install_typescript():
 
 
 def install_python():
-    directory, source = TOOLS / "python", ROOT / "sdk/python"
+    directory = TOOLS / "python"
 
     def packages():
         run(sys.executable, "-m", "venv", "--clear", directory)
-        # The editable install follows the working tree.
-        run(directory / "bin/pip", "install", "--quiet", "--disable-pip-version-check", f"bullmq=={PYTHON_BULLMQ}", "--editable", source)
+        run(directory / "bin/pip", "install", "--quiet", "--disable-pip-version-check", f"bullmq=={PYTHON_BULLMQ}")
 
-    install(directory, [source / "pyproject.toml", PYTHON_BULLMQ, str(source), sys.version], packages)
-    return {**install_redis(), "python": f"BullMQ {PYTHON_BULLMQ} on Python {sys.version.split()[0]}"}
+    install(directory, [PYTHON_BULLMQ, sys.version], packages)
+    return {"python": f"BullMQ {PYTHON_BULLMQ} on Python {sys.version.split()[0]}"}
 
 
-def install_nats():
-    directory, source = TOOLS / "nats", HERE / "jetstream"
-    server, client = "github.com/nats-io/nats-server/v2", "github.com/nats-io/nats.go"
+def install_go():
+    directory = TOOLS / "go"
+    source = HERE / "go"
+    build = ["nice", "go", "build", "-p", "1", "-buildvcs=false", "-o", f"{directory}/"]
+    server = "github.com/nats-io/nats-server/v2"
+    client = "github.com/nats-io/nats.go"
+
+    def nats():
+        run(*build, server, cwd=source)
 
     def programs():
-        run("nice", "go", "build", "-p", "1", "-buildvcs=false", "-o", f"{directory}/", ".", server, cwd=source)
+        run(*build, "./...", cwd=source)
 
-    install(directory, sources(source), programs)
+    install(directory, [source / "go.mod"], nats)
+    install(directory, [*sources(source), *sources(ROOT / "sdk/go")], programs)
     versions = dict(re.findall(r"(\S+) v(\S+)", (source / "go.mod").read_text()))
     return {"nats": f"NATS {versions[server]} with its Go client {versions[client]}"}
 
@@ -195,9 +213,15 @@ class Servers(contextlib.ExitStack):
                     sys.exit(f"error: a server did not start:\n{log.read_text()[-4000:]}")
             time.sleep(0.02)
 
-    def boomerang(self, nodes):
-        # The benchmark's tasks have a callback on loopback.
-        return Cluster(self.callback, nodes, "--callback-allow", HOST, password=PASSWORD, env=ENVIRONMENT).nodes
+    def boomerang(self, build, nodes):
+        options = ["--program", build.directory / "boomerang"]
+        return Cluster(self.callback, nodes, *build.flags, options=options, password=PASSWORD, env=ENVIRONMENT).nodes
+
+    def floor(self):
+        port = free_port()
+        self.start(TOOLS / "go/floor", "--port", port, "--file", self.directory / "floor")
+        self.wait_for_output("ready")
+        return port
 
     def redis(self):
         port = free_port()
@@ -219,15 +243,24 @@ class Servers(contextlib.ExitStack):
             }
             path = self.directory / f"{port}.conf"
             path.write_text(json.dumps(config))
-            self.start(TOOLS / "nats/nats-server", "--config", path)
+            self.start(TOOLS / "go/nats-server", "--config", path)
         self.wait_for_output("Server is ready")
         return [f"{HOST}:{port}" for port in ports]
 
 
-def measure_jobs(servers, row, side, seconds):
-    system, port = ("boomerang", servers.boomerang(1)[0].http.rpartition(":")[2]) if side == "boomerang" else ("bullmq", servers.redis())
+def measure_jobs(servers, row, system, args):
+    if system == "peer":
+        adapter, port = "bullmq", servers.redis()
+    elif system == "floor":
+        adapter, port = "boomerang", servers.floor()
+    else:
+        adapter, port = "boomerang", servers.boomerang(system, 1)[0].http.rpartition(":")[2]
     drivers = {"typescript": ["node", TOOLS / "typescript/jobs.mjs"], "python": [TOOLS / "python/bin/python", "-B", HERE / "jobs.py"]}
-    return run_json(*drivers[row.language], system, row.mode, port, row.concurrency, seconds)
+    numbers = [port, row.concurrency, args.jobs, args.seconds if row.is_timed else TIMEOUT_SECONDS]
+    if row.is_timed or row.mode == "work":
+        # BullMQ's Python client would need half a minute to fill the queue.
+        run_json(*drivers["typescript"], adapter, "fill-delayed" if row.mode == "latency" else "fill", *numbers)
+    return run_json(*drivers[row.language], adapter, row.mode, *numbers)
 
 
 def pending_tasks(nodes):
@@ -235,45 +268,78 @@ def pending_tasks(nodes):
     return sum(float(re.search(rb"^boomerang_tasks_pending (\S+)", page.read(), re.MULTILINE)[1]) for page in pages)
 
 
-def measure_cluster(servers, row, side, seconds):
-    nodes = servers.boomerang(3) if side == "boomerang" else None
-    addresses = ",".join([node.tcp for node in nodes] if nodes else servers.nats())
-    if side == "boomerang":
-        command = [BIN / "boomerang-bench", "register", "--addr", addresses, "--password", PASSWORD, "--keep", "--quiet", "--json", "--tasks"]
-    else:
-        command = [TOOLS / "nats/jetstream", "--servers", addresses, "--messages"]
-    counts = []
-
-    def send(count):
-        counts.append(max(4 * row.concurrency, math.ceil(count)))
-        return run_json(*command, counts[-1], "--connections", row.concurrency, "--inflight", 1, "--payload", 100)["per_second"]
-
-    # Two warm-up rounds determine the size of the measured one.
-    rate = send(send(1000 * seconds) * seconds / 3)
-    rate = send(rate * seconds)
-    # The NATS driver checks its own stream.
+def measure_cluster(servers, row, system, args):
+    warm_up = args.jobs // 10
+    command = [TOOLS / "go/publish", "--warm-up", warm_up, "--count", args.jobs, "--callers", row.concurrency]
+    if system == "peer":
+        return run_json(*command, "--kind", "messages", "--servers", ",".join(servers.nats()))
+    nodes = servers.boomerang(system, 3)
+    result = run_json(*command, "--kind", row.mode, "--servers", ",".join(node.url for node in nodes))
     deadline = time.monotonic() + 30
-    while nodes and (stored := pending_tasks(nodes)) != sum(counts):
+    while (stored := pending_tasks(nodes)) != warm_up + args.jobs:
         if time.monotonic() > deadline:
-            sys.exit(f"error: Boomerang stored {stored:.0f} of {sum(counts)} tasks")
+            sys.exit(f"error: Boomerang stored {stored:.0f} of {warm_up + args.jobs} tasks")
         time.sleep(0.1)
-    return {"value": rate, "count": counts[-1], "seconds": counts[-1] / rate}
+    return result
 
 
-def compare(name, pairs, seconds):
+def compare(name, build, other_build, args):
+    """Measures a row for `build`, and for `other_build` or else the peer."""
     row = ROWS[name]
-    measure, peer_name = (measure_cluster, "NATS JetStream") if name == "cluster" else (measure_jobs, "BullMQ")
-    unit = "ms" if row.mode == "latency" else "per_second"
-    samples = {"boomerang": [], "peer": []}
-    for pair in range(pairs):
-        for side, measurements in samples.items():
+    measure, peer_name = (measure_cluster, "NATS JetStream") if row.language == "go" else (measure_jobs, "BullMQ")
+    systems = {"boomerang": build, "peer": other_build or "peer"}
+    if other_build:
+        peer_name = "Other build"
+    elif row.language == "typescript" and row.mode != "latency":
+        systems["floor"] = "floor"
+    samples = {side: [] for side in systems}
+    for pair in range(args.pairs):
+        for side in reversed(systems) if pair % 2 else systems:
             with Servers() as servers:
-                measurements.append(measure(servers, row, side, seconds))
-            details = " ".join(f"{key}={value:.1f}" for key, value in measurements[-1].items())
-            print(f"{name} {pair + 1}/{pairs} {peer_name if side == 'peer' else 'Boomerang'}: {details}", file=sys.stderr)
-    ours, theirs = (statistics.median(sample["value"] for sample in measurements) for measurements in samples.values())
-    description = {"name": name, "client": CLIENTS[row.language], "workload": row.workload, "peer_name": peer_name, "unit": unit}
-    return {**description, "boomerang": ours, "peer": theirs, "ratio": theirs / ours if unit == "ms" else ours / theirs, "samples": samples}
+                sample = measure(servers, row, systems[side], args)
+            samples[side].append(sample)
+            details = " ".join(f"{key}={value:.1f}" for key, value in sample.items())
+            print(f"{name} {pair + 1}/{args.pairs} {peer_name if side == 'peer' else side.capitalize()}: {details}", file=sys.stderr)
+    ratios = [ours["value"] / theirs["value"] for ours, theirs in zip(samples["boomerang"], samples["peer"])]
+    if row.mode == "latency":
+        ratios = [1 / ratio for ratio in ratios]
+    return {
+        "name": name,
+        "client": CLIENTS[row.language],
+        "workload": row.workload,
+        "peer_name": peer_name,
+        "unit": "ms" if row.mode == "latency" else "per_second",
+        **{side: statistics.median(sample["value"] for sample in samples[side]) for side in samples},
+        "ratio": statistics.median(ratios),
+        "ratios": ratios,
+        "samples": samples,
+    }
+
+
+def measure_all(names, args):
+    if run("stat", "--file-system", "--format=%T", tempfile.gettempdir()).strip() in ("tmpfs", "ramfs"):
+        sys.exit(f"error: {tempfile.gettempdir()} is in memory, where fsync costs nothing; set TMPDIR to a directory on a disk")
+    build = Build(BIN, args.node_flag)
+    other_build = Build((args.against or BIN).resolve(), args.against_flag) if args.against or args.against_flag else None
+    versions = {"boomerang": run(BIN / "boomerang", "--version").strip().capitalize()}
+    languages = {ROWS[name].language for name in names}
+    if languages & {"typescript", "python"}:
+        versions.update(install_typescript())
+    if "python" in languages:
+        versions.update(install_python())
+    if languages & {"typescript", "go"}:
+        versions.update(install_go())
+    if other_build:
+        versions = {"boomerang": f"`{build}`", "other": f"against `{other_build}`"}
+    return {
+        "date": str(datetime.date.today()),
+        "machine": machine(),
+        "versions": versions,
+        "pairs": args.pairs,
+        "jobs": args.jobs,
+        "is_standard": not other_build and not build.flags and args.jobs >= JOBS_DEFAULT and set(names) == set(ROWS),
+        "rows": [compare(name, build, other_build, args) for name in names],
+    }
 
 
 def machine():
@@ -286,29 +352,22 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rows", default=",".join(ROWS), help=f"comma-separated rows (default: all of {', '.join(ROWS)})")
     parser.add_argument("--pairs", type=int, default=3, help="measurements per system and row (default: 3)")
-    parser.add_argument("--seconds", type=float, default=2, help="approximate length of a measurement (default: 2)")
+    parser.add_argument("--jobs", type=int, default=JOBS_DEFAULT, help=f"jobs per queue, and tasks per cluster (default: {JOBS_DEFAULT})")
+    parser.add_argument("--seconds", type=float, default=2, help="length of the Python, one-at-a-time and latency rows (default: 2)")
+    parser.add_argument("--node-flag", action="append", default=[], metavar="FLAG", help="server flag, such as --node-flag=--shards=4 (repeatable)")
+    parser.add_argument("--against", type=Path, metavar="DIR", help="compare with the `boomerang` in this directory instead of the peers")
+    parser.add_argument("--against-flag", action="append", default=[], metavar="FLAG", help="server flag for --against, which then defaults to BIN (repeatable)")
     parser.add_argument("--update", action="store_true", help="write the table and the chart into README.md and docs/")
     parser.add_argument("--results", type=Path, metavar="FILE", help="report an earlier results.json instead of measuring")
     args = parser.parse_args()
-    results = json.loads(args.results.read_text()) if args.results else None
-    names = [row["name"] for row in results["rows"]] if results else args.rows.split(",")
+    names = args.rows.split(",")
     if unknown := [name for name in names if name not in ROWS]:
         parser.error(f"unknown row '{unknown[0]}'; choose from {', '.join(ROWS)}")
-    if args.pairs < 1 or args.seconds <= 0:
-        parser.error("--pairs and --seconds must be positive")
-    if args.update and set(names) != set(ROWS):
-        parser.error("--update needs all rows")
+    if args.pairs < 1 or args.seconds <= 0 or args.jobs < 1000:
+        parser.error("--pairs and --seconds must be positive, and --jobs at least 1000")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
 
-    if not results:
-        if run("stat", "--file-system", "--format=%T", tempfile.gettempdir()).strip() in ("tmpfs", "ramfs"):
-            sys.exit(f"error: {tempfile.gettempdir()} is in memory, where fsync costs nothing; set TMPDIR to a directory on a disk")
-        versions = {"boomerang": run(BIN / "boomerang", "--version").strip().capitalize()}
-        for language, installer in (("typescript", install_typescript), ("python", install_python), ("rust", install_nats)):
-            if any(ROWS[name].language == language for name in names):
-                versions.update(installer())
-        results = {"date": str(datetime.date.today()), "machine": machine(), "versions": versions, "pairs": args.pairs}
-        results["rows"] = [compare(name, args.pairs, args.seconds) for name in names]
+    results = json.loads(args.results.read_text()) if args.results else measure_all(names, args)
     TOOLS.mkdir(parents=True, exist_ok=True)
     (TOOLS / "results.json").write_text(json.dumps(results, indent=2) + "\n")
     (TOOLS / "table.md").write_text(report.markdown(results) + "\n")
@@ -316,6 +375,8 @@ def main():
     print(report.markdown(results))
     print(f"saved results.json, table.md and chart.svg in {TOOLS}", file=sys.stderr)
     if args.update:
+        if not results["is_standard"]:
+            sys.exit(f"error: --update needs all rows, at least {JOBS_DEFAULT} jobs, and neither --node-flag nor --against")
         report.update_docs(ROOT, results)
 
 

@@ -1,8 +1,13 @@
-module boomerang/peers/jetstream
+module boomerang/peers
 
 go 1.26.0
 
-require github.com/nats-io/nats.go v1.56.0
+require (
+	example.com/boomerang v0.0.0
+	github.com/nats-io/nats.go v1.56.0
+)
+
+replace example.com/boomerang => ../../../../sdk/go
 
 require (
 	github.com/antithesishq/antithesis-sdk-go v0.9.0-default-no-op // indirect

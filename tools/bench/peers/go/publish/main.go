@@ -1,0 +1,150 @@
+// Command publish stores 1 KB payloads on three replicas, with Boomerang's Go SDK or in a NATS
+// JetStream stream, and prints the rate as JSON. Concurrent callers share one client, and each waits
+// for its acknowledgement before its next call.
+package main
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"flag"
+	"log"
+	"os"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"example.com/boomerang"
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
+)
+
+const payloadBytes = 1024
+
+const subject = "bench"
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}
+
+// openStream retries until the cluster has elected its leaders.
+func openStream(url string) *jetstream.StreamInfo {
+	js := must(jetstream.New(must(nats.Connect(url))))
+	config := jetstream.StreamConfig{Name: subject, Storage: jetstream.FileStorage, Replicas: 3}
+	for deadline := time.Now().Add(time.Minute); ; time.Sleep(50 * time.Millisecond) {
+		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+		var info *jetstream.StreamInfo
+		stream, err := js.CreateStream(ctx, config)
+		if err == nil {
+			// The response to CreateStream can have a stale message count.
+			info, err = stream.Info(ctx)
+		}
+		cancel()
+		if err == nil && info.Cluster.Leader != "" {
+			return info
+		}
+		if time.Now().After(deadline) {
+			log.Fatalf("the stream has no leader after one minute: %v", err)
+		}
+	}
+}
+
+// publisher stores a payload, and returns once it is durable. Each call has a different number.
+type publisher func(number int64, payload []byte)
+
+func natsPublisher(servers []string) publisher {
+	// Connecting to the stream's leader saves NATS a hop.
+	js := must(jetstream.New(must(nats.Connect(openStream(servers[0]).Cluster.Leader))))
+	return func(_ int64, payload []byte) {
+		must(js.Publish(context.Background(), subject, payload))
+	}
+}
+
+func boomerangPublisher(urls []string, orders bool) publisher {
+	client := must(boomerang.NewClient(boomerang.Config{URLs: urls, Client: "admin", Password: "bench"}))
+	return func(number int64, payload []byte) {
+		callback := boomerang.Callback{URL: "https://shop.example.com/hooks/orders"}
+		task := boomerang.NewTask{Payload: payload, Delay: time.Hour, Callback: &callback}
+		if orders {
+			id := strconv.FormatInt(number, 10)
+			callback.URL += "/" + id
+			task.Key = "order-" + id
+			task.Name = "order-" + id
+			task.Labels = map[string]string{
+				"customer": strconv.FormatInt(number%1000, 10),
+				"region":   "r" + strconv.FormatInt(number%4, 10),
+			}
+		}
+		must(client.CreateTask(context.Background(), task))
+	}
+}
+
+// publishRange publishes the numbers above `after`, up to and including `last`.
+func publishRange(publish publisher, after, last int64, callers int) {
+	var next atomic.Int64
+	next.Store(after)
+	var group sync.WaitGroup
+	for range callers {
+		group.Go(func() {
+			payload := make([]byte, payloadBytes)
+			for number := next.Add(1); number <= last; number = next.Add(1) {
+				rand.Read(payload)
+				publish(number, payload)
+			}
+		})
+	}
+	group.Wait()
+}
+
+func cpuTime() time.Duration {
+	var usage syscall.Rusage
+	syscall.Getrusage(syscall.RUSAGE_SELF, &usage)
+	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
+}
+
+func main() {
+	kind := flag.String("kind", "", "what to store: tasks or orders in Boomerang, or messages in NATS")
+	list := flag.String("servers", "", "comma-separated URLs of Boomerang nodes, or addresses of NATS servers that are named after them")
+	warmUp := flag.Int64("warm-up", 0, "number of calls before the measurement")
+	count := flag.Int64("count", 1000, "number of measured calls")
+	callers := flag.Int("callers", 64, "number of concurrent calls")
+	flag.Parse()
+
+	servers := strings.Split(*list, ",")
+	var publish publisher
+	switch *kind {
+	case "tasks", "orders":
+		publish = boomerangPublisher(servers, *kind == "orders")
+	case "messages":
+		publish = natsPublisher(servers)
+	default:
+		log.Fatal("--kind must be tasks, orders or messages")
+	}
+
+	total := *warmUp + *count
+	publishRange(publish, 0, *warmUp, *callers)
+	started := time.Now()
+	cpuBefore := cpuTime()
+	publishRange(publish, *warmUp, total, *callers)
+	seconds := time.Since(started).Seconds()
+	cpu := cpuTime() - cpuBefore
+
+	// run.py checks Boomerang's count.
+	if *kind == "messages" {
+		if stored := openStream(servers[0]).State.Msgs; stored != uint64(total) {
+			log.Fatalf("the stream stored %d of %d messages", stored, total)
+		}
+	}
+	json.NewEncoder(os.Stdout).Encode(map[string]any{
+		"value":         float64(*count) / seconds,
+		"count":         *count,
+		"seconds":       seconds,
+		"client_cpu_us": float64(cpu.Microseconds()) / float64(*count),
+	})
+}
