@@ -20,16 +20,16 @@
 //!
 //! [`crate::lost`] acts on the evidence.
 
-use boomerang_base::{blocking, random};
+use boomerang_base::random;
 use boomerang_core::GroupId;
 use boomerang_core::locks::Mutex;
 use boomerang_raft::Groups;
 use boomerang_raft::gate::{RaftGate, trusts_old_state};
 use boomerang_raft::groups::GroupError;
+use boomerang_schema::StoreError;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::lineage::{LineageRow, MarksRow, StoreStart, WriteMark};
-use boomerang_schema::{StoreError, codec};
 use boomerang_store::writer::Writer;
 use boomerang_store::{LogWrite, Store};
 use boomerang_wire::peer;
@@ -73,7 +73,7 @@ fn with_new_start(row: Option<LineageRow>, store: &Store) -> LineageRow {
     if row.starts.len() >= STARTS_MAX {
         row.starts.remove(0);
     }
-    row.starts.push(StoreStart { start_id: random.random(), writes: store.synced_writes() });
+    row.starts.push(StoreStart { start_id: random.random(), writes: store.log().synced() });
     row
 }
 
@@ -162,7 +162,7 @@ impl Lineage {
         peer::StoreLineage {
             store_id: row.store_id,
             starts: starts.collect(),
-            writes: self.writer.store().synced_writes(),
+            writes: self.writer.store().log().synced(),
         }
     }
 
@@ -223,25 +223,19 @@ impl Lineage {
     /// Writes the marks if they have changed. They do about once a second even in an idle cluster,
     /// because the watchdog's disk probes count as writes. The write is not synced, because losing
     /// it only loses evidence.
-    pub(crate) async fn save_marks(&self) -> Result<(), StoreError> {
-        let value = {
-            let mut state = self.state.lock();
-            if !std::mem::take(&mut state.has_unsaved_marks) {
-                return Ok(());
-            }
-            codec::encode(Format::OLDEST, &state.marks)
-        };
-        let store = self.writer.store().clone();
-        let saved =
-            blocking::spawn(move || store.put_log_uncounted(Key::log_marks().into(), value)).await;
-        // The blocking pool cancels its work when the runtime shuts down.
-        saved.unwrap_or(Err(StoreError::Closed))
+    pub(crate) fn save_marks(&self) -> Result<(), StoreError> {
+        let mut state = self.state.lock();
+        if !std::mem::take(&mut state.has_unsaved_marks) {
+            return Ok(());
+        }
+        let write = LogWrite::put(Key::log_marks(), Format::OLDEST, &state.marks);
+        self.writer.store().write_log(vec![write])
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use boomerang_store::memory::MemoryDisk;
+    use boomerang_store::memory::{Crash, MemoryDisk};
 
     use super::*;
 
@@ -249,7 +243,7 @@ mod tests {
 
     /// Starts a node on `disk`, and syncs `writes` log writes in addition to the start.
     fn start(disk: &MemoryDisk, writes: usize) -> Lineage {
-        let store = disk.open().with_write_counter().unwrap();
+        let store = disk.open();
         let lineage = Lineage::load(Writer::manual(store.clone()).0).unwrap();
         assert_eq!(lineage.report(), None, "a start should be reported only once it is durable");
         let write = to_write(&lineage.state.lock().row);
@@ -280,7 +274,7 @@ mod tests {
         let node = start(&disk, 5);
         node.writer.store().write_log(Vec::new()).unwrap();
         assert!(!proves_loss(&peer, &node));
-        disk.crash(0);
+        disk.crash(Crash::PowerLoss);
         assert!(!proves_loss(&peer, &start(&disk, 0)));
         for _ in 0..2 * STARTS_MAX {
             start(&disk, 1);
@@ -332,8 +326,8 @@ mod tests {
         let snapshot = disk.snapshot();
         write_log(&node, 5);
         assert!(!proves_loss(&peer, &node));
-        peer.save_marks().await.unwrap();
-        peer_disk.crash(usize::MAX);
+        peer.save_marks().unwrap();
+        peer_disk.crash_while_syncing(Crash::Kill, 1);
         assert!(proves_loss(&start(&peer_disk, 0), &start(&snapshot, 0)));
     }
 }

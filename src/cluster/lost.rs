@@ -167,7 +167,7 @@ async fn run_monitor(cluster: Cluster, clock: Arc<dyn Clock>, on_loss: OnLoss) {
         stuck.sample(&cluster);
         log_lost_quorums(&cluster, &*clock, &mut logged_groups);
         if cluster.groups().has_disk_space()
-            && let Err(error) = cluster.lineage().save_marks().await
+            && let Err(error) = cluster.lineage().save_marks()
         {
             tracing::warn!(%error, "cannot save the write marks of other nodes");
         }

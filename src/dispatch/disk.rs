@@ -7,7 +7,7 @@
 //!             wait         rejected           restored
 //! ```
 //!
-//! A WAL write to a full disk stops the node, so the disk must never fill up. New tasks are
+//! A log write to a full disk stops the node, so the disk must never fill up. New tasks are
 //! rejected while there is still space to finish the accepted ones, and to compact the store, which
 //! is how deleted data frees the disk. When that space runs out, the node frees more by deleting a
 //! reserve file that it created for this purpose. If the freed space is used up too, all writes
@@ -17,7 +17,7 @@
 //! the node can restart even if another program has taken the space of the first.
 //!
 //! A slow disk is handled similarly: new work is rejected while compaction falls behind, long
-//! before RocksDB would stall Raft log writes.
+//! before RocksDB would stall writes.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -38,8 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RESERVE_FILE: &str = "reserve";
 const STARTUP_RESERVE_FILE: &str = "reserve-startup";
 const MIB: u64 = 1024 * 1024;
-/// All writes wait when less than this is free. The next write could otherwise fail, because
-/// RocksDB preallocates about this much for a new WAL file.
+/// All writes wait when less than this is free. The next write could otherwise fail, because a flush
+/// of the state takes about this much.
 const STOP_BYTES: u64 = 16 * MIB;
 
 /// Passes the disk state to `groups`, which advertises it to the other nodes.
@@ -47,8 +47,8 @@ pub fn publish_state(groups: &Groups, state: &DiskState) {
     groups.set_disk(*state != DiskState::Normal, matches!(state, DiskState::Full(_)));
 }
 
-/// Deletes the reserve files in `dir` if the store might not open otherwise. Opening it flushes up
-/// to `write_buffers_bytes` from the WAL.
+/// Deletes the reserve files in `dir` if the store might not open otherwise. Replaying the log
+/// flushes up to `write_buffers_bytes`.
 pub fn release_reserves_for_startup(dir: &Path, write_buffers_bytes: usize) {
     let needed_bytes = write_buffers_bytes as u64 + STOP_BYTES;
     for file in [STARTUP_RESERVE_FILE, RESERVE_FILE] {

@@ -22,7 +22,7 @@ const SOCKETS_PER_LOOKUP: usize = 3;
 /// for each read.
 const SST_FILES_MAX: usize = 512;
 const SST_FILES_MIN: usize = 32;
-/// The store's other files: the WAL, and files being compacted or ingested.
+/// The store's other files: the Raft log, and files being compacted or ingested.
 const STORE_OTHER_FILES: usize = 64;
 /// Reserved for eight connections to each of 16 nodes, 256 unauthenticated peer connections, and
 /// the connections to etcd.

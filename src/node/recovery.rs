@@ -1,11 +1,7 @@
 //! Opens a node's store and decides what to do if data is missing. A replica must not simply
 //! continue after losing writes that it acknowledged: it could help elect a leader that lacks them,
 //! and the whole shard would lose them.
-//!
-//! Opening a database modifies it: RocksDB flushes the readable part of its WAL to SST files and
-//! deletes the rest. The original WAL is therefore preserved until the store is known to be intact.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use boomerang_base::files::{self, if_found};
@@ -18,10 +14,6 @@ use boomerang_store::{Store, StoreLimits};
 use crate::NodeError;
 use crate::settings::Settings;
 
-/// Directory that preserves the original WAL of a corrupt database.
-const PRESERVED_WAL_DIR: &str = "wal-original";
-/// Directory that holds the WAL while the database is opened and checked.
-const OPENING_WAL_DIR: &str = "wal-opening";
 /// A corrupt database is moved to a directory with this prefix and a number.
 pub(crate) const MOVED_STORE_PREFIX: &str = "corrupt-db-";
 
@@ -67,22 +59,10 @@ impl StoreOpener {
     fn open(self, formats: Formats) -> Result<OpenedStore, NodeError> {
         let opened =
             |store: Store, damaged| Ok(OpenedStore { store: store.with_formats(formats), damaged });
-        let opening_wal = self.path.join(OPENING_WAL_DIR);
-        let preserved_wal = self.path.join(PRESERVED_WAL_DIR);
-        self.preserve_wal(&opening_wal)?;
         let (remaining_store, reason) = match self.open_and_check()? {
-            StoreCondition::Intact(store) => {
-                remove_dir(&opening_wal)?;
-                return opened(store, false);
-            }
+            StoreCondition::Intact(store) => return opened(store, false),
             StoreCondition::Corrupt(remaining_store, reason) => (remaining_store, reason),
         };
-        // If an earlier start already preserved a WAL, keep that copy: it is closer to the original
-        // data.
-        if opening_wal.exists() && !preserved_wal.exists() {
-            std::fs::rename(&opening_wal, &preserved_wal)
-                .map_err(StoreError::file("preserve", &opening_wal))?;
-        }
         if let Some(store) = remaining_store
             .filter(|_| self.accept_data_loss && self.placement == Placement::SingleNode)
         {
@@ -95,8 +75,9 @@ impl StoreOpener {
         }
         let advice = match self.placement {
             Placement::SingleNode => {
-                "If you have a recent backup, use 'boomerang restore'. Otherwise, start once with \
-                 --accept-data-loss to continue with the data that is still readable"
+                "If you have a recent backup, use 'boomerang restore'. Otherwise, copy the data \
+                 directory, and start once with --accept-data-loss to continue with the data that \
+                 is still readable"
             }
             Placement::Static { .. } => {
                 "The other nodes have all the data, but a node in a fixed --peers list cannot be \
@@ -144,7 +125,7 @@ impl StoreOpener {
         {
             Ok((store, 0)) => Ok(StoreCondition::Intact(store)),
             Ok((store, missing)) => {
-                let reason = format!("{missing} synced WAL writes cannot be read");
+                let reason = format!("{missing} synced writes to the Raft log cannot be read");
                 Ok(StoreCondition::Corrupt(Some(store), reason))
             }
             Err(error) if error.is_corruption() => {
@@ -152,32 +133,6 @@ impl StoreOpener {
             }
             Err(error) => Err(error),
         }
-    }
-
-    /// Hard-links the WAL files into `target_dir`. Best effort: not every file system supports
-    /// links.
-    fn preserve_wal(&self, target_dir: &Path) -> Result<(), StoreError> {
-        // The directory may be left over from an interrupted start.
-        remove_dir(target_dir)?;
-        let link = || {
-            let logs = std::fs::read_dir(&self.database)?;
-            std::fs::create_dir(target_dir)?;
-            for entry in logs {
-                let path = entry?.path();
-                if path.extension().is_some_and(|extension| extension == "log") {
-                    std::fs::hard_link(
-                        &path,
-                        target_dir
-                            .join(path.file_name().expect("a directory entry has a file name")),
-                    )?;
-                }
-            }
-            io::Result::Ok(())
-        };
-        if let Err(error) = link() {
-            tracing::debug!(%error, "cannot preserve the original WAL");
-        }
-        Ok(())
     }
 
     /// Moves the database to `moved_to` and opens an empty store.
@@ -205,10 +160,6 @@ fn sync_dir(dir: &Path) -> Result<(), StoreError> {
 fn remove_file(path: &Path) -> Result<(), StoreError> {
     if_found(std::fs::remove_file(path)).map_err(StoreError::file("remove", path))?;
     sync_dir(path.parent().expect("the file is inside the data directory"))
-}
-
-fn remove_dir(dir: &Path) -> Result<(), StoreError> {
-    if_found(std::fs::remove_dir_all(dir)).map(drop).map_err(StoreError::file("remove", dir))
 }
 
 #[cfg(test)]
@@ -257,36 +208,21 @@ mod tests {
         }
     }
 
-    /// Builds the data directory of a killed node, with a flipped bit in the middle of its WAL.
+    /// Builds a data directory with a flipped bit in the middle of its log.
     fn corrupt_data_dir() -> tempfile::TempDir {
-        let live = tempfile::tempdir().unwrap();
-        let crashed = tempfile::tempdir().unwrap();
-        let store = Store::open(live.path())
-            .unwrap()
-            .with_sync_marker(&crashed.path().join("synced"))
-            .unwrap()
-            .0;
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(dir.path(), Placement::SingleNode, false).unwrap().store;
         for index in 0..ROWS {
-            store
-                .write_log(vec![LogWrite::Put(
-                    Key::log_entry(GroupId(1), index).into(),
-                    vec![7; 100],
-                )])
-                .unwrap();
+            let key = Key::log_entry(GroupId(1), index).into();
+            store.write_log(vec![LogWrite::Put(key, vec![7; 100])]).unwrap();
         }
         store.sync_log().unwrap();
-        let database = crashed.path().join("db");
-        std::fs::create_dir(&database).unwrap();
-        for entry in std::fs::read_dir(live.path()).unwrap() {
-            let path = entry.unwrap().path();
-            let mut bytes = std::fs::read(&path).unwrap();
-            if path.extension().is_some_and(|extension| extension == "log") {
-                let middle = bytes.len() / 2;
-                bytes[middle] ^= 1;
-            }
-            std::fs::write(database.join(path.file_name().unwrap()), bytes).unwrap();
-        }
-        crashed
+        let (name, end) = store.log().end().unwrap();
+        let path = dir.path().join("db").join(name);
+        let mut bytes = std::fs::read(&path).unwrap();
+        bytes[usize::try_from(end / 2).unwrap()] ^= 1;
+        std::fs::write(path, bytes).unwrap();
+        dir
     }
 
     #[test]
@@ -307,11 +243,6 @@ mod tests {
             opened.store.sync_log().unwrap();
             drop(opened);
             assert!(rows(&Store::open(&moved_to).unwrap()) >= ROWS / 3);
-            assert_eq!(
-                path.join(PRESERVED_WAL_DIR).exists(),
-                !was_interrupted,
-                "the original WAL should be preserved only if the corrupt store was opened"
-            );
             let reopened = open(path, etcd_placement(), false).unwrap();
             assert!(
                 !reopened.damaged && rows(&reopened.store) == 1,
@@ -353,7 +284,6 @@ mod tests {
                     .to_string();
                 assert!(error.contains("cannot be read") && error.contains(advice), "{error}");
             }
-            assert!(dir.path().join(PRESERVED_WAL_DIR).exists());
             let opened = open(dir.path(), placement.clone(), true);
             if placement != Placement::SingleNode {
                 assert!(opened.is_err(), "a cluster node must not accept data loss");

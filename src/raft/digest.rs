@@ -7,7 +7,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::rows::Applied;
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::Store;
-use boomerang_store::engine::ColumnFamily;
+use boomerang_store::StorePart;
 use boomerang_store::snapshot::Snapshot;
 use data_encoding::HEXLOWER;
 use sha2::{Digest as _, Sha256};
@@ -61,7 +61,7 @@ pub struct RangeDigest {
 pub fn digest(store: &Store, group: GroupId) -> Result<Digest, StoreError> {
     let (from, until) = Key::group_range(group);
     let mut digester = Digester::new(group);
-    let mut rows = store.pin(ColumnFamily::State, &from, Some(&until));
+    let mut rows = store.pin(StorePart::State, &from, Some(&until));
     while let Some((key, value)) = rows.next()? {
         digester.add(key, value)?;
     }

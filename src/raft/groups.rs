@@ -36,6 +36,7 @@ use openraft::alias::WatchReceiverOf;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Write;
+use boomerang_schema::rows::raft::VoteRow;
 use boomerang_schema::table::LogKey;
 use boomerang_store::formats::Formats;
 use boomerang_store::reclaim::Reclaimer;
@@ -519,7 +520,7 @@ impl ReplicaInit {
     }
 }
 
-/// Returns the groups that have rows in the log column family.
+/// Returns the groups that have rows in the log.
 fn stored_groups(store: &Store) -> Result<Vec<GroupId>, StoreError> {
     let mut from = Key::log_vote(GroupId::SYSTEM);
     let until = Key::log_end(GroupId(SHARDS_MAX));
@@ -900,6 +901,7 @@ impl Groups {
             )?;
             let machine = machine.with_write_guard(state_guard).with_log(log.clone());
             check_no_gap(&log, &machine)?;
+            self.restore_lost_vote(id, replica, &machine).await?;
             let network = deps.network.for_group(id).with_last_index(log.watch_last_index());
             let grant = log.grant()?;
             let segments = log.segments();
@@ -986,6 +988,24 @@ impl Groups {
         self.write_log(id, vec![row], "store its replica id").await
     }
 
+    /// If an operator has accepted the loss of a part of the log, the stored vote can be older than
+    /// the state. The next term must still be higher than that of every applied entry.
+    async fn restore_lost_vote(
+        &self,
+        id: GroupId,
+        replica: ReplicaId,
+        machine: &StateMachine,
+    ) -> Result<(), GroupError> {
+        let store = &self.inner.deps.store;
+        let term = machine.applied().map_or(0, |applied| term_of(&applied));
+        if term <= recover::voted_term(store, id)? {
+            return Ok(());
+        }
+        let vote = VoteRow { term, voted_for: replica, committed: false };
+        let row = LogWrite::put(Key::log_vote(id), store.formats().write_format(), &vote);
+        self.write_log(id, vec![row], "store its vote").await
+    }
+
     /// Returns once `changes` and all earlier log writes are durable.
     async fn write_log(
         &self,
@@ -1017,15 +1037,18 @@ impl Groups {
                     self.fail(&error);
                 }
             }
-            // A flush that fails for lack of space would stop the node.
+            let store = &self.inner.deps.store;
+            // A write that fails for lack of space would stop the node.
             if !self.inner.disks.is_full()
-                && let Err(error) = supervisor.flush_if_old(&self.inner.deps.store)
+                && let Err(error) = supervisor
+                    .flush_if_old(store)
+                    .and_then(|()| blocking::in_place(|| store.log().compact()))
             {
                 self.fail(&error);
             }
             self.purge_logs().await;
             let elapsed = std::mem::replace(&mut tuned_at, Instant::now()).elapsed();
-            blocking::in_place(|| self.inner.deps.store.tune(elapsed));
+            blocking::in_place(|| store.tune(elapsed));
         }
     }
 

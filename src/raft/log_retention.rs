@@ -31,7 +31,7 @@ pub struct LogRetention {
     #[arg(env = "BOOMERANG_RAFT_LOG_RETENTION")]
     #[arg(default_value = "10m", value_parser = duration("0s", "6h"))]
     pub time: Duration,
-    // Counts the encoded entries. The space that they use on disk is smaller.
+    // Counts the encoded entries. Their files can take up to twice as much.
     /// Size limit of the retained Raft log, in MiB. A larger log is purged before
     /// --raft-log-retention has passed. The limit is four times as high while a node is catching up
     #[arg(long = "raft-log-retention-size", value_name = "MIB")]

@@ -1,11 +1,9 @@
-//! Stores one group's Raft entries and vote in the `log` column family.
+//! Stores one group's Raft entries and vote in the node's [log](boomerang_store::log).
 //!
 //! `append` passes the entries and openraft's callback to the node's shared writer, so one write
-//! and one fsync serve all groups. The entries are readable from memory immediately. They may even
-//! be applied before they are durable locally, because a quorum of other replicas can commit them.
-//! Even so, a crash cannot leave the state ahead of the log. The log and the state share one
-//! database, and the writer always writes entries before the state that they produce. RocksDB then
-//! syncs its WAL, which holds the entries, before a flush of the state takes effect.
+//! and one fsync serve all groups. A quorum of other replicas can commit an entry before it is
+//! durable locally. The state machine therefore [waits](LogStore::wait_until_durable) before it
+//! writes the entry's rows, so that a crash cannot leave the state ahead of the log.
 //!
 //! The newest entries stay cached after they are written, because each is read again within
 //! milliseconds, to be applied and to be sent to each follower.
@@ -43,6 +41,9 @@ use crate::types::{
 /// Cache size per group. Enough for the entries being replicated, and small relative to other
 /// memory use.
 pub(crate) const CACHE_BYTES_MAX: usize = 128 * 1024;
+/// For retention, an entry counts as at least this large. Each takes about 50 bytes in the log's
+/// index, so this keeps the index below a tenth of the retention size.
+const ENTRY_BYTES_MIN: usize = 512;
 /// Maximum number of entries per read. A read from disk also ends at [`REPLICATED_BYTES_MAX`].
 const CHUNK_ENTRIES: usize = 64;
 /// At startup, the existing log is split into this many equal segments, and each is given the age
@@ -68,6 +69,15 @@ pub struct LogStore {
     /// This replica's lease grant. It receives each vote's term before the vote is stored.
     grant: LeaseGrant,
     segments: Arc<Mutex<LogSegments>>,
+    unsynced: watch::Sender<Unsynced>,
+}
+
+/// The appends that are not durable yet.
+#[derive(Default)]
+struct Unsynced {
+    /// The index of the first entry of each, oldest first.
+    first_indexes: VecDeque<u64>,
+    failure: Option<Arc<StoreError>>,
 }
 
 /// The contiguous tail of the log. Includes every entry that may not be on disk yet.
@@ -177,6 +187,7 @@ impl LogStore {
             last_index: watch::Sender::new(0),
             grant: LeaseGrant::starting_now(),
             segments: Arc::default(),
+            unsynced: watch::Sender::default(),
         }
     }
 
@@ -196,6 +207,15 @@ impl LogStore {
     /// The sizes and ages of the log's segments, for retention.
     pub(crate) fn segments(&self) -> Arc<Mutex<LogSegments>> {
         self.segments.clone()
+    }
+
+    /// Waits until the entries up to `index` are durable on this node.
+    pub(crate) async fn wait_until_durable(&self, index: u64) -> Result<(), Arc<StoreError>> {
+        let mut unsynced = self.unsynced.subscribe();
+        let has_ended =
+            |unsynced: &Unsynced| unsynced.first_indexes.front().is_none_or(|first| *first > index);
+        let unsynced = unsynced.wait_for(has_ended).await.expect("`self` has the sender");
+        unsynced.failure.clone().map_or(Ok(()), Err)
     }
 
     /// Completes an entry from `entries_stream` if its command was omitted.
@@ -334,7 +354,7 @@ impl LogStore {
     fn estimate_bytes(&self, last: u64, entries: u64) -> Result<u64, StoreError> {
         let from = last.saturating_sub(CHUNK_ENTRIES as u64 - 1);
         let rows = self.scan(from, &Key::log_end(self.group))?;
-        let bytes: usize = rows.iter().map(|(_, value)| value.len()).sum();
+        let bytes: usize = rows.iter().map(|(_, value)| value.len().max(ENTRY_BYTES_MIN)).sum();
         Ok(entries * bytes as u64 / rows.len().max(1) as u64)
     }
 
@@ -516,10 +536,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut bytes = 0;
         let rows = entries.iter().map(|entry| {
             let row = encode_entry(entry);
-            bytes += row.len() as u64;
+            bytes += row.len().max(ENTRY_BYTES_MIN) as u64;
             LogWrite::Put(Key::log_entry(self.group, entry.index()).into(), row)
         });
         let rows = rows.collect();
+        let first = entries.first().map_or(u64::MAX, RaftEntry::index);
+        self.unsynced.send_if_modified(|unsynced| {
+            unsynced.first_indexes.push_back(first);
+            false
+        });
         let last = {
             let mut cache = self.cache();
             for entry in entries {
@@ -531,11 +556,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.last_index.send_replace(last);
             self.segments.lock().append(last, bytes, Instant::now());
         }
-        let cache = self.cache.clone();
+        let (cache, unsynced) = (self.cache.clone(), self.unsynced.clone());
         self.writer.append(rows, move |result| {
             if let (Ok(()), Some(last)) = (&result, last) {
                 cache.lock().record_synced(last);
             }
+            unsynced.send_modify(|unsynced| {
+                unsynced.first_indexes.pop_front();
+                unsynced.failure = unsynced.failure.take().or(result.clone().err());
+            });
             callback.io_completed(result.map_err(io::Error::other));
         });
         Ok(())

@@ -172,7 +172,7 @@ pub(crate) fn last_log(store: &Store, id: GroupId) -> Result<Option<LogPosition>
     Ok(last_entry(store, id)?.max(applied(store, id)?))
 }
 
-fn voted_term(store: &Store, id: GroupId) -> Result<u64, StoreError> {
+pub(crate) fn voted_term(store: &Store, id: GroupId) -> Result<u64, StoreError> {
     Ok(store.read_log(&Key::log_vote(id))?.map_or(0, |vote| vote.term))
 }
 

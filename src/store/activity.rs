@@ -11,7 +11,7 @@ use boomerang_base::progress::Operations;
 use crate::Store;
 
 pub struct StoreActivity {
-    /// Writes to the log or the state.
+    /// Writes to the state.
     pub writes: Operations,
     /// Lookups of one row.
     pub reads: Operations,

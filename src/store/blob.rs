@@ -197,7 +197,7 @@ mod tests {
 
     use super::*;
     use crate::Store;
-    use crate::engine::ColumnFamily;
+
     use crate::export::{Staging, export};
 
     const GROUP: GroupId = GroupId(1);
@@ -262,7 +262,7 @@ mod tests {
             }
             std::fs::write(&path, bytes).unwrap();
             let store = Store::open(temp.path()).unwrap();
-            let error = store.engine.get(ColumnFamily::State, &key(0)).unwrap_err();
+            let error = store.engine.get(&key(0)).unwrap_err();
             assert!(Store::recorded_corruption(temp.path()).is_some(), "{offset:?}: {error:?}");
         }
     }

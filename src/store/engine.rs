@@ -1,4 +1,4 @@
-//! The storage engine interface.
+//! The interface of the engine that stores the state.
 //!
 //! [`rocks`](crate::rocks) implements it on RocksDB, and [`memory`](crate::memory) in memory for
 //! simulations. An engine handles only keys and values. Their meaning, such as which row holds the
@@ -11,77 +11,26 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use boomerang_core::GroupId;
-use boomerang_schema::format::Format;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
 pub use boomerang_schema::keys::{BorrowedRow, RowVisitor};
-use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::overlay::Write;
-use boomerang_schema::table::LogRow;
-use boomerang_schema::{StoreError, codec};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
+use crate::Row;
 use crate::reclaim::Reclaimer;
 use crate::snapshot::Page;
 
-/// A key and its value.
-pub type Row = (Vec<u8>, Vec<u8>);
-
-/// A write to the `log` column family.
-pub enum LogWrite {
-    Put(Key, Vec<u8>),
-    /// Deletes from the first key up to, but excluding, the second.
-    DeleteRange(Key, Key),
-}
-
-impl LogWrite {
-    pub fn put<K: LogRow>(key: RowKey<K>, format: Format, value: &K::Value) -> Self {
-        Self::Put(key.into(), codec::encode(format, value))
-    }
-
-    pub(crate) fn value_bytes(&self) -> usize {
-        match self {
-            Self::Put(_, value) => value.len(),
-            Self::DeleteRange(..) => 0,
-        }
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ColumnFamily {
-    /// Raft log entries and votes.
-    Log,
-    /// The result of applying the Raft log.
-    State,
-}
-
-impl ColumnFamily {
-    /// The name used in error messages.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Log => "the log",
-            Self::State => "state",
-        }
-    }
-}
-
-/// Stores a node's two column families.
+/// Stores a node's state.
 ///
-/// Ordering:
 /// 1. Each write call is one atomic batch: its changes apply in order, and a crash preserves all of
 ///    them or none.
 /// 2. Once the call returns, its writes are visible to all readers.
-/// 3. Within a column family, a crash preserves a prefix of the batches, in the order in which
-///    their calls returned.
-///
-/// Durability:
-/// 4. A log write survives a process crash as soon as the call returns. It survives a power loss
-///    once a later [`sync_log`](Engine::sync_log) has returned. Unsynced writes may or may not
-///    survive a power loss.
-/// 5. State is durable once flushed, either by [`flush_state`](Engine::flush_state) or by the
+/// 3. A crash preserves a prefix of the batches, in the order in which their calls returned.
+/// 4. State is durable once flushed, either by [`flush_state`](Engine::flush_state) or by the
 ///    engine at any time. Unflushed state is lost when the process exits.
-/// 6. Before any state is flushed, all earlier log writes are durable. After a crash, the state is
-///    therefore never ahead of the log.
-/// 7. [`get_durable_state`](Engine::get_durable_state) reads the state that would survive a power
+/// 5. [`get_durable_state`](Engine::get_durable_state) reads the state that would survive a power
 ///    loss now.
 ///
 /// A failed write may or may not have taken effect, and no further writes are allowed after it.
@@ -91,12 +40,6 @@ impl ColumnFamily {
 /// [`Writer`](crate::writer::Writer), so that threads do not block inside the engine while they
 /// wait for each other.
 pub trait Engine: Send + Sync {
-    /// Writes to the log; durable after the next [`Engine::sync_log`].
-    fn write_log(&self, changes: Vec<LogWrite>) -> Result<(), StoreError>;
-
-    /// Returns once all earlier log writes are durable.
-    fn sync_log(&self) -> Result<(), StoreError>;
-
     /// Writes to the state. The engine relies on the rules for write-once rows described at
     /// [`Write`].
     fn write_state(&self, writes: &mut dyn Iterator<Item = (Key, Write)>)
@@ -106,7 +49,7 @@ pub trait Engine: Send + Sync {
     /// busy engine may skip.
     fn flush_state(&self, wait: bool) -> Result<(), StoreError>;
 
-    fn get(&self, family: ColumnFamily, key: &Key) -> Result<Option<Vec<u8>>, StoreError>;
+    fn get(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError>;
 
     /// Returns the values of `keys` in the same order, read from a consistent snapshot.
     fn get_state_many(&self, keys: &[Key]) -> Result<Vec<Option<Vec<u8>>>, StoreError>;
@@ -116,32 +59,15 @@ pub trait Engine: Send + Sync {
     /// Calls `visitor` for each row in `from..until` until it returns `Break`. Rows come in key
     /// order from a consistent snapshot. The visitor must copy any data it keeps, and must not call
     /// the engine.
-    fn scan(
-        &self,
-        family: ColumnFamily,
-        from: &Key,
-        until: &Key,
-        visitor: RowVisitor<'_>,
-    ) -> Result<(), StoreError>;
+    fn scan(&self, from: &Key, until: &Key, visitor: RowVisitor<'_>) -> Result<(), StoreError>;
 
     /// Returns up to `limit` rows in `from..until`, in descending key order, from a consistent
     /// snapshot.
-    fn scan_back(
-        &self,
-        family: ColumnFamily,
-        from: &Key,
-        until: &Key,
-        limit: usize,
-    ) -> Result<Vec<Row>, StoreError>;
+    fn scan_back(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<Row>, StoreError>;
 
-    /// Iterates over the rows in `from..until`, or to the end of the column family if `until` is
+    /// Iterates over the rows in `from..until`, or to the end of the state if `until` is
     /// `None`. Reads from a snapshot taken by this call, however long the iteration takes.
-    fn pin(
-        &self,
-        family: ColumnFamily,
-        from: &Key,
-        until: Option<&Key>,
-    ) -> Box<dyn PinnedRows + '_>;
+    fn pin(&self, from: &Key, until: Option<&Key>) -> Box<dyn PinnedRows + '_>;
 
     /// Iterates over the state rows in `from..until`, for short-lived readers that consume a few
     /// rows at a time. Only the first row costs a seek. Concurrent writes may or may not be

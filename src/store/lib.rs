@@ -1,17 +1,18 @@
-//! Storage: one RocksDB per node, with two column families. No other crate uses RocksDB.
+//! Storage: a node's Raft log in its own files, and its state in RocksDB. No other crate uses
+//! RocksDB.
 //!
 //! ```text
-//!   log    group | kind | index     with WAL      Raft entries and votes
-//!   state  group | tag  | fields    without WAL   the result of applying the log
+//!   log    group | kind | index     Raft entries and votes
+//!   state  group | tag  | fields    the result of applying the log
 //! ```
 //!
-//! `state` skips RocksDB's WAL, because the Raft log already serves as its write-ahead log. After a
-//! crash, `state` reopens as of its last flush. That point is consistent, because a flush takes
-//! whole batches in order and each batch includes the last applied index. Raft then replays the
-//! later entries. To keep those available, Raft may purge only the entries below
+//! The [`log`] is the state's write-ahead log, so RocksDB's own is not used. After a crash, the
+//! state reopens as of its last flush. That point is consistent, because a flush takes whole
+//! batches in order and each batch includes the last applied index. Raft then replays the later
+//! entries. To keep those available, Raft may purge only the entries below
 //! [`Store::durable_applied`].
 //!
-//! [`engine`] is the contract that RocksDB and the simulated disk implement. All groups share one
+//! [`engine`] is the contract that RocksDB and the simulated state implement. All groups share one
 //! [`writer`] and one fsync ([`syncer`]). Keys and rows are defined in [`boomerang_schema`].
 
 pub mod activity;
@@ -23,6 +24,7 @@ pub mod export;
 mod file_deletion;
 pub mod flags;
 pub mod formats;
+pub mod log;
 #[cfg(any(test, feature = "test-util"))]
 pub mod memory;
 mod multi_get;
@@ -38,7 +40,6 @@ mod sst;
 mod sync_marker;
 pub mod syncer;
 mod traffic;
-pub mod wal;
 pub mod writer;
 
 use std::ops::ControlFlow;
@@ -59,17 +60,32 @@ use boomerang_schema::rows::Applied;
 use boomerang_schema::table::LogRow;
 use boomerang_schema::{StoreError, codec};
 use corruption::LatentCorruption;
-use engine::{ColumnFamily, Engine, PinnedRows};
-pub use engine::{LogWrite, Row};
+use engine::{BorrowedRow, Engine, PinnedRows};
 pub use flags::StoreLimits;
 use formats::Formats;
+use log::files::Directory;
+use log::{Log, SEGMENT_BYTES};
+pub use log::{LogWrite, Row};
 use reclaim::Reclaimer;
 use rocks::RocksEngine;
 use sync_marker::SyncMarker;
 
-/// A handle to a node's storage; cheap to clone. [`Engine`] documents the guarantees.
+/// Sorts after every key of the log.
+const AFTER_LOG_KEYS: [u8; 3] = [u8::MAX; 3];
+
+/// One of the two parts of a store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StorePart {
+    /// Raft log entries and votes.
+    Log,
+    /// The result of applying the Raft log.
+    State,
+}
+
+/// A handle to a node's storage; cheap to clone. [`Log`] and [`Engine`] document the guarantees.
 #[derive(Clone)]
 pub struct Store {
+    log: Arc<Log>,
     engine: Arc<dyn Engine>,
     owner_index: Arc<owner_index::OwnerIndex>,
     row_cache: Arc<row_cache::RowCache>,
@@ -88,14 +104,17 @@ impl Store {
     pub fn open_with(path: &Path, limits: StoreLimits) -> Result<Self, StoreError> {
         let engine = RocksEngine::open(path, limits)?;
         let latent_corruption = engine.latent_corruption.clone();
-        Ok(Self { latent_corruption, ..Self::with_engine(engine) })
+        let log = Log::open(Directory(path.into()), SEGMENT_BYTES)?;
+        Ok(Self { latent_corruption, ..Self::new(log.into(), engine) })
     }
 
     /// Opens a read-only snapshot of the database at `path`, without modifying any files. Writes
     /// fail. No other process may have the database open during this call; later changes by other
-    /// processes are not visible.
+    /// processes are not visible. Reading the log fails once another process has purged it.
     pub fn open_read_only(path: &Path) -> Result<Self, StoreError> {
-        Ok(Self::with_engine(RocksEngine::open_read_only(path)?))
+        let engine = RocksEngine::open_read_only(path)?;
+        let log = Log::open(Directory(path.into()), SEGMENT_BYTES)?.read_only();
+        Ok(Self::new(log.into(), engine))
     }
 
     /// The corruption error, if any, that an earlier process encountered and recorded while using
@@ -114,9 +133,10 @@ impl Store {
         rocks::clear_recorded_corruption(path)
     }
 
-    fn with_engine(engine: impl Engine + 'static) -> Self {
+    fn new(log: Arc<Log>, engine: impl Engine + 'static) -> Self {
         let (owner_index, row_cache, formats, activity) = Default::default();
         Self {
+            log,
             engine: Arc::new(engine),
             owner_index,
             row_cache,
@@ -163,7 +183,7 @@ impl Store {
     pub fn get_state(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
         self.row_cache.get(key, || {
             let _running = self.activity.reads.begin();
-            self.engine.get(ColumnFamily::State, key)
+            self.engine.get(key)
         })
     }
 
@@ -180,7 +200,14 @@ impl Store {
         until: &Key,
         limit: usize,
     ) -> Result<Vec<Row>, StoreError> {
-        self.scan(ColumnFamily::State, from, until, limit, usize::MAX)
+        let mut rows = Vec::new();
+        if limit > 0 {
+            self.engine.scan(from, until, &mut |(key, value)| {
+                rows.push((key.to_vec(), value.to_vec()));
+                if rows.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            })?;
+        }
+        Ok(rows)
     }
 
     /// The last applied entry of `group` in the state that would survive a power loss now.
@@ -194,27 +221,26 @@ impl Store {
         self.engine.flush_state(wait)
     }
 
-    /// Writes to the log without syncing. The writes are readable immediately, and durable after
-    /// the next [`Store::sync_log`].
-    pub fn write_log(&self, mut changes: Vec<LogWrite>) -> Result<(), StoreError> {
-        let _running = self.activity.writes.begin();
-        let Some(sync_marker) = &self.sync_marker else { return self.engine.write_log(changes) };
-        sync_marker.with_next_sequence(|counter_write| {
-            changes.push(counter_write);
-            self.engine.write_log(changes)
-        })
+    /// See [`Log::write`].
+    #[expect(clippy::needless_pass_by_value, reason = "callers build the list only for this call")]
+    pub fn write_log(&self, changes: Vec<LogWrite>) -> Result<(), StoreError> {
+        self.log.write(&changes)
     }
 
-    /// Waits until everything written to the log so far is on disk.
+    /// See [`Log::sync`].
     pub fn sync_log(&self) -> Result<(), StoreError> {
         if Fault::SkipFsync.is_on() {
-            return Ok(());
+            return self.log.flush();
         }
-        let Some(sync_marker) = &self.sync_marker else { return self.engine.sync_log() };
-        let written = sync_marker.written();
-        self.engine.sync_log()?;
-        sync_marker.record(written);
+        self.log.sync()?;
+        if let Some(sync_marker) = &self.sync_marker {
+            sync_marker.record(self.log.synced());
+        }
         Ok(())
+    }
+
+    pub fn log(&self) -> &Log {
+        &self.log
     }
 
     pub fn read_log<K: LogRow>(&self, key: &RowKey<K>) -> Result<Option<K::Value>, StoreError> {
@@ -222,7 +248,7 @@ impl Store {
     }
 
     pub fn get_log(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
-        self.engine.get(ColumnFamily::Log, key)
+        Ok(self.last_log(key, &key.join(&[0]))?.map(|(_, value)| value))
     }
 
     /// Returns up to `limit` rows in `from..until`, in key order.
@@ -239,43 +265,29 @@ impl Store {
         limit: usize,
         bytes_max: usize,
     ) -> Result<Vec<Row>, StoreError> {
-        self.scan(ColumnFamily::Log, from, until, limit, bytes_max)
-    }
-
-    fn scan(
-        &self,
-        family: ColumnFamily,
-        from: &Key,
-        until: &Key,
-        limit: usize,
-        bytes_max: usize,
-    ) -> Result<Vec<Row>, StoreError> {
-        let mut rows = Vec::new();
-        let mut bytes = 0;
-        if limit > 0 {
-            self.engine.scan(family, from, until, &mut |(key, value)| {
-                rows.push((key.to_vec(), value.to_vec()));
-                bytes += value.len();
-                let has_room = rows.len() < limit && bytes < bytes_max;
-                if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-            })?;
-        }
-        Ok(rows)
+        self.log.scan(from.as_ref(), until.as_ref(), limit, bytes_max)
     }
 
     /// Returns the last row in `from..until`.
     pub fn last_log(&self, from: &Key, until: &Key) -> Result<Option<Row>, StoreError> {
-        Ok(self.engine.scan_back(ColumnFamily::Log, from, until, 1)?.pop())
+        self.log.last(from.as_ref(), until.as_ref())
     }
 
-    /// See [`Engine::pin`].
+    /// See [`Engine::pin`]. For the log, concurrent writes may be visible.
     pub fn pin(
         &self,
-        family: ColumnFamily,
+        part: StorePart,
         from: &Key,
         until: Option<&Key>,
     ) -> Box<dyn PinnedRows + '_> {
-        self.engine.pin(family, from, until)
+        match part {
+            StorePart::State => self.engine.pin(from, until),
+            StorePart::Log => {
+                let until = until.map_or(&AFTER_LOG_KEYS[..], Key::as_ref).to_vec();
+                let from = from.as_ref().to_vec();
+                Box::new(LogRows { log: &self.log, from, until, current: None })
+            }
+        }
     }
 
     /// See [`Engine::iter_state`].
@@ -325,6 +337,22 @@ impl Store {
     }
 }
 
+struct LogRows<'a> {
+    log: &'a Log,
+    from: Vec<u8>,
+    until: Vec<u8>,
+    current: Option<Row>,
+}
+
+impl PinnedRows for LogRows<'_> {
+    fn next(&mut self) -> Result<Option<BorrowedRow<'_>>, StoreError> {
+        self.current = self.log.scan(&self.from, &self.until, 1, usize::MAX)?.pop();
+        let Some((key, value)) = &self.current else { return Ok(None) };
+        self.from = [key.as_slice(), &[0]].concat();
+        Ok(Some((key, value)))
+    }
+}
+
 impl Rows for Store {
     fn get(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
         self.get_state(key)
@@ -337,10 +365,10 @@ impl Rows for Store {
 
 impl ScanRows for Store {
     fn visit(&self, from: &Key, until: &Key, visitor: RowVisitor<'_>) -> Result<(), StoreError> {
-        self.engine.scan(ColumnFamily::State, from, until, visitor)
+        self.engine.scan(from, until, visitor)
     }
 
     fn last_rows(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<Row>, StoreError> {
-        self.engine.scan_back(ColumnFamily::State, from, until, limit)
+        self.engine.scan_back(from, until, limit)
     }
 }

@@ -1,19 +1,13 @@
-//! An in-memory engine for simulations, which models RocksDB's durability and crash behavior.
+//! A disk for simulations: the real log on [simulated files](crate::log::simulated), and an
+//! in-memory engine that models RocksDB. A crash keeps only the flushed state.
 //!
-//! ```text
-//!   log    written --sync--> durable     a crash keeps the synced batches, plus a prefix
-//!                                        of the unsynced ones that the test chooses
-//!   state  written --flush--> durable    a crash keeps only the flushed batches
-//! ```
-//!
-//! Like RocksDB, this engine syncs the log before flushing the state. It also checks the rules for
-//! write-once rows, and panics on a violation. In RocksDB, which deletes those rows with
-//! `SingleDelete`, the same violation would silently corrupt data.
+//! The engine also checks the rules for write-once rows, and panics on a violation. In RocksDB,
+//! which deletes those rows with `SingleDelete`, the same violation would silently corrupt data.
 //!
 //! A [`MemoryDisk`] outlives the nodes that open it. After [`MemoryDisk::crash`], stores that were
 //! opened earlier write to a detached copy that is never read again.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,15 +22,20 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
-use crate::Store;
 use crate::engine::{
-    BorrowedRow, Chunk, Chunks, ColumnFamily, Engine, Export, LogWrite, PinnedRows, Row,
-    RowVisitor, StagedRows, StateSnapshot,
+    BorrowedRow, Chunk, Chunks, Engine, Export, PinnedRows, RowVisitor, StagedRows, StateSnapshot,
 };
+use crate::log::Log;
+pub use crate::log::simulated::Crash;
+use crate::log::simulated::SimulatedFiles;
 use crate::snapshot::Page;
+use crate::{Row, Store};
 
 /// Number of rows per export chunk. Small, because simulations have few rows.
 const ROWS_PER_CHUNK: usize = 16;
+
+/// Small, so that a simulation recycles many segments.
+const SEGMENT_BYTES: usize = 16 * 1024;
 
 type Map = BTreeMap<Vec<u8>, Bytes>;
 
@@ -74,116 +73,105 @@ fn range<'r>(
     rows.range::<[u8], _>((Bound::Included(from), until))
 }
 
-/// The rows of one column family.
 #[derive(Default)]
-struct FamilyRows {
+struct Contents {
     /// What readers see.
     visible: Map,
     /// What survives a crash.
     durable: Map,
-    /// Batches that are applied to `visible` but not yet to `durable`.
-    pending: VecDeque<Vec<Change>>,
-}
-
-impl FamilyRows {
-    fn write(&mut self, batch: Vec<Change>) {
-        batch.iter().for_each(|change| apply_change(&mut self.visible, change));
-        self.pending.push_back(batch);
-    }
-
-    /// Makes the first `batches` pending batches durable.
-    fn persist(&mut self, batches: usize) {
-        for batch in self.pending.drain(..batches) {
-            batch.iter().for_each(|change| apply_change(&mut self.durable, change));
-        }
-    }
-
-    fn persist_all(&mut self) {
-        self.persist(self.pending.len());
-    }
-
-    /// The rows that a restart would recover.
-    fn recovered(&self) -> Self {
-        Self {
-            visible: self.durable.clone(),
-            durable: self.durable.clone(),
-            pending: VecDeque::new(),
-        }
-    }
-}
-
-#[derive(Default)]
-struct Contents {
-    log: FamilyRows,
-    state: FamilyRows,
+    /// Changes that are applied to `visible` but not yet to `durable`.
+    unflushed: Vec<Change>,
 }
 
 impl Contents {
-    fn family(&self, family: ColumnFamily) -> &FamilyRows {
-        match family {
-            ColumnFamily::Log => &self.log,
-            ColumnFamily::State => &self.state,
+    fn write(&mut self, batch: Vec<Change>) {
+        batch.iter().for_each(|change| apply_change(&mut self.visible, change));
+        self.unflushed.extend(batch);
+    }
+
+    fn flush(&mut self) {
+        self.unflushed.drain(..).for_each(|change| apply_change(&mut self.durable, &change));
+    }
+}
+
+/// The disk as one node sees it from its start until its crash.
+struct Mount {
+    files: SimulatedFiles,
+    log: Arc<Log>,
+    engine: MemoryEngine,
+}
+
+impl Mount {
+    fn new(files: SimulatedFiles, rows: Map) -> Self {
+        let log = Log::open(files.clone(), SEGMENT_BYTES).expect("the simulated log should open");
+        let contents = Contents { visible: rows.clone(), durable: rows, unflushed: Vec::new() };
+        Self {
+            files,
+            log: log.into(),
+            engine: MemoryEngine { contents: Arc::new(Mutex::new(contents)) },
         }
     }
 
-    /// Syncs the log first, as RocksDB does.
-    fn flush_state(&mut self) {
-        self.log.persist_all();
-        self.state.persist_all();
+    fn after(&self, crash: Crash) -> Self {
+        Self::new(self.files.crash(crash), self.engine.lock().durable.clone())
     }
 }
 
 /// A simulated disk that survives node crashes.
-#[derive(Clone, Default)]
-pub struct MemoryDisk {
-    engine: Arc<Mutex<MemoryEngine>>,
+#[derive(Clone)]
+pub struct MemoryDisk(Arc<Mutex<Mount>>);
+
+impl Default for MemoryDisk {
+    fn default() -> Self {
+        Self(Arc::new(Mutex::new(Mount::new(SimulatedFiles::default(), Map::new()))))
+    }
 }
 
 impl MemoryDisk {
     /// Opens a store on the disk's current contents.
     pub fn open(&self) -> Store {
-        Store::with_engine(self.engine())
-    }
-
-    fn engine(&self) -> MemoryEngine {
-        self.engine.lock().clone()
-    }
-
-    /// Number of log batches that are written but not synced.
-    pub fn unsynced(&self) -> usize {
-        self.engine().lock().log.pending.len()
+        let mount = self.0.lock();
+        Store::new(mount.log.clone(), mount.engine.clone())
     }
 
     /// Copies the durable contents to a new disk, as a volume snapshot does.
     pub fn snapshot(&self) -> Self {
-        let engine = self.engine();
-        let contents = engine.lock();
-        let copy = Contents { log: contents.log.recovered(), state: contents.state.recovered() };
-        Self { engine: Arc::new(Mutex::new(MemoryEngine { contents: Arc::new(Mutex::new(copy)) })) }
+        Self(Arc::new(Mutex::new(self.0.lock().after(Crash::PowerLoss))))
     }
 
     /// Replaces the contents with the durable contents of `other`.
     pub fn restore(&self, other: &Self) {
-        let engine = other.snapshot().engine();
-        *self.engine.lock() = engine;
+        let mount = other.0.lock().after(Crash::PowerLoss);
+        *self.0.lock() = mount;
     }
 
-    /// Simulates a crash that preserves the first `surviving` unsynced log batches. To simulate a
-    /// killed process rather than a power loss, pass `usize::MAX`, which preserves all of them.
-    pub fn crash(&self, surviving: usize) {
-        let mut current = self.engine.lock();
-        let recovered = {
-            let mut contents = current.lock();
-            let surviving = surviving.min(contents.log.pending.len());
-            contents.log.persist(surviving);
-            Contents { log: contents.log.recovered(), state: contents.state.recovered() }
-        };
-        *current = MemoryEngine { contents: Arc::new(Mutex::new(recovered)) };
+    /// Simulates a crash between two calls to the log.
+    pub fn crash(&self, crash: Crash) {
+        self.crash_while_syncing(crash, 0);
+    }
+
+    /// Simulates a crash after the first `operations` file operations of a sync and a compaction.
+    /// Panics if the log loses a synced record, or mistakes the crash for such a loss.
+    pub fn crash_while_syncing(&self, crash: Crash, operations: usize) {
+        let mut mount = self.0.lock();
+        let synced = mount.log.synced();
+        mount.files.crash_after(operations);
+        // This fails only if a test has made the files fail.
+        let _ = mount.log.sync().and_then(|()| mount.log.compact());
+        *mount = mount.after(crash);
+        assert!(
+            mount.log.synced() >= synced && mount.log.missing() == 0,
+            "the log has lost records"
+        );
+    }
+
+    /// See [`SimulatedFiles::fail_after`].
+    pub fn fail_log_after(&self, operations: usize) {
+        self.0.lock().files.fail_after(operations);
     }
 }
 
-/// The disk as one node sees it from its start until its crash.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 struct MemoryEngine {
     contents: Arc<Mutex<Contents>>,
 }
@@ -195,22 +183,6 @@ impl MemoryEngine {
 }
 
 impl Engine for MemoryEngine {
-    fn write_log(&self, changes: Vec<LogWrite>) -> Result<(), StoreError> {
-        let change = |change| match change {
-            LogWrite::Put(key, value) => Change::Put(key.into_bytes(), value.into()),
-            LogWrite::DeleteRange(from, until) => {
-                Change::DeleteRange(from.into_bytes(), until.into_bytes())
-            }
-        };
-        self.lock().log.write(changes.into_iter().map(change).collect());
-        Ok(())
-    }
-
-    fn sync_log(&self) -> Result<(), StoreError> {
-        self.lock().log.persist_all();
-        Ok(())
-    }
-
     fn write_state(
         &self,
         writes: &mut dyn Iterator<Item = (Key, Write)>,
@@ -219,7 +191,7 @@ impl Engine for MemoryEngine {
         let mut batch = Vec::new();
         for (key, write) in writes {
             let key = key.into_bytes();
-            let exists = contents.state.visible.contains_key(&key);
+            let exists = contents.visible.contains_key(&key);
             let assert_exists = |expected: bool, violation| {
                 assert!(expected == exists, "write-once key {key:?} {violation}")
             };
@@ -243,66 +215,47 @@ impl Engine for MemoryEngine {
                 }
             }
         }
-        contents.state.write(batch);
+        contents.write(batch);
         Ok(())
     }
 
     /// Always flushes immediately.
     fn flush_state(&self, _wait: bool) -> Result<(), StoreError> {
-        self.lock().flush_state();
+        self.lock().flush();
         Ok(())
     }
 
-    fn get(&self, family: ColumnFamily, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
-        Ok(self.lock().family(family).visible.get(key.as_ref()).map(|value| value.to_vec()))
+    fn get(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
+        Ok(self.lock().visible.get(key.as_ref()).map(|value| value.to_vec()))
     }
 
     fn get_state_many(&self, keys: &[Key]) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
         let contents = self.lock();
-        let visible = &contents.family(ColumnFamily::State).visible;
+        let visible = &contents.visible;
         Ok(keys.iter().map(|key| visible.get(key.as_ref()).map(|value| value.to_vec())).collect())
     }
 
     fn get_durable_state(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
-        Ok(self.lock().state.durable.get(key.as_ref()).map(|value| value.to_vec()))
+        Ok(self.lock().durable.get(key.as_ref()).map(|value| value.to_vec()))
     }
 
-    fn scan(
-        &self,
-        family: ColumnFamily,
-        from: &Key,
-        until: &Key,
-        visitor: RowVisitor<'_>,
-    ) -> Result<(), StoreError> {
+    fn scan(&self, from: &Key, until: &Key, visitor: RowVisitor<'_>) -> Result<(), StoreError> {
         let contents = self.lock();
-        let mut rows = range(&contents.family(family).visible, from.as_ref(), Some(until.as_ref()));
+        let mut rows = range(&contents.visible, from.as_ref(), Some(until.as_ref()));
         let _ = rows.try_for_each(|(key, value)| visitor((key.as_slice(), value.as_ref())));
         Ok(())
     }
 
-    fn scan_back(
-        &self,
-        family: ColumnFamily,
-        from: &Key,
-        until: &Key,
-        limit: usize,
-    ) -> Result<Vec<Row>, StoreError> {
+    fn scan_back(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<Row>, StoreError> {
         let contents = self.lock();
-        let rows = range(&contents.family(family).visible, from.as_ref(), Some(until.as_ref()));
+        let rows = range(&contents.visible, from.as_ref(), Some(until.as_ref()));
         Ok(rows.rev().take(limit).map(row).collect())
     }
 
-    fn pin(
-        &self,
-        family: ColumnFamily,
-        from: &Key,
-        until: Option<&Key>,
-    ) -> Box<dyn PinnedRows + '_> {
+    fn pin(&self, from: &Key, until: Option<&Key>) -> Box<dyn PinnedRows + '_> {
         let contents = self.lock();
         let rows: Vec<Row> =
-            range(&contents.family(family).visible, from.as_ref(), until.map(Key::as_ref))
-                .map(row)
-                .collect();
+            range(&contents.visible, from.as_ref(), until.map(Key::as_ref)).map(row).collect();
         Box::new(CopiedRows { rows: rows.into_iter(), current: None })
     }
 
@@ -325,9 +278,8 @@ impl Engine for MemoryEngine {
             let head = self.get_state_many(&head)?;
             let (from, until) = Key::group_range(group);
             let (sender, rows) = Chunks::channel();
-            let all = range(&self.lock().state.visible, from.as_ref(), Some(until.as_ref()))
-                .map(row)
-                .collect();
+            let all =
+                range(&self.lock().visible, from.as_ref(), Some(until.as_ref())).map(row).collect();
             tokio::spawn(send_chunks(all, sender));
             Ok(Export { head, chunks: Chunks::without_thread(rows) })
         }
@@ -335,7 +287,7 @@ impl Engine for MemoryEngine {
     }
 
     fn snapshot(self: Arc<Self>) -> Arc<dyn StateSnapshot> {
-        let rows = self.lock().state.visible.clone();
+        let rows = self.lock().visible.clone();
         Arc::new(MemorySnapshot(rows))
     }
 
@@ -386,9 +338,7 @@ struct LiveRows<'a> {
 impl PinnedRows for LiveRows<'_> {
     fn next(&mut self) -> Result<Option<BorrowedRow<'_>>, StoreError> {
         self.current =
-            range(&self.disk.lock().state.visible, &self.from, Some(self.until.as_ref()))
-                .next()
-                .map(row);
+            range(&self.disk.lock().visible, &self.from, Some(self.until.as_ref())).next().map(row);
         let Some((key, value)) = &self.current else { return Ok(None) };
         self.from = [key.as_slice(), &[0]].concat();
         Ok(Some((key.as_slice(), value.as_slice())))
@@ -418,9 +368,8 @@ impl StagedRows for StagedInMemory {
             .chain(puts)
             .collect();
         let mut contents = self.disk.lock();
-        contents.flush_state();
-        contents.state.write(changes);
-        contents.state.persist_all();
+        contents.write(changes);
+        contents.flush();
         Ok(())
     }
 }
@@ -435,6 +384,7 @@ mod tests {
     use boomerang_schema::rows::Applied;
 
     use super::*;
+    use crate::LogWrite;
 
     const GROUP: GroupId = GroupId(1);
 
@@ -456,22 +406,26 @@ mod tests {
 
     #[test]
     fn crash_keeps_synced_batches_and_unsynced_prefix() {
-        let disk = MemoryDisk::default();
-        let store = disk.open();
-        (0..3).for_each(|index| store.write_log(vec![put(index)]).unwrap());
-        store.sync_log().unwrap();
-        (3..7).for_each(|index| store.write_log(vec![put(index), put(index + 100)]).unwrap());
-        assert_eq!((entries(&store), disk.unsynced()), (11, 4));
-        disk.crash(2);
-        let recovered = disk.open();
-        assert_eq!(entries(&recovered), 7, "each batch should survive whole or not at all");
-        assert!(recovered.get_log(&Key::log_entry(GROUP, 104)).unwrap().is_some());
-        assert!(recovered.get_log(&Key::log_entry(GROUP, 5)).unwrap().is_none());
-        // Writes through a store opened before the crash are discarded.
-        store.write_log(vec![put(50)]).unwrap();
-        store.sync_log().unwrap();
-        disk.crash(usize::MAX);
-        assert_eq!(entries(&disk.open()), 7);
+        let survivors = (0..100).map(|seed| {
+            let disk = MemoryDisk::default();
+            let store = disk.open();
+            (0..3).for_each(|index| store.write_log(vec![put(index)]).unwrap());
+            store.sync_log().unwrap();
+            (3..7).for_each(|index| store.write_log(vec![put(index), put(index + 100)]).unwrap());
+            disk.crash_while_syncing(Crash::TornPowerLoss(seed), 1);
+            let recovered = entries(&disk.open());
+            // Writes through a store opened before the crash are discarded.
+            store.write_log(vec![put(50)]).unwrap();
+            store.sync_log().unwrap();
+            disk.crash(Crash::Kill);
+            assert_eq!(entries(&disk.open()), recovered);
+            recovered
+        });
+        assert_eq!(
+            std::collections::BTreeSet::from_iter(survivors),
+            [3, 5, 7, 9, 11].into(),
+            "each batch should survive whole or not at all"
+        );
     }
 
     #[test]
@@ -479,13 +433,14 @@ mod tests {
         let disk = MemoryDisk::default();
         let store = disk.open();
         store.write_log(vec![put(1)]).unwrap();
+        store.sync_log().unwrap();
         store.write_state(applied(1)).unwrap();
         assert_eq!(store.durable_applied(GROUP).unwrap(), None);
         store.flush_state(true).unwrap();
         store.write_state(applied(2)).unwrap();
         assert_eq!(store.durable_applied(GROUP).unwrap(), Some(Applied { term: 1, index: 1 }));
         assert_eq!(applied_index(&store), Some(2));
-        disk.crash(0);
+        disk.crash(Crash::PowerLoss);
         let recovered = disk.open();
         assert_eq!(entries(&recovered), 1);
         assert_eq!(applied_index(&recovered), Some(1));

@@ -25,14 +25,13 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use boomerang_base::{critical, threads};
 use boomerang_core::locks::Mutex;
-use rocksdb::{BoundColumnFamily, CompactOptions, FlushOptions, LiveFile, Range};
+use rocksdb::{BoundColumnFamily, CompactOptions, LiveFile, Range};
 
-use crate::rocks::{Db, LOG_FAMILY, STATE_FAMILY, scan_options};
+use crate::rocks::{Db, STATE_FAMILY, scan_options};
 use crate::{blob, space};
 
 const MIB: u64 = 1024 * 1024;
-/// The log comes first, because it is quick to compact and that makes room for the state.
-const FAMILIES: [&str; 2] = [LOG_FAMILY, STATE_FAMILY];
+const FAMILIES: [&str; 1] = [STATE_FAMILY];
 
 /// Time between checks of a family while disk space is short.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -312,13 +311,6 @@ impl Shared {
     fn check(&self, family: &mut Watched) -> Result<(), ReclaimError> {
         let name = family.name;
         let memtable_bytes = self.memtable_bytes(name);
-        // The WAL keeps every entry of the log's memtable, which an idle node would never flush.
-        if name == LOG_FAMILY
-            && memtable_bytes > 2 * DEAD_BYTES_MIN
-            && self.free_bytes() > memtable_bytes + MARGIN_BYTES
-        {
-            self.db.flush_cf_opt(&self.family(name), &FlushOptions::default())?;
-        }
         let bytes = self.file_bytes(name);
         if bytes >= DEAD_BYTES_MIN && family.measured_sizes != (bytes, memtable_bytes) {
             family.live_bytes = self.measure_live_bytes(name)?;

@@ -1,8 +1,7 @@
 //! The RocksDB implementation of [`Engine`].
 //!
-//! Each write call is one batch in one column family. Log writes go through RocksDB's WAL, which
-//! [`Engine::sync_log`] syncs, and state writes bypass it. A state flush contains whole batches in
-//! order, and RocksDB syncs its closed WAL files before it commits a flush.
+//! Each write call is one batch, which bypasses RocksDB's write-ahead log. A flush contains whole
+//! batches in order.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -21,26 +20,24 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BoundColumnFamily, Cache, ColumnFamilyDescriptor,
-    DBCompactionStyle, DBCompressionType, DBRawIteratorWithThreadMode, DBWithThreadMode,
-    DEFAULT_COLUMN_FAMILY_NAME, Env, ErrorKind, FlushOptions, IngestExternalFileOptions,
-    MultiThreaded, Options, ReadOptions, ReadTier, SliceTransform, SstFileWriter,
-    UniversalCompactOptions, WriteBatch, WriteBufferManager, WriteOptions,
+    DBCompactionStyle, DBCompressionType, DBRawIteratorWithThreadMode, DBWithThreadMode, Env,
+    ErrorKind, FlushOptions, IngestExternalFileOptions, MultiThreaded, Options, ReadOptions,
+    ReadTier, SliceTransform, SstFileWriter, UniversalCompactOptions, WriteBatch,
+    WriteBufferManager, WriteOptions,
 };
 use tokio::sync::{mpsc, oneshot};
 
 use crate::corruption::LatentCorruption;
 use crate::engine::{
-    BorrowedRow, Chunk, Chunks, ColumnFamily, Engine, Export, LogWrite, PinnedRows, Row,
-    RowVisitor, StagedRows, StateSnapshot,
+    BorrowedRow, Chunk, Chunks, Engine, Export, PinnedRows, RowVisitor, StagedRows, StateSnapshot,
 };
 use crate::file_deletion::{self, FileDeleter, ReaderLock};
 use crate::reclaim::{Reclaimer, space_to_compact};
 use crate::snapshot::Page;
 use crate::space;
 use crate::traffic::{Traffic, Workload};
-use crate::{StoreLimits, blob, multi_get, wal};
+use crate::{Row, StoreLimits, blob, multi_get};
 
-pub(crate) const LOG_FAMILY: &str = "log";
 pub(crate) const STATE_FAMILY: &str = "state";
 
 const MIB: usize = 1024 * 1024;
@@ -65,8 +62,6 @@ const INDEX_PARTITION_BYTES: usize = 4 * 1024;
 const MEMTABLE_FILTER_RATIO: f64 = 0.01;
 /// RocksDB starts writeback after this many bytes, so that an fsync never has a large backlog.
 const BYTES_PER_SYNC: u64 = MIB as u64;
-/// Above this total WAL size, RocksDB flushes the memtables that keep old WAL files alive.
-const WAL_BYTES_MAX: u64 = 256 * MIB as u64;
 /// Size at which RocksDB rotates its info log, `LOG`, which describes each flush and compaction. By
 /// default it rotates only at startup.
 const INFO_LOG_BYTES: usize = MIB;
@@ -78,25 +73,17 @@ const MANIFEST_BYTES: usize = 4 * MIB;
 const RATE_PERIOD_US: i64 = 100_000;
 /// While rate-limited, one in this many requests serves a compaction ahead of waiting flushes.
 const RATE_FAIRNESS: i32 = 10;
-/// The log is not compacted while it has fewer files than this. The trigger is high because Raft
-/// log entries are deleted soon, so an early compaction would copy data that is never read.
-///
-/// Like the state, the log uses universal compaction. Every file has entries of all groups, so
-/// leveled compaction would rewrite a whole level each time.
-const LOG_COMPACTION_TRIGGER: i32 = 20;
-/// The log's file count at which compaction counts as behind; see [`SLOWDOWN_FACTOR`].
-const LOG_FILES_MAX: i32 = 60;
 /// Minimum number of similarly sized files per compaction. Compacting in pairs would rewrite each
 /// row about ten times.
 const COMPACTION_WIDTH_MIN: i32 = 4;
 /// The state's file count at which compaction counts as behind; see [`SLOWDOWN_FACTOR`].
 const STATE_FILES_MAX: i32 = 60;
-/// Determines when RocksDB throttles writes. Backpressure rises with a column family's file count:
+/// Determines when RocksDB throttles writes. Backpressure rises with the file count:
 ///
-/// 1. At the maximum ([`LOG_FILES_MAX`] or [`STATE_FILES_MAX`]), compaction is
+/// 1. At the maximum ([`STATE_FILES_MAX`]), compaction is
 ///    [behind](Engine::compaction_behind). The node rejects new work, but still receives Raft
 ///    entries from other nodes.
-/// 2. At `SLOWDOWN_FACTOR` times the maximum, RocksDB slows all writes, including log writes.
+/// 2. At `SLOWDOWN_FACTOR` times the maximum, RocksDB slows all writes.
 /// 3. At `2 * SLOWDOWN_FACTOR` times the maximum, RocksDB stops all writes.
 const SLOWDOWN_FACTOR: i32 = 3;
 /// Files whose sizes differ by less than this percentage count as similarly sized.
@@ -197,8 +184,8 @@ struct TuningState {
 }
 
 /// Whether the disk can take `bytes` of compaction output. Automatic compactions are paused while
-/// it cannot, because any of them may rewrite a whole column family. One that runs out of space can
-/// make a WAL write fail. RocksDB then also refuses every compaction, even a manual one, unless the
+/// it cannot, because any of them may rewrite the whole state. One that runs out of space can make a
+/// log write fail. RocksDB then also refuses every compaction, even a manual one, unless the
 /// free space is twice the size of its input.
 fn has_space_to_compact(dir: &Path, bytes: u64) -> bool {
     let free_bytes = space::free_bytes(dir).unwrap_or(u64::MAX);
@@ -259,7 +246,6 @@ fn engine_error(
 impl RocksEngine {
     /// Opens the database, creating it if necessary.
     pub fn open(path: &Path, limits: StoreLimits) -> Result<Self, StoreError> {
-        wal::repair(path)?;
         let StoreLimits { cache_bytes_max, open_files_max, compaction_bytes_per_second, .. } =
             limits;
         // The initial capacity permanently determines the number of cache shards, so create the
@@ -322,12 +308,6 @@ impl RocksEngine {
         // opens a blob file at its first read, which fails if the file is gone.
         let reader_lock = ReaderLock::acquire(path);
         options.set_max_open_files(-1);
-        // If the WAL needs repair, use repaired copies of its files and leave the originals
-        // unchanged. Opening replays the WAL into memory, so the copies can be deleted afterwards.
-        let copies = wal::repaired_copies(path)?;
-        if let Some(copies) = &copies {
-            options.set_wal_dir(copies.path());
-        }
         let families = families(&cache, limits, false);
         let db = Db::open_cf_descriptors_read_only(&options, path, families, false);
         let db = db.map_err(engine_error("open", "the database"))?;
@@ -389,18 +369,15 @@ impl RocksEngine {
     /// deferred compaction may rewrite the whole state, so it must start while the disk still has
     /// space for a second copy.
     fn has_space_to_defer_compaction(&self) -> bool {
-        let state_bytes = self.db.property_int_value_cf(
-            &self.family(ColumnFamily::State),
-            "rocksdb.live-sst-files-size",
-        );
+        let state_bytes =
+            self.db.property_int_value_cf(&self.family(), "rocksdb.live-sst-files-size");
         let free_bytes = space::free_bytes(self.db.path()).unwrap_or(0);
         state_bytes.ok().flatten().is_some_and(|bytes| free_bytes / 3 > bytes)
     }
 
     fn set_compactions_paused(&self, is_paused: bool) -> Result<(), rocksdb::Error> {
         let options = [("disable_auto_compactions", if is_paused { "true" } else { "false" })];
-        let log_result = self.db.set_options_cf(&self.family(ColumnFamily::Log), &options);
-        self.db.set_options_cf(&self.family(ColumnFamily::State), &options).and(log_result)
+        self.db.set_options_cf(&self.family(), &options)
     }
 
     fn set_compaction_mode(&self, is_bulk_load: bool) -> Result<(), rocksdb::Error> {
@@ -422,60 +399,33 @@ impl RocksEngine {
         );
         let options =
             [("write_buffer_size", &*buffer_bytes), ("compaction_options_universal", &*universal)];
-        self.db.set_options_cf(&self.family(ColumnFamily::State), &options)?;
+        self.db.set_options_cf(&self.family(), &options)?;
         if !is_bulk_load {
             // Flushing frees the memory, and saves a restart from reapplying the bulk load.
             let mut no_wait = FlushOptions::default();
             no_wait.set_wait(false);
-            for family in [ColumnFamily::State, ColumnFamily::Log] {
-                self.db.flush_cf_opt(&self.family(family), &no_wait)?;
-            }
+            self.db.flush_cf_opt(&self.family(), &no_wait)?;
         }
         Ok(())
     }
 
-    /// Like [`Self::family`], but also counts `reads` lookups or seeks if `family` is the state.
-    fn family_to_read(&self, family: ColumnFamily, reads: usize) -> Arc<BoundColumnFamily<'_>> {
-        if family == ColumnFamily::State {
-            self.traffic.count_reads(reads);
-        }
-        self.family(family)
+    /// Like [`Self::family`], but also counts `reads` lookups or seeks.
+    fn family_to_read(&self, reads: usize) -> Arc<BoundColumnFamily<'_>> {
+        self.traffic.count_reads(reads);
+        self.family()
     }
 
-    fn family(&self, family: ColumnFamily) -> Arc<BoundColumnFamily<'_>> {
-        let name = match family {
-            ColumnFamily::Log => LOG_FAMILY,
-            ColumnFamily::State => STATE_FAMILY,
-        };
-        self.db.cf_handle(name).expect("column family exists")
+    fn family(&self) -> Arc<BoundColumnFamily<'_>> {
+        self.db.cf_handle(STATE_FAMILY).expect("column family exists")
     }
 }
 
 impl Engine for RocksEngine {
-    fn write_log(&self, changes: Vec<LogWrite>) -> Result<(), StoreError> {
-        let log = self.family(ColumnFamily::Log);
-        let bytes = changes.iter().map(|change| change.value_bytes() + BATCH_BYTES_PER_ROW).sum();
-        let mut batch = WriteBatch::with_capacity_bytes(bytes);
-        for change in changes {
-            match change {
-                LogWrite::Put(key, value) => batch.put_cf(&log, key, value),
-                LogWrite::DeleteRange(from, until) => batch.delete_range_cf(&log, from, until),
-            }
-        }
-        self.db
-            .write_opt(batch, &WriteOptions::default())
-            .map_err(self.engine_error("write", "the log"))
-    }
-
-    fn sync_log(&self) -> Result<(), StoreError> {
-        self.db.flush_wal(true).map_err(self.engine_error("sync", "the log"))
-    }
-
     fn write_state(
         &self,
         writes: &mut dyn Iterator<Item = (Key, Write)>,
     ) -> Result<(), StoreError> {
-        let state = self.family(ColumnFamily::State);
+        let state = self.family();
         let mut batch = WriteBatch::with_capacity_bytes(writes.size_hint().0 * BATCH_BYTES_PER_ROW);
         let mut puts = 0;
         for (key, write) in writes {
@@ -500,7 +450,7 @@ impl Engine for RocksEngine {
     fn flush_state(&self, wait: bool) -> Result<(), StoreError> {
         let mut options = FlushOptions::default();
         options.set_wait(wait);
-        match self.db.flush_cf_opt(&self.family(ColumnFamily::State), &options) {
+        match self.db.flush_cf_opt(&self.family(), &options) {
             // RocksDB declined the flush because writes are stalled. A caller that does not wait
             // accepts that the flush may be skipped.
             Err(error) if !wait && error.kind() == ErrorKind::TryAgain => Ok(()),
@@ -508,34 +458,26 @@ impl Engine for RocksEngine {
         }
     }
 
-    fn get(&self, family: ColumnFamily, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
-        self.db
-            .get_cf(&self.family_to_read(family, 1), key)
-            .map_err(self.engine_error("read", family.name()))
+    fn get(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
+        self.db.get_cf(&self.family_to_read(1), key).map_err(self.engine_error("read", "state"))
     }
 
     fn get_state_many(&self, keys: &[Key]) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
-        multi_get::get_many(&self.db, &self.family_to_read(ColumnFamily::State, keys.len()), keys)
+        multi_get::get_many(&self.db, &self.family_to_read(keys.len()), keys)
             .map_err(self.engine_error("read", "state"))
     }
 
     fn get_durable_state(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
-        let value = self.db.get_cf_opt(&self.family(ColumnFamily::State), key, &options);
+        let value = self.db.get_cf_opt(&self.family(), key, &options);
         value.map_err(self.engine_error("read", "the durable state"))
     }
 
-    fn scan(
-        &self,
-        family: ColumnFamily,
-        from: &Key,
-        until: &Key,
-        visitor: RowVisitor<'_>,
-    ) -> Result<(), StoreError> {
+    fn scan(&self, from: &Key, until: &Key, visitor: RowVisitor<'_>) -> Result<(), StoreError> {
         let mut options = scan_options();
         options.set_iterate_upper_bound(until.as_ref());
-        let mut iterator = self.db.raw_iterator_cf_opt(&self.family_to_read(family, 1), options);
+        let mut iterator = self.db.raw_iterator_cf_opt(&self.family_to_read(1), options);
         iterator.seek(from);
         while let Some(row) = iterator.item() {
             if visitor(row).is_break() {
@@ -543,20 +485,14 @@ impl Engine for RocksEngine {
             }
             iterator.next();
         }
-        iterator.status().map_err(self.engine_error("scan", family.name()))
+        iterator.status().map_err(self.engine_error("scan", "state"))
     }
 
-    fn scan_back(
-        &self,
-        family: ColumnFamily,
-        from: &Key,
-        until: &Key,
-        limit: usize,
-    ) -> Result<Vec<Row>, StoreError> {
+    fn scan_back(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<Row>, StoreError> {
         let mut options = scan_options();
         options.set_iterate_lower_bound(from.as_ref());
         let mut rows = Vec::new();
-        let mut iterator = self.db.raw_iterator_cf_opt(&self.family_to_read(family, 1), options);
+        let mut iterator = self.db.raw_iterator_cf_opt(&self.family_to_read(1), options);
         iterator.seek_for_prev(until);
         while rows.len() < limit {
             let Some((key, value)) = iterator.item() else { break };
@@ -565,16 +501,11 @@ impl Engine for RocksEngine {
             }
             iterator.prev();
         }
-        iterator.status().map_err(self.engine_error("scan", family.name()))?;
+        iterator.status().map_err(self.engine_error("scan", "state"))?;
         Ok(rows)
     }
 
-    fn pin(
-        &self,
-        family: ColumnFamily,
-        from: &Key,
-        until: Option<&Key>,
-    ) -> Box<dyn PinnedRows + '_> {
+    fn pin(&self, from: &Key, until: Option<&Key>) -> Box<dyn PinnedRows + '_> {
         let mut options = scan_options();
         if let Some(until) = until {
             options.set_iterate_upper_bound(until.as_ref());
@@ -582,20 +513,18 @@ impl Engine for RocksEngine {
         // A one-time scan must not evict everything else from the cache.
         options.fill_cache(false);
         // An iterator reads from an implicit snapshot taken at its creation.
-        let iterator = self.db.raw_iterator_cf_opt(&self.family_to_read(family, 1), options);
+        let iterator = self.db.raw_iterator_cf_opt(&self.family_to_read(1), options);
         let from = Some(from.clone());
-        Box::new(PinnedIterator { engine: self, iterator, family, from, is_background: true })
+        Box::new(PinnedIterator { engine: self, iterator, from, is_background: true })
     }
 
     fn iter_state(&self, from: &Key, until: &Key) -> Box<dyn PinnedRows + '_> {
         let mut options = scan_options();
         options.set_iterate_upper_bound(until.as_ref());
-        let iterator =
-            self.db.raw_iterator_cf_opt(&self.family_to_read(ColumnFamily::State, 1), options);
+        let iterator = self.db.raw_iterator_cf_opt(&self.family_to_read(1), options);
         Box::new(PinnedIterator {
             engine: self,
             iterator,
-            family: ColumnFamily::State,
             from: Some(from.clone()),
             is_background: false,
         })
@@ -636,19 +565,13 @@ impl Engine for RocksEngine {
     }
 
     fn blob_files(&self) -> BTreeMap<u64, u64> {
-        blob::live_files(&self.db, &self.family(ColumnFamily::State))
+        blob::live_files(&self.db, &self.family())
     }
 
     fn memtable_bytes(&self) -> u64 {
-        let bytes_of = |family| {
-            let family = self.family(family);
-            self.db
-                .property_int_value_cf(&family, "rocksdb.cur-size-all-mem-tables")
-                .ok()
-                .flatten()
-                .unwrap_or(0)
-        };
-        bytes_of(ColumnFamily::Log) + bytes_of(ColumnFamily::State)
+        let bytes =
+            self.db.property_int_value_cf(&self.family(), "rocksdb.cur-size-all-mem-tables");
+        bytes.ok().flatten().unwrap_or(0)
     }
 
     fn cache_bytes(&self) -> u64 {
@@ -700,14 +623,8 @@ impl Engine for RocksEngine {
     }
 
     fn compaction_behind(&self) -> bool {
-        [(ColumnFamily::Log, LOG_FILES_MAX), (ColumnFamily::State, STATE_FILES_MAX)]
-            .into_iter()
-            .any(|(family, files_max)| {
-                let files = self
-                    .db
-                    .property_int_value_cf(&self.family(family), "rocksdb.num-files-at-level0");
-                files.ok().flatten().is_some_and(|files| files >= files_max.unsigned_abs().into())
-            })
+        let files = self.db.property_int_value_cf(&self.family(), "rocksdb.num-files-at-level0");
+        files.ok().flatten().is_some_and(|files| files >= STATE_FILES_MAX.unsigned_abs().into())
     }
 
     fn writes_stopped(&self) -> bool {
@@ -722,14 +639,13 @@ impl Engine for RocksEngine {
 
     #[cfg(any(test, feature = "test-util"))]
     fn compact_state(&self) {
-        self.db.compact_range_cf(&self.family(ColumnFamily::State), None::<&[u8]>, None::<&[u8]>);
+        self.db.compact_range_cf(&self.family(), None::<&[u8]>, None::<&[u8]>);
     }
 }
 
 struct PinnedIterator<'a> {
     engine: &'a RocksEngine,
     iterator: DBRawIteratorWithThreadMode<'a, Db>,
-    family: ColumnFamily,
     /// The key to seek to on the first call to `next`.
     from: Option<Key>,
     /// See [`RocksEngine::background_error`].
@@ -746,8 +662,8 @@ impl PinnedRows for PinnedIterator<'_> {
             && let Err(error) = self.iterator.status()
         {
             return Err(match self.is_background {
-                true => self.engine.background_error("scan", self.family.name())(error),
-                false => self.engine.engine_error("scan", self.family.name())(error),
+                true => self.engine.background_error("scan", "state")(error),
+                false => self.engine.engine_error("scan", "state")(error),
             });
         }
         Ok(self.iterator.item())
@@ -800,14 +716,12 @@ fn read_page(
     until: &Key,
     bytes_max: usize,
 ) -> Result<Page, StoreError> {
-    let family = ColumnFamily::State;
     let mut options = scan_options();
     options.set_iterate_upper_bound(until.as_ref());
     options.fill_cache(false);
     options.set_verify_checksums(true);
-    let iterator = snapshot.raw_iterator_cf_opt(&engine.family(family), options);
-    let mut rows =
-        PinnedIterator { engine, iterator, family, from: Some(from), is_background: true };
+    let iterator = snapshot.raw_iterator_cf_opt(&engine.family(), options);
+    let mut rows = PinnedIterator { engine, iterator, from: Some(from), is_background: true };
     Page::read(&mut rows, bytes_max)
 }
 
@@ -837,7 +751,7 @@ fn read_pinned(
     head_sender: oneshot::Sender<Result<Vec<Option<Vec<u8>>>, StoreError>>,
     chunk_sender: &mpsc::Sender<Chunk>,
 ) {
-    let state = engine.family(ColumnFamily::State);
+    let state = engine.family();
     let snapshot = engine.db.snapshot();
     let head = head
         .iter()
@@ -980,8 +894,6 @@ fn database_options(limits: StoreLimits) -> Options {
     options.set_enable_write_thread_adaptive_yield(false);
     options.set_max_background_jobs(limits.compaction_threads.into());
     options.set_bytes_per_sync(BYTES_PER_SYNC);
-    options.set_wal_bytes_per_sync(BYTES_PER_SYNC);
-    options.set_max_total_wal_size(WAL_BYTES_MAX);
     options.set_max_log_file_size(INFO_LOG_BYTES);
     options.set_keep_log_file_num(INFO_LOGS_RETAINED);
     options.set_max_manifest_file_size(MANIFEST_BYTES);
@@ -991,20 +903,10 @@ fn database_options(limits: StoreLimits) -> Options {
     options
 }
 
-fn families(cache: &Cache, limits: StoreLimits, is_paused: bool) -> [ColumnFamilyDescriptor; 3] {
-    // The default family is unused, but the largest memtable size of any family determines how much
-    // space RocksDB preallocates for the first WAL file.
-    let mut unused = Options::default();
-    unused.set_write_buffer_size(limits.write_buffers_bytes_max / WRITE_BUFFERS);
-    [
-        (LOG_FAMILY, log_options(cache, limits)),
-        (STATE_FAMILY, state_options(cache, limits)),
-        (DEFAULT_COLUMN_FAMILY_NAME, unused),
-    ]
-    .map(|(name, mut options)| {
-        options.set_disable_auto_compactions(is_paused);
-        ColumnFamilyDescriptor::new(name, options)
-    })
+fn families(cache: &Cache, limits: StoreLimits, is_paused: bool) -> [ColumnFamilyDescriptor; 1] {
+    let mut options = state_options(cache, limits);
+    options.set_disable_auto_compactions(is_paused);
+    [ColumnFamilyDescriptor::new(STATE_FAMILY, options)]
 }
 
 /// Options for iterators, which must see every row in a range regardless of the prefix Bloom
@@ -1027,16 +929,6 @@ fn table_options(cache: &Cache) -> BlockBasedOptions {
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
     table.set_pin_top_level_index_and_filter(true);
     table
-}
-
-/// Options for the `log` column family. It has no Bloom filters, because Raft log entries are
-/// scanned and the few other rows are read only at startup.
-fn log_options(cache: &Cache, limits: StoreLimits) -> Options {
-    let mut options = family_options(&table_options(cache), limits);
-    use_universal_compaction(&mut options);
-    options.set_level_zero_file_num_compaction_trigger(LOG_COMPACTION_TRIGGER);
-    set_write_stall_triggers(&mut options, LOG_FILES_MAX);
-    options
 }
 
 fn state_options(cache: &Cache, limits: StoreLimits) -> Options {
@@ -1108,17 +1000,16 @@ mod tests {
     }
 
     fn write(engine: &RocksEngine, n: u32, value: u8) {
-        engine.write_log(vec![LogWrite::Put(key(n), vec![value])]).unwrap();
         engine.write_state(&mut std::iter::once((key(n), Write::Put(vec![value])))).unwrap();
     }
 
-    fn read_all(engine: &RocksEngine, family: ColumnFamily) -> Vec<Row> {
+    fn read_all(engine: &RocksEngine) -> Vec<Row> {
         let mut rows = Vec::new();
         let mut visitor = |(key, value): BorrowedRow<'_>| {
             rows.push((key.to_vec(), value.to_vec()));
             ControlFlow::Continue(())
         };
-        engine.scan(family, &Key::first(), &key(u32::MAX), &mut visitor).unwrap();
+        engine.scan(&Key::first(), &key(u32::MAX), &mut visitor).unwrap();
         rows
     }
 
@@ -1148,13 +1039,11 @@ mod tests {
             !files_before.is_subset(&files_after),
             "compaction should delete a file: {files_before:?}, then {files_after:?}"
         );
-        for family in [ColumnFamily::Log, ColumnFamily::State] {
-            assert_eq!(read_all(&engine, family).len(), 200);
-            let rows = read_all(&read_only, family);
-            assert_eq!(rows.len(), 100, "{family:?}");
-            assert!(rows.iter().all(|(_, value)| *value == [1]), "{family:?}");
-        }
-        assert!(read_only.write_log(vec![LogWrite::Put(key(1), vec![3])]).is_err());
+        assert_eq!(read_all(&engine).len(), 200);
+        let rows = read_all(&read_only);
+        assert_eq!(rows.len(), 100);
+        assert!(rows.iter().all(|(_, value)| *value == [1]));
+        assert!(read_only.write_state(&mut std::iter::once((key(1), Write::Delete))).is_err());
         assert!(RocksEngine::open_read_only(&temp.path().join("missing")).is_err());
         assert!(!temp.path().join("missing").exists());
     }
@@ -1322,7 +1211,7 @@ mod tests {
         engine.compact_state();
         files.pop_first();
         assert_eq!(engine.blob_files(), files);
-        assert_eq!(read_all(&engine, ColumnFamily::State).len(), 9);
+        assert_eq!(read_all(&engine).len(), 9);
     }
 
     #[test]
@@ -1336,7 +1225,7 @@ mod tests {
         engine.flush_state(true).unwrap();
         let cached_bytes = |elapsed| {
             engine.tune(Duration::from_secs(elapsed));
-            rows.clone().for_each(|n| drop(engine.get(ColumnFamily::State, &key(n)).unwrap()));
+            rows.clone().for_each(|n| drop(engine.get(&key(n)).unwrap()));
             engine.cache.get_usage()
         };
         assert!(cached_bytes(1) <= SMALL_CACHE_BYTES, "the cache should start small");
@@ -1354,38 +1243,21 @@ mod tests {
 
     #[test]
     fn compaction_backlog_is_reported_before_write_stall() {
-        for (family, files_max) in
-            [(ColumnFamily::Log, LOG_FILES_MAX), (ColumnFamily::State, STATE_FILES_MAX)]
-        {
-            let temp = tempfile::tempdir().unwrap();
-            let engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
-            let handle = engine.family(family);
-            let files_max = files_max.unsigned_abs();
-            // Simulate compactions that never finish. Raise the trigger, because disabling
-            // compactions would also disable write stalls.
-            engine
-                .db
-                .set_options_cf(&handle, &[("level0_file_num_compaction_trigger", "1000")])
-                .unwrap();
-            for files in 1..=2 * files_max {
-                write(&engine, files, 1);
-                engine.db.flush_cf(&handle).unwrap();
-                assert_eq!(
-                    engine.compaction_behind(),
-                    files >= files_max,
-                    "{files} files in {family:?}"
-                );
-                let delayed_rate =
-                    engine.db.property_int_value("rocksdb.actual-delayed-write-rate").unwrap();
-                assert_eq!(
-                    (delayed_rate, engine.writes_stopped()),
-                    (Some(0), false),
-                    "{files} files in {family:?}"
-                );
-            }
-            engine.db.compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
-            assert!(!engine.compaction_behind(), "compacting {family:?} should clear the backlog");
+        let temp = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
+        let files_max = STATE_FILES_MAX.unsigned_abs();
+        // Simulate compactions that never finish. Raise the trigger, because disabling compactions
+        // would also disable write stalls.
+        let options = [("level0_file_num_compaction_trigger", "1000")];
+        engine.db.set_options_cf(&engine.family(), &options).unwrap();
+        for files in 1..=2 * files_max {
+            write(&engine, files, 1);
+            engine.flush_state(true).unwrap();
+            assert_eq!(engine.compaction_behind(), files >= files_max, "{files} files");
+            assert!(!engine.writes_throttled(), "{files} files");
         }
+        engine.compact_state();
+        assert!(!engine.compaction_behind(), "a compaction should clear the backlog");
     }
 
     #[test]
@@ -1395,13 +1267,7 @@ mod tests {
         engine.flush_state(true).unwrap();
         write(&engine, 1, 1);
         assert!(!engine.writes_throttled());
-        engine
-            .db
-            .set_options_cf(
-                &engine.family(ColumnFamily::State),
-                &[("level0_stop_writes_trigger", "1")],
-            )
-            .unwrap();
+        engine.db.set_options_cf(&engine.family(), &[("level0_stop_writes_trigger", "1")]).unwrap();
         assert!(engine.writes_stopped() && engine.writes_throttled());
         engine.flush_state(false).unwrap();
     }
@@ -1427,9 +1293,7 @@ mod tests {
         let read_only = RocksEngine::open_read_only(temp.path()).unwrap();
         assert!(
             read_only
-                .scan(ColumnFamily::State, &Key::first(), &key(u32::MAX), &mut |_| {
-                    ControlFlow::Continue(())
-                })
+                .scan(&Key::first(), &key(u32::MAX), &mut |_| { ControlFlow::Continue(()) })
                 .is_err()
         );
         assert_eq!(
@@ -1443,9 +1307,7 @@ mod tests {
             None,
             "opening should not read the corrupt block"
         );
-        let error = engine.scan(ColumnFamily::State, &Key::first(), &key(u32::MAX), &mut |_| {
-            ControlFlow::Continue(())
-        });
+        let error = engine.scan(&Key::first(), &key(u32::MAX), &mut |_| ControlFlow::Continue(()));
         assert!(error.unwrap_err().is_corruption());
         assert!(recorded_corruption(temp.path()).unwrap().contains("checksum"));
         let keys: Vec<Key> = (0..10_000).map(key).collect();
@@ -1467,8 +1329,7 @@ mod tests {
                     [1, 3, 4].map(|tag| Key::from_stored(vec![0, 1, tag]).join(&n.to_be_bytes()))
                 };
                 let keys: Vec<Key> = (0..50).rev().flat_map(|n| kinds(first + n * step)).collect();
-                let expected: Vec<_> =
-                    keys.iter().map(|key| engine.get(ColumnFamily::State, key).unwrap()).collect();
+                let expected: Vec<_> = keys.iter().map(|key| engine.get(key).unwrap()).collect();
                 assert_eq!(
                     engine.get_state_many(&keys).unwrap(),
                     expected,

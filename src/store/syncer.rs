@@ -1,7 +1,7 @@
 //! Group commit: one fsync for all Raft groups on a node.
 //!
-//! The [`crate::writer`] writes to the Raft log without syncing, and queues a callback here. One
-//! thread takes all queued callbacks, syncs RocksDB's WAL once, and calls them. Callbacks that
+//! The [`crate::writer`] writes to the Raft log's buffer, and queues a callback here. One
+//! thread takes all queued callbacks, syncs the log once, and calls them. Callbacks that
 //! arrive in the meantime wait for the next round. The fsync rate therefore depends on the disk and
 //! not on the number of groups: sixteen busy groups cost one fsync, not sixteen.
 //!
@@ -63,19 +63,18 @@ impl Syncer {
         (syncer.clone(), SyncerThread { syncer, thread: Some(thread) })
     }
 
-    /// Calls `callbacks` in order, once all earlier log writes are durable or the sync has failed.
-    pub(crate) fn after_sync(&self, callbacks: Vec<Callback>) {
-        self.shared.requests.fetch_add(callbacks.len() as u64, Ordering::Relaxed);
+    /// Calls `callback` after the earlier ones, once all earlier log writes are durable or the sync has failed.
+    pub(crate) fn after_sync(&self, callback: Callback) {
+        self.shared.requests.fetch_add(1, Ordering::Relaxed);
         let mut queue = self.shared.queue.lock();
         if queue.exited {
-            // Fail the callbacks, or their callers would wait forever.
+            // Fail the callback, or its caller would wait forever.
             drop(queue);
-            self.shared.completed.fetch_add(callbacks.len() as u64, Ordering::Relaxed);
-            let error = Arc::new(StoreError::Closed);
-            return callbacks.into_iter().for_each(|callback| callback(Err(error.clone())));
+            self.shared.completed.fetch_add(1, Ordering::Relaxed);
+            return callback(Err(Arc::new(StoreError::Closed)));
         }
         let was_empty = queue.waiting.is_empty();
-        queue.waiting.extend(callbacks);
+        queue.waiting.push(callback);
         // Unlock first. The woken thread often preempts this one, and would block on the lock.
         drop(queue);
         // The thread rechecks the queue before sleeping, so only the first callback of a round
@@ -150,7 +149,7 @@ fn sync_round(store: &Store, shared: &Shared, round: Vec<Callback>) {
     shared.syncs.fetch_add(1, Ordering::Relaxed);
     shared.completed.fetch_add(round.len() as u64, Ordering::Relaxed);
     if let Err(error) = &result {
-        tracing::error!(%error, "WAL sync failed");
+        tracing::error!(%error, "Raft log sync failed");
     }
     for callback in round {
         callback(result.clone());
@@ -203,11 +202,11 @@ mod tests {
         let (done, results) = mpsc::channel();
         for _ in 0..100 {
             let done = done.clone();
-            syncer.after_sync(vec![Box::new(move |result| done.send(result.is_ok()).unwrap())]);
+            syncer.after_sync(Box::new(move |result| done.send(result.is_ok()).unwrap()));
         }
         drop(thread);
         assert_eq!(results.try_iter().filter(|ok| *ok).count(), 100);
-        syncer.after_sync(vec![Box::new(move |result| done.send(result.is_ok()).unwrap())]);
+        syncer.after_sync(Box::new(move |result| done.send(result.is_ok()).unwrap()));
         assert_eq!(results.try_recv(), Ok(false), "a late callback should fail immediately");
         Store::open(temp.path()).expect("the thread should have released the database");
     }

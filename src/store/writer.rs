@@ -1,21 +1,16 @@
-//! Serializes and batches the writes of all Raft groups on a node.
+//! Takes the writes of all Raft groups on a node.
+//!
+//! A log write goes to the log's buffer, and its callback to the [syncer](crate::syncer).
 //!
 //! RocksDB admits one writer at a time and blocks the threads of the others. With many groups
 //! writing, that would block all of the async runtime's threads and leave none to serve requests.
-//! So groups queue their writes here. One thread drains the queue and writes one batch for the Raft
-//! log, then one for the state. It passes the completion callbacks of the log writes to the
-//! [syncer](crate::syncer). If the writer is idle, the caller performs a small write inline, on its
-//! own thread, which is faster than waking the writer thread.
+//! So groups queue their state writes here, and one thread combines them. If that thread is idle,
+//! the caller performs a small write inline, which is faster than waking it.
 //!
 //! ```text
-//!   append, shard 3 --+            +--> log batch (WAL) --> syncer: one fsync --> callbacks
-//!   append, shard 7 --+--> queue --+
-//!   apply,  shard 7 --+            +--> state batch (no WAL) --> waiting callers
+//!   append, shards 3 and 7 --> the log's buffer --> syncer: one write and fsync --> callbacks
+//!   apply,  shards 3 and 7 --> queue --> one RocksDB batch --> waiting callers
 //! ```
-//!
-//! Writes are performed in queue order, except that a log write can overtake a state write. A state
-//! write never overtakes a log write, so applied state is never written before the log entries that
-//! produced it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,26 +26,23 @@ use tokio::sync::oneshot;
 
 #[cfg(any(test, feature = "test-util"))]
 use crate::syncer::ManualSyncer;
-use crate::syncer::{Callback, Syncer, SyncerThread};
+use crate::syncer::{Syncer, SyncerThread};
 use crate::{LogWrite, Store};
 
 /// Maximum number of rows when state batches are combined into one write. Together with
-/// [`STATE_BYTES_PER_WRITE`], it keeps that write from delaying log writes by more than a few
+/// [`STATE_BYTES_PER_WRITE`], it keeps that write from delaying the first of them by more than a few
 /// milliseconds.
 const STATE_ROWS_PER_WRITE: usize = 4_096;
 const STATE_BYTES_PER_WRITE: usize = 2 * 1024 * 1024;
 /// Maximum number of rows in a state write that the caller may perform inline.
 const SMALL_ROWS: usize = 64;
-/// Maximum size of a log or state write that the caller may perform inline.
+/// Maximum size of a state write that the caller may perform inline.
 const SMALL_BYTES: usize = 16 * 1024;
 
 type ResultSender = oneshot::Sender<Result<(), Arc<StoreError>>>;
 
 #[derive(Default)]
 struct Queue {
-    log: Vec<LogWrite>,
-    /// Callbacks for the log writes, in order.
-    callbacks: Vec<Callback>,
     state: VecDeque<(StateBatch, ResultSender)>,
     /// The thread is sleeping, and must be woken when a write is queued.
     idle: bool,
@@ -66,12 +58,6 @@ struct Queue {
 struct Shared {
     queue: Mutex<Queue>,
     arrived: Condvar,
-}
-
-impl Queue {
-    fn is_empty(&self) -> bool {
-        self.callbacks.is_empty() && self.state.is_empty()
-    }
 }
 
 impl Shared {
@@ -99,7 +85,7 @@ impl Shared {
     /// Grants permission to write inline, if no write is in progress and the queue is empty.
     fn try_acquire(&self) -> Option<WritePermit<'_>> {
         let mut queue = self.lock();
-        if queue.busy || queue.closed.is_some() || !queue.is_empty() {
+        if queue.busy || queue.closed.is_some() || !queue.state.is_empty() {
             return None;
         }
         queue.busy = true;
@@ -110,11 +96,8 @@ impl Shared {
     fn close(&self, error: Arc<StoreError>) {
         let mut queue = self.lock();
         queue.closed.get_or_insert_with(|| error.clone());
-        queue.log.clear();
-        let callbacks = std::mem::take(&mut queue.callbacks);
         let state = std::mem::take(&mut queue.state);
         drop(queue);
-        callbacks.into_iter().for_each(|callback| callback(Err(error.clone())));
         for (_, sender) in state {
             let _ = sender.send(Err(error.clone()));
         }
@@ -128,7 +111,7 @@ impl Drop for WritePermit<'_> {
     fn drop(&mut self) {
         let mut queue = self.0.lock();
         queue.busy = false;
-        if !queue.is_empty() || queue.stopping || queue.closed.is_some() {
+        if !queue.state.is_empty() || queue.stopping || queue.closed.is_some() {
             self.0.wake(queue);
         }
     }
@@ -154,12 +137,11 @@ impl Writer {
         let shared = Arc::new(Shared::default());
         let writer = Self { store, syncer, shared: Some(shared.clone()) };
         let store = writer.store.clone();
-        let syncer = writer.syncer.clone();
         let thread = std::thread::Builder::new()
             .name("store-write".into())
             .spawn({
                 let shared = shared.clone();
-                move || critical::run("store writer", || run(&store, &syncer, &shared))
+                move || critical::run("store writer", || run(&store, &shared))
             })
             .expect("failed to spawn the store writer thread");
         (writer, WriterThreads { shared, thread: Some(thread), _syncer: syncer_thread })
@@ -178,37 +160,15 @@ impl Writer {
     }
 
     /// Writes to the log. Calls `callback` once this write and all earlier log writes are durable,
-    /// or have failed. Until then, reads may not see the write.
+    /// or have failed.
     pub fn append(
         &self,
         changes: Vec<LogWrite>,
         callback: impl FnOnce(Result<(), Arc<StoreError>>) + Send + 'static,
     ) {
-        let Some(shared) = &self.shared else {
-            let _ = write_log(&self.store, &self.syncer, changes, vec![Box::new(callback)]);
-            return;
-        };
-        if log_bytes(&changes) <= SMALL_BYTES
-            && let Some(_permit) = shared.try_acquire()
-        {
-            if let Err(error) =
-                write_log(&self.store, &self.syncer, changes, vec![Box::new(callback)])
-            {
-                shared.close(error);
-            }
-            return;
-        }
-        let mut callback = Some(callback);
-        let mut closed = None;
-        shared.enqueue(|queue| {
-            closed = queue.closed.clone();
-            if closed.is_none() {
-                queue.log.extend(changes);
-                queue.callbacks.push(Box::new(callback.take().expect("the closure runs once")));
-            }
-        });
-        if let (Some(callback), Some(error)) = (callback, closed) {
-            callback(Err(error));
+        match self.store.write_log(changes) {
+            Ok(()) => self.syncer.after_sync(Box::new(callback)),
+            Err(error) => callback(Err(Arc::new(error))),
         }
     }
 
@@ -253,12 +213,16 @@ impl Writer {
         }
     }
 
-    /// Waits until all previously queued writes are readable.
+    /// Waits until all earlier state writes are readable and all earlier log writes are durable.
+    /// Does nothing in manual mode.
     pub async fn wait_until_written(&self) -> Result<(), Arc<StoreError>> {
-        match self.shared {
-            Some(_) => self.write_state(Writes::default()).await,
-            None => Ok(()),
+        if self.shared.is_some() {
+            self.write_state(Writes::default()).await?;
+            if !self.store.log().is_synced() {
+                self.write_log(Vec::new()).await?;
+            }
         }
+        Ok(())
     }
 
     /// Records the duration of each later log sync in `durations`.
@@ -277,19 +241,11 @@ impl Writer {
         self.syncer.pending_sync()
     }
 
-    /// Makes the threads write to the log and sync it, so that a hung disk becomes visible even if
+    /// Writes to the log and syncs it, so that a hung disk becomes visible even if
     /// the node has nothing to store. Never blocks on the disk. Does nothing in manual mode.
     pub fn probe_disk(&self) {
-        let Some(shared) = &self.shared else { return };
-        let ignore_result: Callback = Box::new(|_| {});
-        let mut queue = shared.lock();
-        if queue.busy {
-            // The engine may be throttling the current write. A sync does not wait for that.
-            drop(queue);
-            self.syncer.after_sync(vec![ignore_result]);
-        } else if queue.closed.is_none() {
-            queue.callbacks.push(ignore_result);
-            shared.wake(queue);
+        if self.shared.is_some() {
+            self.append(Vec::new(), |_| {});
         }
     }
 }
@@ -299,8 +255,6 @@ impl Writer {
 pub struct WriterThreads {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
-    /// Stopped last, because the writer thread passes callbacks to the syncer right up to its own
-    /// exit.
     _syncer: SyncerThread,
 }
 
@@ -323,29 +277,28 @@ impl Drop for CloseOnDrop<'_> {
     }
 }
 
-fn run(store: &Store, syncer: &Syncer, shared: &Shared) {
+fn run(store: &Store, shared: &Shared) {
     let _close_on_drop = CloseOnDrop(shared);
     loop {
-        let (log, callbacks, state) = {
+        let state = {
             let mut queue = shared.lock();
-            while queue.busy || (queue.is_empty() && !queue.stopping && queue.closed.is_none()) {
+            while queue.busy
+                || (queue.state.is_empty() && !queue.stopping && queue.closed.is_none())
+            {
                 queue.idle = true;
                 queue = shared.arrived.wait(queue);
             }
             queue.idle = false;
-            if queue.is_empty() {
+            if queue.state.is_empty() {
                 queue.closed.get_or_insert_with(closed_error);
                 return;
             }
             queue.busy = true;
-            let log = std::mem::take(&mut queue.log);
-            let callbacks = std::mem::take(&mut queue.callbacks);
-            (log, callbacks, take_batches(&mut queue.state))
+            take_batches(&mut queue.state)
         };
         let _permit = WritePermit(shared);
         let (batches, senders): (Vec<_>, Vec<_>) = state.into_iter().unzip();
-        let written = write_log(store, syncer, log, callbacks)
-            .and_then(|log_written| write_state(store, batches, log_written));
+        let written = write_state(store, batches);
         for sender in senders {
             // The caller may have stopped waiting.
             let _ = sender.send(written.clone());
@@ -362,10 +315,6 @@ fn state_bytes(writes: &[(Key, Write)]) -> usize {
         Write::Delete | Write::DeleteOnce | Write::DeleteRange(_) => 0,
     };
     writes.iter().map(bytes).sum()
-}
-
-fn log_bytes(changes: &[LogWrite]) -> usize {
-    changes.iter().map(LogWrite::value_bytes).sum()
 }
 
 /// One caller's atomic state writes.
@@ -387,36 +336,7 @@ fn take_batches<T>(state: &mut VecDeque<(StateBatch, T)>) -> Vec<(StateBatch, T)
     state.drain(..count).collect()
 }
 
-/// Proof that the log was written. Only `write_log` creates it, and `write_state` requires it,
-/// because the state derives from the log and must never be ahead of it.
-struct LogIsWritten;
-
-/// Writes `changes` to the log and passes `callbacks` to the syncer. If the write fails, calls them
-/// with the error immediately.
-fn write_log(
-    store: &Store,
-    syncer: &Syncer,
-    changes: Vec<LogWrite>,
-    callbacks: Vec<Callback>,
-) -> Result<LogIsWritten, Arc<StoreError>> {
-    if callbacks.is_empty() {
-        return Ok(LogIsWritten);
-    }
-    if let Err(error) = store.write_log(changes) {
-        tracing::error!(%error, "Raft log write failed");
-        let error = Arc::new(error);
-        callbacks.into_iter().for_each(|callback| callback(Err(error.clone())));
-        return Err(error);
-    }
-    syncer.after_sync(callbacks);
-    Ok(LogIsWritten)
-}
-
-fn write_state(
-    store: &Store,
-    batches: Vec<StateBatch>,
-    _log_written: LogIsWritten,
-) -> Result<(), Arc<StoreError>> {
+fn write_state(store: &Store, batches: Vec<StateBatch>) -> Result<(), Arc<StoreError>> {
     // Concatenate the batches, so that the engine can preallocate for all of them.
     let mut batches = batches.into_iter().map(|batch| batch.writes);
     let mut writes = batches.next().unwrap_or_default();
@@ -486,9 +406,7 @@ mod tests {
             let (writer, threads) = Writer::start(Store::open(temp.path()).unwrap());
             let permit = is_busy.then(|| writer.shared.as_ref().unwrap().try_acquire().unwrap());
             writer.probe_disk();
-            if is_busy {
-                assert_eq!(writer.counts().1, 1, "the sync should not wait for the write");
-            }
+            assert_eq!(writer.counts().1, 1, "the sync should not wait for the write");
             drop(permit);
             drop(threads);
             assert_eq!((writer.counts(), writer.pending_sync()), ((1, 1), None), "busy: {is_busy}");
@@ -524,17 +442,13 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let store = Store::open(temp.path()).unwrap();
         let (writer, threads) = Writer::start(store.clone());
-        writer.write_log(put(1)).await.unwrap();
+        writer.write_state(row(1)).await.unwrap();
         let shared = writer.shared.clone().unwrap();
         shared.close(Arc::new(StoreError::corrupt("the disk", "is full")));
-        for result in [
-            writer.write_log(put(2)).await,
-            writer.write_state(row(2)).await,
-            writer.wait_until_written().await,
-        ] {
+        for result in [writer.write_state(row(2)).await, writer.wait_until_written().await] {
             assert!(result.unwrap_err().to_string().contains("is full"));
         }
-        assert!(store.get_log(&Key::log_entry(GROUP, 2)).unwrap().is_none());
+        assert!(store.get_state(&Key::from_stored(vec![0, 1, 2])).unwrap().is_none());
         drop(threads);
     }
 

@@ -1,4 +1,4 @@
-//! Bit rot: kills a node and flips one bit in the middle of its synced WAL.
+//! Bit rot: kills a node and flips one bit in the middle of its synced Raft log.
 //!
 //! On restart, the node detects the corruption and rebuilds its replicas from its peers under new
 //! replica IDs. The fault lasts until that finishes because, as with a wiped disk, a second failure
@@ -12,7 +12,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::targets::{choose_target, describe_host, require_healthy_shards, start_and_wait};
-use super::torn_log::newest_wal;
+use super::torn_log::log_end;
 use super::wipe::REPLACEMENT_TIMEOUT;
 use super::{ActiveFault, InjectError};
 use crate::cluster::Cluster;
@@ -26,11 +26,11 @@ pub(super) async fn inject(
     let fraction = rng.random_range(0.2..0.8);
     let name = describe_host(cluster, host);
     cluster.kill_node(host).await?;
-    let detail = match flip_bit(&cluster.data_dir(host)?.join("db"), fraction) {
+    let detail = match flip_bit(&cluster.data_dir(host)?, fraction) {
         Ok((file, offset)) => {
             format!("{name} killed; flipped a bit in {} at offset {offset}", file.display())
         }
-        Err(error) => format!("{name} killed; cannot corrupt its WAL: {error}"),
+        Err(error) => format!("{name} killed; cannot corrupt its log: {error}"),
     };
     let cluster = cluster.clone();
     Ok(ActiveFault::new(detail, async move {
@@ -54,19 +54,20 @@ pub(super) fn remove_corrupt_databases(data_dir: &Path) -> usize {
     corrupt_dirs.filter(|entry| fs::remove_dir_all(entry.path()).is_ok()).count()
 }
 
-/// Flips one bit at `fraction` of the length of the newest WAL file. Returns the file name and the
-/// byte offset.
-fn flip_bit(database: &Path, fraction: f64) -> io::Result<(PathBuf, usize)> {
-    let wal_path = newest_wal(database)?.ok_or_else(|| io::Error::other("no WAL file found"))?;
-    let mut bytes = fs::read(&wal_path)?;
+/// Flips one bit at `fraction` of the records in the log's last segment. Returns the file name and
+/// the byte offset.
+fn flip_bit(data_dir: &Path, fraction: f64) -> io::Result<(PathBuf, usize)> {
+    let (name, end) = log_end(data_dir)?;
+    let path = data_dir.join("db").join(&name);
+    let mut bytes = fs::read(&path)?;
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
         clippy::cast_precision_loss,
         reason = "the offset is a fraction of the file length"
     )]
-    let offset = (bytes.len() as f64 * fraction) as usize;
-    *bytes.get_mut(offset).ok_or_else(|| io::Error::other("the WAL file is empty"))? ^= 1;
-    fs::write(&wal_path, bytes)?;
-    Ok((wal_path.file_name().map(PathBuf::from).unwrap_or(wal_path), offset))
+    let offset = (end as f64 * fraction) as usize;
+    bytes[offset] ^= 1;
+    fs::write(&path, bytes)?;
+    Ok((name, offset))
 }

@@ -7,7 +7,7 @@
 //! Injecting the fault takes the copy, and ending it restores the copy, so the planned duration is
 //! the copy's age. As with a wiped disk, the fault lasts until the replicas are replaced.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -15,7 +15,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::bit_rot::remove_corrupt_databases;
 use super::targets::{choose_target, describe_host, one_of, require_healthy_shards};
-use super::torn_log::newest_wal;
 use super::wipe::{REPLACEMENT_TIMEOUT, rejoin};
 use super::{ActiveFault, InjectError};
 use crate::cluster::{Cluster, ClusterError};
@@ -46,7 +45,8 @@ pub(super) async fn inject(
         require_healthy_shards(&cluster).await.map_err(|error| not_restored(&error.to_string()))?;
         let current_replicas = cluster.replicas_on(host).await;
         replicas.extend(current_replicas.map_err(|error| not_restored(&error.to_string()))?);
-        if wal_end(&cluster.data_dir(host)?) == wal_end(&snapshot) {
+        let last_synced = |data_dir: &Path| std::fs::read(data_dir.join("synced")).ok();
+        if last_synced(&cluster.data_dir(host)?) == last_synced(&snapshot) {
             return Err(not_restored("the node has written nothing since"));
         }
         let age = taken_at.elapsed();
@@ -57,10 +57,4 @@ pub(super) async fn inject(
         remove_corrupt_databases(&cluster.data_dir(host)?);
         Ok(format!("rolled back by {age:.1?} and down for {downtime:?}; {result}"))
     }))
-}
-
-/// The name and length of the newest WAL file. Every write to the database changes one of them.
-fn wal_end(data_dir: &Path) -> Option<(PathBuf, u64)> {
-    let wal_path = newest_wal(&data_dir.join("db")).ok()??;
-    Some((PathBuf::from(wal_path.file_name()?), wal_path.metadata().ok()?.len()))
 }

@@ -1,13 +1,15 @@
-//! Simulates SIGKILL in the middle of a write, which leaves an incomplete record at the end of the
-//! WAL.
+//! Simulates a crash in the middle of a write, which leaves an incomplete record at the end of the
+//! Raft log.
 //!
-//! Synced data survives any kill, so this fault never truncates the file. It appends a partial
-//! write instead.
+//! Synced data survives any kill, so this fault changes only the bytes after the last record.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use boomerang_store::log::files::Directory;
+use boomerang_store::log::{Log, SEGMENT_BYTES};
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt};
 
@@ -15,10 +17,9 @@ use super::targets::{choose_target, describe_host};
 use super::{ActiveFault, InjectError};
 use crate::cluster::Cluster;
 
-/// A RocksDB WAL record starts with a checksum (4 bytes), a length (2) and a type (1).
-const HEADER_LEN: usize = 7;
-/// The type of a record that is not split into fragments.
-const RECORD_TYPE_FULL: u8 = 1;
+/// A record starts with a checksum (4 bytes), a length (4) and two sequence numbers (8 each).
+const HEADER_LEN: usize = 24;
+const LENGTH_OFFSET: usize = 4;
 const ZEROS_MAX: usize = 64 * 1024;
 
 pub(super) async fn inject(
@@ -31,10 +32,10 @@ pub(super) async fn inject(
     cluster.kill_node(host).await?;
     // The node must be restarted even if the append fails, so describe an error instead of
     // returning it.
-    let append_result = append_to_wal(&cluster.data_dir(host)?, &tail);
+    let append_result = append_to_log(&cluster.data_dir(host)?, &tail);
     let detail = match append_result {
         Ok(file) => format!("{name} killed; {} ends with {description}", file.display()),
-        Err(error) => format!("{name} killed; cannot append a torn record to its WAL: {error}"),
+        Err(error) => format!("{name} killed; cannot append a torn record to its log: {error}"),
     };
     Ok(ActiveFault::nodes_down(detail, cluster, vec![host]))
 }
@@ -49,41 +50,29 @@ fn torn_tail(rng: &mut StdRng) -> (Vec<u8>, String) {
     let length: u16 = rng.random_range(64..16_000);
     let mut record = vec![0; rng.random_range(1..HEADER_LEN + usize::from(length))];
     rng.fill_bytes(&mut record);
-    let header = [&length.to_le_bytes()[..], &[RECORD_TYPE_FULL]].concat();
-    for (record_byte, byte) in record.iter_mut().skip(HEADER_LEN - header.len()).zip(header) {
+    for (record_byte, byte) in
+        record.iter_mut().skip(LENGTH_OFFSET).zip(u32::from(length).to_le_bytes())
+    {
         *record_byte = byte;
     }
     let count = record.len();
     (record, format!("{count} bytes of a {length}-byte record"))
 }
 
-/// Appends `tail` to the newest WAL file and returns the file's name.
-fn append_to_wal(dir: &Path, tail: &[u8]) -> io::Result<PathBuf> {
-    let wal_path = newest_wal(dir)?.ok_or_else(|| io::Error::other("no WAL file found"))?;
-    let mut file = File::options().append(true).open(&wal_path)?;
-    file.write_all(tail)?;
+/// Writes `tail` after the log's last record, and returns the file's name.
+fn append_to_log(data_dir: &Path, tail: &[u8]) -> io::Result<PathBuf> {
+    let (name, end) = log_end(data_dir)?;
+    let file = File::options().write(true).open(data_dir.join("db").join(&name))?;
+    file.write_all_at(tail, end)?;
     file.sync_all()?;
-    Ok(wal_path.file_name().map(PathBuf::from).unwrap_or(wal_path))
+    Ok(name)
 }
 
-/// Finds the WAL file with the highest number in `dir` and its subdirectories.
-pub(super) fn newest_wal(dir: &Path) -> io::Result<Option<PathBuf>> {
-    let mut newest = None;
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            newest =
-                newest.max(newest_wal(&path)?.and_then(|path| Some((wal_number(&path)?, path))));
-        } else if let Some(number) = wal_number(&path) {
-            newest = newest.max(Some((number, path)));
-        }
-    }
-    Ok(newest.map(|(_, path)| path))
-}
-
-fn wal_number(path: &Path) -> Option<u64> {
-    let name = path.file_name()?.to_str()?;
-    name.strip_suffix(".log")?.parse().ok()
+/// The name of the log's last segment, and the offset at which its records end.
+pub(super) fn log_end(data_dir: &Path) -> io::Result<(PathBuf, u64)> {
+    let log = Log::open(Directory(data_dir.join("db")), SEGMENT_BYTES)?;
+    let (name, end) = log.end().ok_or_else(|| io::Error::other("the log is empty"))?;
+    Ok((name.into(), end))
 }
 
 #[cfg(test)]
@@ -93,17 +82,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn torn_tail_is_appended_to_newest_wal() {
+    fn torn_tail_follows_the_last_record() {
         let dir = tempfile::tempdir().unwrap();
-        let db_dir = dir.path().join("db");
-        fs::create_dir(&db_dir).unwrap();
-        for name in ["000009.log", "000123.log", "LOG", "000200.sst"] {
-            fs::write(db_dir.join(name), "kept").unwrap();
-        }
-        let wal_name = append_to_wal(dir.path(), b"torn").unwrap();
-        assert_eq!(wal_name, Path::new("000123.log"));
-        assert_eq!(fs::read(db_dir.join("000123.log")).unwrap(), b"kepttorn");
-        assert_eq!(fs::read(db_dir.join("000009.log")).unwrap(), b"kept");
+        let database = dir.path().join("db");
+        std::fs::create_dir(&database).unwrap();
+        Log::open(Directory(database.clone()), SEGMENT_BYTES).unwrap().write(&[]).unwrap();
+        let before = log_end(dir.path()).unwrap();
+        let name = append_to_log(dir.path(), b"torn").unwrap();
+        assert!(std::fs::read(database.join(name)).unwrap()[HEADER_LEN..].starts_with(b"torn"));
+        assert_eq!(log_end(dir.path()).unwrap(), before);
     }
 
     #[test]
@@ -116,7 +103,6 @@ mod tests {
             }
             let declared_length = usize::from(u16::from_le_bytes([tail[4], tail[5]]));
             assert!(tail.len() < HEADER_LEN + declared_length, "{description}");
-            assert_eq!(tail[6], RECORD_TYPE_FULL);
         }
     }
 }

@@ -213,9 +213,10 @@ impl Machine {
     pub fn format_disk(&self) {
         let row = LineageRow { store_id: self.node, starts: Vec::new() };
         let write = LogWrite::put(Key::log_lineage(), Format::OLDEST, &row);
-        self.disk.open().write_log(vec![write]).expect("in-memory store cannot fail");
-        // Unlike a sync, this cannot be disabled by an injected fault.
-        self.disk.crash(usize::MAX);
+        let store = self.disk.open();
+        // Unlike `Store::sync_log`, this sync cannot be disabled by an injected fault.
+        let written = store.write_log(vec![write]).and_then(|()| store.log().sync());
+        written.expect("in-memory store cannot fail");
     }
 
     /// Starts a new incarnation. Returns once the node has started its replicas.
@@ -230,7 +231,6 @@ impl Machine {
         let mut tasks = JoinSet::new();
         let Release { supported, written } = *self.release.lock();
         let store = self.disk.open().with_formats(Formats::new(supported, written, None));
-        let store = store.with_write_counter().expect("in-memory store cannot fail");
         let (writer, syncer) = Writer::manual(store.clone());
         tasks.spawn(sync(syncer, self.disk_latency.clone()));
         let clock = Arc::new(clock);

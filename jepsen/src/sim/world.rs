@@ -12,8 +12,8 @@ use boomerang_core::{GroupId, Slots};
 use boomerang_raft::{FailoverTimeout, ReplicaId};
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
-use boomerang_store::engine::ColumnFamily;
-use boomerang_store::memory::MemoryDisk;
+use boomerang_store::StorePart;
+use boomerang_store::memory::{Crash, MemoryDisk};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;
@@ -271,14 +271,13 @@ impl World {
         let Some(incarnation) = self.incarnations.lock().remove(&node) else { return false };
         self.down_since.lock().insert(node, Instant::now());
         let disk = &self.machine(node).disk;
-        let surviving_writes = match power_loss {
-            true => {
-                let unsynced = disk.unsynced();
-                self.rng.lock().random_range(0..=unsynced)
-            }
-            false => usize::MAX,
+        let (seed, operations) = {
+            let mut rng = self.rng.lock();
+            // Most often between a write and its sync.
+            (rng.random(), [0, 1, 1, rng.random_range(2..12)][rng.random_range(0..4)])
         };
-        disk.crash(surviving_writes);
+        let crash = if power_loss { Crash::TornPowerLoss(seed) } else { Crash::Kill };
+        disk.crash_while_syncing(crash, operations);
         self.net.crash(node, power_loss);
         self.machine(node).release.lock().written = incarnation.store.formats().write_format();
         incarnation.stop();
@@ -388,7 +387,7 @@ impl World {
 /// Describes the first row on `disk` whose format is newer than `supported`, if any.
 fn find_unreadable_row(disk: &MemoryDisk, supported: Format) -> Option<String> {
     let store = disk.open();
-    let families = [("state", ColumnFamily::State), ("log", ColumnFamily::Log)];
+    let families = [("state", StorePart::State), ("log", StorePart::Log)];
     families.into_iter().find_map(|(name, family)| {
         let mut rows = store.pin(family, &Key::first(), None);
         while let Some((key, value)) = rows.next().expect("in-memory store cannot fail") {

@@ -18,7 +18,7 @@ use boomerang_shard::{
     DispatchStatus, Migration, MigrationStep, MigrationWatermarks, Reply, Request,
 };
 use boomerang_store::Store;
-use boomerang_store::memory::MemoryDisk;
+use boomerang_store::memory::{Crash, MemoryDisk};
 use boomerang_store::writer::Writer;
 use futures::FutureExt;
 use tokio::sync::{Barrier, mpsc, watch};
@@ -408,7 +408,7 @@ async fn restarted_single_voter_skips_election_timeout() {
     first.create("before").await;
     first.groups.get(GROUP).unwrap().raft.shutdown().await.unwrap();
     drop(first);
-    disk.crash(0);
+    disk.crash(Crash::PowerLoss);
 
     let restarted_at = tokio::time::Instant::now();
     let _second = Incarnation::start(&disk, DAY_MS).await;
@@ -429,7 +429,7 @@ async fn leader_with_slow_clock_continues_from_logged_time() {
     first.create("before").await;
     first.groups.get(GROUP).unwrap().raft.shutdown().await.unwrap();
     drop(first);
-    disk.crash(0);
+    disk.crash(Crash::PowerLoss);
 
     let second = Incarnation::start(&disk, 8 * DAY_MS).await;
     let meta = Key::shard_meta(GROUP).read(&second.store).unwrap();

@@ -138,7 +138,7 @@ pub(super) fn fsync(target: &Target) -> Vec<Finding> {
     }]
 }
 
-/// Appends and syncs as the WAL does. Returns at least one sample.
+/// Appends and syncs as the Raft log does when its file grows. Returns at least one sample.
 fn measure_fsync(dir: &Path) -> io::Result<Vec<Duration>> {
     // The file has no name, so it disappears however this process ends.
     let mut file = tempfile::tempfile_in(dir)?;

@@ -16,7 +16,7 @@ use boomerang_schema::rows::raft::{EntryContent, EntryRow};
 use boomerang_schema::table::{LogKey, NODE, StateKey};
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::Batch;
-use boomerang_store::engine::ColumnFamily;
+use boomerang_store::StorePart;
 use data_encoding::HEXLOWER;
 use serde::Serialize;
 
@@ -42,15 +42,15 @@ enum Content {
 }
 
 impl Line {
-    pub fn new(family: ColumnFamily, key: &[u8], value: &[u8]) -> Self {
+    pub fn new(family: StorePart, key: &[u8], value: &[u8]) -> Self {
         let text = |decoded: Option<Box<dyn Debug>>| match decoded {
             Some(decoded) => redact_userinfo(&format!("{decoded:?}")),
             None => format!("({} bytes)", value.len()),
         };
         let parsed = match family {
-            ColumnFamily::State => StateKey::parse(key)
+            StorePart::State => StateKey::parse(key)
                 .map(|(group, key)| (group, key.to_string(), key.decode(value).map(text))),
-            ColumnFamily::Log => LogKey::parse(key).map(|(group, key)| {
+            StorePart::Log => LogKey::parse(key).map(|(group, key)| {
                 let text = match &key {
                     LogKey::LogEntry(entry) => entry_text(entry.index, value),
                     _ => key.decode(value).map(text),
@@ -63,7 +63,7 @@ impl Line {
         });
         let group = (group != NODE).then_some(group);
         Self {
-            family: if family == ColumnFamily::State { "state" } else { "log" },
+            family: if family == StorePart::State { "state" } else { "log" },
             group,
             shard: group.and_then(GroupId::shard),
             row,

@@ -15,15 +15,15 @@ use boomerang_core::{GroupId, SHARDS_MAX};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_store::Store;
+use boomerang_store::StorePart;
 use boomerang_store::data_dir::DataDirError;
-use boomerang_store::engine::ColumnFamily;
 use data_dir::OfflineDataDir;
 use line::Line;
 use serde::Serialize;
 use summary::Summary;
 
 /// In the order in which they are printed.
-const FAMILIES: [ColumnFamily; 2] = [ColumnFamily::State, ColumnFamily::Log];
+const FAMILIES: [StorePart; 2] = [StorePart::State, StorePart::Log];
 
 /// Options of `boomerang inspect`.
 #[derive(Debug, Clone, clap::Args)]
@@ -129,7 +129,7 @@ fn write_json(value: &impl Serialize, out: &mut dyn Write) -> io::Result<()> {
 fn for_each_row(
     store: &Store,
     group: Option<GroupId>,
-    mut visit: impl FnMut(ColumnFamily, &[u8], &[u8]) -> io::Result<()>,
+    mut visit: impl FnMut(StorePart, &[u8], &[u8]) -> io::Result<()>,
 ) -> Result<(), InspectError> {
     let (from, until) = group.map(Key::group_range).unzip();
     let from = from.unwrap_or_default();

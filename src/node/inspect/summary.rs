@@ -14,7 +14,7 @@ use boomerang_schema::rows::raft::{
 use boomerang_schema::rows::{Applied, ShardMetaRow};
 use boomerang_schema::table::{LogKey, NODE, StateKey};
 use boomerang_schema::{StoreError, codec};
-use boomerang_store::engine::ColumnFamily;
+use boomerang_store::StorePart;
 use data_encoding::HEXLOWER;
 use serde::Serialize;
 
@@ -183,8 +183,8 @@ impl Summary {
         };
         for_each_row(&dir.store, group, |family, key, value| {
             let result = match family {
-                ColumnFamily::State => summary.add_state_row(key, value),
-                ColumnFamily::Log => summary.add_log_row(key, value),
+                StorePart::State => summary.add_state_row(key, value),
+                StorePart::Log => summary.add_log_row(key, value),
             };
             if result.is_err() {
                 summary.record_corruption(1, Line::new(family, key, value).to_string());

@@ -1,6 +1,5 @@
 //! A store and its writer without consensus, which tests drive manually.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -69,61 +68,8 @@ pub async fn apply(machine: &mut StateMachine, entries: impl IntoIterator<Item =
     machine.apply(futures::stream::iter(entries).boxed()).await.expect("failed to apply entries");
 }
 
-/// Simulates a power cut, which loses only the unsynced tail of the newest WAL file.
-///
-/// Older WAL files stay intact: RocksDB closes a WAL file only for a flush, and syncs it before
-/// that flush takes effect (`FlushMemTableToOutputFile`).
-pub struct PowerCut {
-    dir: PathBuf,
-    synced: BTreeMap<PathBuf, u64>,
-}
-
-impl PowerCut {
-    pub fn new(fixture: &StoreFixture) -> Self {
-        let mut cut = Self { dir: fixture.dir.clone(), synced: BTreeMap::new() };
-        // Opening the database synced everything written so far.
-        cut.record_synced_lengths();
-        cut
-    }
-
-    /// Records the current WAL lengths as synced. Call this before the sync, because writes made
-    /// during a sync may not be covered by it.
-    fn record_synced_lengths(&mut self) {
-        self.synced = wal_files(&self.dir.join("db")).into_iter().collect();
-    }
-
-    pub fn sync(&mut self, syncer: &ManualSyncer) {
-        self.record_synced_lengths();
-        syncer.round();
-    }
-
-    pub fn synced_len(&self, wal: &Path) -> u64 {
-        self.synced.get(wal).copied().unwrap_or(0)
-    }
-
-    /// Returns a copy of the directory as it would be after a power cut at this moment.
-    pub fn cut(&self) -> tempfile::TempDir {
-        let copy = copy_dir(&self.dir);
-        if let Some((newest, _)) = wal_files(&copy.path().join("db")).last() {
-            let synced = self.synced_len(&self.dir.join("db").join(newest.file_name().unwrap()));
-            std::fs::OpenOptions::new().write(true).open(newest).unwrap().set_len(synced).unwrap();
-        }
-        copy
-    }
-}
-
-/// The WAL files of a database and their lengths, oldest first.
-pub fn wal_files(db: &Path) -> Vec<(PathBuf, u64)> {
-    let entries = std::fs::read_dir(db).unwrap().map(|entry| entry.unwrap().path());
-    let mut files: Vec<_> = entries
-        .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
-        .map(|path| (path.clone(), std::fs::metadata(&path).unwrap().len()))
-        .collect();
-    files.sort();
-    files
-}
-
 /// Copies a directory. Its database must be closed or idle, with no flush or compaction running.
+/// The log's unsynced records are only in memory, so the copy is what a power cut would leave.
 pub fn copy_dir(dir: &Path) -> tempfile::TempDir {
     fn copy_into(from: &Path, to: &Path) {
         std::fs::create_dir_all(to).unwrap();

@@ -1,4 +1,4 @@
-//! Tests of the Raft log: durability, recovery from a torn WAL, and consistency between cached and
+//! Tests of the Raft log: durability, recovery from a torn write, and consistency between cached and
 //! stored entries.
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
 
-use super::fixture::{PowerCut, StoreFixture, append, apply, copy_dir, wal_files};
+use super::fixture::{StoreFixture, append, apply, copy_dir};
 use super::model::{GroupModel, TERM, group_rows};
 use crate::log_store::{LogStore, READ_AHEAD_BYTES_MAX, payload_bytes};
 use crate::types::{Command, LogEntry, TypeConfig, Vote, log_id};
@@ -50,7 +50,6 @@ pub async fn read_all_entries(log: &mut LogStore) -> Vec<LogEntry> {
 async fn vote_is_durable_when_save_returns() {
     let temp = tempfile::tempdir().unwrap();
     let (fixture, syncer) = StoreFixture::open_unsynced(temp.path());
-    let mut cut = PowerCut::new(&fixture);
     let mut log = fixture.log(GROUP);
     for term in 1..4 {
         let previous_vote = Vote::new(term - 1, 1);
@@ -58,11 +57,12 @@ async fn vote_is_durable_when_save_returns() {
         let mut vote_log = log.clone();
         let mut saved = Box::pin(vote_log.save_vote(&vote));
         assert!(poll!(&mut saved).is_pending(), "save_vote must wait for the sync");
-        let found = StoreFixture::open(cut.cut().path()).log(GROUP).read_vote().await.unwrap();
+        let found =
+            StoreFixture::open(copy_dir(temp.path()).path()).log(GROUP).read_vote().await.unwrap();
         assert_eq!(found.map(|vote| vote.leader_id), (term > 1).then_some(previous_vote.leader_id));
-        cut.sync(&syncer);
+        syncer.round();
         saved.await.unwrap();
-        let after_cut = cut.cut();
+        let after_cut = copy_dir(temp.path());
         assert_eq!(
             StoreFixture::open(after_cut.path()).log(GROUP).read_vote().await.unwrap(),
             Some(vote)
@@ -76,7 +76,6 @@ async fn power_cut_keeps_synced_entries_without_gaps() {
     let seed = seed::one();
     let temp = tempfile::tempdir().unwrap();
     let (fixture, syncer) = StoreFixture::open_unsynced(temp.path());
-    let mut cut = PowerCut::new(&fixture);
     let mut log = fixture.log(GROUP);
     let entries = GroupModel::new(*seed, GROUP).next_entries(40);
     for (part, chunk) in entries.chunks(10).enumerate() {
@@ -88,14 +87,14 @@ async fn power_cut_keeps_synced_entries_without_gaps() {
             "entries should be readable before the sync"
         );
         assert!(poll!(&mut flushed).is_pending(), "the callback must wait for the sync");
-        let after_cut = cut.cut();
+        let after_cut = copy_dir(temp.path());
         assert_eq!(
             read_all_entries(&mut StoreFixture::open(after_cut.path()).log(GROUP)).await,
             entries[..10 * part]
         );
-        cut.sync(&syncer);
+        syncer.round();
         flushed.await.expect("the sync should invoke the callback").unwrap();
-        let after_cut = cut.cut();
+        let after_cut = copy_dir(temp.path());
         assert_eq!(
             read_all_entries(&mut StoreFixture::open(after_cut.path()).log(GROUP)).await,
             entries[..10 * (part + 1)]
@@ -103,34 +102,27 @@ async fn power_cut_keeps_synced_entries_without_gaps() {
     }
 }
 
-/// A follower may apply entries that a quorum has persisted before it has synced them itself.
-/// Flushing the state must therefore sync the log too, or a crash could leave the state ahead of
-/// the log.
+/// A quorum can commit entries before this replica has synced them. RocksDB may flush rows at any
+/// time, so writing them first could leave the state ahead of the log.
 #[tokio::test]
-async fn flushing_state_also_syncs_log() {
+async fn rows_are_written_only_once_their_entries_are_durable() {
     let temp = tempfile::tempdir().unwrap();
-    let (fixture, _never_synced) = StoreFixture::open_unsynced(temp.path());
-    let cut = PowerCut::new(&fixture);
+    let (fixture, syncer) = StoreFixture::open_unsynced(temp.path());
     let mut log = fixture.log(GROUP);
-    let mut machine = fixture.state_machine(GROUP);
+    let mut machine = fixture.state_machine(GROUP).with_log(log.clone());
     let seed = seed::one();
     let entries = GroupModel::new(*seed, GROUP).next_entries(60);
-    for (part, chunk) in entries.chunks(20).enumerate() {
-        log.append(chunk.to_vec(), IOFlushed::noop()).await.unwrap();
-        apply(&mut machine, chunk.to_vec()).await;
-        let after_cut = cut.cut();
-        let recovered = StoreFixture::open(after_cut.path());
-        assert_eq!(
-            read_all_entries(&mut recovered.log(GROUP)).await,
-            entries[..20 * part],
-            "entries from earlier flushes should survive"
-        );
-        GroupModel::at(*seed, GROUP, 20 * part as u64).assert_stored(&recovered.store);
-        fixture.store.flush_state(true).unwrap();
+    log.append(entries[..20].to_vec(), IOFlushed::noop()).await.unwrap();
+    for part in 0..2 {
+        let mut applied = Box::pin(apply(&mut machine, entries[20 * part..][..20].to_vec()));
+        assert!(poll!(&mut applied).is_pending(), "applying must wait for the sync");
+        GroupModel::at(*seed, GROUP, 20 * part as u64).assert_stored(&fixture.store);
+        syncer.round();
+        // Later entries that are not durable do not hold it back.
+        log.append(entries[20 * (part + 1)..][..20].to_vec(), IOFlushed::noop()).await.unwrap();
+        applied.await;
     }
-    let recovered = StoreFixture::open(cut.cut().path());
-    assert_eq!(read_all_entries(&mut recovered.log(GROUP)).await, entries);
-    GroupModel::at(*seed, GROUP, 60).assert_stored(&recovered.store);
+    GroupModel::at(*seed, GROUP, 40).assert_stored(&fixture.store);
 }
 
 #[tokio::test]
@@ -218,18 +210,18 @@ fn corrupt_file(path: &Path, offset: u64, len: u64, kind: Corruption, rng: &mut 
 }
 
 #[tokio::test]
-async fn torn_wal_loses_only_entries_after_tear() {
+async fn torn_log_loses_only_entries_after_tear() {
     let seed = seed::one();
     let mut rng = seed.rng();
     let temp = tempfile::tempdir().unwrap();
     let (fixture, syncer) = StoreFixture::open_unsynced(temp.path());
-    let mut cut = PowerCut::new(&fixture);
     let groups = [GroupId(1), GroupId(2)];
     let mut logs = groups.map(|group| fixture.log(group));
     let mut machines = groups.map(|group| fixture.state_machine(group));
     let entries = groups.map(|group| GroupModel::new(*seed, group).next_entries(90));
-    // The first third of the entries is flushed, which closes its WAL file. The second is only
-    // synced, and the last is not synced.
+    // The first third of the entries is in the flushed state. The second is only synced, and the
+    // last is not synced.
+    let mut ends = Vec::new();
     for part in 0..9 {
         for group in 0..2 {
             let chunk = &entries[group][part * 10..(part + 1) * 10];
@@ -237,18 +229,16 @@ async fn torn_wal_loses_only_entries_after_tear() {
             apply(&mut machines[group], chunk.to_vec()).await;
         }
         match part {
-            2 => fixture.store.flush_state(true).unwrap(),
-            5 => cut.sync(&syncer),
-            _ => {}
+            2 | 5 => syncer.round(),
+            8 => fixture.store.log().flush().unwrap(),
+            _ => continue,
         }
+        if part == 2 {
+            fixture.store.flush_state(true).unwrap();
+        }
+        ends.push(fixture.store.log().end().unwrap());
     }
-    let wal = wal_files(&temp.path().join("db"));
-    let (newest, len) = wal.last().unwrap();
-    let synced = cut.synced_len(newest);
-    assert!(
-        wal.len() >= 2 && synced > 0 && synced < *len,
-        "expected flushed, synced and unsynced data: {wal:?}"
-    );
+    let [(_, flushed), (_, synced), (segment, len)] = <[_; 3]>::try_from(ends).unwrap();
 
     let mut lost_entries = [0; 2];
     for round in 0..48 {
@@ -257,18 +247,12 @@ async fn torn_wal_loses_only_entries_after_tear() {
                 [round % 4];
         let in_unsynced_tail = round % 3 != 0;
         let offset = if in_unsynced_tail {
-            rng.random_range(synced..*len)
+            rng.random_range(synced..len)
         } else {
-            rng.random_range(0..*len)
+            rng.random_range(flushed..len)
         };
         let torn = copy_dir(temp.path());
-        corrupt_file(
-            &torn.path().join("db").join(newest.file_name().unwrap()),
-            offset,
-            *len,
-            kind,
-            &mut rng,
-        );
+        corrupt_file(&torn.path().join("db").join(&segment), offset, len, kind, &mut rng);
         let fixture = StoreFixture::open(torn.path());
         for (group, entries) in groups.into_iter().zip(&entries) {
             let found = read_all_entries(&mut fixture.log(group)).await;

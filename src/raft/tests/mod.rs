@@ -1,7 +1,7 @@
 //! Tests the invariants between the Raft log and the state machine on the real store.
 //!
 //! - [`suite`]: openraft's conformance suite
-//! - [`log`]: durability, torn WAL tails, and consistency between cached and stored entries
+//! - [`log`]: durability, torn writes, and consistency between cached and stored entries
 //! - [`crash`]: child processes killed with SIGKILL at arbitrary points
 //! - [`snapshot`]: exporting and installing snapshots, and log replay
 //! - [`groups`]: the fsync shared by all groups, restart, purge and supervision
@@ -14,7 +14,7 @@
 //!   family. Data written to a file survives in the page cache. Tests send a real SIGKILL to a
 //!   child process, because copying an open database would not capture a single point in time.
 //! - A *power cut* also loses writes that were not synced. A process cannot cause one, so it is
-//!   simulated by truncating the newest WAL file to its synced length. See [`fixture::PowerCut`].
+//!   simulated by copying the files while the unsynced records are still in the log's buffer.
 
 mod crash;
 mod fixture;

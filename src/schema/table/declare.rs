@@ -62,10 +62,10 @@ pub trait RowKind: Sized {
     fn parse(fields: &[u8]) -> Option<Self>;
 }
 
-/// A kind of row in the `state` column family.
+/// A kind of row in the state.
 pub trait StateRow: RowKind {}
 
-/// A kind of row in the `log` column family.
+/// A kind of row in the Raft log.
 pub trait LogRow: RowKind {}
 
 /// Decodes a value for printing. `None` if it must not be printed, or has no content.

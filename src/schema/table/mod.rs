@@ -67,7 +67,7 @@ pub const NODE: GroupId = GroupId(u16::MAX);
 pub const PREFIX_EXTRACTOR_NAME: &str = "read-alone-2";
 
 rows! {
-    /// A parsed key of the `state` column family.
+    /// A parsed key of the state.
     enum StateKey: StateRow;
 
     // Raft and slots.
@@ -304,7 +304,7 @@ rows! {
 }
 
 rows! {
-    /// A parsed key of the `log` column family.
+    /// A parsed key of the Raft log.
     enum LogKey: LogRow;
 
     LogVote [0]: log_vote() -> VoteRow, POINT;
@@ -318,8 +318,6 @@ rows! {
     LogRetired [4]: log_retired() -> (), POINT | EMPTY;
     /// Marks a replica that may lack votes or entries that it acknowledged. It is never started.
     LogLost [6]: log_lost() -> (), POINT | EMPTY;
-    /// The sequence number of the node's last write to the `log` column family.
-    LogWrites [5] in NODE: log_writes() -> u64, POINT;
     /// The store's ID and the node's latest starts. Only cluster nodes have this row.
     LogLineage [7] in NODE: log_lineage() -> LineageRow, POINT;
     /// The write counts that other nodes have reported.

@@ -28,7 +28,7 @@ use crate::common::node::{
 use crate::common::receiver::Receiver;
 use crate::common::tasks::{Created, TaskRequests};
 use crate::common::{
-    corrupt_payload, corrupt_sst_files, corrupt_wal, eventually_within, random_payloads,
+    corrupt_log, corrupt_payload, corrupt_sst_files, eventually_within, random_payloads,
 };
 
 const SHARDS: &str = "4";
@@ -403,7 +403,7 @@ fn three_nodes_bootstrap_and_replace_lost_node() {
 /// The node's disk loses synced writes, which may include the node's votes.
 #[test]
 #[ignore = "ci: cluster"]
-fn node_with_corrupt_wal_rebuilds_from_peers() {
+fn node_with_corrupt_log_rebuilds_from_peers() {
     let etcd = Etcd::start();
     let flags = |id| etcd_flags(&etcd, id, &[]);
     let mut cluster = TestCluster::start(&[flags(1), flags(2), flags(3)]);
@@ -412,7 +412,7 @@ fn node_with_corrupt_wal_rebuilds_from_peers() {
         Workload::start(vec![cluster.nodes[&1].started.tcp, cluster.nodes[&2].started.tcp]);
     workload.wait_for_acks(30);
     cluster.node(3).kill();
-    corrupt_wal(&cluster.node(3).data_dir());
+    corrupt_log(&cluster.node(3).data_dir());
     cluster.node(3).restart();
     assert_eq!(cluster.node(3).metric("boomerang_store_corrupt"), 1.0);
     let after = cluster.wait_until_rebuilt(3, &before);

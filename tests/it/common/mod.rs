@@ -24,6 +24,9 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use boomerang_store::log::files::Directory;
+use boomerang_store::log::{Log, SEGMENT_BYTES};
+
 /// Default timeout, generous enough for a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum callback lateness. Use only in `report_timing!`.
@@ -31,17 +34,14 @@ pub const LATENESS_MAX_MS: u64 = 2_000;
 /// The end of the SST property `rocksdb.column.family.name`, followed by its value.
 const STATE_MARKER: &[u8] = b"namestate";
 
-/// Flips a bit in the middle of a stopped node's RocksDB WAL.
-pub fn corrupt_wal(data_dir: &Path) {
-    let files = std::fs::read_dir(data_dir.join("db")).unwrap().map(|entry| entry.unwrap().path());
-    let logs = files.filter(|path| path.extension().is_some_and(|extension| extension == "log"));
-    let log = logs
-        .max_by_key(|path| path.metadata().unwrap().len())
-        .expect("the database has a WAL file");
-    let mut bytes = std::fs::read(&log).unwrap();
-    let middle = bytes.len() / 2;
-    bytes[middle] ^= 1;
-    std::fs::write(log, bytes).unwrap();
+/// Flips a bit in the middle of the last segment of a stopped node's Raft log.
+pub fn corrupt_log(data_dir: &Path) {
+    let database = data_dir.join("db");
+    let log = Log::open(Directory(database.clone()), SEGMENT_BYTES).unwrap();
+    let (name, end) = log.end().expect("the log has records");
+    let mut bytes = std::fs::read(database.join(&name)).unwrap();
+    bytes[usize::try_from(end / 2).unwrap()] ^= 1;
+    std::fs::write(database.join(name), bytes).unwrap();
 }
 
 /// Corrupts the first data block of each SST file in a stopped node's `state` column family. The

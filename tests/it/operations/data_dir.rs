@@ -22,7 +22,7 @@ use crate::common::node::{
 use crate::common::raw::RawConnection;
 use crate::common::receiver::{Receiver, ReceiverAction, ServeMode};
 use crate::common::tasks::create_all;
-use crate::common::{corrupt_payload, corrupt_wal, eventually, random_payloads};
+use crate::common::{corrupt_log, corrupt_payload, eventually, random_payloads};
 
 /// Maximum time for a node with existing data to print its start line, which reports its listening
 /// addresses. A typical start takes a tenth of this.
@@ -165,7 +165,7 @@ fn single_node_with_corrupt_log_requires_accept_data_loss() {
     }
     node.kill();
     let dir = node.data_dir();
-    corrupt_wal(&dir);
+    corrupt_log(&dir);
     let output = serve_until_exit(&dir, &["--shards", "2"]);
     assert_eq!(output.code, Some(1), "{}", output.stderr);
     for expected in
@@ -187,7 +187,6 @@ fn single_node_with_corrupt_log_requires_accept_data_loss() {
         0.0,
         "only the first start after the corruption should report it"
     );
-    assert!(dir.join("wal-original").exists(), "a copy of the corrupt log must be retained");
 }
 
 #[test]

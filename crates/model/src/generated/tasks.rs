@@ -1176,6 +1176,9 @@ pub struct LabelCount {
     /// Tasks on a later attempt.
     pub retrying: u64,
     pub paused: u64,
+    /// More tasks have the label than were counted, so the counts are lower bounds. For a larger
+    /// total, count the tasks with a label filter.
+    pub truncated: bool,
 }
 
 impl From<proto::LabelCount> for LabelCount {
@@ -1185,6 +1188,7 @@ impl From<proto::LabelCount> for LabelCount {
             scheduled: message.scheduled,
             retrying: message.retrying,
             paused: message.paused,
+            truncated: message.truncated,
         }
     }
 }

@@ -382,7 +382,7 @@ pub struct NodeStatus {
     /// IDs of the stores that `boomerang recover` has removed. A node that finds its own here stops.
     #[prost(uint64, repeated, tag = "55")]
     pub removed_stores: ::prost::alloc::vec::Vec<u64>,
-    /// The latest comparison that the node knows of, for each shard that has had one.
+    /// The latest comparison that the node knows of, for each shard that it hosts or that differs.
     #[prost(message, repeated, tag = "26")]
     pub comparisons: ::prost::alloc::vec::Vec<ShardComparison>,
     #[prost(message, repeated, tag = "61")]
@@ -514,7 +514,7 @@ pub struct GroupStatus {
     /// Index of the last entry in the replica's log.
     #[prost(uint64, tag = "7")]
     pub last_index: u64,
-    /// The replica's effective membership.
+    /// The replica's effective membership. A learner omits the other learners.
     #[prost(message, repeated, tag = "8")]
     pub members: ::prost::alloc::vec::Vec<GroupMember>,
     /// A membership change is in progress: the membership is joint or not yet committed.

@@ -3604,9 +3604,8 @@ pub struct ListTasksResponse {
     #[prost(string, tag = "21")]
     pub previous_token: ::prost::alloc::string::String,
 }
-/// Lists the labels in use, in lexicographic order, with the number of tasks that have each. The
-/// cost does not depend on the number of tasks. During a slot migration, some tasks may be counted
-/// twice.
+/// Lists the labels in use, in lexicographic order, with the number of tasks that have each. Each
+/// node counts up to 1,000 tasks per label. A page ends early if counting takes too much work.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListLabelsRequest {
@@ -3862,6 +3861,10 @@ pub struct LabelCount {
     pub retrying: u64,
     #[prost(uint64, tag = "4")]
     pub paused: u64,
+    /// More tasks have the label than were counted, so the counts are lower bounds. For a larger
+    /// total, count the tasks with a label filter.
+    #[prost(bool, tag = "5")]
+    pub truncated: bool,
 }
 /// Lists recent events in time order. The caller gets events for the tasks that it may see and, with
 /// `admin@*`, for shards and nodes. Events are best effort and meant for monitoring. The task

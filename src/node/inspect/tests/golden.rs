@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use boomerang_schema::codec::assert_golden;
 use boomerang_schema::keys::Key;
-use boomerang_store::engine::ColumnFamily;
+use boomerang_store::StorePart;
 use boomerang_store::memory::MemoryDisk;
 use data_encoding::HEXLOWER;
 
@@ -18,7 +18,7 @@ fn encoding_is_unchanged() {
     fill(&store);
     schedule_samples::fill(&store);
     feed_samples::fill(&store);
-    for family in [ColumnFamily::State, ColumnFamily::Log] {
+    for family in [StorePart::State, StorePart::Log] {
         let mut rows = store.pin(family, &Key::first(), None);
         while let Some((key, value)) = rows.next().unwrap() {
             assert!(!Line::new(family, key, value).is_corrupt());

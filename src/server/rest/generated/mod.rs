@@ -331,7 +331,8 @@ async fn get_task_next_times(
 
 /// List labels with their task counts
 ///
-/// The cost does not depend on the number of tasks.
+/// Each node counts up to 1,000 tasks per label. Above that, the label has `truncated` set and its
+/// counts are lower bounds. A page ends early if counting takes too much work.
 #[endpoint(
     get, path = "/v1/labels", tag = "tasks",
     params(LabelFilter, Page),
