@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use boomerang_core::{GroupId, Slot};
 use boomerang_schema::keys::Key;
 use boomerang_shard::{Batch, Migration, MigrationStep, RaiseFence, Request};
+use boomerang_store::memory::MemoryDisk;
 use boomerang_store::writer::{Writer, WriterThreads};
 use boomerang_store::{LogWrite, Store};
 use boomerang_testkit::{report_timing, seed};
@@ -56,7 +57,15 @@ impl TestNode {
         shards: u16,
         failover: FailoverTimeout,
     ) -> Result<Self, GroupError> {
-        let store = Store::open(&dir.join("db")).unwrap();
+        Self::start_on(Store::open(&dir.join("db")).unwrap(), dir, shards, failover).await
+    }
+
+    async fn start_on(
+        store: Store,
+        dir: &Path,
+        shards: u16,
+        failover: FailoverTimeout,
+    ) -> Result<Self, GroupError> {
         let (writer, thread) = Writer::start(store.clone());
         let deps = GroupsDeps {
             cluster: "test".into(),
@@ -240,6 +249,37 @@ async fn stop_applies_abandoned_proposals() {
     let store = node.store.clone();
     node.stop().await;
     assert_eq!(digest(&store, GroupId(1)).unwrap().applied.unwrap().index, before + 20);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_sync_stops_the_node_and_acknowledges_nothing() {
+    const GROUP: GroupId = GroupId(1);
+    // No group waits for the sync of a disk probe.
+    for is_probe in [false, true] {
+        let temp = tempfile::tempdir().unwrap();
+        let disk = MemoryDisk::default();
+        let started = TestNode::start_on(disk.open(), temp.path(), 1, FailoverTimeout::default());
+        let node = started.await.unwrap();
+        join_all(node.groups.all().iter().map(wait_for_leader)).await;
+        let applied = || Key::applied(GROUP).read(&node.store).unwrap();
+        let applied_before = applied();
+        // The write succeeds, the sync fails, and then the disk works again.
+        disk.fail_log_after(1);
+        if is_probe {
+            node.writer.probe_disk();
+        } else {
+            let group = node.groups.get(GROUP).unwrap();
+            let command = Command(GroupModel::new(1, GROUP).next_batch().encode(256));
+            let response = tokio::time::timeout(TIMEOUT, group.raft.client_write(command)).await;
+            assert!(response.expect("the write should end").is_err(), "the write should fail");
+        }
+        let supervisor = tokio::spawn(node.groups.clone().supervise());
+        let failed = tokio::time::timeout(TIMEOUT, node.groups.failed()).await;
+        let reason = failed.unwrap_or_else(|_| panic!("the node should stop; probe: {is_probe}"));
+        assert!(reason.contains("simulated disk failure"), "{reason}");
+        assert_eq!(applied(), applied_before, "nothing should be applied");
+        supervisor.abort();
+    }
 }
 
 const KILLED_SHARDS: u16 = 4;

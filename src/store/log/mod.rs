@@ -213,11 +213,6 @@ impl Log {
         self.state.lock().index.sequence == self.synced()
     }
 
-    /// The size of the records in all segments.
-    pub fn bytes(&self) -> u64 {
-        self.state.lock().index.bytes().0 as u64
-    }
-
     /// Applies `changes` atomically and in order. They are readable at once, and durable after the
     /// next [`Log::sync`]. Never waits for the disk.
     pub fn write(&self, changes: &[LogWrite]) -> Result<(), StoreError> {
@@ -343,8 +338,10 @@ impl Log {
 
     /// Frees the oldest segments. If an idle or lagging group still has rows in one, they are first
     /// copied to the end of the log. That keeps the log below about twice the size of its live
-    /// rows. Call it about once a second, from one thread.
+    /// rows. Call it about once a second, from one thread. Also reports the failure of any earlier
+    /// write or sync, whose caller may have ignored it.
     pub fn compact(&self) -> Result<(), StoreError> {
+        self.state.lock().check()?;
         let mut copied_bytes = 0;
         while copied_bytes < COPIED_SEGMENTS_MAX * self.segment_bytes
             && let Some(oldest) = self.segment_to_drop()
