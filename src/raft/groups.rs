@@ -622,6 +622,15 @@ impl Groups {
     /// more.
     pub async fn start(deps: GroupsDeps) -> Result<Self, GroupError> {
         clear_staging(&deps.staging)?;
+        // The log's first write erases the evidence of the loss, so it must be this one.
+        if deps.store.log().missing() > 0 {
+            let mut writes = Vec::new();
+            for id in stored_groups(&deps.store)? {
+                writes.extend(recover::trim_writes(&deps.store, id)?);
+            }
+            let written = deps.writer.write_log(writes).await;
+            written.map_err(|error| GroupError::cannot(GroupId::SYSTEM, "trim its log", error))?;
+        }
         let mut stored_replicas = Vec::new();
         let mut lost = BTreeMap::new();
         for id in stored_groups(&deps.store)? {
@@ -901,7 +910,7 @@ impl Groups {
             )?;
             let machine = machine.with_write_guard(state_guard).with_log(log.clone());
             check_no_gap(&log, &machine)?;
-            self.restore_lost_vote(id, replica, &machine).await?;
+            self.restore_lost_vote(id, replica).await?;
             let network = deps.network.for_group(id).with_last_index(log.watch_last_index());
             let grant = log.grant()?;
             let segments = log.segments();
@@ -989,15 +998,10 @@ impl Groups {
     }
 
     /// If an operator has accepted the loss of a part of the log, the stored vote can be older than
-    /// the state. The next term must still be higher than that of every applied entry.
-    async fn restore_lost_vote(
-        &self,
-        id: GroupId,
-        replica: ReplicaId,
-        machine: &StateMachine,
-    ) -> Result<(), GroupError> {
+    /// the state or the remaining entries. The next term must still be higher than theirs.
+    async fn restore_lost_vote(&self, id: GroupId, replica: ReplicaId) -> Result<(), GroupError> {
         let store = &self.inner.deps.store;
-        let term = machine.applied().map_or(0, |applied| term_of(&applied));
+        let term = recover::last_log(store, id)?.map_or(0, |(term, _)| term);
         if term <= recover::voted_term(store, id)? {
             return Ok(());
         }

@@ -1,5 +1,5 @@
 //! The storage side of `boomerang recover`: describes a stored replica, and turns one into the only
-//! voter of its group.
+//! voter of its group. Also trims a log after an operator has accepted the loss of a part of it.
 //!
 //! A revived replica keeps its whole log, including entries that were never committed. Two entries
 //! are appended in a new term: a membership with only the new replica ID, and the caller's batch. A
@@ -174,6 +174,35 @@ pub(crate) fn last_log(store: &Store, id: GroupId) -> Result<Option<LogPosition>
 
 pub(crate) fn voted_term(store: &Store, id: GroupId) -> Result<u64, StoreError> {
     Ok(store.read_log(&Key::log_vote(id))?.map_or(0, |vote| vote.term))
+}
+
+/// The log writes that keep only those entries that continue the group's state without a gap.
+///
+/// A compaction moves old rows to the end of the log. If the log loses its end, a group can
+/// therefore lack any of its entries, its purge marker or its vote.
+pub(crate) fn trim_writes(store: &Store, id: GroupId) -> Result<Vec<LogWrite>, StoreError> {
+    let entry_key = |index: u64| -> Key { Key::log_entry(id, index).into() };
+    let mut writes = Vec::new();
+    let mut next_index = 0;
+    let mut applied_term = 0;
+    if let Some(applied) = Key::applied(id).read(store)? {
+        next_index = applied.index + 1;
+        applied_term = applied.term;
+        writes.push(LogWrite::DeleteRange(entry_key(0), entry_key(next_index)));
+        writes.push(LogWrite::put(Key::log_purged(id), store.formats().write_format(), &applied));
+    }
+    // An entry of an earlier term remains if the record that truncated it is lost.
+    while let Some(value) = store.get_log(&entry_key(next_index))?
+        && term_of(&decode_entry(&value)?.log_id) >= applied_term
+    {
+        next_index += 1;
+    }
+    writes.push(LogWrite::DeleteRange(entry_key(next_index), Key::log_end(id)));
+    if next_index == 0 {
+        // Nothing is left, and openraft does not bootstrap a group that has a vote.
+        writes.push(LogWrite::DeleteRange(Key::log_vote(id).into(), Key::log_vote(id).join(&[0])));
+    }
+    Ok(writes)
 }
 
 /// The log writes that revive a replica, which must be stopped. They must be stored atomically.

@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use boomerang_core::{GroupId, Slot};
 use boomerang_schema::keys::Key;
+use boomerang_schema::rows::Applied;
+use boomerang_schema::rows::raft::VoteRow;
 use boomerang_shard::{Batch, Migration, MigrationStep, RaiseFence, Request};
 use boomerang_store::memory::MemoryDisk;
 use boomerang_store::writer::{Writer, WriterThreads};
@@ -25,8 +27,8 @@ use crate::groups::{Group, GroupError, Groups, GroupsDeps};
 use crate::lease::stored_lease;
 use crate::log_retention::LogRetention;
 use crate::log_store::LogStore;
-use crate::recover::{LogPosition, ReplicaSurvey, Revival, survey};
-use crate::types::{Command, Replies, log_id};
+use crate::recover::{LogPosition, ReplicaSurvey, Revival, survey, trim_writes};
+use crate::types::{Command, LogEntry, Replies, encode_entry, log_id};
 use crate::{FailoverTimeout, LEASE_MIN, PeerNetwork, ReplicaInit};
 
 /// Time limit for becoming leader. It is shorter than a leader lease, because a sole voter does not
@@ -505,6 +507,72 @@ async fn group_with_lost_state_fails_to_start() {
         ),
         "{error}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn group_continues_from_its_state_after_losing_compacted_rows() {
+    const GROUP: GroupId = GroupId(1);
+    let seed = seed::one();
+    // The log keeps none, half or all of the second run's records.
+    for kept_halves in 0..=2 {
+        let temp = tempfile::tempdir().unwrap();
+        let mut models = models(*seed, 1);
+        let mut term = 0;
+        for run in 1..=4 {
+            let node = TestNode::start(temp.path(), 1).await;
+            let new_term = join_all(node.groups.all().iter().map(wait_for_leader)).await[1];
+            assert!(new_term > term, "run {run}: term {new_term} follows {term}");
+            term = new_term;
+            write(&node, &mut models, 20).await;
+            assert!(models[&GROUP].matches_store(&node.store), "run {run}: {}", node.dump());
+            if run != 2 {
+                node.stop().await;
+                continue;
+            }
+            // This moves the replica IDs and the first run's entries behind those records.
+            let (segment, end) = node.store.log().end().unwrap();
+            node.store.log().compact().unwrap();
+            node.stop().await;
+            let path = temp.path().join("db").join(segment);
+            let mut bytes = std::fs::read(&path).unwrap();
+            bytes[usize::try_from(end * kept_halves / 2).unwrap()] ^= 1;
+            std::fs::write(path, bytes).unwrap();
+            let store = Store::open(&temp.path().join("db")).unwrap();
+            assert_eq!(store.get_log(&Key::log_replica(GROUP)).unwrap(), None);
+        }
+    }
+}
+
+#[test]
+fn trimming_keeps_the_entries_that_continue_the_state() {
+    const GROUP: GroupId = GroupId(1);
+    for (applied, stored, expected) in [
+        (Some((TERM, 2)), vec![1, 2, 3, 4, 6], vec![3, 4]),
+        (Some((TERM, 2)), vec![4, 5], vec![]),
+        (Some((TERM + 1, 2)), vec![2, 3], vec![]),
+        (None, vec![0, 1, 3], vec![0, 1]),
+        (None, vec![1, 2], vec![]),
+    ] {
+        let store = MemoryDisk::default().open();
+        let format = store.formats().write_format();
+        let applied = applied.map(|(term, index)| Applied { term, index });
+        store.write_state(applied.map(|row| Key::applied(GROUP).put(format, &row))).unwrap();
+        let vote = VoteRow { term: TERM, voted_for: 1, committed: true };
+        let mut writes = vec![LogWrite::put(Key::log_vote(GROUP), format, &vote)];
+        for &index in &stored {
+            let entry: LogEntry =
+                Entry { log_id: log_id(TERM, index), payload: EntryPayload::Blank };
+            writes.push(LogWrite::Put(Key::log_entry(GROUP, index).into(), encode_entry(&entry)));
+        }
+        store.write_log(writes).unwrap();
+        store.write_log(trim_writes(&store, GROUP).unwrap()).unwrap();
+        let is_kept =
+            |index: &u64| store.get_log(&Key::log_entry(GROUP, *index)).unwrap().is_some();
+        assert_eq!(Vec::from_iter((0..9).filter(is_kept)), expected, "{applied:?}, {stored:?}");
+        assert_eq!(store.read_log(&Key::log_purged(GROUP)).unwrap(), applied);
+        let has_vote = store.get_log(&Key::log_vote(GROUP)).unwrap().is_some();
+        assert_eq!(has_vote, applied.is_some() || !expected.is_empty());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -189,6 +189,42 @@ fn single_node_with_corrupt_log_requires_accept_data_loss() {
     );
 }
 
+/// The log loses everything after the corrupt record, including the rows that a compaction has
+/// moved there, such as the replica IDs. The state is then far ahead of the log.
+#[test]
+fn accepting_the_loss_of_old_log_records_keeps_the_flushed_state() {
+    let mut node = NodeProcess::start(&["--shards", "2"]);
+    node.admin().add_client("orders", "127.0.0.1:1", None);
+    let create = |node: &NodeProcess, count: usize| {
+        let mut client = Client::login(node.started.tcp, "orders", &password_of("orders"));
+        for _ in 0..count {
+            client.register_once(&[7; 2_000], 3_600_000);
+        }
+    };
+    create(&node, 50);
+    assert_eq!(node.terminate(), Some(0));
+    node.restart();
+    let dir = node.data_dir();
+    eventually("the first segment is compacted", || {
+        let names =
+            std::fs::read_dir(dir.join("db")).unwrap().map(|file| file.unwrap().file_name());
+        let segments = names.filter(|name| name.to_string_lossy().starts_with("raft-log-"));
+        (segments.count() == 1).then_some(())
+    });
+    assert_eq!(node.terminate(), Some(0));
+    corrupt_log(&dir);
+    let output = serve_until_exit(&dir, &["--shards", "2"]);
+    assert!(output.stderr.contains("--accept-data-loss"), "{}", output.stderr);
+
+    node.restart_with_edited_flags(|flags| flags.push("--accept-data-loss".into()));
+    node.wait_for_metric("boomerang_tasks_pending", 50.0);
+    create(&node, 10);
+    node.kill();
+    node.restart();
+    node.wait_for_metric("boomerang_tasks_pending", 60.0);
+    assert_eq!(node.metric("boomerang_store_corrupt"), 0.0);
+}
+
 #[test]
 fn single_node_reports_latent_corruption_and_keeps_serving() {
     const MONTHS_MS: u64 = 90 * 24 * 3_600_000;
