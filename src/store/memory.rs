@@ -385,6 +385,7 @@ mod tests {
 
     use super::*;
     use crate::LogWrite;
+    use crate::log::files::Files;
 
     const GROUP: GroupId = GroupId(1);
 
@@ -409,6 +410,15 @@ mod tests {
         let survivors = (0..100).map(|seed| {
             let disk = MemoryDisk::default();
             let store = disk.open();
+            // Fill some segments, so that the records below go to a recycled one.
+            for _ in 0..4 {
+                let filler = LogWrite::Put(Key::log_marks().into(), vec![0; SEGMENT_BYTES]);
+                store.write_log(vec![filler]).unwrap();
+                store.log().compact().unwrap();
+            }
+            let (name, end) = store.log().end().unwrap();
+            let size = disk.0.lock().files.open(&name, false).unwrap().size().unwrap();
+            assert!(size > end + SEGMENT_BYTES as u64 / 2, "the segment should be recycled");
             (0..3).for_each(|index| store.write_log(vec![put(index)]).unwrap());
             store.sync_log().unwrap();
             (3..7).for_each(|index| store.write_log(vec![put(index), put(index + 100)]).unwrap());

@@ -9,11 +9,12 @@ use std::time::Duration;
 use boomerang_cluster::{PlacementError, PlacementTable};
 use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, Slots};
+use boomerang_faults::Fault;
 use boomerang_raft::{FailoverTimeout, ReplicaId};
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
-use boomerang_store::StorePart;
 use boomerang_store::memory::{Crash, MemoryDisk};
+use boomerang_store::{Store, StorePart};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;
@@ -277,7 +278,17 @@ impl World {
             (rng.random(), [0, 1, 1, rng.random_range(2..12)][rng.random_range(0..4)])
         };
         let crash = if power_loss { Crash::TornPowerLoss(seed) } else { Crash::Kill };
+        let applied = applied_entries(&incarnation);
         disk.crash_while_syncing(crash, operations);
+        // openraft would hide this by purging the log up to the state.
+        let store = disk.open();
+        for (group, index) in applied {
+            if !has_entry(&store, group, index) && !Fault::SkipFsync.is_on() {
+                self.record_failure(format!(
+                    "node {node} applied entry {index} of shard {group} before it was durable"
+                ));
+            }
+        }
         self.net.crash(node, power_loss);
         self.machine(node).release.lock().written = incarnation.store.formats().write_format();
         incarnation.stop();
@@ -384,12 +395,26 @@ impl World {
     }
 }
 
+fn has_entry(store: &Store, group: GroupId, index: u64) -> bool {
+    store.get_log(&Key::log_entry(group, index)).expect("in-memory store cannot fail").is_some()
+}
+
+/// The index of each replica's last applied entry, unless that is purged or came with a snapshot.
+fn applied_entries(incarnation: &Incarnation) -> Vec<(GroupId, u64)> {
+    let store = &incarnation.store;
+    let entries = incarnation.groups.all().into_iter().filter_map(|group| {
+        let applied = Key::applied(group.id).read(store).expect("in-memory store cannot fail")?;
+        has_entry(store, group.id, applied.index).then_some((group.id, applied.index))
+    });
+    entries.collect()
+}
+
 /// Describes the first row on `disk` whose format is newer than `supported`, if any.
 fn find_unreadable_row(disk: &MemoryDisk, supported: Format) -> Option<String> {
     let store = disk.open();
-    let families = [("state", StorePart::State), ("log", StorePart::Log)];
-    families.into_iter().find_map(|(name, family)| {
-        let mut rows = store.pin(family, &Key::first(), None);
+    let parts = [("state", StorePart::State), ("log", StorePart::Log)];
+    parts.into_iter().find_map(|(name, part)| {
+        let mut rows = store.pin(part, &Key::first(), None);
         while let Some((key, value)) = rows.next().expect("in-memory store cannot fail") {
             if let Some(format) = Format::of(value).filter(|format| *format > supported) {
                 return Some(format!("{name} {key:?} has format {}", format.0));
