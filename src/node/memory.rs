@@ -15,7 +15,8 @@ const MEMORY_MIB_MIN: usize = 256;
 const FRAMES_MIN: usize = 128;
 /// Like [`FRAMES_MIN`], for `--payload-max`. Each shard may hold a few payloads for replication.
 const PAYLOADS_MIN: usize = 256;
-/// While flushes lag, RocksDB keeps this many times `--write-buffers-max` before it stops writes.
+/// If flushes lag during a bulk load, RocksDB keeps this many times `--write-buffers-max` before it
+/// stops writes.
 const WRITE_BUFFERS_FACTOR: usize = 2;
 
 #[derive(Debug, Clone, Copy, clap::Args)]

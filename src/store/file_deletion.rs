@@ -1,7 +1,7 @@
 //! Frees the disk space of deleted database files gradually.
 //!
 //! After a compaction, RocksDB deletes hundreds of megabytes at once. On a file system mounted with
-//! `discard`, as on many cloud machines, the next WAL fsync then stalls for hundreds of
+//! `discard`, as on many cloud machines, the next log sync then stalls for hundreds of
 //! milliseconds. RocksDB can rate-limit deletions, but its Rust bindings do not expose that.
 //!
 //! Instead, a thread keeps the database files open, so that deleting a file does not free its
@@ -148,7 +148,7 @@ impl OpenFiles {
             let is_blob = has_extension(&path, &["blob"]);
             let open_max = if is_blob { self.open_max / 2 } else { self.open_max };
             if self.linked.len() + self.deleted.len() < open_max
-                && has_extension(&path, &["sst", "blob", "log"])
+                && has_extension(&path, DATA_EXTENSIONS)
                 && !self.linked.contains_key(&path)
                 && entry.metadata().is_ok_and(|metadata| metadata.len() > STEP_BYTES)
                 && let Ok(file) = File::options().write(true).open(&path)

@@ -2,12 +2,11 @@
 //!
 //! Universal compaction starts when enough files of similar size have accumulated, which can take
 //! months on a quiet node. Until then, *dead* rows (deleted or overwritten ones) use disk space,
-//! and every scan has to skip them. So a thread periodically measures the live bytes of each column
-//! family, and compacts the family if enough of it is dead. The measurement reads the rows
-//! themselves. It therefore needs no bookkeeping, covers range deletions, and works after a
-//! restart.
+//! and every scan has to skip them. So a thread periodically measures the live bytes of the state,
+//! and compacts it if enough of it is dead. The measurement reads the rows themselves. It therefore
+//! needs no bookkeeping, covers range deletions, and works after a restart.
 //!
-//! With universal compaction, `CompactRange` ignores its key range and rewrites the whole family.
+//! With universal compaction, `CompactRange` ignores its key range and rewrites the whole state.
 //! It writes only the live rows, so that is the free space that it needs. The node rejects new work
 //! before its own data can take that space; see [`Reclaimer::compaction_space`].
 //!
@@ -31,14 +30,13 @@ use crate::rocks::{Db, STATE_FAMILY, scan_options};
 use crate::{blob, space};
 
 const MIB: u64 = 1024 * 1024;
-const FAMILIES: [&str; 1] = [STATE_FAMILY];
 
-/// Time between checks of a family while disk space is short.
+/// Time between checks while disk space is short.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// Time between checks of a family otherwise.
+/// Time between checks otherwise.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// After a check, the thread leaves the family alone for this many times as long as the check and
-/// its compaction took, up to [`PAUSE_MAX`].
+/// After a check, the thread pauses for this many times as long as the check and its compaction
+/// took, up to [`PAUSE_MAX`].
 const PAUSE_FACTOR: u32 = 10;
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// Checks wait while a snapshot is older than this. Younger ones exist all the time on a busy node.
@@ -50,10 +48,10 @@ const DEAD_BYTES_MIN: u64 = 8 * MIB;
 const TOMBSTONES_MIN: u64 = 300_000;
 
 /// Every flush of a large value adds a blob file, however small. They are merged if there are more
-/// than this many, and more than one per MiB of the family.
+/// than this many, and more than one per MiB of the state.
 const BLOB_FILES_MIN: u64 = 256;
 
-/// A large family is measured by reading this many key ranges of up to [`SAMPLE_BYTES`] each.
+/// A large state is measured by reading this many key ranges of up to [`SAMPLE_BYTES`] each.
 const SAMPLES: u64 = 32;
 const SAMPLE_BYTES: u64 = 2 * MIB;
 /// Length of the keys that bound a sample. Longer row keys differ within this many bytes.
@@ -67,7 +65,7 @@ const ROW_OVERHEAD_BYTES: u64 = 4;
 
 /// RocksDB's default size of a compaction's output files. It preallocates each one.
 const FILE_BYTES: u64 = 64 * MIB;
-/// Free space that a compaction leaves for the WAL.
+/// Free space that a compaction leaves for the Raft log.
 const MARGIN_BYTES: u64 = 16 * MIB;
 
 /// The free space with which a compaction of `bytes` succeeds even if no row is dead.
@@ -140,12 +138,12 @@ impl Reclaimer {
     /// The free space, in bytes, that a copy of all SST and blob files would take. Space that a
     /// compaction is using or about to free is not needed a second time.
     pub fn compaction_space(&self) -> u64 {
-        self.shared.store_bytes().saturating_sub(self.shared.temporary_bytes())
+        self.shared.file_bytes().saturating_sub(self.shared.temporary_bytes())
     }
 
     /// The part of [`Self::compaction_space`] that automatic compactions need.
     pub(crate) fn sst_compaction_space(&self) -> u64 {
-        self.compaction_space().saturating_sub(self.shared.blob_bytes(STATE_FAMILY))
+        self.compaction_space().saturating_sub(self.shared.blob_bytes())
     }
 
     /// Sets how many more bytes the disk can take before the node rejects new work.
@@ -158,9 +156,9 @@ impl Reclaimer {
         self.shared.needs_space.load(Relaxed)
     }
 
-    /// Starts compacting both families however little is dead, unless that is already under way.
+    /// Starts compacting however little is dead, unless that is already under way.
     pub fn compact_now(&self) {
-        let bytes_before = self.shared.store_bytes();
+        let bytes_before = self.shared.file_bytes();
         let progress = CompactionProgress { is_running: true, bytes_before, ..Default::default() };
         let mut requested = self.shared.requested.lock();
         if requested.as_ref().is_none_or(|earlier| !earlier.is_running) {
@@ -194,9 +192,8 @@ impl Drop for Reclaimer {
     }
 }
 
-/// What the thread remembers about a column family.
-struct Watched {
-    name: &'static str,
+/// What the thread remembers from one check to the next.
+struct LastCheck {
     checked_at: Instant,
     pause: Duration,
     /// The sizes of the files and memtables at the last measurement.
@@ -204,19 +201,16 @@ struct Watched {
     live_bytes: u64,
     /// Corrects a measurement that was so low that it caused a compaction that freed nothing.
     live_percent: u64,
-    needs_space: bool,
 }
 
-impl Watched {
-    fn new(name: &'static str) -> Self {
+impl LastCheck {
+    fn new() -> Self {
         Self {
-            name,
             checked_at: Instant::now(),
             pause: Duration::ZERO,
             measured_sizes: (0, 0),
             live_bytes: 0,
             live_percent: 100,
-            needs_space: false,
         }
     }
 }
@@ -255,133 +249,121 @@ impl Shared {
 
     fn run(&self) {
         threads::lower_priority_further();
-        let mut families = FAMILIES.map(Watched::new);
+        let mut last = LastCheck::new();
         while !self.is_stopping.load(Relaxed) {
             if self.requested.lock().as_ref().is_some_and(|progress| progress.is_running) {
                 self.compact_all();
             }
-            families.iter_mut().for_each(|family| self.check_if_due(family));
-            self.needs_space.store(families.iter().any(|family| family.needs_space), Relaxed);
+            self.check_if_due(&mut last);
             std::thread::park_timeout(POLL_INTERVAL);
         }
     }
 
     fn compact_all(&self) {
-        let results = FAMILIES.map(|name| -> Result<(), ReclaimError> {
-            self.compact(name, Blobs::Keep, self.free_bytes())?;
-            if self.garbage_bytes(name) > 0 {
-                self.compact(name, Blobs::Rewrite, self.free_bytes())?;
-            }
-            Ok(())
-        });
-        let error = results.into_iter().find_map(Result::err);
-        let bytes_after = self.store_bytes();
+        let mut result = self.compact(Blobs::Keep, self.free_bytes());
+        if result.is_ok() && self.garbage_bytes() > 0 {
+            result = self.compact(Blobs::Rewrite, self.free_bytes());
+        }
+        let bytes_after = self.file_bytes();
         if let Some(progress) = &mut *self.requested.lock() {
             progress.is_running = false;
             progress.bytes_after = bytes_after;
-            progress.error = error.map(|error| error.to_string());
+            progress.error = result.err().map(|error| error.to_string());
         }
     }
 
-    fn check_if_due(&self, family: &mut Watched) {
+    fn check_if_due(&self, last: &mut LastCheck) {
         let headroom = self.headroom.load(Relaxed);
-        let is_short = headroom <= self.file_bytes(family.name) / 10;
+        let is_short = headroom <= self.file_bytes() / 10;
         let interval = if is_short { POLL_INTERVAL } else { CHECK_INTERVAL };
         // Without headroom, the node is rejecting new work until space is reclaimed.
-        let pause = if headroom == 0 { family.pause / PAUSE_FACTOR } else { family.pause };
-        if family.checked_at.elapsed() < interval.max(pause) || self.has_old_snapshot() {
+        let pause = if headroom == 0 { last.pause / PAUSE_FACTOR } else { last.pause };
+        if last.checked_at.elapsed() < interval.max(pause) || self.has_old_snapshot() {
             return;
         }
         let started = Instant::now();
-        let result = self.check(family);
+        let result = self.check(last);
         let needs_space = matches!(result, Err(ReclaimError::NoSpace(_)));
-        let is_repeated = needs_space && family.needs_space;
+        let is_repeated = self.needs_space.swap(needs_space, Relaxed) && needs_space;
         if let Err(error) = result
             && !is_repeated
             && !self.is_stopping.load(Relaxed)
         {
-            tracing::warn!(family = family.name, %error, "cannot reclaim disk space");
+            tracing::warn!(%error, "cannot reclaim disk space");
         }
-        family.needs_space = needs_space;
-        family.pause = (started.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
-        family.checked_at = Instant::now();
+        last.pause = (started.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
+        last.checked_at = Instant::now();
     }
 
-    /// Measures the family, and compacts it if that is worthwhile.
-    fn check(&self, family: &mut Watched) -> Result<(), ReclaimError> {
-        let name = family.name;
-        let memtable_bytes = self.memtable_bytes(name);
-        let bytes = self.file_bytes(name);
-        if bytes >= DEAD_BYTES_MIN && family.measured_sizes != (bytes, memtable_bytes) {
-            family.live_bytes = self.measure_live_bytes(name)?;
-            family.measured_sizes = (bytes, memtable_bytes);
-            tracing::debug!(family = name, bytes, live_bytes = family.live_bytes, "store measured");
+    /// Measures the state, and compacts it if that is worthwhile.
+    fn check(&self, last: &mut LastCheck) -> Result<(), ReclaimError> {
+        let memtable_bytes = self.memtable_bytes();
+        let bytes = self.file_bytes();
+        if bytes >= DEAD_BYTES_MIN && last.measured_sizes != (bytes, memtable_bytes) {
+            last.live_bytes = self.measure_live_bytes()?;
+            last.measured_sizes = (bytes, memtable_bytes);
+            tracing::debug!(bytes, live_bytes = last.live_bytes, "store measured");
         }
-        let live_bytes = family.live_bytes * family.live_percent / 100;
+        let live_bytes = last.live_bytes * last.live_percent / 100;
         let headroom = self.headroom.load(Relaxed);
         let is_worthwhile = frees_enough(bytes, live_bytes, headroom);
         // The first compaction is useless if the dead bytes are already counted as garbage.
-        let is_all_garbage = live_bytes + self.garbage_bytes(name) > bytes - bytes / 20;
-        if (is_worthwhile && !is_all_garbage) || is_mostly_tombstones(&self.files(name)?) {
+        let is_all_garbage = live_bytes + self.garbage_bytes() > bytes - bytes / 20;
+        if (is_worthwhile && !is_all_garbage) || is_mostly_tombstones(&self.db.live_files()?) {
             let had_snapshots = self.has_snapshots();
-            let output_bytes = self.compact(name, Blobs::Keep, self.free_bytes())?;
-            let kept_bytes = output_bytes.saturating_sub(self.garbage_bytes(name));
+            let output_bytes = self.compact(Blobs::Keep, self.free_bytes())?;
+            let kept_bytes = output_bytes.saturating_sub(self.garbage_bytes());
             let was_futile = kept_bytes > bytes - bytes / 20 && !had_snapshots;
-            family.live_percent = match was_futile {
-                true => (100 * kept_bytes / family.live_bytes.max(1)).clamp(100, 400),
+            last.live_percent = match was_futile {
+                true => (100 * kept_bytes / last.live_bytes.max(1)).clamp(100, 400),
                 false => 100,
             };
         }
-        let bytes = self.file_bytes(name);
+        let bytes = self.file_bytes();
         // Half of the usual amount suffices. Otherwise, a sample that is slightly too low would
         // cause the first compaction again and again, but never the second.
         let has_much_garbage =
-            frees_enough(bytes, bytes.saturating_sub(2 * self.garbage_bytes(name)), headroom);
+            frees_enough(bytes, bytes.saturating_sub(2 * self.garbage_bytes()), headroom);
         let has_small_files =
-            self.property(name, "rocksdb.num-blob-files") > BLOB_FILES_MIN.max(bytes / MIB);
+            self.property("rocksdb.num-blob-files") > BLOB_FILES_MIN.max(bytes / MIB);
         if (is_worthwhile && has_much_garbage) || (has_small_files && headroom > 0) {
-            self.compact(name, Blobs::Rewrite, self.free_bytes())?;
+            self.compact(Blobs::Rewrite, self.free_bytes())?;
         }
         Ok(())
     }
 
-    /// Rewrites the family without its dead rows, if that fits into `free_bytes`. Returns the size
+    /// Rewrites the state without its dead rows, if that fits into `free_bytes`. Returns the size
     /// of the output and the blob files.
-    fn compact(
-        &self,
-        name: &'static str,
-        blobs: Blobs,
-        free_bytes: u64,
-    ) -> Result<u64, ReclaimError> {
+    fn compact(&self, blobs: Blobs, free_bytes: u64) -> Result<u64, ReclaimError> {
         let started = Instant::now();
-        let family = self.family(name);
-        let bytes_before = self.file_bytes(name);
-        let sst_bytes = self.sst_bytes(name);
+        let family = self.family();
+        let bytes_before = self.file_bytes();
+        let sst_bytes = self.sst_bytes();
         let copied_blob_bytes = match blobs {
             Blobs::Keep => 0,
-            Blobs::Rewrite => self.blob_bytes(name).saturating_sub(self.garbage_bytes(name)),
+            Blobs::Rewrite => self.blob_bytes().saturating_sub(self.garbage_bytes()),
         };
         // The compaction first flushes the memtables.
-        let room = free_bytes.saturating_sub(self.memtable_bytes(name) + copied_blob_bytes);
+        let room = free_bytes.saturating_sub(self.memtable_bytes() + copied_blob_bytes);
         let set_option = |option: &str, value: &str| {
             // The option takes effect even if a full disk prevents RocksDB from recording it.
             let _ = self.db.set_options_cf(&family, &[(option, value)]);
         };
         let set_file_bytes = |bytes: u64| set_option("target_file_size_base", &bytes.to_string());
-        // A compaction that fills the disk can make a WAL write fail, which stops the node. So a
+        // A compaction that fills the disk can make a log write fail, which stops the node. So a
         // sample is not good enough here.
         let is_cramped = room < space_to_compact(sst_bytes);
         if is_cramped {
             let output_bytes = match self.has_snapshots() {
                 true => sst_bytes,
-                false => self.live_bytes(name, &[], &KEY_MAX, room.min(sst_bytes))?.min(sst_bytes),
+                false => self.live_bytes(&[], &KEY_MAX, room.min(sst_bytes))?.min(sst_bytes),
             };
             if room < output_bytes + output_bytes / 4 + MARGIN_BYTES {
                 return Err(ReclaimError::NoSpace(free_bytes));
             }
             set_file_bytes((output_bytes / 16).clamp(MIB, FILE_BYTES));
         }
-        let input = self.files(name).map(|mut files| files.pop());
+        let input = self.db.live_files().map(|mut files| files.pop());
         let mut options = CompactOptions::default();
         // Let automatic compactions continue, or newly flushed files would accumulate until writes
         // stall.
@@ -399,40 +381,33 @@ impl Shared {
             set_file_bytes(FILE_BYTES);
         }
         // RocksDB's C API drops the compaction's status, but success replaces every file.
-        let files = self.files(name)?;
+        let files = self.db.live_files()?;
         if input?.is_some_and(|input| files.iter().any(|file| file.name == input.name)) {
             return Err(ReclaimError::Unfinished);
         }
         let last_level = files.iter().map(|file| file.level).max();
         let output = files.iter().filter(|file| Some(file.level) == last_level);
-        let bytes_after = output.map(|file| file.size as u64).sum::<u64>() + self.blob_bytes(name);
+        let bytes_after = output.map(|file| file.size as u64).sum::<u64>() + self.blob_bytes();
         let elapsed_ms = started.elapsed().as_millis();
-        tracing::info!(
-            family = name,
-            ?blobs,
-            bytes_before,
-            bytes_after,
-            elapsed_ms,
-            "store compacted"
-        );
+        tracing::info!(?blobs, bytes_before, bytes_after, elapsed_ms, "store compacted");
         Ok(bytes_after)
     }
 
-    fn measure_live_bytes(&self, name: &str) -> Result<u64, ReclaimError> {
-        let sst_bytes = self.sst_bytes(name);
+    fn measure_live_bytes(&self) -> Result<u64, ReclaimError> {
+        let sst_bytes = self.sst_bytes();
         let in_sst_files = match sst_bytes <= SAMPLES * SAMPLE_BYTES {
-            true => self.live_bytes(name, &[], &KEY_MAX, sst_bytes)?.min(sst_bytes),
-            false => self.sample_live_bytes(name, sst_bytes)?,
+            true => self.live_bytes(&[], &KEY_MAX, sst_bytes)?.min(sst_bytes),
+            false => self.sample_live_bytes(sst_bytes)?,
         };
-        let in_blob_files = blob::sample_live_bytes(&self.db, &self.family(name))?;
-        let referenced_bytes = self.blob_bytes(name).saturating_sub(self.garbage_bytes(name));
+        let in_blob_files = blob::sample_live_bytes(&self.db, &self.family())?;
+        let referenced_bytes = self.blob_bytes().saturating_sub(self.garbage_bytes());
         Ok(in_sst_files + in_blob_files.min(referenced_bytes))
     }
 
     /// Estimates the live part of `bytes` of SST files. It divides the keys into [`SAMPLES`] ranges
     /// of equal size on disk, and measures a random part of each.
-    fn sample_live_bytes(&self, name: &str, bytes: u64) -> Result<u64, ReclaimError> {
-        let family = self.family(name);
+    fn sample_live_bytes(&self, bytes: u64) -> Result<u64, ReclaimError> {
+        let family = self.family();
         let stride = bytes / SAMPLES;
         let mut live_bytes = 0;
         for sample in 0..SAMPLES {
@@ -458,7 +433,7 @@ impl Shared {
                     size = size.saturating_sub(lower_size);
                 }
             }
-            let live = self.live_bytes(name, &from, &until, size)?;
+            let live = self.live_bytes(&from, &until, size)?;
             live_bytes += stride * live.min(size) / size.max(1);
         }
         Ok(live_bytes)
@@ -467,17 +442,11 @@ impl Shared {
     /// The approximate size of an SST file that holds the live rows of `from..until`. Stops reading
     /// once the result exceeds `limit`. An iterator does not tell where a value is stored, so the
     /// result includes values in blob files, and is then only an upper bound.
-    fn live_bytes(
-        &self,
-        name: &str,
-        from: &[u8],
-        until: &[u8],
-        limit: u64,
-    ) -> Result<u64, ReclaimError> {
+    fn live_bytes(&self, from: &[u8], until: &[u8], limit: u64) -> Result<u64, ReclaimError> {
         let mut options = scan_options();
         options.set_iterate_upper_bound(until);
         options.fill_cache(false);
-        let mut rows = self.db.raw_iterator_cf_opt(&self.family(name), options);
+        let mut rows = self.db.raw_iterator_cf_opt(&self.family(), options);
         rows.seek(from);
         let mut block = Vec::new();
         let mut bytes = 0;
@@ -501,63 +470,52 @@ impl Shared {
         Ok(bytes + block.len() as u64)
     }
 
-    fn family(&self, name: &str) -> Arc<BoundColumnFamily<'_>> {
-        self.db.cf_handle(name).expect("column family exists")
+    fn family(&self) -> Arc<BoundColumnFamily<'_>> {
+        self.db.cf_handle(STATE_FAMILY).expect("column family exists")
     }
 
-    fn files(&self, name: &str) -> Result<Vec<LiveFile>, rocksdb::Error> {
-        let mut files = self.db.live_files()?;
-        files.retain(|file| file.column_family_name == name);
-        Ok(files)
+    fn property(&self, property: &str) -> u64 {
+        self.db.property_int_value_cf(&self.family(), property).ok().flatten().unwrap_or(0)
     }
 
-    fn property(&self, name: &str, property: &str) -> u64 {
-        self.db.property_int_value_cf(&self.family(name), property).ok().flatten().unwrap_or(0)
+    fn sst_bytes(&self) -> u64 {
+        self.property("rocksdb.live-sst-files-size")
     }
 
-    fn sst_bytes(&self, name: &str) -> u64 {
-        self.property(name, "rocksdb.live-sst-files-size")
-    }
-
-    fn blob_bytes(&self, name: &str) -> u64 {
-        self.property(name, "rocksdb.live-blob-file-size")
+    fn blob_bytes(&self) -> u64 {
+        self.property("rocksdb.live-blob-file-size")
     }
 
     /// The part of [`Self::blob_bytes`] that no SST file refers to.
-    fn garbage_bytes(&self, name: &str) -> u64 {
-        self.property(name, "rocksdb.live-blob-file-garbage-size")
+    fn garbage_bytes(&self) -> u64 {
+        self.property("rocksdb.live-blob-file-garbage-size")
     }
 
-    fn file_bytes(&self, name: &str) -> u64 {
-        self.sst_bytes(name) + self.blob_bytes(name)
+    fn file_bytes(&self) -> u64 {
+        self.sst_bytes() + self.blob_bytes()
     }
 
-    fn memtable_bytes(&self, name: &str) -> u64 {
-        self.property(name, "rocksdb.cur-size-all-mem-tables")
+    fn memtable_bytes(&self) -> u64 {
+        self.property("rocksdb.cur-size-all-mem-tables")
     }
 
     /// A compaction keeps the dead rows that a snapshot can still read.
     fn has_snapshots(&self) -> bool {
-        self.property(STATE_FAMILY, "rocksdb.num-snapshots") > 0
+        self.property("rocksdb.num-snapshots") > 0
     }
 
     /// Whether something like a backup keeps dead rows readable, so that a compaction would keep
     /// them too.
     fn has_old_snapshot(&self) -> bool {
-        let taken =
-            Duration::from_secs(self.property(STATE_FAMILY, "rocksdb.oldest-snapshot-time"));
+        let taken = Duration::from_secs(self.property("rocksdb.oldest-snapshot-time"));
         !taken.is_zero() && (UNIX_EPOCH + taken).elapsed().is_ok_and(|age| age > SNAPSHOT_AGE_MAX)
-    }
-
-    fn store_bytes(&self) -> u64 {
-        FAMILIES.into_iter().map(|name| self.file_bytes(name)).sum()
     }
 
     /// Size of the files that are being written or freed.
     fn temporary_bytes(&self) -> u64 {
         // Files that become obsolete during a compaction are not freed before it ends.
-        let obsolete_bytes = self.property(STATE_FAMILY, "rocksdb.obsolete-sst-files-size");
-        self.allocated_bytes.load(Relaxed).saturating_sub(self.store_bytes() + obsolete_bytes)
+        let obsolete_bytes = self.property("rocksdb.obsolete-sst-files-size");
+        self.allocated_bytes.load(Relaxed).saturating_sub(self.file_bytes() + obsolete_bytes)
     }
 
     fn free_bytes(&self) -> u64 {
@@ -583,7 +541,7 @@ mod tests {
         options.set_compaction_style(DBCompactionStyle::Universal);
         options.set_disable_auto_compactions(true);
         options.set_max_open_files(64);
-        let families = FAMILIES.map(|name| (name, options.clone()));
+        let families = [(STATE_FAMILY, options.clone())];
         let db = Db::open_cf_with_opts(&options, dir, families).unwrap();
         Shared::new(Arc::new(db), Arc::default())
     }
@@ -591,17 +549,17 @@ mod tests {
     fn open_with_blob_files(dir: &Path) -> Shared {
         let store = open(dir);
         let options = [("enable_blob_files", "true"), ("blob_compression_type", "kLZ4Compression")];
-        store.db.set_options_cf(&store.family(STATE_FAMILY), &options).unwrap();
+        store.db.set_options_cf(&store.family(), &options).unwrap();
         store
     }
 
     fn blob_files(store: &Shared) -> Vec<u64> {
-        blob::live_files(&store.db, &store.family(STATE_FAMILY)).into_keys().collect()
+        blob::live_files(&store.db, &store.family()).into_keys().collect()
     }
 
     /// Applies `change` to the state and flushes the result to a new file.
     fn write(store: &Shared, change: impl FnOnce(&mut WriteBatch, &Arc<BoundColumnFamily<'_>>)) {
-        let family = store.family(STATE_FAMILY);
+        let family = store.family();
         let mut batch = WriteBatch::default();
         change(&mut batch, &family);
         store.db.write_without_wal(batch).unwrap();
@@ -623,7 +581,7 @@ mod tests {
     }
 
     fn state_mib(store: &Shared) -> u64 {
-        store.file_bytes(STATE_FAMILY) / MIB
+        store.file_bytes() / MIB
     }
 
     #[test]
@@ -652,15 +610,15 @@ mod tests {
         let store = open(dir.path());
         fill(&store);
         delete_first(&store, ROWS / 4);
-        store.check(&mut Watched::new(STATE_FAMILY)).unwrap();
+        store.check(&mut LastCheck::new()).unwrap();
         assert_eq!(state_mib(&store), 16, "should not compact while most bytes are live");
         delete_first(&store, ROWS / 4 * 3);
         drop(store);
 
         let store = open(dir.path());
-        let sampled = store.sample_live_bytes(STATE_FAMILY, store.sst_bytes(STATE_FAMILY)).unwrap();
+        let sampled = store.sample_live_bytes(store.sst_bytes()).unwrap();
         assert!((2 * MIB..6 * MIB).contains(&sampled), "4 MiB are live, but sampled {sampled}");
-        store.check(&mut Watched::new(STATE_FAMILY)).unwrap();
+        store.check(&mut LastCheck::new()).unwrap();
         assert_eq!(state_mib(&store), 4);
     }
 
@@ -668,7 +626,7 @@ mod tests {
     fn compaction_needs_space_only_for_the_rows_that_it_keeps() {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path());
-        let compact = || store.compact(STATE_FAMILY, Blobs::Keep, MARGIN_BYTES + 8 * MIB);
+        let compact = || store.compact(Blobs::Keep, MARGIN_BYTES + 8 * MIB);
         fill(&store);
         let snapshot = store.db.snapshot();
         delete_first(&store, ROWS / 4 * 3);
@@ -676,7 +634,7 @@ mod tests {
         drop(snapshot);
         assert_eq!(compact().unwrap() / MIB, 4);
         delete_first(&store, ROWS / 8 * 7);
-        let result = store.compact(STATE_FAMILY, Blobs::Keep, MARGIN_BYTES + MIB);
+        let result = store.compact(Blobs::Keep, MARGIN_BYTES + MIB);
         assert!(matches!(result, Err(ReclaimError::NoSpace(_))), "2 MiB are live: {result:?}");
     }
 
@@ -686,13 +644,13 @@ mod tests {
         let store = open_with_blob_files(dir.path());
         fill(&store);
         delete_first(&store, ROWS / 4);
-        store.check(&mut Watched::new(STATE_FAMILY)).unwrap();
+        store.check(&mut LastCheck::new()).unwrap();
         assert_eq!(state_mib(&store), 16, "should not compact while most bytes are live");
         delete_first(&store, ROWS / 4 * 3);
-        store.check(&mut Watched::new(STATE_FAMILY)).unwrap();
+        store.check(&mut LastCheck::new()).unwrap();
         assert_eq!(state_mib(&store), 4);
         let files = blob_files(&store);
-        store.compact(STATE_FAMILY, Blobs::Keep, u64::MAX).unwrap();
+        store.compact(Blobs::Keep, u64::MAX).unwrap();
         assert_eq!(blob_files(&store), files, "garbage collection should be off again");
     }
 
@@ -702,7 +660,7 @@ mod tests {
         let store = open_with_blob_files(dir.path());
         (0..3).for_each(|_| fill(&store));
         let files = blob_files(&store);
-        store.check(&mut Watched::new(STATE_FAMILY)).unwrap();
+        store.check(&mut LastCheck::new()).unwrap();
         assert_eq!(blob_files(&store), files[2..]);
     }
 
@@ -710,8 +668,7 @@ mod tests {
     fn only_rewriting_needs_space_for_live_blobs() {
         let dir = tempfile::tempdir().unwrap();
         let store = open_with_blob_files(dir.path());
-        let compact =
-            |blobs, mib: u64| store.compact(STATE_FAMILY, blobs, MARGIN_BYTES + mib * MIB);
+        let compact = |blobs, mib: u64| store.compact(blobs, MARGIN_BYTES + mib * MIB);
         fill(&store);
         delete_first(&store, ROWS / 4 * 3);
         assert_eq!(compact(Blobs::Keep, 2).unwrap() / MIB, 16);
@@ -726,7 +683,7 @@ mod tests {
         for row in 0..=BLOB_FILES_MIN {
             write(&store, |batch, family| batch.put_cf(family, row.to_be_bytes(), [1_u8; 600]));
         }
-        store.check(&mut Watched::new(STATE_FAMILY)).unwrap();
+        store.check(&mut LastCheck::new()).unwrap();
         assert_eq!(blob_files(&store).len(), 1);
     }
 
@@ -739,8 +696,8 @@ mod tests {
             let keys = (0..TOMBSTONES_MIN).map(|row| (u64::MAX / 2 + row).to_be_bytes());
             keys.for_each(|key| batch.delete_cf(family, key));
         });
-        store.check(&mut Watched::new(STATE_FAMILY)).unwrap();
-        let files = store.files(STATE_FAMILY).unwrap();
+        store.check(&mut LastCheck::new()).unwrap();
+        let files = store.db.live_files().unwrap();
         assert_eq!(files.iter().map(|file| file.num_entries).sum::<u64>(), u64::from(ROWS));
     }
 }

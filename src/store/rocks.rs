@@ -44,9 +44,11 @@ const MIB: usize = 1024 * 1024;
 
 /// The total memtable budget is divided by this number to get the size of one memtable. Small
 /// memtables flush often, in short writes that barely delay a concurrent fsync. During a bulk load
-/// the state's memtable is larger; see [`BULK_COMPACTION`].
+/// a memtable is larger; see [`BULK_COMPACTION`].
 const WRITE_BUFFERS: usize = 4;
-const WRITE_BUFFERS_PER_FAMILY_MAX: i32 = 4;
+/// RocksDB stops writes at this many memtables. They then hold the whole budget, or twice that
+/// during a bulk load.
+const MEMTABLES_MAX: i32 = 4;
 /// Block cache size unless the state is read often.
 const SMALL_CACHE_BYTES: usize = 4 * MIB;
 /// Cache space for data blocks once the state is read often. Indexes and filters get additional
@@ -928,18 +930,21 @@ fn table_options(cache: &Cache) -> BlockBasedOptions {
     table.set_metadata_block_size(INDEX_PARTITION_BYTES);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
     table.set_pin_top_level_index_and_filter(true);
-    table
-}
-
-fn state_options(cache: &Cache, limits: StoreLimits) -> Options {
-    let mut table = table_options(cache);
     table.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
     table.set_partition_filters(true);
     // Use prefix filters to choose which rows are filtered. The "prefix" of a point-lookup row is
     // its whole key. The other rows, which are the majority, have no prefix and stay out of the
     // filters.
     table.set_whole_key_filtering(false);
-    let mut options = family_options(&table, limits);
+    table
+}
+
+fn state_options(cache: &Cache, limits: StoreLimits) -> Options {
+    let mut options = Options::default();
+    options.set_block_based_table_factory(&table_options(cache));
+    options.set_write_buffer_size(limits.write_buffers_bytes_max / WRITE_BUFFERS);
+    options.set_max_write_buffer_number(MEMTABLES_MAX);
+    options.set_compression_type(DBCompressionType::Lz4);
     options.set_prefix_extractor(SliceTransform::create(
         table::PREFIX_EXTRACTOR_NAME,
         |key| key,
@@ -956,13 +961,6 @@ fn state_options(cache: &Cache, limits: StoreLimits) -> Options {
     // Use universal compaction. New rows are spread over the key ranges of all groups, so leveled
     // compaction would rewrite a whole level each time. In a test with leveled compaction, the
     // creation rate fell to a fifth over the course of 15 million tasks.
-    use_universal_compaction(&mut options);
-    options.set_level_zero_file_num_compaction_trigger(STATE_COMPACTION_TRIGGER);
-    set_write_stall_triggers(&mut options, STATE_FILES_MAX);
-    options
-}
-
-fn use_universal_compaction(options: &mut Options) {
     options.set_compaction_style(DBCompactionStyle::Universal);
     let mut universal = UniversalCompactOptions::default();
     universal.set_size_ratio(SIZE_RATIO);
@@ -971,20 +969,9 @@ fn use_universal_compaction(options: &mut Options) {
     // By default RocksDB rewrites everything once a month, even on an idle node.
     options.set_ttl(0);
     options.set_periodic_compaction_seconds(0);
-}
-
-/// See [`SLOWDOWN_FACTOR`].
-fn set_write_stall_triggers(options: &mut Options, files_max: i32) {
-    options.set_level_zero_slowdown_writes_trigger(SLOWDOWN_FACTOR * files_max);
-    options.set_level_zero_stop_writes_trigger(2 * SLOWDOWN_FACTOR * files_max);
-}
-
-fn family_options(table: &BlockBasedOptions, limits: StoreLimits) -> Options {
-    let mut options = Options::default();
-    options.set_block_based_table_factory(table);
-    options.set_write_buffer_size(limits.write_buffers_bytes_max / WRITE_BUFFERS);
-    options.set_max_write_buffer_number(WRITE_BUFFERS_PER_FAMILY_MAX);
-    options.set_compression_type(DBCompressionType::Lz4);
+    options.set_level_zero_file_num_compaction_trigger(STATE_COMPACTION_TRIGGER);
+    options.set_level_zero_slowdown_writes_trigger(SLOWDOWN_FACTOR * STATE_FILES_MAX);
+    options.set_level_zero_stop_writes_trigger(2 * SLOWDOWN_FACTOR * STATE_FILES_MAX);
     options
 }
 
@@ -1098,13 +1085,7 @@ mod tests {
         let engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
         let files = || {
             engine.db.wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
-            engine
-                .db
-                .live_files()
-                .unwrap()
-                .iter()
-                .filter(|file| file.column_family_name == STATE_FAMILY)
-                .count()
+            engine.db.live_files().unwrap().len()
         };
         let add = |numbers: std::ops::Range<u32>| {
             for n in numbers {

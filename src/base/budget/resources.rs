@@ -214,8 +214,8 @@ resources! {
         /// indexes and filters of over 100 million rows.
         block_cache: bytes(7, 256 * MIB),
 
-        /// Writes that the store has not flushed: `--write-buffers-max`, and as much again while
-        /// flushes fall behind. When it is full, writes wait.
+        /// Writes that the store has not flushed: `--write-buffers-max`, and as much again if
+        /// flushes fall behind during a bulk load. When it is full, writes wait.
         write_buffers: bytes(6, 64 * MIB),
 
         /// Raft log entries on their way to followers. When a shard's part is full, its leader

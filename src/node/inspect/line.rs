@@ -23,7 +23,7 @@ use serde::Serialize;
 /// The field names are the keys of the `--json` output.
 #[derive(Serialize)]
 pub struct Line {
-    family: &'static str,
+    part: &'static str,
     /// `None` for a node-level row or an unrecognized key.
     group: Option<GroupId>,
     shard: Option<ShardId>,
@@ -42,12 +42,12 @@ enum Content {
 }
 
 impl Line {
-    pub fn new(family: StorePart, key: &[u8], value: &[u8]) -> Self {
+    pub fn new(part: StorePart, key: &[u8], value: &[u8]) -> Self {
         let text = |decoded: Option<Box<dyn Debug>>| match decoded {
             Some(decoded) => redact_userinfo(&format!("{decoded:?}")),
             None => format!("({} bytes)", value.len()),
         };
-        let parsed = match family {
+        let parsed = match part {
             StorePart::State => StateKey::parse(key)
                 .map(|(group, key)| (group, key.to_string(), key.decode(value).map(text))),
             StorePart::Log => LogKey::parse(key).map(|(group, key)| {
@@ -63,7 +63,7 @@ impl Line {
         });
         let group = (group != NODE).then_some(group);
         Self {
-            family: if family == StorePart::State { "state" } else { "log" },
+            part: if part == StorePart::State { "state" } else { "log" },
             group,
             shard: group.and_then(GroupId::shard),
             row,
@@ -81,7 +81,7 @@ impl Line {
 
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:<5} ", self.family)?;
+        write!(f, "{:<5} ", self.part)?;
         if let Some(group) = self.group {
             write!(f, "shard={group} ")?;
         }
@@ -146,8 +146,8 @@ mod tests {
 
     fn lines(store: &Store) -> Vec<String> {
         let mut lines = Vec::new();
-        for_each_row(store, None, |family, key, value| {
-            lines.push(Line::new(family, key, value).to_string());
+        for_each_row(store, None, |part, key, value| {
+            lines.push(Line::new(part, key, value).to_string());
             Ok(())
         })
         .unwrap();

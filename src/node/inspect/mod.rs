@@ -23,7 +23,7 @@ use serde::Serialize;
 use summary::Summary;
 
 /// In the order in which they are printed.
-const FAMILIES: [StorePart; 2] = [StorePart::State, StorePart::Log];
+const PARTS: [StorePart; 2] = [StorePart::State, StorePart::Log];
 
 /// Options of `boomerang inspect`.
 #[derive(Debug, Clone, clap::Args)]
@@ -113,8 +113,8 @@ fn print_rows(
     out: &mut dyn Write,
 ) -> Result<u64, InspectError> {
     let mut corrupt_rows = 0;
-    for_each_row(&dir.store, options.shard, |family, key, value| {
-        let line = Line::new(family, key, value);
+    for_each_row(&dir.store, options.shard, |part, key, value| {
+        let line = Line::new(part, key, value);
         corrupt_rows += u64::from(line.is_corrupt());
         if options.json { write_json(&line, out) } else { writeln!(out, "{line}") }
     })?;
@@ -133,10 +133,10 @@ fn for_each_row(
 ) -> Result<(), InspectError> {
     let (from, until) = group.map(Key::group_range).unzip();
     let from = from.unwrap_or_default();
-    for family in FAMILIES {
-        let mut rows = store.pin(family, &from, until.as_ref());
+    for part in PARTS {
+        let mut rows = store.pin(part, &from, until.as_ref());
         while let Some((key, value)) = rows.next()? {
-            visit(family, key, value)?;
+            visit(part, key, value)?;
         }
     }
     Ok(())
@@ -145,12 +145,11 @@ fn for_each_row(
 fn check_group_exists(dir: &OfflineDataDir, group: GroupId) -> Result<(), InspectError> {
     let (_, until) = Key::group_range(GroupId(SHARDS_MAX));
     let mut groups = BTreeSet::new();
-    for family in FAMILIES {
+    for part in PARTS {
         // Seek from one group to the next without reading the rows in between.
         let mut from = Key::first();
         while from < until
-            && let Some((&[high, low, ..], _)) =
-                dir.store.pin(family, &from, Some(&until)).next()?
+            && let Some((&[high, low, ..], _)) = dir.store.pin(part, &from, Some(&until)).next()?
         {
             let found = GroupId(u16::from_be_bytes([high, low]));
             groups.insert(found);

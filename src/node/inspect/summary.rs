@@ -181,13 +181,13 @@ impl Summary {
             shards: dir.identity.shards,
             ..Self::default()
         };
-        for_each_row(&dir.store, group, |family, key, value| {
-            let result = match family {
+        for_each_row(&dir.store, group, |part, key, value| {
+            let result = match part {
                 StorePart::State => summary.add_state_row(key, value),
                 StorePart::Log => summary.add_log_row(key, value),
             };
             if result.is_err() {
-                summary.record_corruption(1, Line::new(family, key, value).to_string());
+                summary.record_corruption(1, Line::new(part, key, value).to_string());
             }
             Ok(())
         })?;

@@ -10,8 +10,8 @@
 //!
 //! The tests distinguish two kinds of crash:
 //!
-//! - A *kill* loses the process's memory, which here means the memtables of the `state` column
-//!   family. Data written to a file survives in the page cache. Tests send a real SIGKILL to a
+//! - A *kill* loses the process's memory, which here means RocksDB's memtables and the log's
+//!   buffer. Data written to a file survives in the page cache. Tests send a real SIGKILL to a
 //!   child process, because copying an open database would not capture a single point in time.
 //! - A *power cut* also loses writes that were not synced. A process cannot cause one, so it is
 //!   simulated by copying the files while the unsynced records are still in the log's buffer.

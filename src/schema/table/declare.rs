@@ -83,7 +83,7 @@ pub(super) fn decode<T: Stored + Debug + 'static>(
 macro_rules! rows {
     (
         $(#[$enum_doc:meta])*
-        enum $enum:ident: $family:ident;
+        enum $enum:ident: $part:ident;
         $(
             $(#[$doc:meta])*
             $kind:ident [$($tag:literal),+] $(in $group:ident)?:
@@ -111,7 +111,7 @@ macro_rules! rows {
                 }
             }
 
-            impl $family for $kind {}
+            impl $part for $kind {}
 
             impl $kind {
                 #[allow(unused_mut, reason = "some kinds have no fields")]

@@ -31,8 +31,6 @@ use boomerang_store::log::{Log, SEGMENT_BYTES};
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum callback lateness. Use only in `report_timing!`.
 pub const LATENESS_MAX_MS: u64 = 2_000;
-/// The end of the SST property `rocksdb.column.family.name`, followed by its value.
-const STATE_MARKER: &[u8] = b"namestate";
 
 /// Flips a bit in the middle of the last segment of a stopped node's Raft log.
 pub fn corrupt_log(data_dir: &Path) {
@@ -44,23 +42,21 @@ pub fn corrupt_log(data_dir: &Path) {
     std::fs::write(database.join(name), bytes).unwrap();
 }
 
-/// Corrupts the first data block of each SST file in a stopped node's `state` column family. The
-/// store still opens, and the first scan fails.
+/// Corrupts the first data block of each SST file of a stopped node. The store still opens, and the
+/// first scan fails.
 ///
-/// The Raft log's SST files and all SST metadata stay intact: opening the store reads them, and a
-/// node that found corruption that early would rebuild itself instead of exiting.
+/// All SST metadata stays intact: opening the store reads it, and a node that found corruption that
+/// early would rebuild itself instead of exiting.
 pub fn corrupt_sst_files(data_dir: &Path) {
     let files = std::fs::read_dir(data_dir.join("db")).unwrap().map(|entry| entry.unwrap().path());
     let mut corrupted = 0;
     for table in files.filter(|path| path.extension().is_some_and(|extension| extension == "sst")) {
         let mut bytes = std::fs::read(&table).unwrap();
-        if bytes.windows(STATE_MARKER.len()).any(|window| window == STATE_MARKER) {
-            bytes[0] ^= 1;
-            std::fs::write(table, bytes).unwrap();
-            corrupted += 1;
-        }
+        bytes[0] ^= 1;
+        std::fs::write(table, bytes).unwrap();
+        corrupted += 1;
     }
-    assert!(corrupted > 0, "no state SST files in {}", data_dir.display());
+    assert!(corrupted > 0, "no SST files in {}", data_dir.display());
 }
 
 /// Payloads that do not compress, and that [`corrupt_payload`] can find.
@@ -76,8 +72,8 @@ pub fn random_payloads(count: usize, bytes: usize) -> Vec<Vec<u8>> {
 
 const PAYLOAD_MARKER: &[u8] = b"random payload";
 
-/// Flips a bit in one of the [`random_payloads`], each of `payload_bytes`, in the `state` column
-/// family of a gracefully stopped node. Returns the name of the blob file.
+/// Flips a bit in one of the [`random_payloads`], each of `payload_bytes`, in the state of a
+/// gracefully stopped node. Returns the name of the blob file.
 ///
 /// It picks a payload near the end of a shard, because a starting node reads about the first 1 MiB
 /// of each shard.

@@ -342,7 +342,7 @@ fn inspect_shows_stopped_node_without_modifying_it() {
     assert!(
         lines
             .iter()
-            .any(|line| line["row"] == format!("task id={task}") && line["family"] == "state"),
+            .any(|line| line["row"] == format!("task id={task}") && line["part"] == "state"),
         "{as_json}"
     );
     for expected in [

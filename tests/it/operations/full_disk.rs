@@ -261,8 +261,7 @@ async fn nightly_cancelling_most_tasks_frees_a_self_filled_disk() {
         client.cancel_task(&task.to_string()).await.unwrap();
     }
     let deadline = Instant::now() + 9 * TIMEOUT;
-    let is_state_pass = |line: &str| line.contains("store compacted") && line.contains("state");
-    while !node.log().lines().any(is_state_pass) {
+    while !node.log().contains("store compacted") {
         assert!(Instant::now() < deadline, "the state was not compacted: {}", node.log());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

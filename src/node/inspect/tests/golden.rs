@@ -18,12 +18,11 @@ fn encoding_is_unchanged() {
     fill(&store);
     schedule_samples::fill(&store);
     feed_samples::fill(&store);
-    for family in [StorePart::State, StorePart::Log] {
-        let mut rows = store.pin(family, &Key::first(), None);
+    for part in [StorePart::State, StorePart::Log] {
+        let mut rows = store.pin(part, &Key::first(), None);
         while let Some((key, value)) = rows.next().unwrap() {
-            assert!(!Line::new(family, key, value).is_corrupt());
-            writeln!(text, "{family:?} {} {}", HEXLOWER.encode(key), HEXLOWER.encode(value))
-                .unwrap();
+            assert!(!Line::new(part, key, value).is_corrupt());
+            writeln!(text, "{part:?} {} {}", HEXLOWER.encode(key), HEXLOWER.encode(value)).unwrap();
         }
     }
     assert_golden(concat!(env!("CARGO_MANIFEST_DIR"), "/src/node/inspect/tests/golden.txt"), &text);
