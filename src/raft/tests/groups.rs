@@ -144,7 +144,8 @@ fn models(seed: u64, shards: u16) -> BTreeMap<GroupId, GroupModel> {
     (1..=shards).map(|id| (GroupId(id), GroupModel::new(seed, GroupId(id)))).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// Uses one thread, so that every append that is counted is also queued.
+#[tokio::test]
 async fn one_fsync_serves_all_groups() {
     let seed = seed::one();
     let temp = tempfile::tempdir().unwrap();
@@ -165,9 +166,6 @@ async fn one_fsync_serves_all_groups() {
         while node.writer.counts().1 < appends + 16 {
             tokio::task::yield_now().await;
         }
-        // An append is counted just before it is queued for the sync thread, so wait until the last
-        // one is queued too.
-        node.writer.wait_until_written().await.unwrap();
         drop(release_tx);
     };
     let proposals = futures::future::join(write(&node, &mut models, 1), release);
