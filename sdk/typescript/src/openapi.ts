@@ -997,7 +997,8 @@ export interface paths {
         };
         /**
          * List labels with their task counts
-         * @description The cost does not depend on the number of tasks.
+         * @description Each node counts up to 1,000 tasks per label. Above that, the label has `truncated` set and its
+         *     counts are lower bounds. A page ends early if counting takes too much work.
          */
         get: operations["list_labels"];
         put?: never;
@@ -4149,6 +4150,11 @@ export interface components {
             retrying: number;
             /** Format: int64 */
             paused: number;
+            /**
+             * @description More tasks have the label than were counted, so the counts are lower bounds. For a larger
+             *     total, count the tasks with a label filter.
+             */
+            truncated: boolean;
         };
         /** @description A page of labels. */
         LabelCounts: {
