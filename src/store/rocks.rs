@@ -618,6 +618,7 @@ impl Engine for RocksEngine {
         if let Some(reclaimer) = &self.reclaimer {
             reclaimer.stop();
         }
+        tracing::debug!("compactions cancelled");
     }
 
     fn reclaimer(&self) -> Option<&Reclaimer> {

@@ -228,8 +228,8 @@ mod tests {
         let fixture = TestNode::start().await;
         let client = fixture.client();
         for _ in 0..COUNT_MAX / 100 {
-            let task = labelled(&[("a", "over"), ("b", "exact")]);
-            let calls = (0..100).map(|_| fixture.call(&client, task.clone()));
+            let task = || labelled(&[("a", "over"), ("b", "exact")]);
+            let calls = (0..100).map(|_| fixture.call(&client, task()));
             futures::future::try_join_all(calls).await.unwrap();
         }
         fixture.call(&client, labelled(&[("a", "over"), ("c", "one")])).await.unwrap();

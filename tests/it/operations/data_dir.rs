@@ -624,7 +624,7 @@ fn port_in_use_error_names_address_and_flag() {
 #[test]
 fn node_stops_gracefully_and_restarts_quickly() {
     let receiver = Receiver::accepting();
-    let mut node = NodeProcess::start(&[]);
+    let mut node = NodeProcess::start(&["--log", "info,boomerang_store=debug"]);
     node.admin().add_client("orders", &receiver.endpoint(), None);
     let mut client = Client::login(node.started.tcp, "orders", &password_of("orders"));
     let (due_while_down_id, _) = client.register_once(b"while it is down", 600);
@@ -639,11 +639,7 @@ fn node_stops_gracefully_and_restarts_quickly() {
     drop((idle, idle_http));
     assert!(!node.drain_timed_out(), "idle connections blocked the shutdown");
     report_timing!(stop_duration < Duration::from_secs(5), "it took {stop_duration:?} to stop");
-    let rocksdb_log = std::fs::read_to_string(node.data_dir().join("db/LOG")).unwrap();
-    assert!(
-        rocksdb_log.contains("canceling all background work"),
-        "the shutdown must cancel compactions"
-    );
+    assert!(node.log().contains("compactions cancelled"), "the shutdown must cancel compactions");
     // The shutdown closes client connections and ends their sessions.
     client.raw.assert_closed();
 

@@ -26,6 +26,7 @@ const ALWAYS: [&str; 27] = [
     "unparker",
     "destination grants",
     "proposer",
+    "replication budget",
     "watchdog",
     "Raft ticker",
     "shard creation",
