@@ -11,8 +11,7 @@
 //! - An entry is purged only after the state that it produced is durable (tested by
 //!   `purge_never_outruns_durable_state`).
 //! - Rows and the last applied index are written in one batch.
-//! - An entry's rows are written only after the entry is durable ([`log_store`]).
-//! - Votes and entries are written to one log, in the order they were submitted.
+//! - Votes and entries are written to one log, in the order they were submitted ([`log_store`]).
 //! - A restarted leader starts a new term (`enable_leader_restore` is off), so its fencing tokens
 //!   keep increasing. A fencing token is the (term, sequence number) pair sent with each delivery.
 //! - A replica ID is never reused within a group. The ID is stored with the replica's log, and is

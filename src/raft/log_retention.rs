@@ -18,7 +18,8 @@ const SEGMENT_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// A segment is closed once it reaches this age.
 const SEGMENT_AGE_MAX: Duration = Duration::from_secs(5);
 
-/// How long entries are retained if every member has applied them.
+/// How long entries are retained if every member has applied them. A member can apply an entry
+/// just before syncing it, and would need it again after a power loss.
 pub(crate) const APPLIED_RETENTION: Duration = Duration::from_secs(30);
 
 /// Retention limits for the logs of all groups on a node combined.

@@ -2,8 +2,11 @@
 //!
 //! `append` passes the entries and openraft's callback to the node's shared writer, so one write
 //! and one fsync serve all groups. A quorum of other replicas can commit an entry before it is
-//! durable locally. The state machine therefore [waits](LogStore::wait_until_durable) before it
-//! writes the entry's rows, so that a crash cannot leave the state ahead of the log.
+//! durable locally. It is applied at once, so that one slow disk does not slow down its shards.
+//!
+//! A crash can therefore leave the state ahead of the log. That is safe, because the state holds
+//! only committed entries, and votes and truncations are durable before the entries that follow
+//! them. openraft treats such a state like an installed snapshot, and purges the log up to it.
 //!
 //! The newest entries stay cached after they are written, because each is read again within
 //! milliseconds, to be applied and to be sent to each follower.
@@ -69,15 +72,6 @@ pub struct LogStore {
     /// This replica's lease grant. It receives each vote's term before the vote is stored.
     grant: LeaseGrant,
     segments: Arc<Mutex<LogSegments>>,
-    unsynced: watch::Sender<Unsynced>,
-}
-
-/// The appends that are not durable yet.
-#[derive(Default)]
-struct Unsynced {
-    /// The index of the first entry of each, oldest first.
-    first_indexes: VecDeque<u64>,
-    failure: Option<Arc<StoreError>>,
 }
 
 /// The contiguous tail of the log. Includes every entry that may not be on disk yet.
@@ -187,7 +181,6 @@ impl LogStore {
             last_index: watch::Sender::new(0),
             grant: LeaseGrant::starting_now(),
             segments: Arc::default(),
-            unsynced: watch::Sender::default(),
         }
     }
 
@@ -207,15 +200,6 @@ impl LogStore {
     /// The sizes and ages of the log's segments, for retention.
     pub(crate) fn segments(&self) -> Arc<Mutex<LogSegments>> {
         self.segments.clone()
-    }
-
-    /// Waits until the entries up to `index` are durable on this node.
-    pub(crate) async fn wait_until_durable(&self, index: u64) -> Result<(), Arc<StoreError>> {
-        let mut unsynced = self.unsynced.subscribe();
-        let has_ended =
-            |unsynced: &Unsynced| unsynced.first_indexes.front().is_none_or(|first| *first > index);
-        let unsynced = unsynced.wait_for(has_ended).await.expect("`self` has the sender");
-        unsynced.failure.clone().map_or(Ok(()), Err)
     }
 
     /// Completes an entry from `entries_stream` if its command was omitted.
@@ -540,11 +524,6 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             LogWrite::Put(Key::log_entry(self.group, entry.index()).into(), row)
         });
         let rows = rows.collect();
-        let first = entries.first().map_or(u64::MAX, RaftEntry::index);
-        self.unsynced.send_if_modified(|unsynced| {
-            unsynced.first_indexes.push_back(first);
-            false
-        });
         let last = {
             let mut cache = self.cache();
             for entry in entries {
@@ -556,15 +535,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.last_index.send_replace(last);
             self.segments.lock().append(last, bytes, Instant::now());
         }
-        let (cache, unsynced) = (self.cache.clone(), self.unsynced.clone());
+        let cache = self.cache.clone();
         self.writer.append(rows, move |result| {
             if let (Ok(()), Some(last)) = (&result, last) {
                 cache.lock().record_synced(last);
             }
-            unsynced.send_modify(|unsynced| {
-                unsynced.first_indexes.pop_front();
-                unsynced.failure = unsynced.failure.take().or(result.clone().err());
-            });
             callback.io_completed(result.map_err(io::Error::other));
         });
         Ok(())

@@ -320,9 +320,6 @@ impl StateMachine {
             writes.extend([put_membership(self.group, format, log_id, &membership)]);
             self.membership = StoredMembership::new(Some(log_id), membership);
         }
-        if let Some(log) = &self.log {
-            log.wait_until_durable(last.index).await.map_err(io::Error::other)?;
-        }
         self.writer.write_state(writes).await.map_err(io::Error::other)?;
         self.observer.applied(self.group, &self.meta, &pending.effects);
         for (responder, replies) in pending.replies {

@@ -9,12 +9,11 @@ use std::time::Duration;
 use boomerang_cluster::{PlacementError, PlacementTable};
 use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, Slots};
-use boomerang_faults::Fault;
 use boomerang_raft::{FailoverTimeout, ReplicaId};
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_store::memory::{Crash, MemoryDisk};
-use boomerang_store::{Store, StorePart};
+use boomerang_store::StorePart;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;
@@ -277,18 +276,12 @@ impl World {
             // Most often between a write and its sync.
             (rng.random(), [0, 1, 1, rng.random_range(2..12)][rng.random_range(0..4)])
         };
-        let crash = if power_loss { Crash::TornPowerLoss(seed) } else { Crash::Kill };
-        let applied = applied_entries(&incarnation);
-        disk.crash_while_syncing(crash, operations);
-        // openraft would hide this by purging the log up to the state.
-        let store = disk.open();
-        for (group, index) in applied {
-            if !has_entry(&store, group, index) && !Fault::SkipFsync.is_on() {
-                self.record_failure(format!(
-                    "node {node} applied entry {index} of shard {group} before it was durable"
-                ));
-            }
+        // RocksDB may flush at any time, even rows whose entries are not durable on this node.
+        if self.rng.lock().random_bool(0.3) {
+            incarnation.store.flush_state(true).expect("in-memory store cannot fail");
         }
+        let crash = if power_loss { Crash::TornPowerLoss(seed) } else { Crash::Kill };
+        disk.crash_while_syncing(crash, operations);
         self.net.crash(node, power_loss);
         self.machine(node).release.lock().written = incarnation.store.formats().write_format();
         incarnation.stop();
@@ -393,20 +386,6 @@ impl World {
             }
         }
     }
-}
-
-fn has_entry(store: &Store, group: GroupId, index: u64) -> bool {
-    store.get_log(&Key::log_entry(group, index)).expect("in-memory store cannot fail").is_some()
-}
-
-/// The index of each replica's last applied entry, unless that is purged or came with a snapshot.
-fn applied_entries(incarnation: &Incarnation) -> Vec<(GroupId, u64)> {
-    let store = &incarnation.store;
-    let entries = incarnation.groups.all().into_iter().filter_map(|group| {
-        let applied = Key::applied(group.id).read(store).expect("in-memory store cannot fail")?;
-        has_entry(store, group.id, applied.index).then_some((group.id, applied.index))
-    });
-    entries.collect()
 }
 
 /// Describes the first row on `disk` whose format is newer than `supported`, if any.

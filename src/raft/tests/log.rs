@@ -15,7 +15,7 @@ use boomerang_store::LogWrite;
 use boomerang_testkit::seed;
 use futures::{StreamExt, TryStreamExt, poll};
 use openraft::entry::{Entry, EntryPayload};
-use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftStateMachine};
+use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftStateMachine, StorageHelper};
 use openraft::type_config::TypeConfigExt;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -82,8 +82,8 @@ async fn power_cut_keeps_synced_entries_without_gaps() {
         let (done, mut flushed) = TypeConfig::oneshot();
         log.append(chunk.to_vec(), IOFlushed::signal(done)).await.unwrap();
         assert_eq!(
-            read_all_entries(&mut log).await.len(),
-            10 * (part + 1),
+            log.try_get_log_entries(10 * part as u64..).await.unwrap(),
+            chunk,
             "entries should be readable before the sync"
         );
         assert!(poll!(&mut flushed).is_pending(), "the callback must wait for the sync");
@@ -102,27 +102,31 @@ async fn power_cut_keeps_synced_entries_without_gaps() {
     }
 }
 
-/// A quorum can commit entries before this replica has synced them. RocksDB may flush rows at any
-/// time, so writing them first could leave the state ahead of the log.
+/// A quorum can commit entries before this replica has synced them, and RocksDB may flush their
+/// rows at any time.
 #[tokio::test]
-async fn rows_are_written_only_once_their_entries_are_durable() {
+async fn state_that_is_ahead_of_the_log_counts_as_a_snapshot() {
     let temp = tempfile::tempdir().unwrap();
     let (fixture, syncer) = StoreFixture::open_unsynced(temp.path());
     let mut log = fixture.log(GROUP);
-    let mut machine = fixture.state_machine(GROUP).with_log(log.clone());
     let seed = seed::one();
     let entries = GroupModel::new(*seed, GROUP).next_entries(60);
     log.append(entries[..20].to_vec(), IOFlushed::noop()).await.unwrap();
-    for part in 0..2 {
-        let mut applied = Box::pin(apply(&mut machine, entries[20 * part..][..20].to_vec()));
-        assert!(poll!(&mut applied).is_pending(), "applying must wait for the sync");
-        GroupModel::at(*seed, GROUP, 20 * part as u64).assert_stored(&fixture.store);
-        syncer.round();
-        // Later entries that are not durable do not hold it back.
-        log.append(entries[20 * (part + 1)..][..20].to_vec(), IOFlushed::noop()).await.unwrap();
-        applied.await;
-    }
-    GroupModel::at(*seed, GROUP, 40).assert_stored(&fixture.store);
+    syncer.round();
+    log.append(entries[20..40].to_vec(), IOFlushed::noop()).await.unwrap();
+    apply(&mut fixture.state_machine(GROUP), entries[..40].to_vec()).await;
+    fixture.store.flush_state(true).unwrap();
+
+    let after_cut = copy_dir(temp.path());
+    let recovered = StoreFixture::open(after_cut.path());
+    let (mut log, mut machine) = (recovered.log(GROUP), recovered.state_machine(GROUP));
+    assert_eq!(read_all_entries(&mut log).await, entries[..20]);
+    StorageHelper::new(&mut log, &mut machine).with_id(1).get_initial_state().await.unwrap();
+    assert_eq!(log.get_log_state().await.unwrap().last_log_id, Some(entries[39].log_id));
+    append(&mut log, &entries[40..]).await;
+    assert_eq!(read_all_entries(&mut recovered.log(GROUP)).await, entries[40..]);
+    apply(&mut machine, entries[40..].to_vec()).await;
+    GroupModel::at(*seed, GROUP, 60).assert_stored(&recovered.store);
 }
 
 #[tokio::test]
