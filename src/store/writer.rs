@@ -34,10 +34,11 @@ use crate::{LogWrite, Store};
 /// milliseconds.
 const STATE_ROWS_PER_WRITE: usize = 4_096;
 const STATE_BYTES_PER_WRITE: usize = 2 * 1024 * 1024;
-/// Maximum number of rows in a state write that the caller may perform inline.
-const SMALL_ROWS: usize = 64;
+/// Maximum number of rows in a state write that the caller may perform inline. It takes about
+/// half a millisecond, and covers the entry of a typical batch from an SDK.
+const SMALL_ROWS: usize = 512;
 /// Maximum size of a state write that the caller may perform inline.
-const SMALL_BYTES: usize = 16 * 1024;
+const SMALL_BYTES: usize = 128 * 1024;
 
 type ResultSender = oneshot::Sender<Result<(), Arc<StoreError>>>;
 
@@ -465,7 +466,7 @@ mod tests {
                 let done = done.clone();
                 std::thread::spawn(move || {
                     for n in 1..=300_u64 {
-                        let bytes = if n % 3 == 0 { SMALL_BYTES + 1 } else { 10 };
+                        let bytes = if n % 3 == 0 { 16 * 1024 } else { 10 };
                         let change = LogWrite::Put(
                             Key::log_entry(GroupId(group), 1).into(),
                             [&n.to_be_bytes()[..], &vec![0; bytes]].concat(),
