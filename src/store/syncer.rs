@@ -57,9 +57,9 @@ impl Syncer {
         let shared = Arc::new(Shared::default());
         let syncer = Self { shared: shared.clone() };
         let thread = std::thread::Builder::new()
-            .name("wal-sync".into())
-            .spawn(move || critical::run("WAL syncer", || run(&store, &shared)))
-            .expect("failed to spawn the WAL syncer thread");
+            .name("log-sync".into())
+            .spawn(move || critical::run("log syncer", || run(&store, &shared)))
+            .expect("failed to spawn the log syncer thread");
         (syncer.clone(), SyncerThread { syncer, thread: Some(thread) })
     }
 
@@ -118,7 +118,7 @@ impl Drop for SyncerThread {
         self.syncer.stop();
         if let Some(thread) = self.thread.take() {
             let joined = thread.join();
-            assert!(joined.is_ok() || std::thread::panicking(), "WAL syncer thread panicked");
+            assert!(joined.is_ok() || std::thread::panicking(), "log syncer thread panicked");
         }
     }
 }

@@ -4,7 +4,7 @@
 use std::process::{Command, Stdio};
 
 /// Name of the server thread that syncs the Raft log.
-const THREAD: &str = "wal-sync";
+const THREAD: &str = "log-sync";
 /// `strace` expression that delays the next two syncs of each traced thread by 200 ms.
 const DELAY: &str = "inject=fdatasync,fsync:delay_exit=200000:when=1..2";
 /// Seconds until `strace` is stopped.

@@ -73,7 +73,7 @@ const CRITICAL: [&str; 7] = [
     "file deleter",
     "disk reclaimer",
     "JWT key loader",
-    "WAL syncer",
+    "log syncer",
     "store writer",
 ];
 /// Like [`CRITICAL`], for components that run on a node with peers.
@@ -196,7 +196,7 @@ fn only_the_faulty_binary_reads_fault_variables() {
             .args(ANY_PORTS)
             .current_dir(&directory);
         // A binary that reads either variable fails to start.
-        command.env(FAULTS_VARIABLE, "no-such-fault").env(PANIC_VARIABLE, "WAL syncer");
+        command.env(FAULTS_VARIABLE, "no-such-fault").env(PANIC_VARIABLE, "log syncer");
         command
     };
     let node =
