@@ -15,7 +15,9 @@ use boomerang_store::LogWrite;
 use boomerang_testkit::seed;
 use futures::{StreamExt, TryStreamExt, poll};
 use openraft::entry::{Entry, EntryPayload};
-use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftStateMachine, StorageHelper};
+use openraft::storage::{
+    IOFlushed, RaftLogReader, RaftLogStorage, RaftStateMachine, StorageHelper,
+};
 use openraft::type_config::TypeConfigExt;
 use rand::RngExt;
 use rand::rngs::StdRng;

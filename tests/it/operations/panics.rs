@@ -18,7 +18,7 @@ use crate::common::node::{
 use crate::common::{TIMEOUT, eventually};
 
 /// Components that run on every node.
-const ALWAYS: [&str; 27] = [
+const ALWAYS: [&str; 28] = [
     "last run recorder",
     "dispatcher",
     "shard leadership watcher",
