@@ -6,7 +6,8 @@
 //! the reports together with the claim, and ahead of it.
 //!
 //! The reports are proposed on their own as soon as the claim finds no job, fails, is cancelled or
-//! goes to another node. A held report has no permit, so it cannot block other claims.
+//! goes to another node. A held report has no permit, so it cannot block other claims. Its memory
+//! is charged only as a part of the request, so it must not outlive the request without a permit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use std::time::Duration;
 use boomerang_core::locks::Mutex;
 use boomerang_schema::rows::jobs::Report;
 use boomerang_shard::jobs::{JobRequest, Lease};
+use tokio_util::sync::CancellationToken;
 
 use super::state::{JobProposal, propose_together};
 use crate::Service;
@@ -30,6 +32,7 @@ pub(super) struct HeldReports {
     node: Arc<Node>,
     /// `None` once they have been proposed. Later reports are not held.
     reports: Mutex<Option<Vec<JobProposal>>>,
+    request_ended: CancellationToken,
 }
 
 /// Runs a worker's reports and its claim concurrently, and returns the result of the claim. Both
@@ -39,8 +42,12 @@ pub async fn report_and_claim<T>(
     reports: impl Future<Output = ()> + Unpin,
     mut claim: impl Future<Output = T> + Unpin,
 ) -> T {
-    let held = HeldReports { node: service.node.clone(), reports: Mutex::new(Some(Vec::new())) };
-    let held = Arc::new(held);
+    let held = Arc::new(HeldReports {
+        node: service.node.clone(),
+        reports: Mutex::new(Some(Vec::new())),
+        request_ended: CancellationToken::new(),
+    });
+    let _guard = RequestGuard(&held);
     let claim = async {
         let response = tokio::time::timeout(HOLD_MAX, &mut claim).await;
         held.release();
@@ -72,12 +79,20 @@ pub(super) fn combine(proposal: JobProposal) -> Vec<JobProposal> {
 }
 
 impl HeldReports {
-    /// Proposes the reports without a claim.
+    /// Proposes the reports without a claim. Drops those that still wait for a permit when the
+    /// request ends.
     pub fn release(&self) {
         let reports = self.reports.lock().take().unwrap_or_default();
         if !reports.is_empty() {
             let node = self.node.clone();
-            tokio::spawn(async move { propose_together(&node, reports).await });
+            let request_ended = self.request_ended.clone();
+            tokio::spawn(async move {
+                tokio::select! {
+                    biased;
+                    () = propose_together(&node, reports) => {}
+                    () = request_ended.cancelled() => {}
+                }
+            });
         }
     }
 
@@ -92,8 +107,12 @@ impl HeldReports {
     }
 }
 
-impl Drop for HeldReports {
+/// Takes the reports back when the request ends, because a busy matcher may keep its poll longer.
+struct RequestGuard<'a>(&'a HeldReports);
+
+impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
-        self.release();
+        self.0.release();
+        self.0.request_ended.cancel();
     }
 }

@@ -4,7 +4,7 @@ use boomerang_core::Fence;
 use futures::FutureExt;
 
 use super::*;
-use crate::jobs::held_reports::{HOLD_MAX, report_and_claim};
+use crate::jobs::held_reports::{HOLD_MAX, current, report_and_claim};
 
 /// The index of the log entry that granted the lease.
 fn log_index(lease: &Lease) -> u64 {
@@ -76,7 +76,12 @@ async fn report_is_stored_if_its_claim_hangs_or_is_cancelled() {
         fixture.submit([named("a")]).await;
         let lease = fixture.claim_one().await;
         let report = Box::pin(fixture.finish(&lease, Outcome::Complete).map(drop));
-        let claim = futures::future::pending::<()>();
+        // Like a busy matcher, this refers to the reports after the request has ended.
+        let matcher = std::cell::OnceCell::new();
+        let claim = Box::pin(async {
+            assert!(matcher.get_or_init(current).is_some());
+            futures::future::pending::<()>().await;
+        });
         let request = Box::pin(report_and_claim(&fixture.test_node.service, report, claim));
         if is_cancelled {
             assert!(request.now_or_never().is_none());
@@ -88,6 +93,23 @@ async fn report_is_stored_if_its_claim_hangs_or_is_cancelled() {
         let state = fixture.get(&job(&lease).job_id, 0).await.unwrap().state();
         assert_eq!(state, job::State::Succeeded, "cancelled: {is_cancelled}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn report_without_a_permit_does_not_outlive_its_request() {
+    let fixture = Fixture::start(QueueSettings::default()).await;
+    fixture.submit([named("a")]).await;
+    let lease = fixture.claim_one().await;
+    let budget = &fixture.test_node.node.budgets.proposals;
+    let whole_budget = budget.charge(fixture.worker.caller.holder(), budget.capacity());
+    let report = Box::pin(fixture.finish(&lease, Outcome::Complete).map(drop));
+    let request = report_and_claim(&fixture.test_node.service, report, futures::future::ready(()));
+    assert!(timeout(SECOND, Box::pin(request)).await.is_err(), "the report should wait");
+    sleep(SECOND).await;
+    drop(whole_budget);
+    sleep(SECOND).await;
+    let state = fixture.get(&job(&lease).job_id, 0).await.unwrap().state();
+    assert_ne!(state, job::State::Succeeded);
 }
 
 #[tokio::test(start_paused = true)]
