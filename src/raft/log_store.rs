@@ -226,30 +226,8 @@ impl LogStore {
         if from >= until {
             return Ok(Vec::new());
         }
-        loop {
-            let first = {
-                let cache = self.cache();
-                if let Some(entries) = cache.get(from, until) {
-                    return Ok(entries);
-                }
-                cache.entries.front().map(RaftEntry::index)
-            };
-            let entries = self.stored_chunk(from, until)?;
-            if !entries.is_empty() {
-                return Ok(entries);
-            }
-            // The disk has no entries in the range. Normally this means that everything before the
-            // first cached entry was purged, so the result starts at that entry. However, during
-            // the disk read, cached entries may have been written and then evicted. If the first
-            // cached entry has changed, retry.
-            let cache = self.cache();
-            let Some(first) = first.filter(|first| (from..until).contains(first)) else {
-                return Ok(Vec::new());
-            };
-            if cache.entries.front().is_some_and(|entry| entry.index() == first) {
-                return Ok(cache.get(first, until).unwrap_or_default());
-            }
-        }
+        let cached = self.cache().get(from, until);
+        cached.map_or_else(|| self.stored_chunk(from, until), Ok)
     }
 
     fn cache(&self) -> MutexGuard<'_, TailCache> {
@@ -262,7 +240,7 @@ impl LogStore {
         self.store.scan_log_bytes(&from, until, CHUNK_ENTRIES, REPLICATED_BYTES_MAX)
     }
 
-    /// Like [`Self::chunk`], but reads only from disk.
+    /// Like [`Self::chunk`], but bypasses the cache.
     fn stored_chunk(&self, from: u64, until: u64) -> Result<Vec<LogEntry>, StoreError> {
         let until_key = if until == u64::MAX {
             Key::log_end(self.group)
