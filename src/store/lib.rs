@@ -49,6 +49,7 @@ use std::time::Duration;
 
 use activity::StoreActivity;
 use boomerang_base::blocking;
+use boomerang_base::files::if_found;
 use boomerang_core::GroupId;
 use boomerang_faults::Fault;
 #[cfg(test)]
@@ -67,7 +68,7 @@ use log::files::Directory;
 use log::{Log, SEGMENT_BYTES};
 pub use log::{LogWrite, Row};
 use reclaim::Reclaimer;
-use rocks::RocksEngine;
+use rocks::{CORRUPTION_FILE, RocksEngine};
 use sync_marker::SyncMarker;
 
 /// Sorts after every key of the log.
@@ -120,17 +121,19 @@ impl Store {
     /// The corruption error, if any, that an earlier process encountered and recorded while using
     /// the database at `path`.
     pub fn recorded_corruption(path: &Path) -> Option<String> {
-        rocks::recorded_corruption(path)
+        std::fs::read_to_string(path.join(CORRUPTION_FILE)).ok()
     }
 
     /// Writes the record that [`Store::recorded_corruption`] reads.
     pub fn record_corruption(path: &Path, reason: &str) -> Result<(), StoreError> {
-        rocks::record_corruption(path, reason)
+        std::fs::write(path.join(CORRUPTION_FILE), reason)
+            .map_err(StoreError::file("write the corruption record in", path))
     }
 
     /// Deletes the record that [`Store::recorded_corruption`] reads.
     pub fn clear_recorded_corruption(path: &Path) -> Result<(), StoreError> {
-        rocks::clear_recorded_corruption(path)
+        let removed = if_found(std::fs::remove_file(path.join(CORRUPTION_FILE))).map(drop);
+        removed.map_err(StoreError::file("remove the corruption record in", path))
     }
 
     fn new(log: Arc<Log>, engine: impl Engine + 'static) -> Self {

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Once, Weak};
 use std::time::Duration;
 
-use boomerang_base::files::if_found;
 use boomerang_base::threads;
 use boomerang_core::GroupId;
 use boomerang_core::locks::Mutex;
@@ -195,24 +194,7 @@ fn has_space_to_compact(dir: &Path, bytes: u64) -> bool {
 }
 
 /// File in the database directory that records a corruption error for the next startup.
-const CORRUPTION_FILE: &str = "corruption-detected";
-
-/// The corruption error, if any, that an earlier process encountered and recorded while using the
-/// database at `path`.
-pub(crate) fn recorded_corruption(path: &Path) -> Option<String> {
-    std::fs::read_to_string(path.join(CORRUPTION_FILE)).ok()
-}
-
-pub(crate) fn record_corruption(path: &Path, reason: &str) -> Result<(), StoreError> {
-    std::fs::write(path.join(CORRUPTION_FILE), reason)
-        .map_err(StoreError::file("write the corruption record in", path))
-}
-
-/// Deletes the record of a corruption error, once the caller has handled it.
-pub(crate) fn clear_recorded_corruption(path: &Path) -> Result<(), StoreError> {
-    let removed = if_found(std::fs::remove_file(path.join(CORRUPTION_FILE))).map(drop);
-    removed.map_err(StoreError::file("remove the corruption record in", path))
-}
+pub(crate) const CORRUPTION_FILE: &str = "corruption-detected";
 
 /// Whether the error shows that a file's bytes differ from those written. Only such an error
 /// justifies rebuilding this node's replicas. Other RocksDB corruption errors may come from a
@@ -982,6 +964,7 @@ mod tests {
     use std::ops::ControlFlow;
 
     use super::*;
+    use crate::Store;
 
     fn key(n: u32) -> Key {
         Key::from_stored([&[0, 1, 1][..], &n.to_be_bytes()].concat())
@@ -1279,19 +1262,19 @@ mod tests {
                 .is_err()
         );
         assert_eq!(
-            recorded_corruption(temp.path()),
+            Store::recorded_corruption(temp.path()),
             None,
             "a read-only engine should record nothing"
         );
         let engine = open();
         assert_eq!(
-            recorded_corruption(temp.path()),
+            Store::recorded_corruption(temp.path()),
             None,
             "opening should not read the corrupt block"
         );
         let error = engine.scan(&Key::first(), &key(u32::MAX), &mut |_| ControlFlow::Continue(()));
         assert!(error.unwrap_err().is_corruption());
-        assert!(recorded_corruption(temp.path()).unwrap().contains("checksum"));
+        assert!(Store::recorded_corruption(temp.path()).unwrap().contains("checksum"));
         let keys: Vec<Key> = (0..10_000).map(key).collect();
         assert!(
             engine.get_state_many(&keys).is_err_and(|error| error.is_corruption()),
