@@ -24,6 +24,7 @@ use rand::{RngExt, SeedableRng};
 use super::fixture::{StoreFixture, append, apply, copy_dir};
 use super::log::read_all_entries;
 use super::model::{GroupModel, TERM, group_rows};
+use crate::log_store::LogStore;
 use crate::types::{TypeConfig, Vote, log_id};
 
 const GROUP: GroupId = GroupId(1);
@@ -151,8 +152,18 @@ async fn churn(dir: &Path, seed: u64) {
     futures::future::join_all(groups).await;
 }
 
-async fn churn_group(fixture: Arc<StoreFixture>, group: GroupId, seed: u64) {
+/// Opens a group's log. If the state is ahead of it, purges it up to the state, as openraft does.
+async fn recovered_log(fixture: &StoreFixture, group: GroupId) -> LogStore {
     let mut log = fixture.log(group);
+    let last = log.get_log_state().await.unwrap().last_log_id;
+    if let Some(applied) = fixture.state_machine(group).applied().filter(|id| Some(*id) > last) {
+        log.purge(applied).await.unwrap();
+    }
+    log
+}
+
+async fn churn_group(fixture: Arc<StoreFixture>, group: GroupId, seed: u64) {
+    let mut log = recovered_log(&fixture, group).await;
     let mut machine = fixture.state_machine(group);
     let next = log.get_log_state().await.unwrap().last_log_id.map_or(0, |id| id.index + 1);
     let applied = machine.applied_state().await.unwrap().0.map_or(0, |id| id.index + 1);
@@ -223,7 +234,7 @@ async fn state_matches_applied_index_after_random_kills() {
         for group in CHURN_GROUPS {
             let max_acknowledged =
                 |kind: &str| acknowledged.get(&(kind.to_owned(), group.0)).copied().unwrap_or(0);
-            let mut log = fixture.log(group);
+            let mut log = recovered_log(&fixture, group).await;
             let entries = read_all_entries(&mut log).await;
             let state = log.get_log_state().await.unwrap();
             let last = state.last_log_id.map_or(0, |id| id.index);
@@ -241,10 +252,6 @@ async fn state_matches_applied_index_after_random_kills() {
             let mut machine = fixture.state_machine(group);
             let applied = machine.applied_state().await.unwrap().0;
             let applied_next = applied.map_or(0, |id| id.index + 1);
-            assert!(
-                applied <= state.last_log_id,
-                "round {round} {group}: the state should not be ahead of its log"
-            );
             assert!(
                 state.last_purged_log_id <= applied,
                 "round {round} {group}: the state should cover every purged entry"
@@ -291,6 +298,7 @@ async fn purge(dir: &Path, seed: u64) {
         "later entries should be applied in memory only"
     );
     log.purge(log_id(TERM, PURGED_UP_TO)).await.unwrap();
+    fixture.writer.wait_until_written().await.unwrap();
     report_and_wait_for_kill("purged").await;
 }
 
