@@ -28,7 +28,7 @@ const LABEL_BYTES_MAX: usize = 2 * 128 + 1 + 40;
 /// A node counts at most this many tasks with one label.
 const COUNT_MAX: u64 = 1_000;
 /// A page ends at the next label once it has cost this much. Reading one row costs 1.
-const COST_MAX: usize = 200_000;
+const COST_MAX: usize = 50_000;
 const SEEK_COST: usize = 16;
 /// First character of this list's page tokens.
 const TOKEN_PREFIX: char = 'u';
