@@ -9,5 +9,5 @@ mod log;
 libfuzzer_sys::fuzz_target!(|script: &[u8]| {
     // The segments' salts are random, and a failure must reproduce.
     boomerang_base::random::seed_this_thread(Some(0));
-    log::model::run(script, &mut log::model::Coverage::default());
+    log::test_util::model::run(script, &mut log::test_util::model::Coverage::default());
 });

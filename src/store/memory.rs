@@ -1,4 +1,4 @@
-//! A disk for simulations: the real log on [simulated files](crate::log::simulated), and an
+//! A disk for simulations: the real log on [simulated files](crate::log::test_util::simulated), and an
 //! in-memory engine that models RocksDB. A crash keeps only the flushed state.
 //!
 //! The engine also checks the rules for write-once rows, and panics on a violation. In RocksDB,
@@ -26,8 +26,8 @@ use crate::engine::{
     BorrowedRow, Chunk, Chunks, Engine, Export, PinnedRows, RowVisitor, StagedRows, StateSnapshot,
 };
 use crate::log::Log;
-pub use crate::log::simulated::Crash;
-use crate::log::simulated::SimulatedFiles;
+pub use crate::log::test_util::simulated::Crash;
+use crate::log::test_util::simulated::SimulatedFiles;
 use crate::snapshot::Page;
 use crate::{Row, Store};
 

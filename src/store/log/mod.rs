@@ -21,12 +21,10 @@
 
 pub mod files;
 mod index;
-#[cfg(any(test, feature = "test-util"))]
-pub mod model;
 mod output;
 mod record;
 #[cfg(any(test, feature = "test-util"))]
-pub mod simulated;
+pub mod test_util;
 #[cfg(test)]
 mod tests;
 

@@ -4,8 +4,8 @@ use boomerang_core::GroupId;
 use rand::{Rng, SeedableRng};
 
 use super::files::Directory;
-use super::model::{self, Coverage};
-use super::simulated::{Crash, SimulatedFiles};
+use super::test_util::model::{self, Coverage};
+use super::test_util::simulated::{Crash, SimulatedFiles};
 use super::*;
 
 const SMALL_SEGMENT: usize = 4096;

@@ -9,7 +9,7 @@ use boomerang_core::locks::{Mutex, MutexGuard};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use super::files::{File, Files};
+use crate::log::files::{File, Files};
 
 /// Writes are torn at multiples of this. A real sector is larger, but so are real records.
 const SECTOR_BYTES: usize = 32;

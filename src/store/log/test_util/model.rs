@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use boomerang_schema::keys::Key;
 
-use super::files::Files;
 use super::simulated::{Crash, SimulatedFiles};
-use super::{Log, LogWrite, Row};
+use crate::log::files::Files;
+use crate::log::{Log, LogWrite, Row};
 
 /// Small, so that a short script recycles segments.
 const SEGMENT_BYTES: usize = 1024;
