@@ -156,7 +156,7 @@ impl Reclaimer {
         self.shared.needs_space.load(Relaxed)
     }
 
-    /// Starts compacting however little is dead, unless that is already under way.
+    /// Starts a compaction even if few rows are dead, unless one is already running.
     pub fn compact_now(&self) {
         let bytes_before = self.shared.file_bytes();
         let progress = CompactionProgress { is_running: true, bytes_before, ..Default::default() };
@@ -344,7 +344,7 @@ impl Shared {
             Blobs::Rewrite => self.blob_bytes().saturating_sub(self.garbage_bytes()),
         };
         // The compaction first flushes the memtables.
-        let room = free_bytes.saturating_sub(self.memtable_bytes() + copied_blob_bytes);
+        let output_space = free_bytes.saturating_sub(self.memtable_bytes() + copied_blob_bytes);
         let set_option = |option: &str, value: &str| {
             // The option takes effect even if a full disk prevents RocksDB from recording it.
             let _ = self.db.set_options_cf(&family, &[(option, value)]);
@@ -352,13 +352,15 @@ impl Shared {
         let set_file_bytes = |bytes: u64| set_option("target_file_size_base", &bytes.to_string());
         // A compaction that fills the disk can make a log write fail, which stops the node. So a
         // sample is not good enough here.
-        let is_cramped = room < space_to_compact(sst_bytes);
-        if is_cramped {
+        let is_space_short = output_space < space_to_compact(sst_bytes);
+        if is_space_short {
             let output_bytes = match self.has_snapshots() {
                 true => sst_bytes,
-                false => self.live_bytes(&[], &KEY_MAX, room.min(sst_bytes))?.min(sst_bytes),
+                false => {
+                    self.live_bytes(&[], &KEY_MAX, output_space.min(sst_bytes))?.min(sst_bytes)
+                }
             };
-            if room < output_bytes + output_bytes / 4 + MARGIN_BYTES {
+            if output_space < output_bytes + output_bytes / 4 + MARGIN_BYTES {
                 return Err(ReclaimError::NoSpace(free_bytes));
             }
             set_file_bytes((output_bytes / 16).clamp(MIB, FILE_BYTES));
@@ -377,7 +379,7 @@ impl Shared {
         if blobs == Blobs::Rewrite {
             set_option("enable_blob_garbage_collection", "false");
         }
-        if is_cramped {
+        if is_space_short {
             set_file_bytes(FILE_BYTES);
         }
         // RocksDB's C API drops the compaction's status, but success replaces every file.

@@ -403,7 +403,7 @@ impl Log {
 
 impl Drop for Log {
     fn drop(&mut self) {
-        // No caller was told that these records are durable, so an error loses nothing.
+        // These records were never acknowledged, so an error loses nothing.
         if !std::thread::panicking() {
             let _ = self.flush();
         }

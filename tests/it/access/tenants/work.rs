@@ -56,7 +56,7 @@ impl Tenants {
         self.assert_isolated_with(|| flood.clone(), in_flight, || request.clone()).await;
     }
 
-    /// Like [`Self::assert_isolated`], but builds each request anew.
+    /// Like [`Self::assert_isolated`], but builds a new request each time.
     async fn assert_isolated_with<F: Request, R: Request>(
         &self,
         flood: impl Fn() -> F,
