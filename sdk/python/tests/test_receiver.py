@@ -8,6 +8,7 @@ import hashlib
 import hmac
 import io
 import time
+from collections.abc import Callable
 from typing import Any
 from wsgiref.util import setup_testing_defaults
 
@@ -56,30 +57,31 @@ def test_standard_webhooks_test_vector_verifies() -> None:
         verify(keys, headers, b'{"test": 2432232315}', now=1614265330, tolerance=0)
 
 
+# The headers are built when the test runs, because their timestamp would age after collection.
 @pytest.mark.parametrize(
-    ("headers", "body", "status"),
+    ("sign", "body", "status"),
     [
-        (signed_headers(), BODY, 204),
-        (signed_headers(secret="plain text"), BODY, 204),
-        (signed_headers(age=270), BODY, 204),
-        (signed_headers(age=330), BODY, 401),
-        (signed_headers(age=-330), BODY, 401),
-        (signed_headers(), BODY + b" ", 401),
-        (signed_headers(secret="whsec_b3RoZXI="), BODY, 401),
-        ({**signed_headers(), "webhook-id": "t.1", "X-Boomerang-Occurrence": "1"}, BODY, 401),
-        (signed_headers(X_Boomerang_Task_Id="u"), BODY, 401),
-        (signed_headers(X_Boomerang_Occurrence="1"), BODY, 401),
-        (signed_headers(X_Boomerang_Dead_Letter="t@5", X_Boomerang_Dead_Attempts="3"), BODY, 401),
-        ({**signed_headers(), "webhook-signature": "v1,é"}, BODY, 401),
-        ({**signed_headers(), "webhook-signature": "v1,x " + signed_headers()["webhook-signature"]}, BODY, 204),
-        ({}, BODY, 401),
-        (signed_headers(X_Boomerang_Fence="1"), BODY, 400),
-        (signed_headers(X_Boomerang_Attempt="x"), BODY, 400),
+        (signed_headers, BODY, 204),
+        (lambda: signed_headers(secret="plain text"), BODY, 204),
+        (lambda: signed_headers(age=270), BODY, 204),
+        (lambda: signed_headers(age=330), BODY, 401),
+        (lambda: signed_headers(age=-330), BODY, 401),
+        (signed_headers, BODY + b" ", 401),
+        (lambda: signed_headers(secret="whsec_b3RoZXI="), BODY, 401),
+        (lambda: {**signed_headers(), "webhook-id": "t.1", "X-Boomerang-Occurrence": "1"}, BODY, 401),
+        (lambda: signed_headers(X_Boomerang_Task_Id="u"), BODY, 401),
+        (lambda: signed_headers(X_Boomerang_Occurrence="1"), BODY, 401),
+        (lambda: signed_headers(X_Boomerang_Dead_Letter="t@5", X_Boomerang_Dead_Attempts="3"), BODY, 401),
+        (lambda: {**signed_headers(), "webhook-signature": "v1,é"}, BODY, 401),
+        (lambda: {**signed_headers(), "webhook-signature": "v1,x " + signed_headers()["webhook-signature"]}, BODY, 204),
+        (dict, BODY, 401),
+        (lambda: signed_headers(X_Boomerang_Fence="1"), BODY, 400),
+        (lambda: signed_headers(X_Boomerang_Attempt="x"), BODY, 400),
     ],
 )
-def test_only_correctly_signed_deliveries_are_accepted(headers: dict[str, str], body: bytes, status: int) -> None:
+def test_only_correctly_signed_deliveries_are_accepted(sign: Callable[[], dict[str, str]], body: bytes, status: int) -> None:
     seen: list[Delivery] = []
-    response = Receiver(seen.append, secrets=["plain text", SECRET]).handle(headers, body)
+    response = Receiver(seen.append, secrets=["plain text", SECRET]).handle(sign(), body)
     assert response.status == status, response.body
     assert len(seen) == (status == 204)
 
