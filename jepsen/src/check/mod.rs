@@ -68,6 +68,9 @@ impl Default for Limits {
     }
 }
 
+/// Starts the violation of a checker that had nothing to check.
+const NOTHING_CHECKED: &str = "nothing was checked";
+
 /// The result of one checker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Verdict {
@@ -93,6 +96,11 @@ pub struct Violation {
 impl Verdict {
     pub fn holds(&self) -> bool {
         self.violations.is_empty()
+    }
+
+    /// Whether the only violation is that the checker had nothing to check.
+    pub fn is_vacuous(&self) -> bool {
+        matches!(&self.violations[..], [only] if only.what.starts_with(NOTHING_CHECKED))
     }
 
     /// The count with this name, or 0 if there is none.

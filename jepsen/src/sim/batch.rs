@@ -1,5 +1,6 @@
 //! Runs simulations for a range of seeds in parallel, stopping at the first violation.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -8,6 +9,7 @@ use boomerang_faults::Fault;
 use tracing::subscriber::NoSubscriber;
 
 use super::{Outcome, Plan, run};
+use crate::check::Verdict;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -39,6 +41,34 @@ pub struct FailedRun {
     pub command: String,
 }
 
+/// Tracks the checkers that had nothing to check. That happens by chance in a few seeds, but means
+/// that the workload is broken if it happens in most.
+#[derive(Default)]
+struct Coverage(BTreeMap<&'static str, CheckerCoverage>);
+
+#[derive(Default)]
+struct CheckerCoverage {
+    runs: usize,
+    vacuous_seeds: Vec<u64>,
+}
+
+impl Coverage {
+    fn record(&mut self, seed: u64, verdicts: &[Verdict]) {
+        for verdict in verdicts {
+            let checker = self.0.entry(verdict.checker).or_default();
+            checker.runs += 1;
+            checker.vacuous_seeds.extend(verdict.is_vacuous().then_some(seed));
+        }
+    }
+
+    /// A seed that shows a checker which had nothing to check in at least half of its runs.
+    fn failing_seed(&self) -> Option<u64> {
+        let is_failing =
+            |checker: &&CheckerCoverage| 2 * checker.vacuous_seeds.len() >= checker.runs;
+        self.0.values().find(is_failing)?.vacuous_seeds.first().copied()
+    }
+}
+
 /// Runs simulations until all have passed or one fails, reporting progress through `progress`.
 pub fn run_batch(settings: &BatchSettings, progress: impl Fn(&str) + Sync) -> Summary {
     let started = Instant::now();
@@ -48,6 +78,11 @@ pub fn run_batch(settings: &BatchSettings, progress: impl Fn(&str) + Sync) -> Su
     let stop = AtomicBool::new(false);
     let failure = Mutex::new(None);
     let last_report = Mutex::new(started);
+    let coverage = Mutex::new(Coverage::default());
+    let run_seed =
+        |seed| run(seed, &Plan { inject: settings.inject.clone(), ..Plan::from_seed(seed) });
+    let failed_run =
+        |outcome: Outcome| FailedRun { command: command(outcome.seed, &settings.inject), outcome };
     let work = || {
         // Nodes log many errors during faults, so logging is enabled only if the batch has just one
         // simulation.
@@ -59,17 +94,13 @@ pub fn run_batch(settings: &BatchSettings, progress: impl Fn(&str) + Sync) -> Su
                 return;
             }
             let seed = settings.seed + run_index;
-            let outcome =
-                run(seed, &Plan { inject: settings.inject.clone(), ..Plan::from_seed(seed) });
+            let outcome = run_seed(seed);
+            coverage.lock().record(seed, &outcome.verdicts);
             events.fetch_add(outcome.history.events.len() as u64, Ordering::SeqCst);
             let finished_runs = finished_runs.fetch_add(1, Ordering::SeqCst) + 1;
-            if !outcome.holds() {
+            if outcome.verdicts.iter().any(|verdict| !verdict.holds() && !verdict.is_vacuous()) {
                 stop.store(true, Ordering::SeqCst);
-                let mut failure = failure.lock();
-                failure.get_or_insert_with(|| FailedRun {
-                    command: command(seed, &settings.inject),
-                    outcome,
-                });
+                failure.lock().get_or_insert_with(|| failed_run(outcome));
                 return;
             }
             let mut last_report = last_report.lock();
@@ -84,11 +115,13 @@ pub fn run_batch(settings: &BatchSettings, progress: impl Fn(&str) + Sync) -> Su
             scope.spawn(work);
         }
     });
+    let uncovered = || coverage.into_inner().failing_seed().map(run_seed).map(failed_run);
+    let failure = failure.into_inner().or_else(uncovered);
     Summary {
         runs: finished_runs.into_inner(),
         events: events.into_inner(),
         elapsed: started.elapsed(),
-        failure: failure.into_inner(),
+        failure,
     }
 }
 
@@ -97,4 +130,25 @@ fn command(seed: u64, inject: &[Fault]) -> String {
     let inject =
         if names.is_empty() { String::new() } else { format!(" --inject {}", names.join(",")) };
     format!("jepsen sim --runs 1 --seed {seed}{inject}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::check::work::fixtures::{HistoryBuilder, LIMITS};
+
+    #[test]
+    fn checker_fails_only_if_it_is_usually_vacuous() {
+        let history = HistoryBuilder::new().submitted(0, 1, 0).history();
+        let verdicts = crate::check::all(&history, &LIMITS);
+        let vacuous = verdicts.into_iter().find(Verdict::is_vacuous).unwrap();
+        let exercised = [Verdict { violations: Vec::new(), ..vacuous.clone() }];
+
+        let mut coverage = Coverage::default();
+        coverage.record(7, &[vacuous]);
+        assert_eq!(coverage.failing_seed(), Some(7));
+        coverage.record(8, &exercised);
+        coverage.record(9, &exercised);
+        assert_eq!(coverage.failing_seed(), None);
+    }
 }
