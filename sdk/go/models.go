@@ -300,6 +300,8 @@ type DeadLetter struct {
 	// Status of the copy sent to destination: unset if there is no copy, in progress (followed by
 	// the last error, if any) until it is delivered, delivered, or the error if it was given up.
 	Copy string `json:"copy,omitzero"`
+	// The key of the task or job, if it has one.
+	Key string `json:"key,omitzero"`
 	// The job that the task could not submit, instead of a payload.
 	JobTemplate *JobTemplate `json:"job_template,omitzero"`
 }
@@ -356,6 +358,11 @@ type DeadLetterFilter struct {
 	Error string `json:"error,omitzero"`
 	// Matches the dead letter of this job.
 	Job string `json:"job,omitzero"`
+	// Matches dead letters whose task or job has this key.
+	Key string `json:"key,omitzero"`
+	// Matches dead letters that have all of these labels. Each is key=value for an exact match, or
+	// key=prefix* for a prefix match.
+	Label []string `json:"label,omitzero"`
 	// Maximum number of dead letters per page or request.
 	Limit int `json:"limit,omitzero"`
 	// next from the previous response; use the same filter.
@@ -471,6 +478,8 @@ type Destination struct {
 	// Brokers only: which of username, password, token, nkey, tls.ca, tls.cert and tls.key are
 	// stored.
 	CredentialNames []string `json:"credential_names,omitzero"`
+	// Kafka with a password only: plain, scram-sha-256 or scram-sha-512.
+	Mechanism string `json:"mechanism,omitzero"`
 }
 
 func (v Destination) MarshalJSON() (data []byte, err error) {
@@ -734,8 +743,7 @@ type Job struct {
 	Name       string            `json:"name,omitzero"`
 	Labels     map[string]string `json:"labels"`
 	Command    Command           `json:"command,omitzero"`
-	// Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
-	// command or container.
+	// Name of the function that the worker calls, if the job has one.
 	Handler string `json:"handler,omitzero"`
 	// The complete environment of the command. Nothing is inherited from the worker.
 	Env        map[string]string `json:"env,omitzero"`
@@ -1032,6 +1040,13 @@ type JobFilter struct {
 	EndedAfter time.Time `json:"ended_after,omitzero"`
 	// Matches jobs that finished before this time.
 	EndedBefore time.Time `json:"ended_before,omitzero"`
+	// Matches failed and retrying jobs whose latest error equals this text, once the IDs, numbers
+	// and paths in both are replaced. Takes the cause of a failure group, or an error. Uses an
+	// index.
+	Cause string `json:"cause,omitzero"`
+	// Matches failed and retrying jobs whose latest failure was at or after this time. Uses an
+	// index.
+	FailedAfter time.Time `json:"failed_after,omitzero"`
 }
 
 func (v JobFilter) MarshalJSON() (data []byte, err error) {
@@ -1042,11 +1057,13 @@ func (v JobFilter) MarshalJSON() (data []byte, err error) {
 		CreatedBefore timestamp `json:"created_before,omitzero"`
 		EndedAfter    timestamp `json:"ended_after,omitzero"`
 		EndedBefore   timestamp `json:"ended_before,omitzero"`
+		FailedAfter   timestamp `json:"failed_after,omitzero"`
 	}{plain: (*plain)(&v)}
 	w.CreatedAfter = timestamp(v.CreatedAfter)
 	w.CreatedBefore = timestamp(v.CreatedBefore)
 	w.EndedAfter = timestamp(v.EndedAfter)
 	w.EndedBefore = timestamp(v.EndedBefore)
+	w.FailedAfter = timestamp(v.FailedAfter)
 	return marshal(w)
 }
 
@@ -1058,12 +1075,14 @@ func (v *JobFilter) UnmarshalJSON(data []byte) error {
 		CreatedBefore timestamp `json:"created_before,omitzero"`
 		EndedAfter    timestamp `json:"ended_after,omitzero"`
 		EndedBefore   timestamp `json:"ended_before,omitzero"`
+		FailedAfter   timestamp `json:"failed_after,omitzero"`
 	}{plain: (*plain)(v)}
 	err := json.Unmarshal(data, &w)
 	v.CreatedAfter = time.Time(w.CreatedAfter)
 	v.CreatedBefore = time.Time(w.CreatedBefore)
 	v.EndedAfter = time.Time(w.EndedAfter)
 	v.EndedBefore = time.Time(w.EndedBefore)
+	v.FailedAfter = time.Time(w.FailedAfter)
 	return err
 }
 
@@ -1433,6 +1452,11 @@ type ListDeadLettersOptions struct {
 	Error string `json:"error,omitzero"`
 	// Matches the dead letter of this job.
 	Job string `json:"job,omitzero"`
+	// Matches dead letters whose task or job has this key.
+	Key string `json:"key,omitzero"`
+	// Matches dead letters that have all of these labels. Each is key=value for an exact match, or
+	// key=prefix* for a prefix match.
+	Label []string `json:"label,omitzero"`
 	// Maximum number of dead letters per page or request.
 	Limit int `json:"limit,omitzero"`
 }
@@ -1529,6 +1553,13 @@ type ListJobsOptions struct {
 	EndedAfter time.Time `json:"ended_after,omitzero"`
 	// Matches jobs that finished before this time.
 	EndedBefore time.Time `json:"ended_before,omitzero"`
+	// Matches failed and retrying jobs whose latest error equals this text, once the IDs, numbers
+	// and paths in both are replaced. Takes the cause of a failure group, or an error. Uses an
+	// index.
+	Cause string `json:"cause,omitzero"`
+	// Matches failed and retrying jobs whose latest failure was at or after this time. Uses an
+	// index.
+	FailedAfter time.Time `json:"failed_after,omitzero"`
 	// Page size. Default: 100.
 	Limit int `json:"limit,omitzero"`
 }
@@ -1541,11 +1572,13 @@ func (v ListJobsOptions) MarshalJSON() (data []byte, err error) {
 		CreatedBefore timestamp `json:"created_before,omitzero"`
 		EndedAfter    timestamp `json:"ended_after,omitzero"`
 		EndedBefore   timestamp `json:"ended_before,omitzero"`
+		FailedAfter   timestamp `json:"failed_after,omitzero"`
 	}{plain: (*plain)(&v)}
 	w.CreatedAfter = timestamp(v.CreatedAfter)
 	w.CreatedBefore = timestamp(v.CreatedBefore)
 	w.EndedAfter = timestamp(v.EndedAfter)
 	w.EndedBefore = timestamp(v.EndedBefore)
+	w.FailedAfter = timestamp(v.FailedAfter)
 	return marshal(w)
 }
 
@@ -1557,12 +1590,14 @@ func (v *ListJobsOptions) UnmarshalJSON(data []byte) error {
 		CreatedBefore timestamp `json:"created_before,omitzero"`
 		EndedAfter    timestamp `json:"ended_after,omitzero"`
 		EndedBefore   timestamp `json:"ended_before,omitzero"`
+		FailedAfter   timestamp `json:"failed_after,omitzero"`
 	}{plain: (*plain)(v)}
 	err := json.Unmarshal(data, &w)
 	v.CreatedAfter = time.Time(w.CreatedAfter)
 	v.CreatedBefore = time.Time(w.CreatedBefore)
 	v.EndedAfter = time.Time(w.EndedAfter)
 	v.EndedBefore = time.Time(w.EndedBefore)
+	v.FailedAfter = time.Time(w.FailedAfter)
 	return err
 }
 
@@ -2655,17 +2690,29 @@ type Queue struct {
 	// When the job that has waited longest became due. Absent if no pending job is due. Comes from
 	// a sample if the jobs have many different concurrency keys or handlers.
 	Oldest time.Time `json:"oldest,omitzero"`
+	// Number of active workers that have registered for this queue, or for all queues.
+	Workers int `json:"workers"`
+	// Up to five handlers that the caller's jobs have waited more than a minute for, and that none
+	// of the queue's active workers has. The empty name stands for jobs without a handler. With
+	// many workers in the namespace, a list of all queues can lack names that the no_handler alarm
+	// has.
+	MissingHandlers []string `json:"missing_handlers"`
 }
 
 // QueueCounts is the number of jobs in each state. Finished jobs count only while they are
 // retained.
 type QueueCounts struct {
-	// Jobs that are scheduled, queued or retrying.
+	// Jobs that are scheduled, queued, retrying or suspended.
 	Pending   int64 `json:"pending"`
 	Running   int64 `json:"running"`
 	Succeeded int64 `json:"succeeded"`
 	Failed    int64 `json:"failed"`
 	Cancelled int64 `json:"cancelled"`
+	// The backlog: the pending jobs that are due now. The others are scheduled, in backoff or
+	// suspended, or follow another job with their key.
+	Due int64 `json:"due"`
+	// True if there were too many jobs to count due exactly.
+	DueEstimated bool `json:"due_estimated"`
 }
 
 // QueueKey is a concurrency key of a queue.
@@ -3741,6 +3788,9 @@ type WaitingOn struct {
 	Until time.Time `json:"until,omitzero"`
 	// The details, for a person to read. The wording may change.
 	Message string `json:"message,omitzero"`
+	// What holds the item back, if that is another object: queue:NAME, key:CONCURRENCY_KEY,
+	// destination:NAME, signal:NAME, job:ID or run:ID.
+	Subject string `json:"subject,omitzero"`
 }
 
 // What the item waits for.

@@ -42,6 +42,10 @@ const CHANNEL_OPEN: Method = (20, 10);
 const CHANNEL_OPEN_OK: Method = (20, 11);
 const CHANNEL_CLOSE: Method = (20, 40);
 const CHANNEL_CLOSE_OK: Method = (20, 41);
+const EXCHANGE_DECLARE: Method = (40, 10);
+const EXCHANGE_DECLARE_OK: Method = (40, 11);
+const QUEUE_DECLARE: Method = (50, 10);
+const QUEUE_DECLARE_OK: Method = (50, 11);
 const BASIC_PUBLISH: Method = (60, 40);
 const BASIC_RETURN: Method = (60, 50);
 const BASIC_ACK: Method = (60, 80);
@@ -213,6 +217,44 @@ impl Protocol for Amqp {
         let channels = (0..max_channels).map(|_| Channel::Closed).collect();
         let max_frame_payload = frame_bytes - FRAME_OVERHEAD;
         Ok((transport, AmqpSession { channels, max_frame_payload, blocked: None }))
+    }
+
+    /// A passive declaration creates nothing.
+    async fn look_up(
+        mut transport: Transport,
+        _: AmqpSession,
+        exchange: String,
+        key: Option<String>,
+    ) -> Result<String, HandshakeError> {
+        const PASSIVE: u8 = 1;
+        let mut arguments = vec![0, 0]; // Reserved.
+        let (method, subject) = if exchange.is_empty() {
+            let queue = key.unwrap_or_default();
+            put_short_string(&mut arguments, "routing key", &queue)?;
+            (QUEUE_DECLARE, format!("the queue {queue:?}"))
+        } else {
+            put_short_string(&mut arguments, "exchange name", &exchange)?;
+            arguments.put_u8(0); // No type.
+            (EXCHANGE_DECLARE, format!("the exchange {exchange:?}"))
+        };
+        arguments.put_u8(PASSIVE);
+        put_long_string(&mut arguments, &[]);
+        let mut output = BytesMut::new();
+        put_method(&mut output, 1, CHANNEL_OPEN, &[0]);
+        put_method(&mut output, 1, method, &arguments);
+        call(&mut transport, &output, CHANNEL_OPEN_OK).await?;
+        let mut frame = transport.read(MethodFrame::decode).await?;
+        match frame.method {
+            EXCHANGE_DECLARE_OK => Ok(format!("{subject} exists (its bindings were not checked)")),
+            QUEUE_DECLARE_OK => Ok(format!("{subject} exists")),
+            CHANNEL_CLOSE => match frame.reason()? {
+                reason if reason.starts_with("403 ") => {
+                    Ok(format!("the user may not look up {subject}, so it may not exist"))
+                }
+                reason => Err(format!("cannot find {subject}: {reason}").into()),
+            },
+            _ => Err(frame.into_error().into()),
+        }
     }
 }
 

@@ -42,6 +42,14 @@ pub trait Protocol: Send + Sync + 'static {
         address: &Address,
         stream: Stream,
     ) -> impl Future<Output = Result<(Transport, Self::Session), HandshakeError>> + Send;
+
+    /// Does the lookup of [`Publisher::check`] on a new connection.
+    fn look_up(
+        transport: Transport,
+        session: Self::Session,
+        topic: String,
+        key: Option<String>,
+    ) -> impl Future<Output = Result<String, HandshakeError>> + Send;
 }
 
 /// The state of an established connection. Methods append the bytes to send to `output`.
@@ -224,6 +232,20 @@ impl<P: Protocol> Publisher for Client<P> {
             let _ = self.queue().send(Request { message: Arc::downgrade(&message), reply }).await;
             let stopped = |_| Err(PublishError::ConnectionLost("the client stopped".to_owned()));
             outcome.await.unwrap_or_else(stopped)
+        })
+    }
+
+    fn check(
+        &self,
+        topic: String,
+        key: Option<String>,
+    ) -> BoxFuture<'_, Result<String, PublishError>> {
+        Box::pin(async move {
+            let (transport, session) = self.endpoint.connect_to_any(&mut 0).await?;
+            P::look_up(transport, session, topic, key).await.map_err(|error| match error {
+                HandshakeError::Transport(error) => PublishError::Unavailable(error.to_string()),
+                HandshakeError::Protocol(text) => PublishError::Rejected(text),
+            })
         })
     }
 }

@@ -137,4 +137,12 @@ pub trait Publisher: Send + Sync {
     /// Succeeds only on the broker's acknowledgement that it has stored the message. Concurrent
     /// calls share connections. There is no timeout; the caller drops the future instead.
     fn publish(&self, message: Message) -> BoxFuture<'_, Result<(), PublishError>>;
+
+    /// Logs in and looks up `topic` and `key`, which are as in a [`Message`], without publishing.
+    /// Returns a clause that says what the lookup found. There is no timeout.
+    fn check(
+        &self,
+        topic: String,
+        key: Option<String>,
+    ) -> BoxFuture<'_, Result<String, PublishError>>;
 }

@@ -154,6 +154,39 @@ impl Protocol for Nats {
             transport.write(&output).await?;
         }
     }
+
+    async fn look_up(
+        mut transport: Transport,
+        session: NatsSession,
+        subject: String,
+        _: Option<String>,
+    ) -> Result<String, HandshakeError> {
+        // A stream may accept only the subjects that a callback's path extends.
+        for filter in [subject.clone(), format!("{subject}.>")] {
+            let body = json!({ "subject": filter }).to_string();
+            let request =
+                format!("PUB $JS.API.STREAM.NAMES {}0 {}\r\n{body}\r\n", session.inbox, body.len());
+            transport.write(request.as_bytes()).await?;
+            let names: serde_json::Value = loop {
+                let line = transport.read(decode_line).await?;
+                if line.starts_with("-ERR 'Permissions Violation") {
+                    return Ok("the user may not list streams, so there may be none".to_owned());
+                } else if line.starts_with("NATS/1.0 503") {
+                    return Err("JetStream does not respond; enable it for this account".into());
+                } else if let Ok(names) = serde_json::from_str(&line) {
+                    break names;
+                }
+            };
+            if let Some(reason) = names["error"]["description"].as_str() {
+                return Err(format!("cannot list streams: {}", quote(reason.as_bytes())).into());
+            }
+            if let Some(stream) = names["streams"][0].as_str() {
+                let stream = quote(stream.as_bytes());
+                return Ok(format!("the stream {stream} has a subject that matches {filter:?}"));
+            }
+        }
+        Err(format!("no JetStream stream accepts the subject {subject:?}; create one").into())
+    }
 }
 
 fn connect_options(settings: &Settings, info: &Info) -> Result<serde_json::Value, String> {

@@ -15,8 +15,8 @@ use boomerang_broker::{
 };
 use boomerang_core::locks::Mutex;
 use boomerang_core::{
-    BrokerCredentials, BrokerOptions, BrokerTls, BrokerUrl, Delivery, Failure, FailureClass,
-    Headers, Invalid, NamespaceId, Protocol, SaslMechanism, Secret,
+    BrokerCredentials, BrokerOptions, BrokerTls, BrokerUrl, Callback, Delivery, Failure,
+    FailureClass, Headers, Invalid, NamespaceId, Protocol, SaslMechanism, Secret,
 };
 use boomerang_schema::sealing::Keyring;
 use futures::future::BoxFuture;
@@ -110,6 +110,15 @@ struct PublisherKey {
     tls: BrokerTls,
 }
 
+impl PublisherKey {
+    fn new(namespace: NamespaceId, url: BrokerUrl, options: &BrokerOptions) -> Self {
+        let BrokerUrl { protocol, uses_tls, servers, virtual_host, .. } = url;
+        let credentials = options.credentials.clone();
+        let tls = options.tls.clone();
+        Self { namespace, protocol, uses_tls, servers, virtual_host, credentials, tls }
+    }
+}
+
 /// Each publisher with the time of its last use.
 type Publishers = HashMap<PublisherKey, (Arc<dyn Publisher>, Instant)>;
 
@@ -142,6 +151,22 @@ impl BrokerTransport {
         }
     }
 
+    /// Calls [`Publisher::check`] on a publisher of its own.
+    pub async fn check(
+        &self,
+        namespace: NamespaceId,
+        callback: &Callback,
+    ) -> Result<String, Failure> {
+        let target = callback.endpoint.as_str();
+        let url: BrokerUrl = target.parse().map_err(unusable)?;
+        let options = callback.options.broker.as_deref().cloned().unwrap_or_default();
+        let (topic, routing_key) = url.route(None);
+        let key = PublisherKey::new(namespace, url, &options);
+        let publisher = self.new_publisher(target, &key, options).await?;
+        let result = publisher.check(topic, routing_key).await;
+        result.map_err(|error| send_error(target, error).into_failure())
+    }
+
     fn message(
         &self,
         delivery: &Delivery,
@@ -172,35 +197,31 @@ impl BrokerTransport {
         url: BrokerUrl,
         options: &BrokerOptions,
     ) -> Result<Arc<dyn Publisher>, Failure> {
-        let BrokerUrl { protocol, uses_tls, servers, virtual_host, .. } = url;
-        let credentials = options.credentials.clone();
-        let tls = options.tls.clone();
-        let key =
-            PublisherKey { namespace, protocol, uses_tls, servers, virtual_host, credentials, tls };
+        let key = PublisherKey::new(namespace, url, options);
         let now = Instant::now();
         if let Some((publisher, used_at)) = self.publishers.lock().get_mut(&key) {
             *used_at = now;
             return Ok(publisher.clone());
         }
-        let bytes =
-            if protocol == Protocol::Kafka { KAFKA_PUBLISHER_BYTES } else { PUBLISHER_BYTES };
-        let memory = self.connector.acquire_memory(namespace, bytes).await;
-        let memory = memory.map_err(|error| failures::cannot_connect(target, &error))?;
-        let mut connector = self.connector.for_namespace(namespace);
-        connector.socket_bytes = CONNECTION_BYTES;
-        let connector = PublisherConnector { connector, _memory: memory };
         // Without the lock, because this may read the system's root certificates from disk.
         let created: Arc<dyn Publisher> =
-            self.new_publisher(connector, &key, options.clone())?.into();
+            self.new_publisher(target, &key, options.clone()).await?.into();
         Ok(self.publishers.lock().entry(key).or_insert((created, now)).0.clone())
     }
 
-    fn new_publisher(
+    async fn new_publisher(
         &self,
-        connector: PublisherConnector,
+        target: &str,
         key: &PublisherKey,
         mut options: BrokerOptions,
     ) -> Result<Box<dyn Publisher>, Failure> {
+        let bytes =
+            if key.protocol == Protocol::Kafka { KAFKA_PUBLISHER_BYTES } else { PUBLISHER_BYTES };
+        let memory = self.connector.acquire_memory(key.namespace, bytes).await;
+        let memory = memory.map_err(|error| failures::cannot_connect(target, &error))?;
+        let mut connector = self.connector.for_namespace(key.namespace);
+        connector.socket_bytes = CONNECTION_BYTES;
+        let connector = PublisherConnector { connector, _memory: memory };
         for secret in options.secrets_mut() {
             *secret = open_secret(&self.keyring, secret)?;
         }

@@ -144,11 +144,11 @@ impl GrpcTransport {
             cached.last_used = Instant::now();
             return Ok((cached.channel.clone(), cached.memory.clone()));
         }
-        let is_tls = endpoint.as_str().starts_with("https://");
-        let bytes = if is_tls { TLS_CHANNEL_BYTES } else { CHANNEL_BYTES };
-        let memory = self.connector.acquire_memory(namespace, bytes).await?;
+        let memory = self.connector.acquire_memory(namespace, channel_bytes(endpoint)).await?;
         let tasks = CancellationToken::new();
-        let channel = self.connect_lazy(namespace, endpoint, Http2Executor(tasks.clone()))?;
+        let channel = self
+            .configure(endpoint, Http2Executor(tasks.clone()))?
+            .connect_with_connector_lazy(self.connector.for_namespace(namespace));
         let last_used = Instant::now();
         let created = CachedChannel { channel, last_used, memory, _tasks: tasks.drop_guard() };
         let mut channels = self.channels.lock();
@@ -156,12 +156,25 @@ impl GrpcTransport {
         Ok((cached.channel.clone(), cached.memory.clone()))
     }
 
-    fn connect_lazy(
+    /// Opens a new connection, and closes it without a call.
+    pub async fn check(
         &self,
         namespace: NamespaceId,
         endpoint: &Endpoint,
+    ) -> Result<(), ConnectorError> {
+        let _memory = self.connector.acquire_memory(namespace, channel_bytes(endpoint)).await?;
+        let tasks = CancellationToken::new();
+        let connection = self.configure(endpoint, Http2Executor(tasks.clone()))?;
+        let _tasks = tasks.drop_guard();
+        connection.connect_with_connector(self.connector.for_namespace(namespace)).await?;
+        Ok(())
+    }
+
+    fn configure(
+        &self,
+        endpoint: &Endpoint,
         executor: Http2Executor,
-    ) -> Result<Channel, ConnectorError> {
+    ) -> Result<tonic::transport::Endpoint, ConnectorError> {
         let text = endpoint.as_str();
         let url = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
         let secure = url.starts_with("https://");
@@ -180,7 +193,7 @@ impl GrpcTransport {
             let tls = ClientTlsConfig::new().timeout(self.settings.connect_timeout);
             connection = connection.tls_config_with_verifier(tls, self.trust.verifier()?)?;
         }
-        Ok(connection.connect_with_connector_lazy(self.connector.for_namespace(namespace)))
+        Ok(connection)
     }
 
     /// Closes channels that have no request in flight and have been unused for `idle_for`.
@@ -190,6 +203,10 @@ impl GrpcTransport {
                 || cached.last_used.elapsed() < idle_for(*namespace)
         });
     }
+}
+
+fn channel_bytes(endpoint: &Endpoint) -> usize {
+    if endpoint.as_str().starts_with("https://") { TLS_CHANNEL_BYTES } else { CHANNEL_BYTES }
 }
 
 fn status_to_error(target: &str, status: &Status, time_limit: Duration) -> SendError {

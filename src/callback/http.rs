@@ -46,7 +46,7 @@ use sha2::Sha256;
 use tokio::time::{Instant, timeout_at};
 use url::Url;
 
-use crate::connect::Connector;
+use crate::connect::{Connector, ConnectorError};
 use crate::failures::SendError;
 use crate::pool::{Pool, RequestError};
 use crate::trust::{TlsSessions, TrustStore};
@@ -112,6 +112,12 @@ impl HttpTransport {
     /// Closes the connections that have reached the idle timeout.
     pub fn close_expired(&self) {
         self.pool.close_expired();
+    }
+
+    /// Opens a new connection to the origin of `url`, and closes it without a request.
+    pub async fn check(&self, namespace: NamespaceId, url: &str) -> Result<(), ConnectorError> {
+        let origin: Uri = Url::parse(url)?.origin().ascii_serialization().parse()?;
+        self.pool.open(namespace, origin).await.map(drop)
     }
 
     /// If `output` is given, it receives the full body of a successful response.

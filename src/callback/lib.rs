@@ -33,6 +33,7 @@ mod socket;
 mod tcp;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
+mod tester;
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod trust;
@@ -74,6 +75,7 @@ use http::HttpTransport;
 use relay::router::Router;
 use relay::{ProbeTarget, Relay};
 use socket::{RECLAIM_INTERVAL, SocketLimiter};
+pub use tester::DestinationTester;
 use tokio::sync::SetOnce;
 use trust::{TlsSessions, TrustStore};
 use udp::UdpTransport;

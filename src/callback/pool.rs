@@ -202,7 +202,7 @@ impl Pool {
             // HTTP/1.1 connections are opened in parallel.
             turn = turn.filter(|_| self.idle.negotiation_lock(key).is_some());
         }
-        let stream = self.open(key, uri.clone()).await.map_err(RequestError::Connect)?;
+        let stream = self.open(key.namespace, uri.clone()).await.map_err(RequestError::Connect)?;
         let is_http2 = key.mode == Mode::PlainHttp2 || stream.connected().is_negotiated_h2();
         let sender = start_http(Box::new(stream), is_http2).await.map_err(RequestError::Http)?;
         self.idle.record_connection(key, &sender);
@@ -211,13 +211,13 @@ impl Pool {
     }
 
     /// The connect timeout includes the TLS handshake.
-    async fn open(&self, key: &Key, uri: Uri) -> Result<Stream, ConnectorError> {
-        let mut connector = self.connector.for_namespace(key.namespace);
-        if key.mode != Mode::Tls {
+    pub async fn open(&self, namespace: NamespaceId, uri: Uri) -> Result<Stream, ConnectorError> {
+        let mut connector = self.connector.for_namespace(namespace);
+        if uri.scheme() != Some(&Scheme::HTTPS) {
             return connector.call(uri).await.map(MaybeHttpsStream::Http);
         }
         let mut config = self.tls_config.get_or_init(|| self.trust.client_config()).clone();
-        config.resumption = self.sessions.for_connection(key.namespace);
+        config.resumption = self.sessions.for_connection(namespace);
         // Offer both HTTP versions through ALPN and let the receiver choose.
         let mut connector = HttpsConnectorBuilder::new()
             .with_tls_config(config)

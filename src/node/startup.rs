@@ -88,8 +88,9 @@ impl Node {
             host.start_dispatch(core, &guard, &storage, &disk, &peer_services);
         let migrator = start_migrator(&components, &storage, &peer_services);
         // This waits for the replicas to catch up, so that no request sees stale state.
-        let service =
-            host.start_service(&mut components, &storage, &disk, &placement, guard).await?;
+        let service = host
+            .start_service(&mut components, &storage, &disk, &placement, guard, &callbacks)
+            .await?;
         peer_services.forwarding.start(service.clone());
         callbacks.set_job_runner(service.task_targets());
         host.report_started(&components, &storage, &disk, &service, callbacks);
@@ -473,6 +474,7 @@ impl Host {
         disk: &watch::Receiver<DiskState>,
         placement: &PlacementHandle,
         guard: AddressGuard,
+        callbacks: &Callbacks,
     ) -> Result<Arc<Service>, NodeError> {
         let Self { settings, runtimes, .. } = self;
         let Components { groups, cluster, leader_state, proposer, background_tasks, .. } =
@@ -516,6 +518,7 @@ impl Host {
             clock: self.clock.clone(),
             proposer: proposer.clone(),
             dispatches: leader_state.clone(),
+            destination_tester: callbacks.destination_tester(),
             sessions: storage.sessions.clone(),
             authenticator,
             tokens,

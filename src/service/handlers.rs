@@ -34,7 +34,9 @@ use crate::operation::{AnyResponse, Call, Turn};
 use crate::problem::Problem;
 use crate::routing::pages::read_encoded_part;
 use crate::scan::Part;
-use crate::{admin, backup, bulk, dead_letters, events, feed, jobs, schedules, tasks, workflows};
+use crate::{
+    admin, backup, bulk, dead_letters, events, feed, jobs, schedules, search, tasks, workflows,
+};
 
 /// Selects one of a row's handlers. A row that lacks the option uses its main handler.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -227,6 +229,8 @@ handlers! {
     CreateJobsRequest: spawned(jobs::submit::create), response: jobs::submit::response_bytes;
     GetJobRequest: in_order(jobs::read::get_local), waiting: jobs::read::wait, response: large;
     ListJobsRequest: spawned(jobs::list::list), parts: jobs::list::read_part, response: large;
+    GroupJobFailuresRequest: spawned(jobs::failures::group),
+        parts: jobs::failures::read_part, response: large;
     CancelJobRequest: callback(jobs::control::cancel);
     RetryJobRequest: callback(jobs::control::retry);
     UpdateJobRequest: callback(jobs::control::update);
@@ -243,6 +247,7 @@ handlers! {
     PutQueueRequest: spawned(jobs::queue_admin::put);
     PauseQueueRequest: spawned(jobs::queue_admin::pause);
     ListQueuesRequest: spawned(jobs::queue_admin::list), response: large;
+    GetQueueHistoryRequest: spawned(jobs::queue_history::get), response: large;
     PutQueueKeyRequest: spawned(jobs::concurrency_keys::put);
     ListQueueKeysRequest: spawned(jobs::concurrency_keys::list), response: large;
     PurgeQueueRequest: spawned(jobs::queue_admin::purge);
@@ -272,7 +277,8 @@ handlers! {
     ApproveStepRequest: in_order(workflows::control::approve);
     CompleteStepRequest: in_order(workflows::control::complete);
 
-    // Bulk changes, events and the history feed
+    // Search, bulk changes, events and the history feed
+    SearchRequest: spawned(search::search), response: large;
     StartBulkChangeRequest: in_order(bulk::start::start);
     ListBulkChangesRequest: blocking(bulk::list), response: large;
     StopBulkChangeRequest: in_order(bulk::stop);
@@ -296,6 +302,7 @@ handlers! {
 
     // Destinations
     PutDestinationRequest: in_order(admin::destinations::put);
+    TestDestinationRequest: spawned(admin::destinations::test);
     ListDestinationsRequest: blocking(admin::destinations::list), response: large;
     PauseDestinationRequest: in_order(admin::destinations::pause);
     DeleteDestinationRequest: in_order(admin::destinations::delete);

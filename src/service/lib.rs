@@ -19,6 +19,7 @@ mod bulk;
 mod common;
 mod dead_letters;
 mod events;
+mod failure_groups;
 mod feed;
 pub mod flags;
 mod grants;
@@ -35,6 +36,7 @@ mod references;
 pub mod routing;
 mod scan;
 mod schedules;
+mod search;
 mod spans;
 mod targets;
 mod tasks;
@@ -48,6 +50,7 @@ use boomerang_base::budget::Budgets;
 use boomerang_base::clock::Clock;
 use boomerang_base::flags::SettingView;
 use boomerang_base::metrics::Metrics;
+use boomerang_callback::DestinationTester;
 use boomerang_callback::JobRunner;
 use boomerang_cluster::verify::DigestRegistry;
 use boomerang_cluster::{Cluster, PlacementControl};
@@ -103,6 +106,7 @@ pub struct ServiceDeps {
     pub low_priority: Handle,
     pub proposer: Proposer,
     pub dispatches: Arc<dyn DispatchTracker>,
+    pub destination_tester: DestinationTester,
     pub cluster: Cluster,
     pub control: PlacementControl,
     pub digests: Arc<DigestRegistry>,
@@ -133,6 +137,7 @@ pub struct Service {
     settings: Arc<[SettingView]>,
     surveyor: Arc<Surveyor>,
     grants: Arc<GrantService>,
+    destination_tester: DestinationTester,
 }
 
 impl Service {
@@ -178,6 +183,7 @@ impl Service {
                 settings: deps.settings,
                 surveyor: Arc::default(),
                 grants: Arc::new(GrantService::new(node.clone())),
+                destination_tester: deps.destination_tester,
                 node,
             }
         })

@@ -63,7 +63,7 @@ fn slot_of(request: &forward_request::Request, namespace: NamespaceId) -> Option
             | Action::Claim(_)
             | Action::Count(_)
             | Action::FindKey(_)
-            | Action::FindMissingHandlers(_)
+            | Action::History(_)
             | Action::PutKey(_)
             | Action::ListKeys(_)
             | Action::Purge(_)

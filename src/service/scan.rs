@@ -68,6 +68,22 @@ impl ShardRange {
     }
 }
 
+/// Counts the rows of ranges that have no start position. Stops counting at `limit`.
+pub(crate) fn count_entries(
+    store: &Store,
+    ranges: &[ShardRange],
+    limit: usize,
+) -> Result<usize, StoreError> {
+    let mut count = 0;
+    for range in ranges {
+        let mut rows = store.iter_state(&range.prefix, &range.end());
+        while count < limit && rows.next()?.is_some() {
+            count += 1;
+        }
+    }
+    Ok(count)
+}
+
 pub(crate) struct ScanSpec<'a> {
     /// The ranges to merge. A shard may have several.
     pub ranges: Vec<ShardRange>,

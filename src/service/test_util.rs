@@ -510,6 +510,7 @@ impl TestNode {
             clock,
             proposer: components.proposer.clone(),
             dispatches: components.leader_state.clone(),
+            destination_tester: callbacks.destination_tester(),
             sessions,
             authenticator: Authenticator::new(
                 store.clone(),

@@ -12,7 +12,7 @@ use boomerang_core::{
 };
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::{HistoryId, Key};
+use boomerang_schema::keys::{HistoryId, Key, key_as_label};
 use boomerang_schema::rows::jobs::{JobInputRow, JobRow};
 use boomerang_schema::rows::{
     CopyOf, CopyState, CursorRow, DeadLetterRow, EndedTask, Payload, TaskKind, TaskRow,
@@ -100,11 +100,13 @@ impl Shard<'_, '_> {
             copy_payload = self.add_payload(copy_id, 1, job_input_payload(input));
         }
         let failure = job.failure().expect("the job has failed");
+        let mut tags = job.spec.tags.clone();
+        tags.key = (!job.spec.key.is_empty()).then(|| job.spec.key.clone());
         let row = DeadLetterRow {
             owner: job.owner,
             client: job.client.clone(),
             payload: Payload::Inline(Bytes::new()),
-            tags: Some(job.spec.tags.clone()),
+            tags: Some(tags),
             headers: job.spec.headers.clone(),
             occurrence: 0,
             due_ms: job.due_ms,
@@ -154,7 +156,7 @@ impl Shard<'_, '_> {
         self.use_payload(&row.payload, 1);
         self.count_dead_letter(row, 1)?;
         self.rows.put(Key::dead_letter(self.group, dead_letter_id), row);
-        self.rows.put(Key::client_dead_letter(self.group, row.owner, dead_letter_id), &());
+        self.index_dead_letter(dead_letter_id, row, 1);
         let (&CopyState::InProgress(copy_id), Some(policy)) =
             (&row.copy, row.policy.for_dead_letter_copy())
         else {
@@ -182,6 +184,18 @@ impl Shard<'_, '_> {
             expires_after_ms: 0,
         };
         self.add(copy_id, &task)
+    }
+
+    /// Adds a dead letter to its indexes (`change` is 1) or removes it (-1).
+    fn index_dead_letter(&mut self, id: DeadLetterId, row: &DeadLetterRow, change: i64) {
+        self.set_row(Key::client_dead_letter(self.group, row.owner, id), &(), change);
+        let Some(tags) = &row.tags else { return };
+        let namespace = row.owner.namespace;
+        let labels = tags.labels().iter().map(|(name, value)| format!("{name}={value}"));
+        for label in labels.chain(tags.key.as_deref().map(key_as_label)) {
+            let key = Key::dead_letter_by_label(self.group, namespace, row.is_job, &label, id);
+            self.set_row(key, &(), change);
+        }
     }
 
     /// Replaces a dead letter with a task that is due immediately, has a full set of attempts, and
@@ -305,7 +319,7 @@ impl Shard<'_, '_> {
         }
         self.use_payload(&row.payload, -1);
         self.rows.delete(Key::dead_letter(self.group, dead_letter_id));
-        self.rows.delete(Key::client_dead_letter(self.group, row.owner, dead_letter_id));
+        self.index_dead_letter(dead_letter_id, row, -1);
         self.count_dead_letter(row, -1)
     }
 }

@@ -126,6 +126,13 @@ class Scenarios:
     def put_destination(self, body):
         return self.cluster.request("PUT", "/v1/destinations/broker", body)
 
+    def assert_check(self, ok, pattern, body=None):
+        """Tests the stored destination, or else `body`."""
+        result = self.cluster.request("POST", "/v1/destinations/broker/test", body)
+        self.assertEqual(result["ok"], ok, result)
+        self.assertRegex(result["message"], re.compile(pattern, re.IGNORECASE))
+        return result
+
     def deliver(self, task=None, request_headers=None, **callback):
         """Makes one attempt, and returns the task when it has finished."""
         task = {"payload": "hello"} if task is None else task
@@ -173,6 +180,16 @@ class Scenarios:
         self.assertRegex(message.headers["x-boomerang-fence"], r"^\d+\.\d+$")
         self.assertRegex(message.headers["traceparent"], rf"^00-{TRACE_ID}-[0-9a-f]{{16}}-01$")
         self.assertEqual(message.headers["x-tenant"], "shop")
+
+    def test_check_finds_topic_without_publishing(self):
+        body = self.broker.tls_destination(self.topic)
+        self.put_destination(body)
+        self.assert_check(True, f'"{self.topic}"')
+        # These use the stored credentials and TLS settings.
+        self.assert_check(True, f'"{self.topic}"', {"url": body["url"]})
+        missing = {"url": self.broker.tls_destination("missing")["url"]}
+        self.assert_check(False, self.broker.UNROUTABLE_ERROR, missing)
+        self.assertEqual(self.broker.consume(self.topic), [])
 
     def test_unroutable_message_fails(self):
         self.put_destination(self.broker.destination("missing"))
@@ -251,13 +268,15 @@ class Scenarios:
         password = "incorrect-secret-0123"
         destination = self.put_destination(self.broker.tls_destination(self.topic, password))
         task = self.assert_fails(self.broker.AUTHENTICATION_ERROR)
-        self.assert_not_leaked(password, destination, task)
+        result = self.assert_check(False, self.broker.AUTHENTICATION_ERROR)
+        self.assert_not_leaked(password, destination, task, result)
 
     def test_untrusted_certificate_fails(self):
         body = self.broker.tls_destination(self.topic)
         body["tls"]["ca"] = Certificates(self.addCleanup).ca.read_text()
         destination = self.put_destination(body)
         task = self.assert_fails("certificate")
+        self.assert_check(False, "certificate")
         self.assert_not_leaked(PASSWORD, destination, task)
 
     def assert_not_leaked(self, secret, *responses):

@@ -131,6 +131,8 @@ class AmqpTest(Scenarios, unittest.TestCase):
     def test_default_exchange_delivers_to_quorum_queue(self):
         self.broker.create_topic("quorum", arguments={"x-queue-type": "quorum"})
         self.put_destination(self.broker.destination("", "routing_key=quorum"))
+        self.assert_check(True, 'the queue "quorum" exists')
+        self.assert_check(False, "404 NOT_FOUND", self.broker.destination("", "routing_key=none"))
         # The first needs several frames, and the second none.
         payloads = ["x" * (FRAME_MAX * 3), ""]
         for payload in payloads:

@@ -229,6 +229,7 @@ class KafkaTest(brokers.Scenarios, unittest.TestCase):
     def test_forbidden_advertised_address_gets_no_connection(self):
         self.put_destination({"url": f"kafka://{self.broker.addresses['FORBIDDEN']}/{self.topic}"})
         self.assert_fails("callback-allow")
+        self.assert_check(False, "callback-allow")
 
         self.broker.forbidden.setblocking(False)
         self.assertRaises(BlockingIOError, self.broker.forbidden.accept)

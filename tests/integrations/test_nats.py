@@ -26,9 +26,11 @@ class Nats(Broker):
         self.port = free_port()
         self.client_options = client_options
         denied = {"publish": {"deny": ["*.forbidden"]}}
+        no_api = {"publish": {"deny": ["$JS.API.>"]}}
         users = [
             {"user": "anonymous", "password": "unused"},
             {"user": USERNAME, "password": PASSWORD, "permissions": denied},
+            {"user": "no-api", "password": PASSWORD, "permissions": no_api},
             {"user": "no-inbox", "password": PASSWORD, "permissions": {"subscribe": ["other"]}},
         ]
         default = {"authorization": {"users": users}, "no_auth_user": "anonymous"}
@@ -206,6 +208,15 @@ class NatsTest(Scenarios, unittest.TestCase):
         credentials = {"username": "no-inbox", "password": PASSWORD}
         self.put_destination({**self.broker.destination(self.topic), "credentials": credentials})
         self.assert_fails('Permissions Violation for Subscription to "_INBOX')
+
+    def test_check_finds_stream_below_subject(self):
+        self.broker.create_topic("below", subjects=["below.eu.*"])
+        self.assert_check(True, 'matches "below.>"', self.broker.destination("below"))
+
+    def test_check_reports_that_user_may_not_list_streams(self):
+        credentials = {"username": "no-api", "password": PASSWORD}
+        body = {**self.broker.destination(self.topic), "credentials": credentials}
+        self.assert_check(True, "may not list streams", body)
 
     def test_full_stream_fails(self):
         self.broker.create_topic("full", max_msgs=1, discard="new")

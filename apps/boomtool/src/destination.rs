@@ -1,13 +1,16 @@
-//! `boomtool destination`: put, get, list, pause, resume, delete.
+//! `boomtool destination`: put, test, get, list, pause, resume, delete.
 
 use serde_json::json;
 
 use super::args::destination::DestinationCommand;
-use super::display::{optional, row};
+use super::display::{optional, printable, row};
 use super::output::{merged, note};
 use super::{Context, ToolError};
-use boomerang_client::api::Destination;
-use boomerang_wire::proto::PutDestinationResponse;
+use boomerang_client::Client;
+use boomerang_client::api::{Destination, DestinationTest};
+use boomerang_wire::proto::{
+    PutDestinationRequest, PutDestinationResponse, TestDestinationRequest,
+};
 
 const TITLES: &[&str] =
     &["DESTINATION", "STATE", "URL", "RATE LIMIT", "CONCURRENCY", "SECRETS", "HEADERS"];
@@ -20,8 +23,14 @@ pub(super) async fn run(command: DestinationCommand, context: &Context) -> Resul
     };
     match command {
         DestinationCommand::Put(args) => {
+            let tests_first = args.test;
             // The REST API has no dry run, and does not report what changed.
             let request = args.into_request()?;
+            if tests_first {
+                let result = test(&client, request.clone()).await?;
+                check_passed(&result)?;
+                note(&printable(&result.message));
+            }
             let dry_run = request.dry_run;
             let PutDestinationResponse { destination, created, changed_fields, .. } =
                 client.call(request).await?;
@@ -38,6 +47,14 @@ pub(super) async fn run(command: DestinationCommand, context: &Context) -> Resul
                 note("dry run: nothing was changed");
             }
             Ok(())
+        }
+        DestinationCommand::Test(args) => {
+            let stored = PutDestinationRequest { name: args.name, ..Default::default() };
+            let result = test(&client, stored).await?;
+            if result.ok || output.json {
+                output.print(printable(&result.message), &result)?;
+            }
+            check_passed(&result)
         }
         DestinationCommand::Get(args) => output.details(&client.get_destination(&args.name).await?),
         DestinationCommand::List => {
@@ -56,6 +73,20 @@ pub(super) async fn run(command: DestinationCommand, context: &Context) -> Resul
             client.delete_destination(&name).await?;
             output.done("name", &name, "deleted")
         }
+    }
+}
+
+async fn test(
+    client: &Client,
+    destination: PutDestinationRequest,
+) -> Result<DestinationTest, ToolError> {
+    Ok(client.call(TestDestinationRequest { destination: Some(destination) }).await?.into())
+}
+
+fn check_passed(result: &DestinationTest) -> Result<(), ToolError> {
+    match result.ok {
+        true => Ok(()),
+        false => Err(ToolError::Failed(format!("the test failed: {}", printable(&result.message)))),
     }
 }
 

@@ -5,15 +5,14 @@ use std::collections::BTreeMap;
 
 use indicatif::HumanBytes;
 use serde::Serialize;
-use serde::de::IgnoredAny;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::display::{join, retry_text};
+use super::display::{json_text, retry_text, waiting_text};
 use super::output::{json_line, table};
 
-/// Fields that hold the user's own JSON, which is shown unchanged.
-const VERBATIM: [&str; 5] = ["payload", "input", "output", "result", "progress"];
+/// Fields that hold the user's own JSON.
+const USER_JSON: [&str; 5] = ["payload", "input", "output", "result", "progress"];
 
 /// Formats the fields of `object` that have a value, with nested fields indented. `summaries` has
 /// text to show in place of some top-level fields.
@@ -34,9 +33,7 @@ fn add_fields(rows: &mut Vec<Vec<String>>, indent: &str, json: &str, summaries: 
         let summary = summaries.iter().find(|(field, _)| *field == name);
         let text = match serde_json::from_str(value).unwrap_or_default() {
             _ if value == r#""""# && indent.is_empty() => continue,
-            // JSON that was stored without a JSON content type arrives as a string.
-            Value::String(text) if name == "payload" && is_json_document(&text) => text,
-            _ if VERBATIM.contains(&name.as_str()) => value.to_owned(),
+            _ if USER_JSON.contains(&name.as_str()) => json_text(value),
             Value::Bool(false) => continue,
             // These say what the panel may offer to the caller.
             Value::Bool(true) if name.starts_with("may_") => continue,
@@ -61,16 +58,6 @@ fn add_fields(rows: &mut Vec<Vec<String>>, indent: &str, json: &str, summaries: 
         rows.push(vec![label, lines.next().unwrap_or_default()]);
         rows.extend(lines.map(|line| vec![String::new(), line]));
     }
-}
-
-fn is_json_document(text: &str) -> bool {
-    text.starts_with(['{', '[']) && serde_json::from_str::<IgnoredAny>(text).is_ok()
-}
-
-/// A line such as `backoff until 2030-01-31T08:00:00Z: attempt 1 has failed`.
-fn waiting_text(waiting_on: &Value) -> String {
-    let reason = join([waiting_on["reason"].as_str(), waiting_on["until"].as_str()], " until ");
-    join([Some(reason.as_str()), waiting_on["message"].as_str()], ": ")
 }
 
 #[cfg(test)]
@@ -102,10 +89,14 @@ mod tests {
     fn waiting_reason_and_json_text_are_readable() {
         let object = serde_json::json!({
             "payload": r#"{"n":1}"#,
+            "result": r#"["a"]"#,
             "waiting_on": {"reason": "backoff", "until": "noon", "message": "attempt 1 has failed"},
         });
-        let expected =
-            [r#"payload     {"n":1}"#, "waiting_on  backoff until noon: attempt 1 has failed"];
+        let expected = [
+            r#"payload     {"n":1}"#,
+            r#"result      ["a"]"#,
+            "waiting_on  backoff until noon: attempt 1 has failed",
+        ];
         assert_eq!(details(&object, &[]), expected.join("\n"));
     }
 }

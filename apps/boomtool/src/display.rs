@@ -3,13 +3,14 @@
 use std::fmt::Display;
 
 use serde::Serialize;
+use serde::de::IgnoredAny;
 use serde_json::json;
 
 use super::job::display::work_text;
 use super::output::{table, titled_table};
 use boomerang_client::api::{
     AttemptFailure, Backoff, CallbackDetails, DeadLetter, JobTemplate, Json, Occurrence, Payload,
-    RetryPolicy, Schedule, Span, Task, TaskAttempt, Timestamp, Timetable,
+    RetryPolicy, Schedule, Span, Task, TaskAttempt, Timestamp, Timetable, WaitingOn,
 };
 use boomerang_core::InstantMs;
 
@@ -27,8 +28,10 @@ macro_rules! row {
 }
 pub(crate) use row;
 
-pub const TASK_TITLES: &[&str] =
-    &["TASK", "CLIENT", "NAME", "STATE", "DUE", "EVERY", "ATTEMPT", "TARGET", "PAYLOAD"];
+pub const TASK_TITLES: &[&str] = &[
+    "TASK", "CLIENT", "NAME", "KEY", "STATE", "DUE", "EVERY", "ATTEMPT", "TARGET", "PAYLOAD",
+    "ERROR",
+];
 
 pub fn task_row(task: &Task) -> Vec<String> {
     let every = task.every.map(|every| every.to_string());
@@ -36,16 +39,18 @@ pub fn task_row(task: &Task) -> Vec<String> {
         task.id,
         task.client,
         task.name,
+        task.key,
         name_of(task.state),
         optional(task.due),
         every.or(task.timetable.as_ref().map(timetable_text)).unwrap_or("once".into()),
         task.attempt,
         target_text(&task.callback, &task.job),
         payload_cell(&task.payload, &task.job),
+        failure_cell(&task.last_failure),
     ]
 }
 
-/// Has the columns of [`task_row`].
+/// Has the columns of [`task_row`]. A schedule has no key.
 pub fn schedule_row(schedule: &Schedule) -> Vec<String> {
     let (target, payload) = match &schedule.workflow {
         Some(workflow) => (format!("workflow://{}", workflow.name), json_cell(&workflow.input)),
@@ -58,12 +63,14 @@ pub fn schedule_row(schedule: &Schedule) -> Vec<String> {
         schedule.id,
         schedule.client,
         schedule.name,
+        "",
         name_of(schedule.state),
         optional(schedule.due),
         timetable_text(&schedule.timetable),
         schedule.attempt,
         target,
         payload,
+        failure_cell(&schedule.last_failure),
     ]
 }
 
@@ -114,7 +121,32 @@ fn payload_cell(payload: &Payload, job: &Option<JobTemplate>) -> String {
 }
 
 fn json_cell(json: &Json) -> String {
-    truncate(&optional(json.as_ref()), PAYLOAD_WIDTH)
+    truncate(&optional(json.as_ref().map(|json| json_text(json.get()))), PAYLOAD_WIDTH)
+}
+
+/// Formats a payload, input, output or result, given as JSON, on one line. An object or array that
+/// was stored without a JSON content type arrives as a string, and is shown without that quoting.
+pub fn json_text(json: &str) -> String {
+    let unquoted = serde_json::from_str::<String>(json).ok().filter(|text| is_json_document(text));
+    printable(unquoted.as_deref().unwrap_or(json))
+}
+
+/// Whether `text` is a JSON object or array.
+pub fn is_json_document(text: &str) -> bool {
+    text.starts_with(['{', '[']) && serde_json::from_str::<IgnoredAny>(text).is_ok()
+}
+
+/// Formats a [`WaitingOn`] like `backoff until 2030-01-31T08:00:00Z: attempt 1 has failed`.
+pub fn waiting_text(waiting_on: &impl Serialize) -> String {
+    let fields = json!(waiting_on);
+    let reason = join([fields["reason"].as_str(), fields["until"].as_str()], " until ");
+    join([Some(reason.as_str()), fields["message"].as_str()], ": ")
+}
+
+/// Why an item waits, and its last error. Empty if it has neither.
+pub fn why_text(waiting_on: Option<&WaitingOn>, error: &str) -> String {
+    let error = non_empty(error).map(|error| format!("last error: {error}"));
+    join([waiting_on.map(waiting_text), error], "; ")
 }
 
 pub const ATTEMPT_TITLES: &[&str] =

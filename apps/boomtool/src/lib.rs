@@ -6,8 +6,8 @@
 //!
 //! - [`args`]: commands, flags and help text
 //! - `task`, `job`, `run`, `schedule`, `apply`, `destination`, `tz`, `workflow`, `dlq`, `queue`,
-//!   `worker`, `events`, `client`, `quota`, `cluster`, `backup`, `profile`, `listen`: one module
-//!   per command group
+//!   `worker`, `events`, `client`, `quota`, `cluster`, `backup`, `profile`, `listen`, `search`: one
+//!   module per command group
 //! - `batch`, `bulk`: creating and changing many items
 //! - `payload`, `secrets`: reading payloads and credentials
 //! - `output`: output formats; `display`, `details`: text formatting; `watch`: `--watch` support
@@ -34,6 +34,7 @@ mod quota;
 mod resume;
 mod run;
 mod schedule;
+mod search;
 mod secrets;
 mod task;
 mod tz;
@@ -277,6 +278,7 @@ async fn execute(command: Command, context: &Context) -> Result<(), ToolError> {
     match command {
         Command::Task(command) => Box::pin(task::run(command, context)).await,
         Command::Run(command) => Box::pin(run::run(command, context)).await,
+        Command::Search { text, limit } => Box::pin(search::run(text, limit, context)).await,
         Command::Apply(args) => Box::pin(apply::run(args, context)).await,
         Command::Destination(command) => Box::pin(destination::run(command, context)).await,
         Command::Schedule(command) => Box::pin(schedule::run(command, context)).await,

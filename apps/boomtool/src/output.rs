@@ -18,6 +18,7 @@ use unicode_width::UnicodeWidthStr;
 use super::ToolError;
 use super::args::Format;
 use super::details::details;
+use super::display::{is_json_document, json_text};
 use boomerang_client::api::Listing;
 
 /// Rows per page of a listing.
@@ -217,8 +218,8 @@ pub fn note(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// Formats a payload as quoted text, or as hex if it is not UTF-8. If the result exceeds `width`
-/// characters, truncates it and appends the payload's size.
+/// Formats a payload as JSON, as quoted text, or as hex if it is not UTF-8. If the result exceeds
+/// `width` characters, truncates it and appends the payload's size.
 pub fn payload_text(payload: &[u8], width: usize) -> String {
     // Decode only the part that can be displayed. A character is at most 4 bytes.
     let prefix = &payload[..payload.len().min(width.saturating_add(1).saturating_mul(4))];
@@ -231,6 +232,7 @@ pub fn payload_text(payload: &[u8], width: usize) -> String {
         Err(_) => None,
     };
     let formatted = match text {
+        Some(text) if std::str::from_utf8(payload).is_ok_and(is_json_document) => json_text(text),
         Some(text) => format!("\"{}\"", text.chars().flat_map(escape_char).collect::<String>()),
         None => format!("0x{}", HEXLOWER.encode(prefix)),
     };
@@ -332,6 +334,7 @@ mod tests {
     fn payloads_are_escaped_and_truncated() {
         assert_eq!(payload_text(b"", 20), "\"\"");
         assert_eq!(payload_text(b"hello", 20), "\"hello\"");
+        assert_eq!(payload_text(b"{\"n\":\n1}", 20), r#"{"n": 1}"#);
         assert_eq!(payload_text("größe".as_bytes(), 20), "\"größe\"");
         assert_eq!(payload_text(b"a\x1b[31m\n", 40), "\"a\\u{1b}[31m\\n\"");
         assert_eq!(payload_text(&[0xff, 0x00], 20), "0xff00");

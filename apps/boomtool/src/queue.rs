@@ -1,19 +1,46 @@
 //! `boomtool queue`: the commands for queues and their concurrency keys.
 
+use serde::Serialize;
+use serde_json::json;
+
 use super::args::queue::{QueueCommand, QueueKeyArg};
+use super::details::details;
 use super::display::{join, name_of, optional, row};
-use super::output::progress;
+use super::output::{Output, merged, progress, titled_table};
 use super::{Context, ToolError};
-use boomerang_client::Client;
 use boomerang_client::api::{
-    KeyOverrides, Queue, QueueCounts, QueueKey, QueueKeyQuery, QueueSettings,
+    KeyOverrides, Queue, QueueCounts, QueueHistory, QueueHistoryPeriod, QueueHistoryQuery,
+    QueueKey, QueueKeyQuery, QueueSettings, Span,
 };
+use boomerang_client::{Client, Code};
 use boomerang_core::Invalid;
 use boomerang_model::QueuePurged;
 
-const TITLES: &[&str] =
-    &["QUEUE", "STATE", "PARTITIONS", "PENDING", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED"];
+const TITLES: &[&str] = &[
+    "QUEUE",
+    "STATE",
+    "PARTITIONS",
+    "WORKERS",
+    "PENDING",
+    "DUE",
+    "RUNNING",
+    "SUCCEEDED",
+    "FAILED",
+    "CANCELLED",
+];
 const KEY_TITLES: &[&str] = &["KEY", "PENDING", "RUNNING", "WAITING ON", "OVERRIDES"];
+const SUMMARY_TITLES: &[&str] = &[
+    "LAST",
+    "SUBMITTED",
+    "STARTED",
+    "SUCCEEDED",
+    "FAILED",
+    "FAILED ATTEMPTS",
+    "MEAN WAIT",
+    "MOST DUE",
+];
+/// Number of concurrency keys that `queue get` shows.
+const BUSIEST_KEYS: u32 = 5;
 
 pub(super) async fn run(command: QueueCommand, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
@@ -22,7 +49,7 @@ pub(super) async fn run(command: QueueCommand, context: &Context) -> Result<(), 
         |queue: Queue| output.print(format!("{}  {}", queue.name, state(&queue)), queue);
     match command {
         QueueCommand::List => output.rows(TITLES, &client.list_queues().await?, queue_row),
-        QueueCommand::Get(queue) => output.details(&client.get_queue(&queue.name).await?),
+        QueueCommand::Get(queue) => show(&client, output, &queue.name).await,
         QueueCommand::Set(args) => {
             let settings = args.settings()?;
             if settings.rate_period.is_some()
@@ -82,6 +109,90 @@ pub(super) async fn run(command: QueueCommand, context: &Context) -> Result<(), 
     }
 }
 
+/// The totals of a queue's history.
+#[derive(Default, Serialize)]
+struct Summary {
+    period: QueueHistoryPeriod,
+    submitted: u64,
+    started: u64,
+    succeeded: u64,
+    failed: u64,
+    failed_attempts: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    wait_mean: Option<Span>,
+    due_max: u64,
+}
+
+impl Summary {
+    fn new(period: QueueHistoryPeriod, history: QueueHistory) -> Self {
+        let mut total = Self { period, ..Self::default() };
+        let mut wait_ms: u64 = 0;
+        for point in history.points {
+            total.submitted += point.submitted;
+            total.started += point.started;
+            total.succeeded += point.succeeded;
+            total.failed += point.failed;
+            total.failed_attempts += point.failed_attempts;
+            total.due_max = total.due_max.max(point.due);
+            wait_ms += point.wait_mean.unwrap_or_default().0 * point.started;
+        }
+        total.wait_mean = wait_ms.checked_div(total.started).map(Span);
+        total
+    }
+
+    fn row(&self) -> Vec<String> {
+        row![
+            name_of(self.period),
+            self.submitted,
+            self.started,
+            self.succeeded,
+            self.failed,
+            self.failed_attempts,
+            optional(self.wait_mean),
+            self.due_max
+        ]
+    }
+}
+
+async fn show(client: &Client, output: &Output, name: &str) -> Result<(), ToolError> {
+    let queue = client.get_queue(name).await?;
+    let mut summaries = Vec::new();
+    for period in [QueueHistoryPeriod::Hour, QueueHistoryPeriod::Day] {
+        let query = QueueHistoryQuery { period: Some(period) };
+        summaries.push(Summary::new(period, client.get_queue_history(name, query).await?));
+    }
+    let query = QueueKeyQuery { limit: Some(BUSIEST_KEYS), ..Default::default() };
+    let keys = match client.list_queue_keys(name, query).await {
+        // A producer may read a queue, but not its keys.
+        Err(error) if error.code() == Some(Code::Unauthorized) => Vec::new(),
+        keys => keys?,
+    };
+    let mut sections = vec![
+        details(&queue, &[("counts", counts_text(&queue.counts))]),
+        titled_table(SUMMARY_TITLES, summaries.iter().map(Summary::row)).join("\n"),
+    ];
+    if !keys.is_empty() {
+        sections.push(titled_table(KEY_TITLES, keys.iter().map(key_row)).join("\n"));
+    }
+    let extra = json!({ "history": summaries, "keys": keys });
+    output.print(sections.join("\n\n"), merged(queue, extra))
+}
+
+/// Prefixes an estimate with `~`.
+fn due_text(counts: &QueueCounts, number: u64) -> String {
+    format!("{}{number}", if counts.due_estimated { "~" } else { "" })
+}
+
+fn counts_text(counts: &QueueCounts) -> String {
+    let QueueCounts { running, succeeded, failed, cancelled, .. } = counts;
+    let due = due_text(counts, counts.due);
+    let not_due = due_text(counts, counts.pending.saturating_sub(counts.due));
+    format!(
+        "{due} due, {not_due} not due, {running} running, {succeeded} succeeded, {failed} failed, \
+         {cancelled} cancelled"
+    )
+}
+
 /// Rejects a new period for one rate limit if it would also change the other.
 fn check_rate_period(stored: &QueueSettings, given: &QueueSettings) -> Result<(), Invalid> {
     let (flag, other_limit) = match (given.rate_limit, given.rate_limit_per_key) {
@@ -137,7 +248,19 @@ fn state(queue: &Queue) -> &'static str {
 }
 
 fn queue_row(queue: &Queue) -> Vec<String> {
-    let QueueCounts { pending, running, succeeded, failed, cancelled } = queue.counts;
+    let QueueCounts { pending, running, succeeded, failed, cancelled, .. } = queue.counts;
     let partitions = optional(queue.settings.partitions);
-    row![queue.name, state(queue), partitions, pending, running, succeeded, failed, cancelled]
+    let due = due_text(&queue.counts, queue.counts.due);
+    row![
+        queue.name,
+        state(queue),
+        partitions,
+        queue.workers,
+        pending,
+        due,
+        running,
+        succeeded,
+        failed,
+        cancelled
+    ]
 }

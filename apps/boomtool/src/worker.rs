@@ -6,7 +6,7 @@ use super::args::worker::WorkerCommand;
 use super::display::{name_of, optional, row, truncate};
 use super::job::display::cores;
 use super::{Context, ToolError};
-use boomerang_client::api::Worker;
+use boomerang_client::api::{Worker, WorkerQuery};
 
 const TITLES: &[&str] = &[
     "WORKER",
@@ -28,7 +28,10 @@ pub(super) async fn run(command: WorkerCommand, context: &Context) -> Result<(),
     let client = context.connect().await?;
     let output = &context.output;
     match command {
-        WorkerCommand::List => output.rows(TITLES, &client.list_workers().all().await?, worker_row),
+        WorkerCommand::List => {
+            let workers = client.list_workers(WorkerQuery::default()).all().await?;
+            output.rows(TITLES, &workers, worker_row)
+        }
         WorkerCommand::Drain { id, resume: true, .. } => {
             client.resume_worker(id.as_str()).await?;
             output.done("id", id.as_str(), "resumed")

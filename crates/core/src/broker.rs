@@ -345,6 +345,17 @@ pub enum SaslMechanism {
     ScramSha512,
 }
 
+impl SaslMechanism {
+    /// The name in the API.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Plain => "plain",
+            Self::ScramSha256 => "scram-sha-256",
+            Self::ScramSha512 => "scram-sha-512",
+        }
+    }
+}
+
 /// Ignores case. An empty text is the default.
 impl FromStr for SaslMechanism {
     type Err = Invalid;

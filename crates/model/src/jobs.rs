@@ -111,6 +111,7 @@ impl From<proto::Job> for Job {
         let (progress, progress_base64) = value_or_base64(&job.progress);
         Self {
             command,
+            handler: take(&mut job.handler),
             progress,
             progress_base64,
             last_attempt: take(&mut job.attempts).into_iter().next().map(JobAttempt::from),

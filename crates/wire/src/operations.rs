@@ -328,6 +328,7 @@ operations! {
     ListDateListsRequest => ListDateListsResponse, ReadOnly, Read, Target::SYSTEM_READ;
     DeleteDateListRequest => DeleteDateListResponse, NonIdempotent, Administer, Target::SYSTEM_WRITE;
     PutDestinationRequest => PutDestinationResponse, Idempotent, Administer, Target::SYSTEM_WRITE;
+    TestDestinationRequest => TestDestinationResponse, ReadOnly, Administer, Target::SYSTEM_READ;
     ListDestinationsRequest => ListDestinationsResponse, ReadOnly, Read, Target::SYSTEM_READ;
     PauseDestinationRequest => PauseDestinationResponse, Idempotent, Operate, Target::SYSTEM_WRITE;
     DeleteDestinationRequest => DeleteDestinationResponse, NonIdempotent, Administer, Target::SYSTEM_WRITE;
@@ -340,6 +341,7 @@ operations! {
     CountTasksRequest => CountTasksResponse, ReadOnly, Read, Page;
     GetActivityRequest => GetActivityResponse, ReadOnly, Read, Page;
     GroupDeadLettersRequest => GroupDeadLettersResponse, ReadOnly, Read, Page;
+    SearchRequest => SearchResponse, ReadOnly, Read, Any;
     LogOutRequest => LogOutResponse, Idempotent, Connect, Target::SYSTEM_WRITE;
     ListEventsRequest => ListEventsResponse, ReadOnly, Read, Page;
     ListDeadLettersRequest => ListDeadLettersResponse, ReadOnly, Read, Page;
@@ -366,6 +368,7 @@ operations! {
     CreateJobsRequest => CreateJobsResponse, jobs_effect(&request.jobs), Create, Any;
     GetJobRequest => GetJobResponse, ReadOnly, Read, context.job(&request.job_id, Read);
     ListJobsRequest => ListJobsResponse, ReadOnly, Connect, Page;
+    GroupJobFailuresRequest => GroupJobFailuresResponse, ReadOnly, Read, Page;
     CancelJobRequest => CancelJobResponse, idempotent_by_id(&request.job_id), Change, context.job(&request.job_id, Write);
     RetryJobRequest => RetryJobResponse, NonIdempotent, Change, context.job(&request.job_id, Write);
     UpdateJobRequest => UpdateJobResponse, NonIdempotent, Change, context.job(&request.job_id, Write);
@@ -380,6 +383,7 @@ operations! {
     PutQueueRequest => PutQueueResponse, Idempotent, Operate, Any;
     PauseQueueRequest => PauseQueueResponse, Idempotent, Operate, Any;
     ListQueuesRequest => ListQueuesResponse, ReadOnly, Read, Any;
+    GetQueueHistoryRequest => GetQueueHistoryResponse, ReadOnly, Read, Any;
     PutQueueKeyRequest => PutQueueKeyResponse, Idempotent, Operate, Any;
     ListQueueKeysRequest => ListQueueKeysResponse, ReadOnly, Read, Any;
     PurgeQueueRequest => PurgeQueueResponse, NonIdempotent, Operate, Any;

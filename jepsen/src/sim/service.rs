@@ -64,6 +64,7 @@ impl ServiceBuilder {
             clock,
             proposer: components.proposer.clone(),
             dispatches: components.leader_state.clone(),
+            destination_tester: callbacks.destination_tester(),
             // Unused: simulated clients do not log in.
             sessions: Arc::new(Sessions::new(60_000, components.budgets.sessions.clone())),
             authenticator: Authenticator::new(

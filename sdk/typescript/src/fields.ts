@@ -65,6 +65,8 @@ export const DeadLetterFilter = {
   name: true,
   error: true,
   job: true,
+  key: true,
+  label: true,
 } as const;
 
 export const DestinationSettings = {
@@ -116,6 +118,8 @@ export const JobFilter = {
   createdBefore: true,
   endedAfter: true,
   endedBefore: true,
+  cause: true,
+  failedAfter: true,
 } as const;
 
 export const Resources = {

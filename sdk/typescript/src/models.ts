@@ -369,6 +369,13 @@ export interface DeadLetterFilter {
   error?: string;
   /** Matches the dead letter of this job. */
   job?: string;
+  /** Matches dead letters whose task or job has this key. */
+  key?: string;
+  /**
+   * Matches dead letters that have all of these labels. Each is `key=value` for an exact match,
+   * or `key=prefix*` for a prefix match.
+   */
+  label?: string | readonly string[];
 }
 
 /**
@@ -500,6 +507,17 @@ export interface JobFilter {
   endedAfter?: Instant;
   /** Matches jobs that finished before this time. */
   endedBefore?: Instant;
+  /**
+   * Matches failed and retrying jobs whose latest error equals this text, once the IDs, numbers
+   * and paths in both are replaced. Takes the `cause` of a failure group, or an error. Uses an
+   * index.
+   */
+  cause?: string;
+  /**
+   * Matches failed and retrying jobs whose latest failure was at or after this time. Uses an
+   * index.
+   */
+  failedAfter?: Instant;
 }
 
 /**
@@ -1400,6 +1418,8 @@ export interface DeadLetter {
    * was given up.
    */
   copy: string | undefined;
+  /** The key of the task or job, if it has one. */
+  key: string | undefined;
   /** The job that the task could not submit, instead of a payload. */
   jobTemplate: JobTemplate | undefined;
 }
@@ -1443,6 +1463,8 @@ export interface Destination {
    * `tls.key` are stored.
    */
   credentialNames: string[];
+  /** Kafka with a password only: `plain`, `scram-sha-256` or `scram-sha-512`. */
+  mechanism: string | undefined;
 }
 
 /** An event concerning a task, job, workflow run, worker, shard or node. */
@@ -1567,10 +1589,7 @@ export interface Job {
   labels: Record<string, string>;
   /** A command for `sh -c`, or an array of a program and its arguments. */
   command: string | string[] | undefined;
-  /**
-   * Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
-   * `command` or `container`.
-   */
+  /** Name of the function that the worker calls, if the job has one. */
   handler: string | undefined;
   /** The complete environment of the command. Nothing is inherited from the worker. */
   env: Record<string, string>;
@@ -1856,16 +1875,32 @@ export interface Queue {
    * from a sample if the jobs have many different concurrency keys or handlers.
    */
   oldest: Date | undefined;
+  /** Number of active workers that have registered for this queue, or for all queues. */
+  workers: number;
+  /**
+   * Up to five handlers that the caller's jobs have waited more than a minute for, and that
+   * none of the queue's active workers has. The empty name stands for jobs without a handler.
+   * With many workers in the namespace, a list of all queues can lack names that the
+   * `no_handler` alarm has.
+   */
+  missingHandlers: string[];
 }
 
 /** The number of jobs in each state. Finished jobs count only while they are retained. */
 export interface QueueCounts {
-  /** Jobs that are scheduled, queued or retrying. */
+  /** Jobs that are scheduled, queued, retrying or suspended. */
   pending: number;
   running: number;
   succeeded: number;
   failed: number;
   cancelled: number;
+  /**
+   * The backlog: the pending jobs that are due now. The others are scheduled, in backoff or
+   * suspended, or follow another job with their key.
+   */
+  due: number;
+  /** True if there were too many jobs to count `due` exactly. */
+  dueEstimated: boolean;
 }
 
 /** A concurrency key of a queue. */
@@ -2346,6 +2381,11 @@ export interface WaitingOn {
   until: Date | undefined;
   /** The details, for a person to read. The wording may change. */
   message: string | undefined;
+  /**
+   * What holds the item back, if that is another object: `queue:NAME`, `key:CONCURRENCY_KEY`,
+   * `destination:NAME`, `signal:NAME`, `job:ID` or `run:ID`.
+   */
+  subject: string | undefined;
 }
 
 /** A step that is waiting for a client's request. */

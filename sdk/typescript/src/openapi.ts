@@ -210,6 +210,27 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/destinations/{name}/test": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Test a destination
+         * @description Connects as a delivery would, and logs in to a broker, but stores and delivers nothing. Without
+         *     a body, tests the stored destination. With one, tests what a `PUT` of that body would store.
+         */
+        post: operations["test_destination"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/jobs": {
         parameters: {
             query?: never;
@@ -1427,6 +1448,27 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/jobs/failures": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Count failed and retrying jobs by cause
+         * @description Each node examines its newest 10,000 such jobs. To retry a group, pass its `queue`, `handler`
+         *     and `cause` as the filter of `POST /v1/jobs/retry`.
+         */
+        get: operations["group_job_failures"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/jobs/{id}/cancel": {
         parameters: {
             query?: never;
@@ -1553,6 +1595,26 @@ export interface paths {
          *     retained. Purge it with `everything` first.
          */
         delete: operations["delete_queue"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/queues/{name}/history": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Get the history of a queue
+         * @description Returns its backlog, throughput, failures and waiting time over the last hour or day.
+         */
+        get: operations["get_queue_history"];
+        put?: never;
+        post?: never;
+        delete?: never;
         options?: never;
         head?: never;
         patch?: never;
@@ -2481,6 +2543,28 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/search": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Search by ID, key or label
+         * @description Finds the tasks, jobs, runs, schedules and dead letters that the caller may read, including the
+         *     finished ones that are still retained. If one of these kinds cannot be read in full, the search
+         *     still succeeds, and names the kind in `incomplete`.
+         */
+        get: operations["search"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/roles": {
         parameters: {
             query?: never;
@@ -2742,9 +2826,11 @@ export interface components {
          *       has kept it waiting.
          *     - `no_handler`: Jobs have been due for more than a minute, and their queue's active workers lack
          *       their handler.
+         *     - `no_worker`: Jobs have been due for more than a minute, and no active worker polls their
+         *       queue.
          * @enum {string}
          */
-        AlarmKind: "no_leader" | "paused" | "quorum_lost" | "node_down" | "node_stalled" | "store_corrupt" | "disk_low" | "compaction_behind" | "clock_skew" | "relaying" | "under_replicated" | "too_few_nodes" | "replicas_diverged" | "no_controller" | "overdue" | "dead_letters" | "backup_failing" | "quota" | "incomplete" | "budget_exhausted" | "no_handler";
+        AlarmKind: "no_leader" | "paused" | "quorum_lost" | "node_down" | "node_stalled" | "store_corrupt" | "disk_low" | "compaction_behind" | "clock_skew" | "relaying" | "under_replicated" | "too_few_nodes" | "replicas_diverged" | "no_controller" | "overdue" | "dead_letters" | "backup_failing" | "quota" | "incomplete" | "budget_exhausted" | "no_handler" | "no_worker";
         /**
          * @description The urgency of an alarm. The most urgent value is the lowest.
          * @enum {string}
@@ -3246,6 +3332,8 @@ export interface components {
              *     up.
              */
             copy?: string;
+            /** @description The key of the task or job, if it has one. */
+            key?: string;
             job_template?: components["schemas"]["JobTemplate"] | null;
         };
         /** @description Selects dead letters in the request's namespace. */
@@ -3278,6 +3366,13 @@ export interface components {
             error?: string | null;
             /** @description Matches the dead letter of this job. */
             job?: string | null;
+            /** @description Matches dead letters whose task or job has this key. */
+            key?: string | null;
+            /**
+             * @description Matches dead letters that have all of these labels. Each is `key=value` for an exact match,
+             *     or `key=prefix*` for a prefix match.
+             */
+            label?: string[];
             /**
              * Format: int32
              * @description Maximum number of dead letters per page or request.
@@ -3422,6 +3517,17 @@ export interface components {
              *     `tls.key` are stored.
              */
             credential_names?: string[];
+            /** @description Kafka with a password only: `plain`, `scram-sha-256` or `scram-sha-512`. */
+            mechanism?: string;
+        };
+        /** @description The result of testing a destination. */
+        DestinationTest: {
+            /** @description Whether the test has passed. */
+            ok: boolean;
+            /** @description The checks that passed and those that were not made, or why the test has failed. */
+            message: string;
+            /** @description How long the test took. */
+            elapsed: components["schemas"]["Duration"];
         };
         /** @description All destinations in a namespace, sorted by name. */
         Destinations: {
@@ -3705,10 +3811,7 @@ export interface components {
                 [key: string]: string;
             };
             command?: components["schemas"]["JobCommand"] | null;
-            /**
-             * @description Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
-             *     `command` or `container`.
-             */
+            /** @description Name of the function that the worker calls, if the job has one. */
             handler?: string;
             /** @description The complete environment of the command. Nothing is inherited from the worker. */
             env?: {
@@ -3900,6 +4003,43 @@ export interface components {
             /** @description The job replaced or follows an existing one with the same key. */
             replaced: boolean;
         };
+        /** @description The jobs that share a `queue`, `handler` and `cause`. Filter by these to list or retry them. */
+        JobFailureGroup: {
+            queue: string;
+            /** @description Unset for jobs that have no handler. */
+            handler?: string;
+            /** @description The error, with `#` in place of IDs, numbers, paths and the local parts of email addresses. */
+            cause: string;
+            /** @description The error of the job `example_id`. */
+            error: string;
+            /** @description ID of one job in the group. */
+            example_id: string;
+            /**
+             * Format: int64
+             * @description Number of jobs that have failed for good.
+             */
+            failed: number;
+            /**
+             * Format: int64
+             * @description Number of jobs that wait for another attempt.
+             */
+            retrying: number;
+            /** @description The earliest of the jobs' latest failures. */
+            first_failed: components["schemas"]["Timestamp"];
+            last_failed: components["schemas"]["Timestamp"];
+        };
+        /** @description Failed and retrying jobs, grouped by queue, handler and cause. */
+        JobFailureGroups: {
+            /** @description Up to 100 groups, largest first. */
+            groups: components["schemas"]["JobFailureGroup"][];
+            /**
+             * Format: int64
+             * @description Total number of jobs, including those in groups that were not returned.
+             */
+            count: number;
+            /** @description False if there were too many jobs or groups to count. The counts are then lower bounds. */
+            complete: boolean;
+        };
         /** @description Selects jobs. */
         JobFilter: {
             queue?: string | null;
@@ -3939,6 +4079,13 @@ export interface components {
             created_before?: components["schemas"]["Timestamp"] | null;
             ended_after?: components["schemas"]["Timestamp"] | null;
             ended_before?: components["schemas"]["Timestamp"] | null;
+            /**
+             * @description Matches failed and retrying jobs whose latest error equals this text, once the IDs, numbers
+             *     and paths in both are replaced. Takes the `cause` of a failure group, or an error. Uses an
+             *     index.
+             */
+            cause?: string | null;
+            failed_after?: components["schemas"]["Timestamp"] | null;
         };
         /** @description A range of an attempt's log. */
         JobLog: {
@@ -5150,12 +5297,24 @@ export interface components {
             settings: components["schemas"]["QueueSettings"];
             counts: components["schemas"]["QueueCounts"];
             oldest?: components["schemas"]["Timestamp"] | null;
+            /**
+             * Format: int32
+             * @description Number of active workers that have registered for this queue, or for all queues.
+             */
+            workers: number;
+            /**
+             * @description Up to five handlers that the caller's jobs have waited more than a minute for, and that none
+             *     of the queue's active workers has. The empty name stands for jobs without a handler. With
+             *     many workers in the namespace, a list of all queues can lack names that the `no_handler`
+             *     alarm has.
+             */
+            missing_handlers: string[];
         };
         /** @description The number of jobs in each state. Finished jobs count only while they are retained. */
         QueueCounts: {
             /**
              * Format: int64
-             * @description Jobs that are scheduled, queued or retrying.
+             * @description Jobs that are scheduled, queued, retrying or suspended.
              */
             pending: number;
             /** Format: int64 */
@@ -5166,6 +5325,62 @@ export interface components {
             failed: number;
             /** Format: int64 */
             cancelled: number;
+            /**
+             * Format: int64
+             * @description The backlog: the pending jobs that are due now. The others are scheduled, in backoff or
+             *     suspended, or follow another job with their key.
+             */
+            due: number;
+            /** @description True if there were too many jobs to count `due` exactly. */
+            due_estimated: boolean;
+        };
+        /** @description The backlog and activity of a queue over time. */
+        QueueHistory: {
+            /** @description Length of each interval. */
+            interval: components["schemas"]["Duration"];
+            /** @description One per interval, oldest first. The last interval is the current one, and is incomplete. */
+            points: components["schemas"]["QueueHistoryPoint"][];
+        };
+        /** @description One interval of a queue's history. */
+        QueueHistoryPoint: {
+            /** @description Start of the interval. */
+            at: components["schemas"]["Timestamp"];
+            /**
+             * Format: int64
+             * @description Pending jobs that were due, near the end of the interval.
+             */
+            due: number;
+            /**
+             * Format: int64
+             * @description All pending jobs, near the end of the interval.
+             */
+            pending: number;
+            /**
+             * Format: int64
+             * @description Jobs that were created.
+             */
+            submitted: number;
+            /**
+             * Format: int64
+             * @description Claims by workers, including those for retries and for suspended jobs that resume.
+             */
+            started: number;
+            /**
+             * Format: int64
+             * @description Jobs that succeeded.
+             */
+            succeeded: number;
+            /**
+             * Format: int64
+             * @description Jobs that failed and will not be retried, or that expired.
+             */
+            failed: number;
+            /**
+             * Format: int64
+             * @description Attempts that failed, timed out or lost their lease. Excludes releases and suspensions.
+             */
+            failed_attempts: number;
+            wait_mean?: components["schemas"]["Duration"] | null;
         };
         /** @description A concurrency key of a queue. */
         QueueKey: {
@@ -5882,6 +6097,50 @@ export interface components {
             /** @description `cursor` for the previous page; absent on the first page. The previous page may be empty. */
             previous?: string | null;
         };
+        /** @description Why a search may have missed items of one kind. */
+        SearchGap: {
+            kind: components["schemas"]["SearchKind"];
+            /** @description For a person to read. The wording may change. */
+            reason: string;
+        };
+        /**
+         * @description The kind of an item.
+         *
+         *     - `dead_letter`: A failed job stands for its dead letter, which is found only by its own ID.
+         * @enum {string}
+         */
+        SearchKind: "task" | "job" | "run" | "schedule" | "dead_letter";
+        /** @description An item that a search has found. */
+        SearchResult: {
+            kind: components["schemas"]["SearchKind"];
+            id: string;
+            /** @description When the item finished, or else when it is due. Without a due time, when it was created. */
+            at: components["schemas"]["Timestamp"];
+            /** @description The item's own state, in lowercase. A dead letter is `failed`. */
+            state: string;
+            /** @description The item's name, or else a job's handler or a run's workflow. */
+            name?: string;
+            key?: string;
+            labels: {
+                [key: string]: string;
+            };
+            /** @description Set only for a job. */
+            queue?: string;
+            /** @description The latest error, or why a run was cancelled. Unset if the item has succeeded. */
+            error?: string;
+            waiting_on?: components["schemas"]["WaitingOn"] | null;
+            /** @description The client that cancelled the item. */
+            cancelled_by?: string;
+            /** @description The client that owns the item. */
+            client: string;
+        };
+        /** @description The results of a search. */
+        SearchResults: {
+            /** @description Newest first. */
+            results: components["schemas"]["SearchResult"][];
+            /** @description The kinds of which more items may match. Empty if the results are complete. */
+            incomplete: components["schemas"]["SearchGap"][];
+        };
         /** @description The caller's identity and permissions */
         Session: {
             client: string;
@@ -6484,6 +6743,11 @@ export interface components {
             until?: components["schemas"]["Timestamp"] | null;
             /** @description The details, for a person to read. The wording may change. */
             message?: string;
+            /**
+             * @description What holds the item back, if that is another object: `queue:NAME`, `key:CONCURRENCY_KEY`,
+             *     `destination:NAME`, `signal:NAME`, `job:ID` or `run:ID`.
+             */
+            subject?: string;
         };
         /**
          * @description What the item waits for.
@@ -7367,6 +7631,13 @@ export interface operations {
                 error?: string;
                 /** @description Matches the dead letter of this job. */
                 job?: string;
+                /** @description Matches dead letters whose task or job has this key. */
+                key?: string;
+                /**
+                 * @description Matches dead letters that have all of these labels. Each is `key=value` for an exact match,
+                 *     or `key=prefix*` for a prefix match.
+                 */
+                label?: string[];
                 /** @description Maximum number of dead letters per page or request. */
                 limit?: number;
                 /** @description `next` from the previous response; use the same filter. */
@@ -7743,6 +8014,55 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
+    test_destination: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the destination.
+                 * @example crm
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["NewDestination"];
+            };
+        };
+        responses: {
+            /** @description The result, even if the test has failed */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["DestinationTest"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
     list_jobs: {
         parameters: {
             query?: {
@@ -7787,6 +8107,17 @@ export interface operations {
                 ended_after?: components["schemas"]["Timestamp"];
                 /** @description Matches jobs that finished before this time. */
                 ended_before?: components["schemas"]["Timestamp"];
+                /**
+                 * @description Matches failed and retrying jobs whose latest error equals this text, once the IDs, numbers
+                 *     and paths in both are replaced. Takes the `cause` of a failure group, or an error. Uses an
+                 *     index.
+                 */
+                cause?: string;
+                /**
+                 * @description Matches failed and retrying jobs whose latest failure was at or after this time. Uses an
+                 *     index.
+                 */
+                failed_after?: components["schemas"]["Timestamp"];
                 /** @description Page size. Default: 100. */
                 limit?: number;
                 /** @description `next` from the previous page; use the same filter. */
@@ -10347,6 +10678,13 @@ export interface operations {
                 error?: string;
                 /** @description Matches the dead letter of this job. */
                 job?: string;
+                /** @description Matches dead letters whose task or job has this key. */
+                key?: string;
+                /**
+                 * @description Matches dead letters that have all of these labels. Each is `key=value` for an exact match,
+                 *     or `key=prefix*` for a prefix match.
+                 */
+                label?: string[];
                 /** @description Maximum number of dead letters per page or request. */
                 limit?: number;
                 /** @description `next` from the previous response; use the same filter. */
@@ -11336,6 +11674,97 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
+    group_job_failures: {
+        parameters: {
+            query?: {
+                queue?: string;
+                state?: components["schemas"]["JobState"];
+                /** @description Matches jobs of this client, given by name or by a number such as `#17`. */
+                client?: string;
+                /** @description Matches jobs with exactly this name. */
+                name?: string;
+                /**
+                 * @description Matches jobs that have all of these labels. Each is `key=value` for an exact match, or
+                 *     `key=prefix*` for a prefix match. Uses an index.
+                 */
+                label?: string[];
+                /** @description Matches the worker of the job's latest attempt. */
+                worker_id?: string;
+                /** @description Looked up directly, so the cost does not depend on the number of jobs. */
+                idempotency_key?: string;
+                correlation_id?: string;
+                /** @description Matches jobs submitted by this task. */
+                task?: string;
+                /** @description Matches jobs whose name starts with this text. */
+                name_prefix?: string;
+                /** @description Matches jobs with this key. Uses an index. */
+                key?: string;
+                /**
+                 * @description True matches only jobs that have succeeded, failed or been cancelled, and false only the
+                 *     others. Ignored if `state` is set.
+                 */
+                finished?: boolean;
+                /** @description Matches jobs with exactly this handler. */
+                handler?: string;
+                /** @description Matches jobs whose latest error contains this text. */
+                error?: string;
+                /** @description Matches jobs with this concurrency key. Uses an index. */
+                concurrency_key?: string;
+                /** @description Matches jobs that were created at or after this time. */
+                created_after?: components["schemas"]["Timestamp"];
+                /** @description Matches jobs that were created before this time. */
+                created_before?: components["schemas"]["Timestamp"];
+                /** @description Matches jobs that finished at or after this time. */
+                ended_after?: components["schemas"]["Timestamp"];
+                /** @description Matches jobs that finished before this time. */
+                ended_before?: components["schemas"]["Timestamp"];
+                /**
+                 * @description Matches failed and retrying jobs whose latest error equals this text, once the IDs, numbers
+                 *     and paths in both are replaced. Takes the `cause` of a failure group, or an error. Uses an
+                 *     index.
+                 */
+                cause?: string;
+                /**
+                 * @description Matches failed and retrying jobs whose latest failure was at or after this time. Uses an
+                 *     index.
+                 */
+                failed_after?: components["schemas"]["Timestamp"];
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The job counts, grouped by queue, handler and cause */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["JobFailureGroups"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
     cancel_job: {
         parameters: {
             query?: {
@@ -11760,6 +12189,53 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
+    get_queue_history: {
+        parameters: {
+            query?: {
+                /** @description `hour` (the default) for 60 intervals of one minute, or `day` for 96 of 15 minutes. */
+                period?: "hour" | "day";
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the queue.
+                 * @example mail
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description One point per interval, oldest first */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["QueueHistory"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
     pause_queue: {
         parameters: {
             query?: {
@@ -12151,6 +12627,8 @@ export interface operations {
     list_workers: {
         parameters: {
             query?: {
+                /** @description Returns only the workers that have registered for this queue, or for all queues. */
+                queue?: string;
                 /** @description Page size. Default: 100. */
                 limit?: number;
                 /** @description `next` from the previous page; use the same filter. */
@@ -14088,6 +14566,53 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Activity"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    search: {
+        parameters: {
+            query: {
+                /**
+                 * @description A label, as `name=value` or `name=prefix*`. Or an ID, a key, a job's concurrency key or a
+                 *     schedule's name. At most 1,024 bytes.
+                 * @example customer=17
+                 */
+                q: string;
+                /** @description Maximum number of results. 0 means 100; the maximum is 1,000. */
+                limit?: number;
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The matching items, newest first */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["SearchResults"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];

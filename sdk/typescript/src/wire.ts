@@ -187,6 +187,7 @@ export function parseDeadLetter(wire: Wire["DeadLetter"]): models.DeadLetter {
     retry: wire.retry == null ? undefined : parseRetry(wire.retry),
     destination: wire.destination ?? undefined,
     copy: wire.copy ?? undefined,
+    key: wire.key ?? undefined,
     jobTemplate: wire.job_template == null ? undefined : parseJobTemplate(wire.job_template),
   };
 }
@@ -206,6 +207,7 @@ export function parseDestination(wire: Wire["Destination"]): models.Destination 
     paused: wire.paused,
     updated: parseTime(wire.updated),
     credentialNames: wire.credential_names ?? [],
+    mechanism: wire.mechanism ?? undefined,
   };
 }
 
@@ -394,6 +396,8 @@ export function parseQueue(wire: Wire["Queue"]): models.Queue {
     settings: parseQueueSettings(wire.settings),
     counts: parseQueueCounts(wire.counts),
     oldest: wire.oldest == null ? undefined : parseTime(wire.oldest),
+    workers: wire.workers,
+    missingHandlers: wire.missing_handlers,
   };
 }
 
@@ -404,6 +408,8 @@ export function parseQueueCounts(wire: Wire["QueueCounts"]): models.QueueCounts 
     succeeded: wire.succeeded,
     failed: wire.failed,
     cancelled: wire.cancelled,
+    due: wire.due,
+    dueEstimated: wire.due_estimated,
   };
 }
 
@@ -672,6 +678,7 @@ export function parseWaitingOn(wire: Wire["WaitingOn"]): models.WaitingOn {
     reason: wire.reason,
     until: wire.until == null ? undefined : parseTime(wire.until),
     message: wire.message ?? undefined,
+    subject: wire.subject ?? undefined,
   };
 }
 

@@ -94,6 +94,22 @@ impl Publisher for Producer {
             })
         })
     }
+
+    fn check(
+        &self,
+        topic: String,
+        _: Option<String>,
+    ) -> BoxFuture<'_, Result<String, PublishError>> {
+        Box::pin(async move {
+            let leaders = self.pool.leaders(&topic).await?;
+            let Some(leader) = leaders.iter().flatten().next() else {
+                return Err(PublishError::Unavailable(format!("topic {topic:?} has no leader")));
+            };
+            // Records go to an advertised address, which may be unreachable or blocked.
+            self.pool.metadata(leader, &topic).await?;
+            Ok(format!("the topic {topic:?} exists, and one of its leaders, {leader}, responds"))
+        })
+    }
 }
 
 impl Producer {

@@ -107,7 +107,7 @@ impl Pool {
         })
     }
 
-    async fn metadata(&self, server: &Address, topic: &str) -> Result<Metadata, PublishError> {
+    pub async fn metadata(&self, server: &Address, topic: &str) -> Result<Metadata, PublishError> {
         let broker = self.broker(server)?;
         let mut result = call(&broker.lookups, topic.to_owned()).await;
         if let Err(PublishError::ConnectionLost(_)) = result {

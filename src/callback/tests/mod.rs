@@ -10,6 +10,7 @@ mod ramp;
 mod relay;
 mod socket;
 mod tcp;
+mod tester;
 mod udp;
 
 use std::net::SocketAddr;

@@ -98,6 +98,7 @@ macro_rules! converted {
 }
 
 converted! {
+    bool: bool as [u8; 1], |flag| [u8::from(flag)], |[byte]| Some(byte != 0);
     u32: u32 as [u8; 4], u32::to_be_bytes, |bytes| Some(u32::from_be_bytes(bytes));
     u64: u64 as [u8; 8], u64::to_be_bytes, |bytes| Some(u64::from_be_bytes(bytes));
     Hour: InstantMs as u64, history_hour, Some;

@@ -90,6 +90,12 @@ impl Key {
     }
 }
 
+/// The text under which a label index lists an application's key: a label with an empty name, which
+/// no real label has. A zero byte would end the field, so different keys can share a text.
+pub fn key_as_label(key: &str) -> String {
+    format!("={}", key.replace('\0', " "))
+}
+
 /// The encoded key of a row of kind `K`, which determines the type of the value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RowKey<K>(pub(crate) Key, pub(crate) PhantomData<K>);

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::job_steps::{JobSteps, ParentCall, Suspension};
+use super::queue_history::{Backlog, QueueActivity};
 use super::{COUNTED_ROW_BYTES, Waiter};
 use crate::keys::jobs::{DeadlineKind, Hash};
 
@@ -264,12 +265,27 @@ impl JobRow {
         self.last_attempt.as_ref().map_or("", |attempt| &attempt.error)
     }
 
+    /// Whether the job waits after an attempt has failed. It may also be suspended.
+    pub fn awaits_retry(&self) -> bool {
+        self.state == JobState::Waiting && self.attempt > 1
+    }
+
+    /// When a failed or retrying job last failed.
+    pub fn failed_ms(&self) -> InstantMs {
+        self.ended_ms.max(self.last_attempt.as_ref().map_or(0, |attempt| attempt.ended_ms))
+    }
+
     /// Why the job has failed or that it was cancelled. `None` in any other state.
     pub fn failure(&self) -> Option<Failure> {
+        matches!(self.state, JobState::Failed | JobState::Cancelled)
+            .then(|| Failure { is_final: true, ..self.latest_failure() })
+    }
+
+    /// Like [`Self::failure`], but also describes the latest attempt of a retrying job.
+    pub fn latest_failure(&self) -> Failure {
         let attempt = self.last_attempt.as_ref();
         let expired;
         let (class, status) = match (self.state, attempt.map(|attempt| attempt.state)) {
-            (JobState::Waiting | JobState::Running | JobState::Succeeded, _) => return None,
             (JobState::Cancelled, _) => (FailureClass::BadStatus, "was cancelled"),
             _ if self.is_expired => {
                 let limit = format_duration(self.spec.expires_after_ms);
@@ -289,7 +305,7 @@ impl JobRow {
             ("failed", error) => error.to_owned(),
             (_, error) => format!("the job {status}{code}: {error}"),
         };
-        Some(Failure { is_final: true, ..Failure::new(class, text) })
+        Failure::new(class, text)
     }
 
     /// The client that may read and cancel the job. For a workflow step this is the workflow's
@@ -401,6 +417,15 @@ pub struct PartitionRow {
     pub has_concurrency_limit: bool,
     /// Number of concurrency keys with overrides.
     pub overridden_keys: u64,
+    /// Number of jobs in lanes that were due when they were queued.
+    pub undelayed: u64,
+    /// Number of [delayed](JobRow::is_delayed) jobs in lanes, whether or not they are due by now.
+    pub delayed: u64,
+    /// The activity that is not in the history yet. It all happened in the minute of `activity_ms`.
+    pub activity: QueueActivity,
+    pub activity_ms: InstantMs,
+    /// The backlog in the history's last point.
+    pub recorded_backlog: Backlog,
 }
 
 impl PartitionRow {
@@ -415,6 +440,11 @@ impl PartitionRow {
             last_claim_us: 0,
             has_concurrency_limit: false,
             overridden_keys: 0,
+            undelayed: 0,
+            delayed: 0,
+            activity: QueueActivity::default(),
+            activity_ms: 0,
+            recorded_backlog: Backlog::default(),
         }
     }
 
@@ -665,6 +695,11 @@ impl WorkerProfile {
     /// The worker counts as dead after three missed heartbeats.
     pub fn dead_after_ms(&self) -> u64 {
         3 * self.heartbeat_interval_ms
+    }
+
+    /// A worker that names no queues may poll any.
+    pub fn polls(&self, queue: &QueueName) -> bool {
+        self.queues.is_empty() || self.queues.contains(queue)
     }
 }
 

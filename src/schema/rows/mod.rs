@@ -8,6 +8,7 @@ pub mod job_steps;
 pub mod jobs;
 pub mod lineage;
 pub mod logouts;
+pub mod queue_history;
 pub mod raft;
 pub mod restore;
 pub mod schedules;

@@ -49,6 +49,7 @@ use crate::rows::job_steps::{JobStepRow, RemovedStepsRow};
 use crate::rows::jobs::*;
 use crate::rows::lineage::*;
 use crate::rows::logouts::*;
+use crate::rows::queue_history::QueueHistoryRow;
 use crate::rows::raft::*;
 use crate::rows::schedules::*;
 use crate::rows::workflows::*;
@@ -137,6 +138,11 @@ rows! {
     /// The owner's index of dead letters.
     ClientDeadLetter [15]: client_dead_letter(owner: Owner, id: DeadLetterId) -> (),
         SCAN, slot = id.task.slot();
+    /// Indexes dead letters by each label, and by their [key](crate::keys::key_as_label). Those of
+    /// jobs are apart, so that a search need not read them.
+    DeadLetterByLabel [117]: dead_letter_by_label(
+        namespace: NamespaceId, of_job: bool, label: Terminated, id: DeadLetterId
+    ) -> (), SCAN, slot = id.task.slot();
     /// `hour` is that of `id.ended_ms`.
     History [7]: history(hour: Hour, namespace: NamespaceId, id: HistoryId) -> HistoryRow,
         SCAN, slot = id.task.slot();
@@ -198,6 +204,9 @@ rows! {
     CreatedQueues [74] in SYSTEM: created_queues(owner: Owner) -> u64, POINT;
     QueuePartition [32]: partition(partition: Partition) -> PartitionRow,
         POINT | CACHED, slot = partition.slot;
+    /// Has a fixed maximum size, and is deleted with the partition's row.
+    QueueHistory [115]: queue_history(partition: Partition) -> QueueHistoryRow,
+        POINT, slot = partition.slot;
     /// Keeps a delayed request from adding a job to a deleted queue. The value is the version that
     /// the queue's settings had when the queue was deleted.
     ///
@@ -248,6 +257,9 @@ rows! {
     DelayedJob [97]: delayed_job(partition: Partition, position: LanePosition) -> DelayedRow,
         SCAN | WRITE_ONCE, slot = position.id.slot();
     JobByState [41]: job_by_state(partition: Partition, state: JobState, id: Inverted) -> (),
+        SCAN | WRITE_ONCE, slot = id.slot();
+    /// The jobs that [wait for a retry](JobRow::awaits_retry), which can be few in a long backlog.
+    RetryingJob [119]: retrying_job(partition: Partition, id: Inverted) -> (),
         SCAN | WRITE_ONCE, slot = id.slot();
     /// Indexes every retained job by its `key` and by its concurrency key.
     JobByKey [91]: job_by_key(partition: Partition, hash: Hash, id: Inverted) -> (),
@@ -300,6 +312,9 @@ rows! {
     /// An entry in a [list](crate::keys::workflows::list) of runs.
     ListedRun [62]: listed_run(list: IdempotencyHash, id: NewestFirst) -> (),
         SCAN, slot = id.slot();
+    /// Indexes every listed run by each `label`, which has the form `key=value`.
+    RunByLabel [116]: run_by_label(namespace: NamespaceId, label: Terminated, id: NewestFirst)
+        -> (), SCAN, slot = id.slot();
     RunExpiry [63]: run_expiry(at_ms: InstantMs, id: TaskId) -> (), SCAN, slot = id.slot();
 }
 

@@ -36,7 +36,7 @@ use super::generated::WITH_OPTIONAL_BODY;
         (name = "runs", description = "Executions of workflows"),
         (name = "events", description = "Recent events, as pages or as a stream"),
         (name = "history feed", description = "A durable record of everything that finishes, for export to other systems"),
-        (name = "overview", description = "Current activity and alarms"),
+        (name = "overview", description = "Current activity, alarms and search"),
         (name = "session", description = "The caller's identity, and browser login"),
         (name = "access", description = "Clients, API keys, roles, namespaces, quotas and the audit log. Mostly for administrators"),
         (name = "cluster", description = "Nodes, shards and replicas. For administrators of all namespaces"),
@@ -117,7 +117,7 @@ pub(super) fn describe<P: Path + Tags<'static> + SchemaReferences>(openapi: &mut
     }
     // `request_body = Option<T>` would make the schema nullable, which generators handle poorly.
     if let Some(RefOr::T(body)) = &mut operation.request_body
-        && WITH_OPTIONAL_BODY.contains(&&*id)
+        && (WITH_OPTIONAL_BODY.contains(&&*id) || id == "test_destination")
     {
         body.required = Some(Required::False);
     }

@@ -1,24 +1,25 @@
-//! Endpoints that store a schedule or a destination, or that need more than their JSON to respond.
+//! Endpoints that take a schedule or a destination, or that need more than their JSON to respond.
 
 use axum::http::HeaderMap;
 use axum::http::header::ETAG;
 use axum::response::{IntoResponse, Response};
 use boomerang_model::convert::schedule_reference;
 use boomerang_model::{
-    Destination, DestinationPath, NewDestination, NewSchedule, Schedule, ScheduleChange,
-    SchedulePath, ScheduleStored, TriggerResult,
+    Destination, DestinationPath, DestinationTest, NewDestination, NewSchedule, Schedule,
+    ScheduleChange, SchedulePath, ScheduleStored, TriggerResult,
 };
 use boomerang_openapi::endpoint;
-use boomerang_wire::proto::PutDestinationRequest;
+use boomerang_wire::proto::{PutDestinationRequest, TestDestinationRequest};
+use serde::Deserialize;
 
 use super::auth::caller::{HttpCaller, TraceParam};
 use super::error::Failure;
-use super::json::{Json, Path, ok, stored};
+use super::json::{Json, OptionalJson, Path, ok, stored};
 use super::tasks::{etag, fetch, trigger};
 use super::{Endpoint, endpoints};
 
 pub(super) const ENDPOINTS: &[Endpoint] =
-    endpoints![put_schedule, get_schedule, trigger_schedule, put_destination];
+    endpoints![put_schedule, get_schedule, trigger_schedule, put_destination, test_destination];
 
 /// Create or replace a schedule
 ///
@@ -96,4 +97,36 @@ async fn put_destination(
     let response = response.map_err(|failure| failure.strip_path("settings"))?;
     let destination = response.destination.ok_or_else(Failure::incomplete)?;
     Ok(stored(response.created, &Destination::from(destination)))
+}
+
+/// `None` only if the request has no body.
+#[derive(Default, Deserialize)]
+#[serde(from = "NewDestination")]
+struct UnsavedDestination(Option<NewDestination>);
+
+impl From<NewDestination> for UnsavedDestination {
+    fn from(destination: NewDestination) -> Self {
+        Self(Some(destination))
+    }
+}
+
+/// Test a destination
+///
+/// Connects as a delivery would, and logs in to a broker, but stores and delivers nothing. Without
+/// a body, tests the stored destination. With one, tests what a `PUT` of that body would store.
+#[endpoint(
+    post, path = "/v1/destinations/{name}/test", tag = "destinations",
+    params(DestinationPath), request_body = NewDestination,
+    responses((status = 200, description = "The result, even if the test has failed", body = DestinationTest))
+)]
+async fn test_destination(
+    caller: HttpCaller,
+    Path(name): Path<String>,
+    OptionalJson(body): OptionalJson<UnsavedDestination>,
+) -> Result<Response, Failure> {
+    let unsaved = body.0.map(NewDestination::into_message).unwrap_or_default();
+    let destination = Some(PutDestinationRequest { name, ..unsaved });
+    let response = caller.call(TestDestinationRequest { destination }).await;
+    let response = response.map_err(|failure| failure.strip_path("settings"))?;
+    Ok(ok(&DestinationTest::from(response)))
 }

@@ -22,7 +22,7 @@ use super::cluster::LIVENESS_TIMEOUT;
 use super::quotas::quota_from_proto;
 use crate::Service;
 use crate::auth::sessions::Session;
-use crate::jobs::queue_admin::missing_handlers;
+use crate::jobs::queue_admin::{UnservedQueue, unserved_queues};
 use crate::metrics::budgets::{ADMINISTRATORS, ANONYMOUS};
 use crate::node::Node;
 use crate::problem::Problem;
@@ -32,8 +32,6 @@ use crate::routing::erased::call;
 const SHARD_TIMEOUT: Duration = Duration::from_secs(2);
 const OVERDUE_MS: u64 = 60_000;
 const CLOCK_SKEW_MS: u64 = 500;
-/// Maximum number of handlers that one alarm names.
-const HANDLER_NAMES_MAX: usize = 5;
 
 #[derive(Debug)]
 pub struct Alarm {
@@ -97,7 +95,7 @@ pub(crate) async fn list(
         collector.check_budgets(node, session);
         let checks = async {
             collector.check_tasks(node, session).await?;
-            collector.check_handlers(service, session).await
+            collector.check_queues(service, session).await
         };
         let result = timeout(SHARD_TIMEOUT, Box::pin(checks)).await;
         if !matches!(result, Ok(Ok(()))) {
@@ -213,6 +211,7 @@ impl AlarmCollector {
             AlarmKind::NoHandler => {
                 (Warning, "Deploy a worker that has the handler, or cancel the jobs.")
             }
+            AlarmKind::NoWorker => (Warning, "Start a worker, or check the queue's name."),
             AlarmKind::DeadLetters => (Warning, "Fix the cause, then replay or purge them."),
             AlarmKind::BudgetExhausted => (
                 Warning,
@@ -379,22 +378,26 @@ impl AlarmCollector {
         Ok(())
     }
 
-    async fn check_handlers(
+    async fn check_queues(
         &mut self,
         service: &Arc<Service>,
         session: &Arc<Session>,
     ) -> Result<(), Problem> {
-        for (queue, handlers) in missing_handlers(service, session, HANDLER_NAMES_MAX).await? {
+        for UnservedQueue { name, missing_handlers } in unserved_queues(service, session).await? {
             let describe = |handler: &String| match handler.as_str() {
                 "" => "for commands".to_owned(),
                 name => format!("'{name}'"),
             };
+            let handlers = Vec::from_iter(missing_handlers.iter().map(describe));
+            let (kind, cause) = if handlers.is_empty() {
+                (AlarmKind::NoWorker, "polls the queue".to_owned())
+            } else {
+                (AlarmKind::NoHandler, format!("has the {}", name_all("handler", &handlers)))
+            };
             let text = format!(
-                "Jobs in queue '{queue}' have waited more than a minute. No active worker has \
-                 the {}.",
-                name_all("handler", &Vec::from_iter(handlers.iter().map(describe)))
+                "Jobs in queue '{name}' have waited more than a minute. No active worker {cause}."
             );
-            self.raise(AlarmKind::NoHandler, Some(queue.to_string()), text);
+            self.raise(kind, Some(name.to_string()), text);
         }
         Ok(())
     }

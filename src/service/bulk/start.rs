@@ -129,7 +129,9 @@ impl FilterBuilder<'_> {
         };
         self.check_size(filter.encoded_len(), "job")?;
         self.check_list(&filter, jobs::list::read_part)?;
-        if filter.state() == job::State::Any {
+        if self.action == BulkAction::Retry && jobs::list::selects_failures(&filter) {
+            filter.finished = finished;
+        } else if filter.state() == job::State::Any {
             self.check_finished(finished)?;
             match self.action {
                 BulkAction::Retry => filter.set_state(job::State::Failed),

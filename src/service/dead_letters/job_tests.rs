@@ -1,11 +1,12 @@
 //! Tests the dead letters of jobs, and their copies.
 
-use boomerang_core::Role;
+use boomerang_core::{Permission, Role};
 use boomerang_wire::convert::dead_letter_to;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::finish_job_request::Outcome;
 use boomerang_wire::proto::*;
 
+use crate::scan::count_entries;
 use crate::test_util::{TestNode, assert_problem};
 
 async fn start() -> TestNode {
@@ -73,8 +74,11 @@ fn put_queue(destination: &str) -> PutQueueRequest {
 #[tokio::test(start_paused = true)]
 async fn failed_job_is_listed_replayed_and_purged() {
     let node = start().await;
-    let job_id = submit(&node, new_job("")).await;
+    let job_id = submit(&node, new_job("mail-17")).await;
     fail_next(&node).await;
+    let search = SearchRequest { query: "mail-17".into(), limit: 0 };
+    let results = node.call(&node.client(), search).await.unwrap().results;
+    assert_eq!(results.len(), 1, "a job and its dead letter should be one result: {results:?}");
     let dead_letter = node.dead_letters().await.remove(0);
     assert_eq!((&dead_letter.job_id, dead_letter.task_id.as_str()), (&job_id, ""));
     assert_eq!((dead_letter.handler.as_str(), &dead_letter.payload[..]), ("send", &b"old"[..]));
@@ -82,6 +86,10 @@ async fn failed_job_is_listed_replayed_and_purged() {
         (DeadLetterFilter { job_id: job_id.clone(), ..Default::default() }, 1),
         (DeadLetterFilter { task_id: job_id.clone(), ..Default::default() }, 0),
         (DeadLetterFilter { callback: "queue://q".into(), ..Default::default() }, 1),
+        (DeadLetterFilter { key: "mail-17".into(), ..Default::default() }, 1),
+        (DeadLetterFilter { key: "mail-1".into(), ..Default::default() }, 0),
+        (DeadLetterFilter { labels: vec!["team=*".into()], ..Default::default() }, 0),
+        (DeadLetterFilter { tasks_only: true, ..Default::default() }, 0),
     ] {
         let request = GroupDeadLettersRequest { filter: Some(filter.clone()) };
         assert_eq!(node.call(&node.client(), request).await.unwrap().count, count, "{filter:?}");
@@ -96,6 +104,39 @@ async fn failed_job_is_listed_replayed_and_purged() {
     node.call(&node.client(), DeleteDeadLetterRequest { dead_letter_id }).await.unwrap();
     let get = GetJobRequest { job_id, ..Default::default() };
     assert_eq!(node.expect_rejection(&node.client(), get).await.code, Code::NotFound);
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_and_label_filters_scan_only_matching_dead_letters() {
+    let fixture = start().await;
+    for customer in ["18", "19", "17"] {
+        let labels = [("customer".to_owned(), customer.to_owned())].into();
+        submit(&fixture, NewJob { labels, ..new_job(customer) }).await;
+        fail_next(&fixture).await;
+    }
+    let node = &fixture.node;
+    let client = fixture.client();
+    let groups = node.router.shards_with_slots();
+    let by_key = |key: &str| DeadLetterFilter { key: key.into(), ..Default::default() };
+    let by_label =
+        |label: &str| DeadLetterFilter { labels: vec![label.into()], ..Default::default() };
+    // Each filter, with the dead letters that it finds and the index entries that it scans.
+    for (filter, expected) in [
+        (by_key("17"), (1, 1)),
+        (by_key("17\0"), (0, 0)),
+        (by_label("customer=17"), (1, 1)),
+        (by_label("customer=17\0"), (0, 1)),
+        (by_label("customer=1*"), (3, 3)),
+        (by_label("customer=1"), (0, 0)),
+        (DeadLetterFilter { tasks_only: true, ..by_label("customer=17") }, (0, 0)),
+    ] {
+        let request = ListDeadLettersRequest { filter: Some(filter.clone()), ..Default::default() };
+        let found = fixture.call(&client, request).await.unwrap().dead_letters.len();
+        let parsed = super::Filter::new(node, &client, Some(&filter), Permission::Read).unwrap();
+        let ranges = parsed.ranges(node, &groups).unwrap();
+        let scanned = count_entries(&node.store, &ranges, usize::MAX).unwrap();
+        assert_eq!((found, scanned), expected, "{filter:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

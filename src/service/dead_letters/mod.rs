@@ -1,4 +1,4 @@
-//! Lists, replays and purges dead letters, oldest first, using one index per client.
+//! Lists, replays and purges dead letters, oldest first, using the index by client, key or label.
 //!
 //! A replay or purge by filter handles one page per request and returns a cursor, so the client
 //! can show progress or stop.
@@ -16,8 +16,8 @@ use boomerang_core::{
     AccessScope, BrokerUrl, DeadLetterId, FailureClass, GroupId, InstantMs, Permission, TaskId,
 };
 use boomerang_dispatch::propose::{PROPOSAL_BYTES, Proposal};
-use boomerang_schema::keys::Key;
 use boomerang_schema::keys::fields::Field;
+use boomerang_schema::keys::{Key, key_as_label};
 use boomerang_schema::rows::{CopyState, CursorRow, DeadLetterRow};
 use boomerang_schema::{StoreError, table};
 use boomerang_shard::{Reply, with_payload};
@@ -34,6 +34,7 @@ use futures::future::join_all;
 use tokio::sync::Semaphore;
 
 use crate::auth::sessions::Session;
+use crate::failure_groups::{cause_of, without_path};
 use crate::jobs::read::{job_id, read_inputs};
 use crate::node::Node;
 use crate::problem::Problem;
@@ -42,6 +43,7 @@ use crate::routing::pages::collect;
 use crate::scan::{
     IndexPosition, PageBudget, Part, Scan, ScanSpec, ShardRange, invalid_page_token, page_start,
 };
+use crate::tasks::labels::LabelFilter;
 
 /// Identifies the dead letter index in page tokens.
 const INDEX: char = 'd';
@@ -189,15 +191,9 @@ pub(crate) fn scan(
         token => page_start(INDEX, token)?,
     };
     let until = (filter.until_ms < InstantMs::MAX).then(|| filter.until_ms.to_be_bytes().to_vec());
-    let ranges = groups.iter().map(|&group| {
-        let prefix = match filter.access_scope {
-            AccessScope::Own(owner) => table::ClientDeadLetter::range(group).owner(owner).from,
-            AccessScope::Namespace(_) => table::DeadLetter::range(group).from,
-        };
-        ShardRange { group, prefix, from: IndexPosition::new(), until: until.clone() }
-    });
+    let mut ranges = filter.ranges(node, groups)?;
+    ranges.iter_mut().for_each(|range| range.until.clone_from(&until));
     // Scan only the keys. Rows contain payloads, so they are read one at a time below.
-    let ranges = ranges.collect();
     let owners = Some(node.proposer.slots().as_ref());
     let mut scan = Scan::new(&node.store, ScanSpec { ranges, from, owners, with_values: false })?;
     let mut visited_count = 0;
@@ -236,8 +232,10 @@ pub(crate) struct Filter {
     name: String,
     name_prefix: String,
     callback: String,
-    /// See [`group::error_pattern`].
-    error_pattern: Option<String>,
+    cause: Option<String>,
+    key: String,
+    labels: Vec<LabelFilter>,
+    tasks_only: bool,
 }
 
 impl Filter {
@@ -262,27 +260,56 @@ impl Filter {
             job: (!message.job_id.is_empty()).then(|| job_id(&message.job_id)).transpose()?,
             class: failure_class_from(message.failure_class)?,
             name: message.name.clone(),
-            error_pattern: (!message.error.is_empty())
-                .then(|| group::error_pattern(&message.error)),
+            cause: (!message.error.is_empty()).then(|| cause_of(&message.error)),
+            key: message.key.clone(),
+            labels: LabelFilter::parse_all(&message.labels)?,
+            tasks_only: message.tasks_only,
             name_prefix: message.name_prefix.clone(),
             callback: message.callback.clone(),
         })
     }
 
+    /// The index entries of the key, or else of the first label, or else of the access scope.
+    fn ranges(&self, node: &Node, groups: &[GroupId]) -> Result<Vec<ShardRange>, StoreError> {
+        let kinds: &[bool] = if self.tasks_only { &[false] } else { &[false, true] };
+        let by_label = groups.iter().flat_map(|&group| {
+            let all =
+                table::DeadLetterByLabel::range(group).namespace(self.access_scope.namespace());
+            kinds.iter().map(move |&is_job| (group, all.clone().of_job(is_job)))
+        });
+        if !self.key.is_empty() {
+            let label = key_as_label(&self.key);
+            let ranges = by_label.map(|(group, all)| ShardRange::all(group, all.label(&label)));
+            return Ok(ranges.collect());
+        }
+        if let Some(label) = self.labels.first()
+            && let Some(ranges) = label.ranges(&node.store, by_label, |key| key.label)?
+        {
+            return Ok(ranges);
+        }
+        let ranges = groups.iter().map(|&group| match self.access_scope {
+            AccessScope::Own(owner) => {
+                ShardRange::all(group, table::ClientDeadLetter::range(group).owner(owner))
+            }
+            AccessScope::Namespace(_) => ShardRange::all(group, table::DeadLetter::range(group)),
+        });
+        Ok(ranges.collect())
+    }
+
     fn matches(&self, id: DeadLetterId, row: &DeadLetterRow) -> bool {
-        let name = || row.tags.as_ref().and_then(|tags| tags.name()).unwrap_or_default();
-        let has_callback =
-            |url: &str| url == self.callback || group::without_path(url) == self.callback;
+        let tags = row.tags.as_ref();
+        let name = || tags.and_then(|tags| tags.name()).unwrap_or_default();
+        let has_callback = |url: &str| url == self.callback || without_path(url) == self.callback;
         self.access_scope.contains(row.owner)
+            && !(self.tasks_only && row.is_job)
             && self.task.is_none_or(|task| !row.is_job && task == id.task)
             && self.job.is_none_or(|job| row.is_job && job == id.task)
             && (self.callback.is_empty() || has_callback(&redacted_url(&row.policy.callback)))
             && self.class.is_none_or(|class| class == row.failure.class)
             && (self.name.is_empty() || name() == self.name)
-            && self
-                .error_pattern
-                .as_ref()
-                .is_none_or(|pattern| *pattern == group::error_pattern(&row.failure.text))
+            && (self.key.is_empty() || tags.and_then(|tags| tags.key.as_ref()) == Some(&self.key))
+            && self.labels.iter().all(|label| tags.is_some_and(|tags| label.matches(tags)))
+            && self.cause.as_ref().is_none_or(|cause| *cause == cause_of(&row.failure.text))
             && (self.name_prefix.is_empty() || name().starts_with(&self.name_prefix))
     }
 }
@@ -363,6 +390,7 @@ pub(crate) fn to_proto(
         },
         name: tags.name().unwrap_or_default().to_owned(),
         labels: tags.labels().iter().cloned().collect(),
+        key: tags.key.unwrap_or_default(),
         ..subject
     }))
 }

@@ -181,7 +181,7 @@ pub(super) fn read(
 fn to_proto(node: &Node, queue: &Queue, row: ConcurrencyKeyRow) -> QueueKey {
     let block = row.block(queue.settings.key_limits(), node.clock.now_ms());
     QueueKey {
-        waiting_on: block.map(|block| blocked(block, &format!("key '{}'", row.key))),
+        waiting_on: block.map(|block| blocked(block, "key", &row.key)),
         key: row.key,
         pending: row.waiting,
         running: row.usage.running,

@@ -185,6 +185,7 @@ pub(crate) fn job_to_proto(
             correlation_id,
             ..spec.headers.as_deref().map(headers_to).unwrap_or_default()
         }),
+        handler: spec.handler,
         input: None,
         progress: job.progress,
         cancelling: job.cancelling,

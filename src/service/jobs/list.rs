@@ -1,5 +1,5 @@
-//! Lists jobs, newest first. Filtering by queue, state, creation time, label or any key uses an
-//! index. Other filters are applied by scanning a bounded number of rows per page.
+//! Lists jobs, newest first. Filtering by queue, state, creation time, failure, label or any key uses
+//! an index. Other filters are applied by scanning a bounded number of rows per page.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,10 +18,11 @@ use super::read::{is_visible, may_control, read_inputs};
 use super::waiting::WaitReasons;
 use crate::Service;
 use crate::auth::sessions::Session;
+use crate::failure_groups::cause_of;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::{collect, page_budget};
-use crate::scan::{IndexPosition, Part, Scan, ScanSpec, ShardRange, page_start};
+use crate::scan::{IndexPosition, Part, Scan, ScanSpec, ShardRange, count_entries, page_start};
 use crate::tasks::labels::LabelFilter;
 
 /// Identifies this index in page tokens.
@@ -53,6 +54,49 @@ pub(crate) fn read_part(
     request: &ListJobsRequest,
     groups: &[GroupId],
 ) -> Result<Part<Job>, Problem> {
+    let now_ms = node.clock.now_ms();
+    let mut items = Vec::new();
+    let mut reasons = WaitReasons::new(node);
+    let mut budget = page_budget(node, request.limit);
+    let limit = budget.items;
+    let visit = |Found { group, id, job, partition }: Found<'_>| {
+        let input =
+            if request.with_input { read_inputs(node, group, [id])?.remove(0) } else { None };
+        let job = Job {
+            input,
+            may_control: may_control(session, &job),
+            waiting_on: reasons.of_job(group, id, &job)?,
+            ..job_to_proto(id, job, &partition.queue, partition.number, now_ms)
+        };
+        let fits = budget.admit(items.len(), &job);
+        if fits {
+            items.push((position_of(id), job));
+        }
+        Ok(fits)
+    };
+    let resume_after = scan(node, session, request, groups, limit, SCANNED_JOBS_MAX, visit)?;
+    Ok(Part { items, resume_after, ..Part::default() })
+}
+
+/// A job that matches a request's filters.
+pub(super) struct Found<'a> {
+    pub group: GroupId,
+    pub id: TaskId,
+    pub job: JobRow,
+    pub partition: &'a PartitionRow,
+}
+
+/// Calls `visit` for each matching job that the caller may see, up to `limit` times or until it
+/// returns false. Returns the position to resume after, or `None` if no jobs are left.
+pub(super) fn scan(
+    node: &Node,
+    session: &Session,
+    request: &ListJobsRequest,
+    groups: &[GroupId],
+    limit: usize,
+    scanned_max: usize,
+    mut visit: impl FnMut(Found<'_>) -> Result<bool, Problem>,
+) -> Result<Option<IndexPosition>, Problem> {
     job::State::try_from(request.state)
         .map_err(|_| Problem::invalid("state: unknown enum value"))?;
     let labels = LabelFilter::parse_all(&request.labels)?;
@@ -62,44 +106,56 @@ pub(crate) fn read_part(
         .transpose()?;
     let task: Option<TaskId> =
         (!request.task_id.is_empty()).then(|| request.task_id.parse()).transpose()?;
+    let cause = (!request.cause.is_empty()).then(|| cause_of(&request.cause));
+    let has_state = |state: job::State| {
+        [job::State::Any, state].contains(&request.state())
+            && (!selects_failures(request)
+                || matches!(state, job::State::Failed | job::State::Retrying))
+    };
     let partitions = partitions(node, session, &request.queue, groups)?;
-    let mut part = Part::default();
-    let mut reasons = WaitReasons::new(node);
-    let mut budget = page_budget(node, request.limit);
+    let mut visited_count = 0;
+    let mut last_position = None;
     for (scanned_count, candidate) in candidates(node, request, &labels, &partitions)?.enumerate() {
-        if part.items.len() == budget.items || scanned_count == SCANNED_JOBS_MAX {
-            return Ok(part);
+        if visited_count == limit || scanned_count == scanned_max {
+            return Ok(last_position);
         }
         let (group, id) = candidate?;
-        let position = inverted(id.as_bytes()).to_vec();
+        let position = Some(position_of(id));
         // A job that changes state during the scan may appear in the index under both states,
         // so skip a repeated position.
-        if part.resume_after.as_ref() != Some(&position)
+        if last_position != position
             && let Some(job) =
                 Key::job(group, id).read(&node.store)?.filter(|job| is_visible(session, job))
             && client.is_none_or(|client| client.contains(job.owner))
             && task.is_none_or(|task| job.spec.task == Some(task))
             && labels.iter().all(|label| label.matches(&job.spec.tags))
-            && [job::State::Any, state_to_proto(id, &job, now_ms)].contains(&request.state())
+            && has_state(state_to_proto(id, &job, now_ms))
             && matches(request, id, &job)
+            && cause.as_ref().is_none_or(|cause| *cause == cause_of(&job.latest_failure().text))
         {
             let (_, partition) = &partitions[&job.partition];
-            let input =
-                if request.with_input { read_inputs(node, group, [id])?.remove(0) } else { None };
-            let job = Job {
-                input,
-                may_control: may_control(session, &job),
-                waiting_on: reasons.of_job(group, id, &job)?,
-                ..job_to_proto(id, job, &partition.queue, partition.number, now_ms)
-            };
-            if !budget.admit(part.items.len(), &job) {
-                return Ok(part);
+            if !visit(Found { group, id, job, partition })? {
+                return Ok(last_position);
             }
-            part.items.push((position.clone(), job));
+            visited_count += 1;
         }
-        part.resume_after = Some(position);
+        last_position = position;
     }
-    Ok(Part { resume_after: None, ..part })
+    Ok(None)
+}
+
+fn position_of(id: TaskId) -> IndexPosition {
+    inverted(id.as_bytes()).to_vec()
+}
+
+/// Whether the request has a filter that only failed and retrying jobs can match.
+pub(crate) fn selects_failures(request: &ListJobsRequest) -> bool {
+    !request.cause.is_empty() || request.failed_after_ms > 0
+}
+
+/// Whether the only waiting jobs that can match are those that wait for a retry.
+fn uses_retry_index(request: &ListJobsRequest) -> bool {
+    request.state() == job::State::Retrying || selects_failures(request)
 }
 
 /// Finds the partitions of the caller's namespace in the shards `groups`. If `queue` is not empty,
@@ -147,7 +203,7 @@ fn candidates<'a>(
         for (partition, (group, _)) in partitions {
             let mut range = table::JobIdempotency::range(*group).partition(*partition).hash(key);
             for (_, KeyHolderRow(id)) in range.scan(&node.store, SCANNED_JOBS_MAX)? {
-                found.insert(inverted(id.as_bytes()).to_vec(), (*group, id));
+                found.insert(position_of(id), (*group, id));
             }
             if found.len() >= SCANNED_JOBS_MAX {
                 return Err(Problem::invalid(
@@ -192,61 +248,29 @@ fn narrowest_index(
         indexes.push(ranges.collect());
     }
     for label in labels.iter().take(LABEL_INDEXES_MAX) {
-        indexes.extend(label_ranges(node, label, partitions)?);
+        let by_label = partitions.iter().map(|(partition, (group, _))| {
+            (*group, table::JobByLabel::range(*group).partition(*partition))
+        });
+        indexes.extend(label.ranges(&node.store, by_label, |key| key.label)?);
     }
     let (by_state, mut fewest) = state_ranges(request, partitions);
+    if uses_retry_index(request) && !indexes.is_empty() {
+        // A partition does not count its retrying jobs separately.
+        fewest = count_entries(&node.store, &by_state, SCANNED_JOBS_MAX)?;
+    }
     if indexes.len() == 1 && fewest >= SCANNED_JOBS_MAX {
         return Ok(indexes.remove(0));
     }
     let mut narrowest = by_state;
     for index in indexes {
         let limit = fewest.min(SCANNED_JOBS_MAX);
-        let entries = count_entries(node, &index, limit)?;
+        let entries = count_entries(&node.store, &index, limit)?;
         if entries < fewest {
             fewest = entries;
             narrowest = index;
         }
     }
     Ok(narrowest)
-}
-
-/// Stops counting at `limit`.
-fn count_entries(node: &Node, ranges: &[ShardRange], limit: usize) -> Result<usize, Problem> {
-    let mut count = 0;
-    for range in ranges {
-        let mut rows = node.store.iter_state(&range.prefix, &range.end());
-        while count < limit && rows.next()?.is_some() {
-            count += 1;
-        }
-    }
-    Ok(count)
-}
-
-/// One range per partition and matching label. `None` if a prefix matches too many labels. Such a
-/// filter is common enough for a scan to find its jobs.
-fn label_ranges(
-    node: &Node,
-    filter: &LabelFilter,
-    partitions: &Partitions,
-) -> Result<Option<Vec<ShardRange>>, Problem> {
-    let mut ranges = Vec::new();
-    for (partition, (group, _)) in partitions {
-        let all = table::JobByLabel::range(*group).partition(*partition);
-        if let Some(label) = filter.exact() {
-            ranges.push(ShardRange::all(*group, all.label(label)));
-            continue;
-        }
-        let mut matching = all.clone().with::<String>(&filter.position_prefix());
-        while let Some((key, ())) = matching.clone().first(&node.store)? {
-            if ranges.len() == SCANNED_JOBS_MAX {
-                return Ok(None);
-            }
-            let range = all.clone().label(&key.label);
-            matching = matching.start_at(range.until.clone());
-            ranges.push(ShardRange::all(*group, range));
-        }
-    }
-    Ok(Some(ranges))
 }
 
 /// The ranges of the states that the request selects, and their number of jobs.
@@ -264,8 +288,12 @@ fn state_ranges(request: &ListJobsRequest, partitions: &Partitions) -> (Vec<Shar
             if matches_state(request, state)
                 && (count > 0 || has_unfinished && request.state() == job::State::Any)
             {
-                let by_state = table::JobByState::range(*group).partition(*partition).state(state);
-                ranges.push(ShardRange::all(*group, by_state));
+                ranges.push(if state == JobState::Waiting && uses_retry_index(request) {
+                    ShardRange::all(*group, table::RetryingJob::range(*group).partition(*partition))
+                } else {
+                    let all = table::JobByState::range(*group).partition(*partition);
+                    ShardRange::all(*group, all.state(state))
+                });
                 jobs += count as usize;
             }
         }
@@ -275,6 +303,9 @@ fn state_ranges(request: &ListJobsRequest, partitions: &Partitions) -> (Vec<Shar
 
 /// Whether the request may select jobs that are stored in this state.
 fn matches_state(request: &ListJobsRequest, state: JobState) -> bool {
+    if selects_failures(request) && !matches!(state, JobState::Waiting | JobState::Failed) {
+        return false;
+    }
     match request.state() {
         job::State::Any => request.finished.is_none_or(|finished| finished == state.has_ended()),
         job::State::Scheduled | job::State::Queued | job::State::Retrying | job::State::Waiting => {
@@ -304,6 +335,7 @@ fn matches(request: &ListJobsRequest, id: TaskId, job: &JobRow) -> bool {
         && (request.error.is_empty() || has_error(job, &request.error))
         && is_within(id.created_at(), request.created_after_ms, request.created_before_ms)
         && is_within(job.ended_ms, request.ended_after_ms, request.ended_before_ms)
+        && job.failed_ms() >= request.failed_after_ms
         && (request.correlation_id.is_empty() || correlation_id(id, job) == request.correlation_id)
 }
 

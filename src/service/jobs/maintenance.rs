@@ -1,5 +1,5 @@
-//! Background work of shard leaders: expiring leases and jobs, declaring silent workers dead, and
-//! removing finished jobs and idle concurrency keys.
+//! Background work of shard leaders: expiring leases and jobs, declaring silent workers dead,
+//! removing finished jobs and idle concurrency keys, and sampling the backlog of queues.
 //!
 //! Leaders only propose these changes. The state machine checks the condition again when it applies
 //! them, so a race with a heartbeat is harmless.
@@ -20,6 +20,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use super::queue_history::{self, SampledMinutes};
 use super::recheck::{Rechecked, recheck_waiters};
 use super::state::{is_shard_paused, propose_and_wait};
 use super::{millis, queues, read, spans};
@@ -55,7 +56,19 @@ pub(crate) async fn run(service: Arc<Service>) {
     let rechecked = Rechecked::default();
     let recheck = |group| recheck_waiters(node, group, &rechecked);
     let waiters = for_each_led_shard(node, TRIM_INTERVAL, recheck);
-    tokio::join!(leases, expiries, cleanups, trimming, keys, waiters, watch_workers(service));
+    let sampled_minutes = SampledMinutes::default();
+    let sample = |group| queue_history::sample(&service.node, group, &sampled_minutes);
+    let samples = for_each_led_shard(node, TRIM_INTERVAL, sample);
+    tokio::join!(
+        leases,
+        expiries,
+        cleanups,
+        trimming,
+        keys,
+        waiters,
+        samples,
+        watch_workers(service)
+    );
 }
 
 /// Runs `work` periodically for each shard that this node leads. A stuck shard does not delay the

@@ -14,6 +14,7 @@
 pub(crate) mod concurrency_keys;
 pub(crate) mod control;
 pub(crate) mod convert;
+pub(crate) mod failures;
 pub mod held_reports;
 pub(crate) mod keys;
 pub(crate) mod leases;
@@ -24,6 +25,7 @@ pub(crate) mod matcher;
 pub(crate) mod partition;
 pub(crate) mod poll;
 pub(crate) mod queue_admin;
+pub(crate) mod queue_history;
 pub(crate) mod queues;
 pub(crate) mod read;
 pub(crate) mod ready;
@@ -115,6 +117,12 @@ impl JobTracker {
         for matcher in self.matchers.lock().values() {
             let _ = matcher.send(matcher::Message::Wake);
         }
+    }
+
+    /// Whether a worker has polled the partition in about the last minute, after which its matcher
+    /// exits.
+    fn is_polled(&self, group: GroupId, partition: Partition) -> bool {
+        self.matchers.lock().get(&(group, partition)).is_some_and(|matcher| !matcher.is_closed())
     }
 
     fn notify_end(&self, id: TaskId) {

@@ -20,9 +20,9 @@ use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::queues::Queue;
 use crate::jobs::read::is_visible;
-use crate::jobs::state::propose_and_wait;
-use crate::jobs::waiting::{LANE_SAMPLE_ROWS, WaitReasons, first_ready_ms};
-use crate::jobs::{concurrency_keys, matcher, queues, submit};
+use crate::jobs::state::{is_shard_paused, propose_and_wait};
+use crate::jobs::waiting::{LANE_SAMPLE_ROWS, UNSERVED_MS, WaitReasons, first_ready_ms};
+use crate::jobs::{concurrency_keys, matcher, queue_history, queues, submit};
 use crate::node::Node;
 use crate::problem::Problem;
 
@@ -149,33 +149,14 @@ pub(crate) async fn handle(
             let (queue, group, number) = find(service, session, &request).await?;
             response = matcher::claim(service, session, queue, (group, number), claim).await?;
         }
-        Action::Count(_) => {
+        Action::Count(rows_max) => {
             let (queue, group, number) = find(service, session, &request).await?;
-            let row = Key::partition(group, queue.partition(number)).read(&service.node.store)?;
-            let [pending, running, succeeded, failed, cancelled] =
-                row.map_or([0; 5], |row| row.counts);
-            response.counts = Some(QueueCounts { pending, running, succeeded, failed, cancelled });
-            if pending > 0 {
-                let node = &service.node;
-                let partition = queue.partition(number);
-                let now_ms = node.clock.now_ms();
-                let read = || first_ready_ms(node, group, partition, LANE_SAMPLE_ROWS, now_ms);
-                response.oldest_ms = node.read_record(session.caller.holder(), read).await?;
-            }
+            response = count(service, session, &queue, (group, number), rows_max).await?;
         }
-        Action::FindMissingHandlers(_) => {
+        Action::History(history) => {
             let (queue, group, number) = find(service, session, &request).await?;
-            let read = || {
-                WaitReasons::new(&service.node).missing_handlers(
-                    group,
-                    queue.partition(number),
-                    &queue.name,
-                    LANE_SAMPLE_ROWS,
-                    |job| is_visible(session, job),
-                )
-            };
-            let handlers = service.node.read_record(session.caller.holder(), read).await?;
-            response.missing_handlers = Vec::from_iter(handlers);
+            let read = || queue_history::read(&service.node, &queue, (group, number), history);
+            response.points = service.node.read_record(session.caller.holder(), read).await?;
         }
         Action::Purge(purge_request) => {
             let (queue, group, number) = find(service, session, &request).await?;
@@ -196,10 +177,54 @@ pub(crate) async fn handle(
             else {
                 unreachable!("unexpected reply to closing a partition")
             };
-            let [pending, running, succeeded, failed, cancelled] = counts;
-            response.counts = Some(QueueCounts { pending, running, succeeded, failed, cancelled });
+            response.counts = Some(counts_to_proto(counts));
         }
     }
+    Ok(response)
+}
+
+fn counts_to_proto([pending, running, succeeded, failed, cancelled]: [u64; 5]) -> QueueCounts {
+    QueueCounts { pending, running, succeeded, failed, cancelled, ..Default::default() }
+}
+
+/// Counts the partition's jobs, and finds what the caller's jobs lack. See
+/// [`queue_history::count_due`] for `rows_max`. Unless it is 0, it also limits the workers read.
+async fn count(
+    service: &Service,
+    session: &Session,
+    queue: &Queue,
+    (group, number): (GroupId, u8),
+    rows_max: u32,
+) -> Result<PartitionResponse, Problem> {
+    let node = &service.node;
+    let partition = queue.partition(number);
+    let row = Key::partition(group, partition).read(&node.store)?;
+    let mut counts = counts_to_proto(row.as_ref().map_or([0; 5], |row| row.counts));
+    let is_polled = counts.running > 0 || service.tracker.is_polled(group, partition);
+    let mut response = PartitionResponse { is_polled, ..Default::default() };
+    if let Some(row) = row.filter(|_| counts.pending > 0) {
+        let read = || -> Result<(), Problem> {
+            let now_ms = node.clock.now_ms();
+            (counts.due, counts.due_estimated) =
+                queue_history::count_due(node, group, partition, &row, rows_max.into())?;
+            response.oldest_ms = first_ready_ms(node, group, partition, LANE_SAMPLE_ROWS, now_ms)?;
+            if response.oldest_ms.is_some_and(|oldest_ms| oldest_ms + UNSERVED_MS < now_ms) {
+                let mut reasons = WaitReasons::new(node);
+                if rows_max > 0 {
+                    reasons.workers_max = rows_max as usize;
+                }
+                let unserved =
+                    reasons.unserved(group, partition, &queue.name, LANE_SAMPLE_ROWS, |job| {
+                        is_visible(session, job)
+                    })?;
+                response.missing_handlers = Vec::from_iter(unserved.missing_handlers);
+                response.lacks_worker = unserved.lacks_worker && !is_shard_paused(node, group)?;
+            }
+            Ok(())
+        };
+        node.read_record(session.caller.holder(), read).await?;
+    }
+    response.counts = Some(counts);
     Ok(response)
 }
 

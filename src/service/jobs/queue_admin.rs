@@ -1,6 +1,5 @@
 //! Creates, updates, lists, purges and deletes queues.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use boomerang_core::{Callback, GroupId, NamespaceId, QueueName};
@@ -19,9 +18,11 @@ use boomerang_wire::proto::{
 };
 use futures::future::join_all;
 
+use super::queue_history::{LISTED_QUEUE_ROWS_MAX, QUEUE_ROWS_MAX};
 use super::queues;
 use super::queues::{Queue, refresh, total_counts};
 use super::state::propose_and_wait;
+use super::workers::WorkerCounts;
 use crate::Service;
 use crate::audit::caller_entry;
 use crate::auth::sessions::Session;
@@ -88,13 +89,15 @@ pub(crate) async fn list(
     request: ListQueuesRequest,
 ) -> Result<ListQueuesResponse, Problem> {
     refresh(service, session).await?;
+    let workers = WorkerCounts::read(&service.node, session).await?;
+    let rows_max = if request.name.is_empty() { LISTED_QUEUE_ROWS_MAX } else { QUEUE_ROWS_MAX };
     let mut queues = Vec::new();
     for batch in matching_queues(&service.node, session.caller.owner.namespace, &request.name)?
         .chunks(CONCURRENT_QUEUES_MAX)
     {
-        for result in
-            join_all(batch.iter().map(|queue| queue.clone().describe(service, session))).await
-        {
+        let calls =
+            batch.iter().map(|queue| queue.describe_with(service, session, &workers, rows_max));
+        for result in join_all(calls).await {
             match result {
                 // Skip a queue that was deleted while the list was being read.
                 Err(problem) if problem.code == Code::NotFound && request.name.is_empty() => {}
@@ -105,28 +108,36 @@ pub(crate) async fn list(
     Ok(ListQueuesResponse { queues, ..Default::default() })
 }
 
-/// The queues in which the caller's jobs wait for handlers that no active worker has, with the
-/// first `names_max` of those handlers. Needs no leader of the system shard.
-pub(crate) async fn missing_handlers(
+/// A queue in which the caller's jobs have waited more than a minute for a worker that does not
+/// exist.
+pub(crate) struct UnservedQueue {
+    pub name: QueueName,
+    /// Empty if no worker polls the queue at all.
+    pub missing_handlers: Vec<String>,
+}
+
+/// Needs no leader of the system shard.
+pub(crate) async fn unserved_queues(
     service: &Arc<Service>,
     session: &Arc<Session>,
-    names_max: usize,
-) -> Result<Vec<(QueueName, Vec<String>)>, Problem> {
+) -> Result<Vec<UnservedQueue>, Problem> {
     let queues = matching_queues(&service.node, session.caller.owner.namespace, "")?;
     let mut found = Vec::new();
     for batch in queues.chunks(CONCURRENT_QUEUES_MAX) {
-        let action = Action::FindMissingHandlers(true);
-        let calls = batch.iter().map(|queue| queue.call_all(service, session, action.clone()));
+        let calls = batch.iter().map(|queue| queue.call_all(service, session, Action::Count(0)));
         let results = join_all(calls).await;
         for (queue, result) in batch.iter().zip(results) {
             let responses = match result {
                 Err(problem) if problem.code == Code::NotFound => continue,
                 result => result?,
             };
-            let handlers: BTreeSet<String> =
-                responses.into_iter().flat_map(|response| response.missing_handlers).collect();
-            if !handlers.is_empty() {
-                found.push((queue.name.clone(), handlers.into_iter().take(names_max).collect()));
+            // Workers need not register, so a poll of any partition also counts.
+            let lacks_worker = !queue.settings.paused
+                && responses.iter().any(|response| response.lacks_worker)
+                && !responses.iter().any(|response| response.is_polled);
+            let missing_handlers = queues::missing_handlers(&responses);
+            if lacks_worker || !missing_handlers.is_empty() {
+                found.push(UnservedQueue { name: queue.name.clone(), missing_handlers });
             }
         }
     }
@@ -179,7 +190,7 @@ pub(crate) async fn delete(
     let queue = Queue::existing(&service.node, owner.namespace, &name)?;
     // Count the jobs first, so that the partitions of a queue that is in use are not closed to new
     // submissions.
-    check_empty(&name, &queue.call_all(service, session, Action::Count(true)).await?)?;
+    check_empty(&name, &queue.call_all(service, session, Action::Count(0)).await?)?;
     service.node.throttle.admit(&session.caller, "queue deletions", service.node.clock.now_ms())?;
 
     check_empty(&name, &queue.call_all(service, session, Action::Close(true)).await?)?;
@@ -199,7 +210,8 @@ pub(crate) async fn delete(
 }
 
 fn check_empty(name: &QueueName, responses: &[PartitionResponse]) -> Result<(), Problem> {
-    let QueueCounts { pending, running, succeeded, failed, cancelled } = total_counts(responses);
+    let QueueCounts { pending, running, succeeded, failed, cancelled, .. } =
+        total_counts(responses);
     let finished = succeeded + failed + cancelled;
     if pending + running + finished == 0 {
         return Ok(());

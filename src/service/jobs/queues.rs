@@ -4,6 +4,7 @@
 //! partition carries the settings version that the calling node has seen. The partition's leader
 //! catches up to that version before it handles the request.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,9 @@ use boomerang_wire::proto::queue_settings::OnWorkerDead;
 use futures::future::try_join_all;
 
 use super::convert::stored_dead_letter;
+use super::queue_history::QUEUE_ROWS_MAX;
 use super::state::{CallKind, call_leader, call_leader_with, propose_and_wait};
+use super::workers::WorkerCounts;
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
@@ -28,6 +31,8 @@ use crate::problem::Problem;
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_AFTER: Duration = Duration::from_millis(250);
+/// Maximum number of missing handlers that a queue or an alarm names.
+const HANDLER_NAMES_MAX: usize = 5;
 
 /// A queue's settings, as read from the local replica of the system shard.
 #[derive(Debug, Clone)]
@@ -161,12 +166,20 @@ pub(super) fn total_counts(responses: &[PartitionResponse]) -> proto::QueueCount
     let mut total = proto::QueueCounts::default();
     for counts in responses.iter().filter_map(|response| response.counts) {
         total.pending += counts.pending;
+        total.due += counts.due;
+        total.due_estimated |= counts.due_estimated;
         total.running += counts.running;
         total.succeeded += counts.succeeded;
         total.failed += counts.failed;
         total.cancelled += counts.cancelled;
     }
     total
+}
+
+pub(super) fn missing_handlers(responses: &[PartitionResponse]) -> Vec<String> {
+    let names =
+        BTreeSet::from_iter(responses.iter().flat_map(|response| &response.missing_handlers));
+    names.into_iter().take(HANDLER_NAMES_MAX).cloned().collect()
 }
 
 /// Handles [`Queue::create`] on the system shard's leader.
@@ -395,12 +408,27 @@ impl Queue {
         service: &Arc<Service>,
         session: &Arc<Session>,
     ) -> Result<proto::Queue, Problem> {
-        let responses = self.call_all(service, session, Action::Count(true)).await?;
+        let workers = WorkerCounts::read(&service.node, session).await?;
+        self.describe_with(service, session, &workers, QUEUE_ROWS_MAX).await
+    }
+
+    /// Like [`Self::describe`]. `rows_max` limits the delayed jobs and the workers that are read.
+    pub(super) async fn describe_with(
+        &self,
+        service: &Arc<Service>,
+        session: &Arc<Session>,
+        workers: &WorkerCounts,
+        rows_max: u32,
+    ) -> Result<proto::Queue, Problem> {
+        let action = Action::Count(rows_max / u32::from(self.settings.partitions));
+        let responses = self.call_all(service, session, action).await?;
         Ok(proto::Queue {
             name: self.name.to_string(),
             settings: Some(settings_to_proto(&self.settings)),
             counts: Some(total_counts(&responses)),
             oldest_ms: responses.iter().filter_map(|response| response.oldest_ms).min(),
+            workers: workers.of(&self.name),
+            missing_handlers: missing_handlers(&responses),
         })
     }
 }

@@ -155,6 +155,7 @@ fn holder(request: &JobRequest) -> Option<Holder> {
         JobRequest::Deadline(_)
         | JobRequest::Trim(..)
         | JobRequest::RewindClock(_)
+        | JobRequest::RecordBacklog(..)
         | JobRequest::ExpireKey(..) => return None,
     })
 }

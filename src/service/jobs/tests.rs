@@ -1,8 +1,10 @@
 //! Tests queues through the client and worker APIs, on a node without sockets. Time is simulated,
 //! so `sleep` only advances the clock.
 
+mod failures;
 mod flow_control;
 mod held_reports;
+mod queue_history;
 mod steps;
 
 use std::sync::Arc;

@@ -1,6 +1,7 @@
 //! Explains why jobs wait. Everything here is computed from the store when it is asked for.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::fmt::Display;
 
 use boomerang_core::{
     Block, GroupId, InstantMs, JobState, Partition, QueueName, Resources, TaskId,
@@ -27,8 +28,8 @@ use crate::problem::Problem;
 const WORKERS_READ_MAX: usize = 10_000;
 /// Number of rows that are read to sample the lanes of one partition.
 pub(crate) const LANE_SAMPLE_ROWS: usize = 64;
-/// A handler counts as missing once a job has waited this long for it.
-const MISSING_HANDLER_MS: u64 = 60_000;
+/// A handler or worker counts as missing once a job has waited this long for it.
+pub(super) const UNSERVED_MS: u64 = 60_000;
 const PAGE_ROWS: usize = 64;
 
 pub(crate) fn waiting_on(
@@ -36,11 +37,17 @@ pub(crate) fn waiting_on(
     until_ms: Option<InstantMs>,
     message: impl Into<String>,
 ) -> WaitingOn {
-    WaitingOn { reason: reason.into(), until_ms: until_ms.unwrap_or(0), message: message.into() }
+    let until_ms = until_ms.unwrap_or(0);
+    WaitingOn { reason: reason.into(), until_ms, message: message.into(), subject: String::new() }
 }
 
-/// `subject` is the queue or key that is blocked.
-pub(super) fn blocked(block: Block, subject: &str) -> WaitingOn {
+pub(crate) fn with_subject(cause: WaitingOn, kind: &str, name: impl Display) -> WaitingOn {
+    WaitingOn { subject: format!("{kind}:{name}"), ..cause }
+}
+
+/// `kind` is "queue" or "key".
+pub(super) fn blocked(block: Block, kind: &str, name: impl Display) -> WaitingOn {
+    let subject = format!("{kind} '{name}'");
     let (reason, message) = match block {
         Block::Paused => (Reason::Paused, format!("{subject} is paused")),
         Block::Concurrency(limit) => {
@@ -49,7 +56,7 @@ pub(super) fn blocked(block: Block, subject: &str) -> WaitingOn {
         Block::RateLimit(_) => (Reason::RateLimit, format!("{subject} has reached its rate limit")),
         Block::Released(_) => (Reason::RateLimit, format!("a worker has blocked {subject}")),
     };
-    waiting_on(reason, block.until_ms(), message)
+    with_subject(waiting_on(reason, block.until_ms(), message), kind, name)
 }
 
 /// What keeps the first job of a flow from being claimed, apart from its due time and the workers.
@@ -74,12 +81,12 @@ pub(crate) fn held_back(
         && let Some(row) = Key::concurrency_key(group, partition, hash).read(store)?
         && let Some(block) = row.block(queue.settings.key_limits(), now_ms)
     {
-        causes.push(blocked(block, &format!("key '{}'", row.key)));
+        causes.push(blocked(block, "key", &row.key));
     }
     if let Some(row) = Key::partition(group, partition).read(store)?
         && let Some(block) = queue.settings.partition_limits().block(row.usage(), now_ms)
     {
-        causes.push(blocked(block, &format!("queue '{}'", queue.name)));
+        causes.push(blocked(block, "queue", &queue.name));
     }
     Ok(causes.into_iter().max_by_key(|cause| {
         let is_paused = cause.reason() == Reason::Paused;
@@ -88,7 +95,7 @@ pub(crate) fn held_back(
 }
 
 fn behind(id: TaskId) -> WaitingOn {
-    waiting_on(Reason::Order, None, format!("job {id} must finish first"))
+    with_subject(waiting_on(Reason::Order, None, format!("job {id} must finish first")), "job", id)
 }
 
 /// The step that a suspended job waits for. Of several, a signal matters most to the reader.
@@ -125,20 +132,36 @@ fn pending_step(
         }
         _ => (Reason::DueTime, format!("the job sleeps in step '{name}'")),
     };
-    Ok(Some(waiting_on(reason, step.until_ms, message)))
+    let cause = waiting_on(reason, step.until_ms, message);
+    Ok(Some(match (step.kind, step.child) {
+        (JobStepKind::Wait, _) => with_subject(cause, "signal", name),
+        (_, Some(child)) => with_subject(cause, "job", child),
+        _ => cause,
+    }))
+}
+
+/// What a partition's jobs have waited more than a minute for.
+#[derive(Default)]
+pub(crate) struct Unserved {
+    /// The handlers that the queue's active workers all lack.
+    pub missing_handlers: BTreeSet<String>,
+    /// No active worker has registered for the queue.
+    pub lacks_worker: bool,
 }
 
 /// Explains the jobs of one request, and remembers what they have in common.
 pub(crate) struct WaitReasons<'a> {
     node: &'a Node,
-    /// The reason of a job that only needs a worker, by partition, handler and resources.
-    by_needs: HashMap<(Partition, String, Resources), WaitingOn>,
+    /// The best worker for a job, by partition, handler and resources.
+    by_needs: HashMap<(Partition, String, Resources), WorkerFit>,
     workers_read: usize,
+    /// Unlike [`WORKERS_READ_MAX`], this limit also ends a search that has started.
+    pub workers_max: usize,
 }
 
 impl<'a> WaitReasons<'a> {
     pub fn new(node: &'a Node) -> Self {
-        Self { node, by_needs: HashMap::new(), workers_read: 0 }
+        Self { node, by_needs: HashMap::new(), workers_read: 0, workers_max: usize::MAX }
     }
 
     /// `None` if the job is running or has finished.
@@ -178,33 +201,35 @@ impl<'a> WaitReasons<'a> {
         if let Some(earlier) = self.predecessor(group, job)?.filter(|earlier| *earlier != id) {
             return Ok(Some(behind(earlier)));
         }
-        Ok(Some(self.missing_worker(&queue.name, job)?))
+        Ok(Some(with_subject(self.missing_worker(&queue.name, job)?, "queue", &queue.name)))
     }
 
-    /// The handlers that jobs have waited more than a minute for, and that the queue's active
-    /// workers all lack. Examines only the first job of each sampled lane, if `includes` selects it.
-    pub fn missing_handlers(
+    /// Examines only the first job of each sampled lane, if `includes` selects it.
+    pub fn unserved(
         &mut self,
         group: GroupId,
         partition: Partition,
         queue: &QueueName,
         rows_max: usize,
         includes: impl Fn(&JobRow) -> bool,
-    ) -> Result<BTreeSet<String>, StoreError> {
+    ) -> Result<Unserved, StoreError> {
         let node = self.node;
-        let before_ms = node.clock.now_ms().saturating_sub(MISSING_HANDLER_MS);
-        let mut handlers = BTreeSet::new();
+        let before_ms = node.clock.now_ms().saturating_sub(UNSERVED_MS);
+        let mut unserved = Unserved::default();
         visit_lane_heads(node, group, partition, rows_max, |head| {
             if head.ready_ms() < before_ms
                 && let Some(job) = Key::job(group, head.position.id).read(&node.store)?
                 && includes(&job)
-                && self.missing_worker(queue, &job)?.reason() == Reason::NoHandler
             {
-                handlers.insert(job.spec.handler);
+                let fit = self.best_worker(queue, &job)?;
+                unserved.lacks_worker |= fit == WorkerFit::None;
+                if fit == WorkerFit::LacksHandler {
+                    unserved.missing_handlers.insert(job.spec.handler);
+                }
             }
             Ok(before_ms)
         })?;
-        Ok(handlers)
+        Ok(unserved)
     }
 
     /// The first of the jobs that must run in order with this one.
@@ -223,13 +248,14 @@ impl<'a> WaitReasons<'a> {
         Ok(lane_head(self.node, group, job.partition, job.lane)?.map(|(position, _)| position.id))
     }
 
-    fn missing_worker(&mut self, queue: &QueueName, job: &JobRow) -> Result<WaitingOn, StoreError> {
+    /// Assumes that a suitable worker exists once too many workers have been read.
+    fn best_worker(&mut self, queue: &QueueName, job: &JobRow) -> Result<WorkerFit, StoreError> {
         let needs = (job.partition, job.spec.handler.clone(), job.spec.resources.clone());
         if let Some(known) = self.by_needs.get(&needs) {
-            return Ok(known.clone());
+            return Ok(*known);
         }
-        if self.workers_read >= WORKERS_READ_MAX {
-            return Ok(no_free_worker());
+        if self.workers_read >= WORKERS_READ_MAX.min(self.workers_max) {
+            return Ok(WorkerFit::Suitable);
         }
         let (_, handler, resources) = &needs;
         let mut best = WorkerFit::None;
@@ -238,11 +264,20 @@ impl<'a> WaitReasons<'a> {
             |_, worker| {
                 self.workers_read += 1;
                 best = best.max(WorkerFit::of(&worker, queue, handler, resources));
+                if self.workers_read > self.workers_max {
+                    best = WorkerFit::Suitable;
+                }
                 best < WorkerFit::Suitable
             },
         )?;
+        self.by_needs.insert(needs, best);
+        Ok(best)
+    }
+
+    fn missing_worker(&mut self, queue: &QueueName, job: &JobRow) -> Result<WaitingOn, StoreError> {
+        let handler = &job.spec.handler;
         let workers = format!("no registered worker of queue '{queue}'");
-        let (reason, message) = match best {
+        let (reason, message) = match self.best_worker(queue, job)? {
             WorkerFit::None => (Reason::NoWorker, format!("{workers} is active")),
             WorkerFit::LacksHandler if handler.is_empty() => {
                 (Reason::NoHandler, format!("{workers} takes jobs without a handler"))
@@ -255,7 +290,7 @@ impl<'a> WaitReasons<'a> {
             }
             WorkerFit::Suitable => (Reason::NoWorker, NO_FREE_WORKER.to_owned()),
         };
-        Ok(self.by_needs.entry(needs).or_insert(waiting_on(reason, None, message)).clone())
+        Ok(waiting_on(reason, None, message))
     }
 }
 
@@ -277,9 +312,7 @@ enum WorkerFit {
 impl WorkerFit {
     fn of(worker: &WorkerRow, queue: &QueueName, handler: &String, resources: &Resources) -> Self {
         let profile = &worker.profile;
-        if workers::state(Some(worker)) != worker::State::Active
-            || !(profile.queues.is_empty() || profile.queues.contains(queue))
-        {
+        if workers::state(Some(worker)) != worker::State::Active || !profile.polls(queue) {
             Self::None
         } else if !(profile.handlers.is_empty() || profile.handlers.contains(handler)) {
             Self::LacksHandler

@@ -1,9 +1,10 @@
 //! The registry of workers: registration, heartbeats, draining and listing.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use boomerang_base::events::{EventTarget, EventType};
-use boomerang_core::{GroupId, NamespaceId, WorkerId};
+use boomerang_core::{GroupId, NamespaceId, QueueName, WorkerId};
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::jobs::{Drain, WorkerLoad, WorkerProfile, WorkerRow};
 use boomerang_schema::{StoreError, table};
@@ -49,6 +50,39 @@ pub(crate) fn state(worker: Option<&WorkerRow>) -> State {
         Some(worker) if worker.is_dead => State::Dead,
         Some(worker) if worker.drain.is_some() => State::Draining,
         _ => State::Active,
+    }
+}
+
+/// How many of a namespace's active workers poll each queue.
+#[derive(Default)]
+pub(super) struct WorkerCounts {
+    by_queue: BTreeMap<QueueName, u32>,
+    /// The workers that name no queues.
+    any_queue: u32,
+}
+
+impl WorkerCounts {
+    /// Reads this node's replica of the registry.
+    pub async fn read(node: &Node, session: &Session) -> Result<Self, Problem> {
+        let mut counts = Self::default();
+        let read = || {
+            let range = table::Worker::range().namespace(session.caller.owner.namespace);
+            range.visit(&node.store, |_, worker| {
+                if state(Some(&worker)) == State::Active {
+                    counts.any_queue += u32::from(worker.profile.queues.is_empty());
+                    for queue in BTreeSet::from_iter(worker.profile.queues) {
+                        *counts.by_queue.entry(queue).or_default() += 1;
+                    }
+                }
+                true
+            })
+        };
+        node.read_record(session.caller.holder(), read).await?;
+        Ok(counts)
+    }
+
+    pub fn of(&self, queue: &QueueName) -> u32 {
+        self.any_queue + self.by_queue.get(queue).copied().unwrap_or(0)
     }
 }
 
@@ -198,14 +232,20 @@ fn list_page(
     let mut range = table::Worker::range().namespace(namespace);
     range.from = range.from.join(request.next_token.as_bytes());
     let mut budget = page_budget(node, request.limit);
-    for (key, row) in range.scan(&node.store, budget.items + 1)? {
+    let queue: Option<QueueName> =
+        if request.queue.is_empty() { None } else { Some(request.queue.parse()?) };
+    range.visit(&node.store, |key, row| {
+        if queue.as_ref().is_some_and(|queue| !row.profile.polls(queue)) {
+            return true;
+        }
         let worker = to_proto(&key.id, row);
         if !budget.admit(page.workers.len(), &worker) {
             page.next_token = worker.worker_id;
-            break;
+            return false;
         }
         page.workers.push(worker);
-    }
+        true
+    })?;
     Ok(page)
 }
 

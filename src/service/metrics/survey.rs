@@ -165,14 +165,13 @@ fn read_partitions(
             let lanes = if has_lanes(&row) { lanes_max } else { 0 };
             let reasons =
                 reasons.entry(partition.namespace).or_insert_with(|| WaitReasons::new(node));
-            let missing =
-                reasons.missing_handlers(group, partition, &row.queue, lanes, |_| true)?;
+            let unserved = reasons.unserved(group, partition, &row.queue, lanes, |_| true)?;
             partitions.push(PartitionSurvey {
                 namespace: partition.namespace,
                 queue: row.queue,
                 jobs: row.counts,
                 first_ready_ms: first_ready_ms(node, group, partition, lanes, InstantMs::MAX)?,
-                missing_handlers: missing.len(),
+                missing_handlers: unserved.missing_handlers.len(),
             });
         }
     }

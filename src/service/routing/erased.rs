@@ -135,7 +135,7 @@ fn partition_effect(request: &peer::PartitionRequest) -> Effect {
             | Action::Count(_)
             | Action::LookUp(_)
             | Action::FindKey(_)
-            | Action::FindMissingHandlers(_)
+            | Action::History(_)
             | Action::ListKeys(_),
         )
         | None => Effect::ReadOnly,

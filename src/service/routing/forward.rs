@@ -352,7 +352,7 @@ mod tests {
         let fixture = TestNode::start().await;
         let count = peer::PartitionRequest {
             queue: fixture.queue_in(REMOTE_SHARD),
-            action: Some(peer::partition_request::Action::Count(true)),
+            action: Some(peer::partition_request::Action::Count(0)),
             ..Default::default()
         };
         let request = peer::ForwardRequest {

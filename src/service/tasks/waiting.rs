@@ -8,7 +8,7 @@ use boomerang_wire::proto::waiting_on::Reason;
 use boomerang_wire::proto::{TaskState, WaitingOn};
 
 use crate::jobs::state::is_shard_paused;
-use crate::jobs::waiting::waiting_on;
+use crate::jobs::waiting::{waiting_on, with_subject};
 use crate::node::Node;
 
 /// `None` while an attempt is in flight.
@@ -27,7 +27,8 @@ pub(crate) fn explain(
             let policy = Key::policy(group, task.policy).read(&node.store)?;
             let is_job = policy.is_some_and(|row| row.policy.callback.is_queue());
             let kind = if is_job { "job" } else { "run" };
-            waiting_on(Reason::Child, None, format!("{kind} {id} has not finished"))
+            let message = format!("{kind} {id} has not finished");
+            with_subject(waiting_on(Reason::Child, None, message), kind, id)
         }
         Parking::Deferred(reason) => waiting_on(Reason::Concurrency, None, &**reason),
         _ if state == TaskState::Running => return Ok(None),
@@ -57,7 +58,8 @@ pub(crate) fn explain(
                 Some(row) if row.rate_limit > 0 => (Reason::RateLimit, "has a rate limit"),
                 _ => (Reason::Concurrency, "has a concurrency limit"),
             };
-            waiting_on(reason, None, format!("destination '{name}' {cause}"))
+            let message = format!("destination '{name}' {cause}");
+            with_subject(waiting_on(reason, None, message), "destination", name)
         }
         _ => waiting_on(Reason::Concurrency, None, "the task waits for its turn to be sent"),
     }))

@@ -1,8 +1,8 @@
 //! Lists workflow runs, newest first.
 //!
-//! The filters by key, pending approval and workflow each have an index, and the first of them that
-//! is set selects the rows to scan. All filters and the caller's access are then checked on a
-//! bounded number of rows.
+//! The filters by key, pending approval, label and workflow each have an index, and the first of
+//! them that is set selects the rows to scan. A common label yields to the workflow. All filters
+//! and the caller's access are then checked on a bounded number of rows.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::{collect, page_budget};
-use crate::scan::{Part, Scan, ScanSpec, ShardRange, page_start};
+use crate::scan::{Part, Scan, ScanSpec, ShardRange, count_entries, page_start};
 use crate::tasks::labels::LabelFilter;
 use crate::workflows::read::{APPROVER_SCANNED_STEPS_MAX, run_summary, summary_for_approver};
 
@@ -56,15 +56,9 @@ pub(crate) fn read_part(
 ) -> Result<Part<proto::Run>, Problem> {
     let filter = Filter::new(node, session, request)?;
     let from = page_start(TOKEN_PREFIX, &request.next_token)?;
-    let list = filter.list(session.caller.owner.namespace);
-    let ranges = groups
-        .iter()
-        .map(|&group| ShardRange::all(group, table::ListedRun::range(group).list(list)));
+    let ranges = filter.ranges(node, session.caller.owner.namespace, groups)?;
     let owners = Some(node.proposer.slots().as_ref());
-    let mut scan = Scan::new(
-        &node.store,
-        ScanSpec { ranges: ranges.collect(), from, owners, with_values: false },
-    )?;
+    let mut scan = Scan::new(&node.store, ScanSpec { ranges, from, owners, with_values: false })?;
     let mut part = Part::default();
     let mut budget = page_budget(node, request.limit);
     let mut scanned = 0;
@@ -124,7 +118,31 @@ impl<'a> Filter<'a> {
         })
     }
 
-    /// The list to scan.
+    fn ranges(
+        &self,
+        node: &Node,
+        namespace: NamespaceId,
+        groups: &[GroupId],
+    ) -> Result<Vec<ShardRange>, Problem> {
+        let by_label = groups
+            .iter()
+            .map(|&group| (group, table::RunByLabel::range(group).namespace(namespace)));
+        if self.request.key.is_empty()
+            && !self.request.awaiting_approval
+            && let Some(label) = self.labels.first()
+            && let Some(ranges) = label.ranges(&node.store, by_label, |key| key.label)?
+            && (self.request.workflow.is_empty()
+                || count_entries(&node.store, &ranges, SCANNED_ROWS_MAX)? < SCANNED_ROWS_MAX)
+        {
+            return Ok(ranges);
+        }
+        let list = self.list(namespace);
+        let listed =
+            |&group: &GroupId| ShardRange::all(group, table::ListedRun::range(group).list(list));
+        Ok(groups.iter().map(listed).collect())
+    }
+
+    /// The list to scan if the label index is not used.
     fn list(&self, namespace: NamespaceId) -> IdempotencyHash {
         if !self.request.key.is_empty() {
             workflows::app_key_list(namespace, &self.request.key)
@@ -162,5 +180,35 @@ impl<'a> Filter<'a> {
             && (!*awaiting_approval || progress.waits.approvals > 0)
             && self.labels.iter().all(|label| label.matches(&spec.tags))
             && self.client.is_none_or(|client| client.contains(spec.owner))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_util::TestNode;
+
+    #[tokio::test(start_paused = true)]
+    async fn label_filter_scans_only_matching_runs() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        let client = fixture.client();
+        let text = r#"{"steps": [{"id": "a", "sleep": "1h"}]}"#.into();
+        let put = proto::PutWorkflowRequest { name: "w".into(), text, ..Default::default() };
+        fixture.call(&client, put).await.unwrap();
+        for customer in ["17", "18", "18"] {
+            let labels = [("customer".to_owned(), customer.to_owned())].into();
+            let start = proto::CreateRunRequest { name: "w".into(), labels, ..Default::default() };
+            fixture.call(&client, start).await.unwrap();
+        }
+        let node = &fixture.node;
+        let groups = node.router.shards_with_slots();
+        for (label, count) in [("customer=17", 1), ("customer=1*", 3), ("customer=1", 0)] {
+            let request = ListRunsRequest { labels: vec![label.into()], ..Default::default() };
+            let page = fixture.call(&client, request.clone()).await.unwrap();
+            let filter = Filter::new(node, &client, &request).unwrap();
+            let ranges = filter.ranges(node, client.caller.owner.namespace, &groups).unwrap();
+            let scanned = count_entries(&node.store, &ranges, usize::MAX).unwrap();
+            assert_eq!((page.runs.len(), scanned), (count, count), "{label}");
+        }
     }
 }

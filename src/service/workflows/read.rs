@@ -265,13 +265,13 @@ fn step_to_proto(
         Some(task) => read_task(&run.node.store, run.group, task)?,
         None => None,
     };
-    let waiting_on = waiting::of_step(run, &row, task.as_ref())?;
+    let work = run.work(step_ref, &definition.step)?;
+    let waiting_on = waiting::of_step(run, &row, task.as_ref(), work.signal())?;
     let delivery = row.task.and(task).map(|(_, cursor)| cursor);
     let last_error = delivery.as_ref().and_then(CursorRow::last_failure).map(ToString::to_string);
     if let Some(error) = last_error.as_ref().filter(|_| row.reason.is_empty()) {
         row.reason = format!("the previous attempt failed: {error}");
     }
-    let work = run.work(step_ref, &definition.step)?;
     let kind = if step_ref.child.is_some() { work.kind() } else { definition.step.kind() };
     // In a fan-out, each child step is approved separately.
     let is_open_approval = work.is_approval()

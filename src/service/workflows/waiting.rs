@@ -18,7 +18,7 @@ use super::state::Run;
 use crate::Service;
 use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
-use crate::jobs::waiting::waiting_on;
+use crate::jobs::waiting::{waiting_on, with_subject};
 use crate::problem::Problem;
 use crate::{jobs, tasks};
 
@@ -52,11 +52,13 @@ pub(super) fn of_run(run: &Run<'_>) -> Result<Option<WaitingOn>, Problem> {
     }))
 }
 
-/// What the run's shard knows. `task` is a running step's task, or else its timer.
+/// What the run's shard knows. `task` is a running step's task, or else its timer. `signal` is the
+/// signal that the step's definition names.
 pub(super) fn of_step(
     run: &Run<'_>,
     row: &StepRow,
     task: Option<&(TaskRow, CursorRow)>,
+    signal: Option<&str>,
 ) -> Result<Option<WaitingOn>, Problem> {
     let progress = &run.row.progress;
     let due_ms = task.map(|(_, cursor)| cursor.due_ms);
@@ -77,7 +79,11 @@ pub(super) fn of_step(
             return Ok(tasks::waiting::explain(run.node, run.group, task, cursor, state)?);
         }
     };
-    Ok(Some(waiting_on(reason, until_ms, message)))
+    let cause = waiting_on(reason, until_ms, message);
+    Ok(Some(match signal {
+        Some(name) if reason == Reason::Signal => with_subject(cause, "signal", name),
+        _ => cause,
+    }))
 }
 
 pub(super) fn has_active_job(step: &Step) -> bool {
@@ -119,9 +125,10 @@ async fn add_job(
     step.attempts_max = Some(job.attempts_max);
     step.last_error = truncated(&last_error(&job).unwrap_or_default(), NOTE_BYTES_MAX).to_owned();
     step.waiting_on = job.waiting_on;
-    // The message can name the job's key and other clients' jobs.
+    // The message and the subject can name the job's key and other clients' jobs.
     if let Some(waiting_on) = step.waiting_on.as_mut().filter(|_| !may_read_jobs) {
         waiting_on.message.clear();
+        waiting_on.subject.clear();
     }
 }
 

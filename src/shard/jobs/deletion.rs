@@ -73,6 +73,7 @@ impl Shard<'_, '_> {
             }
             self.partitions.remove(&partition);
             self.rows.delete(Key::partition(self.group, partition));
+            self.rows.delete(Key::queue_history(self.group, partition));
             if !self.is_closed(partition, version)? {
                 self.rows.put(
                     Key::closed_version(self.group, partition.namespace, partition.slot),
@@ -164,6 +165,10 @@ pub(crate) mod tests {
         shard.request(1, put(0));
         shard.request(1, submit(1));
         assert_eq!(
+            shard.request(1, JobRequest::RecordBacklog(partition(), 1)),
+            JobReply::Changed(1)
+        );
+        assert_eq!(
             shard.request(1, JobRequest::Close(partition(), 1)),
             JobReply::Counts([1, 0, 0, 0, 0])
         );
@@ -183,9 +188,11 @@ pub(crate) mod tests {
         // An older close must not lower the closed version.
         shard.request(1, JobRequest::Close(partition(), 0));
         assert_eq!(shard.request(1, submit(1)), JobReply::Rejected(JobRejection::Closed));
-        for late_request in
-            [JobRequest::Trim(partition(), Retention { keep_ms: 1, keep_bytes: 0 }), delete(1)]
-        {
+        for late_request in [
+            JobRequest::Trim(partition(), Retention { keep_ms: 1, keep_bytes: 0 }),
+            JobRequest::RecordBacklog(partition(), 1),
+            delete(1),
+        ] {
             assert_eq!(shard.request(1, late_request), JobReply::Changed(0));
         }
         let remaining: Vec<_> = shard.rows().collect();

@@ -14,9 +14,10 @@ use boomerang_schema::rows::jobs::{
     DelayedRow, EndedRow, HandlerId, JobRow, KeyHolderRow, KeyKind, LaneRow, LaneSpec, Order,
     PartitionRow, WaitingRow,
 };
+use boomerang_schema::rows::queue_history::QueueActivity;
 use boomerang_schema::table::StateRow;
 
-use super::{DISCARD_LABEL, JobEffect, PartitionUpdate};
+use super::{DISCARD_LABEL, JobEffect, JobReply, PartitionUpdate};
 use crate::usage::add;
 use crate::{Effect, Shard};
 
@@ -69,7 +70,7 @@ impl Shard<'_, '_> {
     }
 
     /// Returns the counters of a partition for modification. They are cached, and written at the
-    /// end of the batch.
+    /// end of the batch. The activity of an earlier minute first moves to the partition's history.
     pub(super) fn find_partition(
         &mut self,
         partition: Partition,
@@ -77,7 +78,16 @@ impl Shard<'_, '_> {
         Ok(match self.partitions.entry(partition) {
             Entry::Occupied(occupied) => Some(occupied.into_mut()),
             Entry::Vacant(vacant) => {
-                self.rows.get(&Key::partition(self.group, partition))?.map(|row| vacant.insert(row))
+                let Some(mut row) = self.rows.get(&Key::partition(self.group, partition))? else {
+                    return Ok(None);
+                };
+                if row.has_past_activity(self.meta.now_ms) {
+                    let key = Key::queue_history(self.group, partition);
+                    let mut history = self.rows.get(&key)?.unwrap_or_default();
+                    history.record_past_activity(&mut row, self.meta.now_ms);
+                    self.rows.put(key, &history);
+                }
+                Some(vacant.insert(row))
             }
         })
     }
@@ -91,6 +101,34 @@ impl Shard<'_, '_> {
             .ok_or_else(|| StoreError::corrupt("a job", "its partition is missing"))
     }
 
+    /// Returns the partition's activity in the current minute, for modification.
+    pub(super) fn activity_mut(
+        &mut self,
+        partition: Partition,
+    ) -> Result<&mut QueueActivity, StoreError> {
+        let now_ms = self.meta.now_ms;
+        let row = self.partition_mut(partition)?;
+        row.activity_ms = now_ms;
+        Ok(&mut row.activity)
+    }
+
+    pub(super) fn record_backlog(
+        &mut self,
+        partition: Partition,
+        due: u64,
+    ) -> Result<JobReply, StoreError> {
+        // The queue may have been deleted since the leader proposed this.
+        if self.find_partition(partition)?.is_none() {
+            return Ok(JobReply::Changed(0));
+        }
+        let now_ms = self.meta.now_ms;
+        let key = Key::queue_history(self.group, partition);
+        let mut history = self.rows.get(&key)?.unwrap_or_default();
+        history.record(self.partition_mut(partition)?, now_ms, due);
+        self.rows.put(key, &history);
+        Ok(JobReply::Changed(1))
+    }
+
     pub(crate) fn store_partitions(&mut self) -> Result<(), StoreError> {
         for (partition, row) in std::mem::take(&mut self.partitions) {
             self.rows.put_if_changed(Key::partition(self.group, partition), &row)?;
@@ -99,7 +137,7 @@ impl Shard<'_, '_> {
     }
 
     /// Writes a row if `change` is 1, and deletes it if `change` is -1.
-    fn set_row<K: StateRow>(&mut self, key: RowKey<K>, value: &K::Value, change: i64) {
+    pub(crate) fn set_row<K: StateRow>(&mut self, key: RowKey<K>, value: &K::Value, change: i64) {
         match change {
             1 => self.rows.put(key, value),
             _ => self.rows.delete(key),
@@ -183,6 +221,9 @@ impl Shard<'_, '_> {
         job.cancelling = false;
         if job.state == JobState::Succeeded {
             job.cancelled_by = None;
+            self.activity_mut(job.partition)?.succeeded += 1;
+        } else if job.state == JobState::Failed {
+            self.activity_mut(job.partition)?.failed += 1;
         }
         job.is_follower = false;
         if let Some(steps) = &mut job.steps {
@@ -239,6 +280,9 @@ impl Shard<'_, '_> {
             let key = self.concurrency_key(partition, hash, &job.spec.concurrency_key)?;
             add(if is_running { &mut key.usage.running } else { &mut key.waiting }, change);
         }
+        if job.awaits_retry() {
+            self.set_row(Key::retrying_job(self.group, partition, id), &(), change);
+        }
         if job.order == Order::Started {
             let key = Key::order_holder(self.group, partition, flow.order_id());
             self.set_row(key, &KeyHolderRow(id), change);
@@ -262,6 +306,8 @@ impl Shard<'_, '_> {
         let position = lane_position(id, job);
         let row = waiting_row(job);
         self.set_row(Key::waiting_job(group, partition, lane, position), &row, change);
+        let counters = self.partition_mut(partition)?;
+        add(if job.is_delayed { &mut counters.delayed } else { &mut counters.undelayed }, change);
         if job.is_delayed {
             let row = DelayedRow { lane, spec: lane_spec(job), job: row };
             self.set_row(Key::delayed_job(group, partition, position), &row, change);

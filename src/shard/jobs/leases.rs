@@ -76,6 +76,12 @@ impl Shard<'_, '_> {
                 continue;
             }
             self.unindex_job(id, &job)?;
+            // A job can be submitted with a due time in the past, and keeps it if it is released.
+            let requeued_ms = job.last_attempt.as_ref().map_or(0, |attempt| attempt.ended_ms);
+            let ready_ms = job.due_ms.max(id.created_at()).max(requeued_ms);
+            let activity = self.activity_mut(job.partition)?;
+            activity.started += 1;
+            activity.wait_ms = activity.wait_ms.saturating_add(now_ms.saturating_sub(ready_ms));
             let last_claim = self.archive_last_attempt(id, &mut job)?;
             let lease_ms = job.spec.lease_ms.min(claim.lease_ms_max.unwrap_or(u64::MAX));
             job.state = JobState::Running;
@@ -346,6 +352,11 @@ impl Shard<'_, '_> {
         attempt.state = state;
         attempt.ended_ms = self.meta.now_ms;
         self.feed_job_attempt(id, &job, state)?;
+        if let JobAttemptState::Failed | JobAttemptState::Expired | JobAttemptState::TimedOut =
+            state
+        {
+            self.activity_mut(job.partition)?.failed_attempts += 1;
+        }
         let next_due_ms = next_due_ms.filter(|due_ms| {
             let retry_ms = self.meta.now_ms.max(*due_ms);
             state == JobAttemptState::Released

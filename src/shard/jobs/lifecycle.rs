@@ -51,6 +51,7 @@ impl Shard<'_, '_> {
             JobRequest::ExpireKey(partition, hash) => {
                 self.concurrency_key(partition, hash, "").map(|_| JobReply::Changed(1))
             }
+            JobRequest::RecordBacklog(partition, due) => self.record_backlog(partition, due),
             JobRequest::Deadline(id) => self.handle_job_deadline(id),
             JobRequest::RewindClock(id) => self.rewind_job_clock(id),
             JobRequest::Trim(partition, retention) => self.trim(partition, retention),
@@ -217,6 +218,7 @@ impl Shard<'_, '_> {
             self.replace_job(id, &mut job, old)?;
         } else {
             self.acquire_job_key(id, &job)?;
+            self.activity_mut(partition)?.submitted += 1;
         }
         self.index_job_tags(id, &job, 1);
         let row_bytes = input.len() + 16;

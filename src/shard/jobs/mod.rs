@@ -69,6 +69,8 @@ pub const DISCARD_LABEL: &str = "faktory-discard";
 const JOB_REFERENCE_BYTES: usize = 1024;
 /// About the largest size of a worker's row, which each request for that worker rewrites.
 const WORKER_ROW_BYTES: usize = 28 * 1024;
+/// About the size of a busy partition's history.
+const HISTORY_ROW_BYTES: usize = 4 * 1024;
 
 /// A request that changes queues, jobs or workers. This enum and all enums nested in it are stored
 /// in the Raft log by position: add variants only at the end.
@@ -116,6 +118,9 @@ pub enum JobRequest {
     /// Stores the steps that the job does not have yet: all of them or none.
     RecordSteps(Lease, Vec<NewStep>),
     Signal(TaskId, AccessScope, Signal),
+    /// Adds the partition's backlog to its history. The `u64` is the number of due jobs, which the
+    /// leader has counted.
+    RecordBacklog(Partition, u64),
 }
 
 /// The editable fields of a job. `None` leaves a field unchanged.
@@ -264,6 +269,7 @@ impl JobRequest {
             }
             Self::Close(partition, _)
             | Self::ExpireKey(partition, _)
+            | Self::RecordBacklog(partition, _)
             | Self::Claim(ClaimJobs { partition, .. })
             | Self::Trim(partition, _)
             | Self::Purge(partition, ..) => Some(partition.slot),
@@ -292,6 +298,7 @@ impl JobRequest {
             | Self::Close(..)
             | Self::PutKey(_)
             | Self::ExpireKey(..)
+            | Self::RecordBacklog(..)
             | Self::DeleteQueue(..) => &[],
         }
     }
@@ -307,6 +314,7 @@ impl JobRequest {
             }
             Self::Signal(.., signal) => JOB_REFERENCE_BYTES + signal.payload.len(),
             Self::Worker(..) => WORKER_ROW_BYTES,
+            Self::RecordBacklog(..) => HISTORY_ROW_BYTES,
             Self::Update(.., change) => {
                 JOB_REFERENCE_BYTES + change.payload.as_ref().map_or(0, Bytes::len)
             }

@@ -2,6 +2,7 @@
 //! check all indexes and counters against the job rows.
 
 pub(crate) mod flow_control;
+mod history;
 mod ids;
 pub(crate) mod steps;
 
@@ -327,10 +328,15 @@ impl TestShard {
                 jobs.get(&id).unwrap_or_else(|| panic!("{key:?} references a missing job"))
             });
             match key {
-                StateKey::QueuePartition(_) => assert_eq!(
-                    decode::<PartitionRow>(value).unwrap().counts,
-                    JobState::ALL.map(|state| count(&|job| job.state == state))
-                ),
+                StateKey::QueuePartition(_) => {
+                    let row: PartitionRow = decode(value).unwrap();
+                    assert_eq!(
+                        row.counts,
+                        JobState::ALL.map(|state| count(&|job| job.state == state))
+                    );
+                    assert_eq!(row.delayed, count(&|job| job.is_in_lane() && job.is_delayed));
+                    assert_eq!(row.undelayed, count(&|job| job.is_in_lane() && !job.is_delayed));
+                }
                 StateKey::Lane(table::Lane { lane, .. }) => assert_eq!(
                     decode::<LaneRow>(value).unwrap().waiting,
                     count(&|job| job.lane == lane && job.is_in_lane() && !job.is_delayed)
@@ -504,7 +510,8 @@ fn random_logs_keep_invariants_replay_identically_and_leak_no_rows() {
             .unwrap();
         shard.finish_cleanup();
         let remaining: Vec<_> = shard.rows().filter(|(key, _)| key.slot().is_some()).collect();
-        let [(StateKey::QueuePartition(_), row)] = &remaining[..] else {
+        let [(StateKey::QueuePartition(_), row), (StateKey::QueueHistory(_), _)] = &remaining[..]
+        else {
             panic!("unexpected rows remain: {remaining:?}")
         };
         let row: PartitionRow = decode(row).unwrap();

@@ -35,13 +35,13 @@ fn encoding_is_unchanged() {
             let key: &[u8] = key.as_ref();
             let line = format!("row {} {}\n", HEXLOWER.encode(key), HEXLOWER.encode(&value));
             hash.update(&line);
-            if matches!(key[2], 28..=42 | 50..=66 | 71..=73 | 90..=98 | 113 | 114) {
+            if matches!(key[2], 28..=42 | 50..=66 | 71..=73 | 90..=98 | 113..=116) {
                 by_tag.entry(key[2]).or_insert(line);
             }
         }
         writeln!(text, "log {}", HEXLOWER.encode(&hash.finalize())).unwrap();
     }
-    assert_eq!(by_tag.len(), 44, "the logs must produce rows of every kind: {:?}", by_tag.keys());
+    assert_eq!(by_tag.len(), 46, "the logs must produce rows of every kind: {:?}", by_tag.keys());
     text.extend(by_tag.into_values());
     assert_golden(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden.txt"), &text);
 }

@@ -162,6 +162,8 @@ impl TestShard {
         let mut parked_index = 0;
         let mut dead_letters = 0;
         let mut client_dead_letters = 0;
+        let mut stored_dead_letter_labels = BTreeSet::new();
+        let mut expected_dead_letter_labels = BTreeSet::<Key>::new();
         let mut copy_tasks = BTreeMap::new();
         let mut pending_copies = BTreeMap::new();
         let mut tags = 0;
@@ -368,6 +370,18 @@ impl TestShard {
                         self.rows.0.contains_key(&client_key),
                         "the dead letter should be in its client's index: {row:?}"
                     );
+                    let row_tags = row.tags.clone().unwrap_or_default();
+                    let key_label = row_tags.key.clone().map(|key| (String::new(), key));
+                    for (name, value) in row_tags.labels().iter().chain(&key_label) {
+                        let label_key = Key::dead_letter_by_label(
+                            GROUP,
+                            row.owner.namespace,
+                            row.is_job,
+                            &format!("{name}={value}"),
+                            dead_letter_id,
+                        );
+                        expected_dead_letter_labels.insert(label_key.into());
+                    }
                     use_payload(&row.payload);
                     for usage_owner in row.owner.usage_owners() {
                         let usage = expected_usage.entry(usage_owner).or_default();
@@ -384,6 +398,9 @@ impl TestShard {
                     dead_letters += 1;
                 }
                 StateKey::ClientDeadLetter(_) => client_dead_letters += 1,
+                StateKey::DeadLetterByLabel(_) => {
+                    stored_dead_letter_labels.insert(key.clone());
+                }
                 StateKey::Schedule(table::Schedule { name }) => {
                     let ScheduleRow(id) = self.get(key).unwrap();
                     stored_schedules.insert(name, id);
@@ -428,6 +445,7 @@ impl TestShard {
         assert_eq!(stored_schedules, expected_schedules, "schedule rows should match task rows");
         assert_eq!(copy_tasks, pending_copies, "each pending copy should have exactly one task");
         assert_eq!(stored_keys, expected_keys, "task key rows should match task rows");
+        assert_eq!(stored_dead_letter_labels, expected_dead_letter_labels, "dead letter labels");
         assert_eq!(stored_usage, expected_usage, "usage per client and namespace");
         assert_eq!(payload_uses.len(), payloads, "every payload should be referenced");
         for (id, rows) in payload_uses {

@@ -74,7 +74,9 @@ impl Driver<'_, '_, '_> {
         self.shard.count_run(self.spec.owner, self.counted_bytes, self.run.stored_bytes)?;
         self.counted_bytes = self.run.stored_bytes;
         self.put(Key::run_input, 0, &ValueRow(input));
+        self.update_listings(-1);
         self.spec = RunSpec { idempotency: self.spec.idempotency, ..spec };
+        self.update_listings(1);
         let client = self.spec.client.clone();
         self.record(None, "replaced", "", Some(&client));
         self.reschedule(due_ms)?;

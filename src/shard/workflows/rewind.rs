@@ -114,9 +114,7 @@ impl Driver<'_, '_, '_> {
             return Ok(());
         }
         if std::mem::replace(&mut self.run.phase, Phase::Deleting) == Phase::Ended {
-            for key in self.list_keys() {
-                self.shard.rows.delete(key);
-            }
+            self.update_listings(-1);
             if let Some(key) = self.idempotency_row_key() {
                 self.shard.rows.delete(key);
             }

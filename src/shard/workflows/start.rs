@@ -213,9 +213,7 @@ impl Driver<'_, '_, '_> {
             self.store()?;
             return Ok(None);
         }
-        for key in self.list_keys() {
-            self.shard.rows.put(key, &());
-        }
+        self.update_listings(1);
         if let Some(key) = self.idempotency_row_key() {
             self.shard.rows.put(key, &RunKeyHolderRow(self.id));
         }
@@ -232,15 +230,20 @@ impl Driver<'_, '_, '_> {
         Ok(Some(replaced))
     }
 
-    /// Row keys of the run's entries in the listings of its namespace, its workflow and its key.
-    pub fn list_keys(&self) -> Vec<RowKey<table::ListedRun>> {
+    /// Adds the run to the listings of its namespace, workflow, key and labels (`change` is 1), or
+    /// removes it (-1).
+    pub fn update_listings(&mut self, change: i64) {
+        let group = self.shard.group;
         let namespace = self.spec.owner.namespace;
-        ["", self.spec.workflow.as_str()]
-            .into_iter()
-            .map(|name| list(namespace, name))
-            .chain(self.spec.key.as_ref().map(|key| app_key_list(namespace, &key.text)))
-            .map(|hash| Key::listed_run(self.shard.group, hash, self.id))
-            .collect()
+        let lists = ["", self.spec.workflow.as_str()].map(|name| list(namespace, name));
+        let key_list = self.spec.key.as_ref().map(|key| app_key_list(namespace, &key.text));
+        for hash in lists.into_iter().chain(key_list) {
+            self.shard.set_row(Key::listed_run(group, hash, self.id), &(), change);
+        }
+        for (name, value) in self.spec.tags.labels() {
+            let key = Key::run_by_label(group, namespace, &format!("{name}={value}"), self.id);
+            self.shard.set_row(key, &(), change);
+        }
     }
 
     pub fn idempotency_row_key(&self) -> Option<RowKey<table::RunIdempotency>> {

@@ -250,7 +250,9 @@ pub async fn ordered_job_is_changed_retried_and_expires(nodes: &Nodes<'_>) {
     let fail = json!({"token": claim(nodes).await["token"], "error": "declined", "delay": "1h"});
     nodes.post(&format!("{first}/fail"), fail, 200).await;
     assert_eq!(nodes.get(&first).await["waiting_on"]["reason"], "backoff");
-    assert_eq!(nodes.get(&second).await["waiting_on"]["reason"], "order");
+    let waiting_on = &nodes.get(&second).await["waiting_on"];
+    assert_eq!(waiting_on["reason"], "order");
+    assert_eq!(waiting_on["subject"], first.replace("/v1/jobs/", "job:"));
     assert_eq!(list(&nodes.get("/v1/jobs?handler=charge&error=declined").await["jobs"]).len(), 1);
 
     let expiring = submit(nodes, json!({"handler": "send", "expires_after": "10ms"})).await;

@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use boomerang_client::fake::dead_address;
 use boomerang_client::{Client, Credentials, Options};
 use boomerang_testkit::Process;
 use boomerang_wire::operations::Request;
@@ -178,7 +179,9 @@ fn boomtool_manages_queues_jobs_and_workers() {
     fixture.submit("--queue mail --handler send --delay 1h");
     fixture.assert_exit_code(1, "job create --queue mail --handler one-too-many");
     assert_eq!(fixture.assert_exit_code(0, "queue depth mail").stdout, "2\n");
-    fixture.assert_prints("queue list", &["PENDING", "mail", "paused"]);
+    fixture.assert_prints("queue list", &["WORKERS", "PENDING", "DUE", "mail", "paused"]);
+    fixture.assert_prints("queue get mail", &["1 due, 1 not due", "MEAN WAIT", "hour", "day"]);
+    assert_eq!(fixture.json("queue get mail")[0]["history"][1]["submitted"], 2);
     fixture.assert_prints("job list --all", &["JOB", "ls -l", "send()", "1 of 7"]);
     assert_eq!(fixture.json("job list --limit 1").len(), 1);
 
@@ -413,4 +416,91 @@ fn waiting_job_is_inspected_and_signalled() {
     let steps = fixture.json(&format!("job steps {id}"));
     assert_eq!(steps.len(), 102);
     assert_eq!(steps[101]["result"], json!([17]));
+}
+
+/// Follows "Everyday questions" in docs/reference/cli.md.
+#[test]
+fn everyday_questions_are_answered() {
+    let fixture = Fixture::start();
+    let fail = |flags: &str, error: &str| {
+        let id = fixture.submit(&format!("--handler mail --attempts 1 {flags}"));
+        let (job, token) = fixture.claim("ann");
+        fixture.call(proto::FinishJobRequest {
+            job_id: job.job_id,
+            token,
+            outcome: Outcome::Fail.into(),
+            error: error.into(),
+            ..Default::default()
+        });
+        id
+    };
+    let state_of = |id: &str| fixture.json(&format!("job get {id}"))[0]["state"].clone();
+
+    // What is this job waiting for? Send that signal.
+    let waiting = fixture.submit("--handler order --key order-17");
+    let lease = fixture.claim("ann");
+    let kind = proto::job_step::Kind::Wait.into();
+    let steps = vec![proto::NewJobStep { kind, name: "paid".into(), ..Default::default() }];
+    fixture.call(proto::RecordJobStepsRequest {
+        job_id: waiting.clone(),
+        token: lease.1.clone(),
+        steps,
+    });
+    fixture.finish(lease, Outcome::Suspend, None);
+    fixture.assert_prints("search order-17", &["signal 'paid'"]);
+    fixture.assert_prints("job get key:order-17", &["signal 'paid'"]);
+    fixture.assert_prints("job signal key:order-17 paid", &["signalled"]);
+    fixture.finish(fixture.claim("ann"), Outcome::Complete, None);
+    assert_eq!(state_of(&waiting), "succeeded");
+
+    // Why did customer 17 not get the reminder?
+    let bounced = fail("--label customer=17 --key reminder-17", "no such mailbox");
+    let cancelled = fixture.submit("--handler mail --label customer=17 --delay 1h");
+    fixture.assert_exit_code(0, &format!("job cancel {cancelled}"));
+    fixture.submit("--handler mail --label customer=17 --delay 1h");
+    let timeouts = [1042, 2077].map(|number| fail("", &format!("SMTP-timeout:{number}")));
+    fixture.assert_prints(
+        "search customer=17",
+        &["no such mailbox", "cancelled by admin", "due_time"],
+    );
+    assert_eq!(fixture.assert_exit_code(0, "search customer=17").stderr, "");
+    let warning = fixture.assert_exit_code(0, "search customer=17 --limit 1").stderr;
+    assert!(warning.contains("more jobs may match"), "{warning}");
+    for filter in ["--key reminder-17", "--label customer=17"] {
+        let letters = fixture.json(&format!("dlq list {filter}"));
+        assert!(letters.len() == 1 && letters[0]["job"] == bounced, "{filter}: {letters:?}");
+    }
+
+    // Retry every SMTP failure of the last hour, and nothing else.
+    let groups = fixture.json("job failures --failed-after 1h");
+    assert_eq!(Vec::from_iter(groups.iter().map(|group| group["failed"].clone())), [2, 1]);
+    let cause = groups[0]["cause"].as_str().unwrap();
+    fixture.assert_prints("job failures", &["CAUSE", cause]);
+    fixture.assert_exit_code(0, &format!("job retry --cause {cause} --failed-after 1h --yes"));
+    assert_eq!(timeouts.map(|id| state_of(&id)), ["queued", "queued"]);
+    assert_eq!(state_of(&bounced), "failed");
+
+    // Which customer is filling this queue? Pause that one.
+    let [busy, _, other] = ["customer-42", "customer-42", "customer-7"]
+        .map(|key| fixture.submit(&format!("--queue sync --handler h --concurrency-key {key}")));
+    assert_eq!(fixture.json("queue keys sync")[0]["key"], "customer-42");
+    fixture.assert_prints("queue pause-key sync customer-42", &["paused"]);
+    let reason_of =
+        |id: &str| fixture.json(&format!("job get {id}"))[0]["waiting_on"]["reason"].clone();
+    assert_eq!(reason_of(&busy), "paused");
+    assert_ne!(reason_of(&other), "paused");
+}
+
+#[test]
+fn destination_is_stored_only_if_its_test_passes() {
+    let fixture = Fixture::start();
+    let receiver = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/hooks", receiver.local_addr().unwrap());
+    fixture.assert_prints(&format!("destination put crm --url {url} --test"), &["created"]);
+    fixture.assert_prints("destination test crm", &["Connected to", "No request was sent"]);
+
+    let put = format!("destination put crm --url http://{} --test", dead_address());
+    let error = fixture.assert_exit_code(1, &put).stderr;
+    assert!(error.contains("cannot connect"), "{error}");
+    assert_eq!(fixture.json("destination get crm")[0]["url"], url);
 }

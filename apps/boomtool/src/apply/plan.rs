@@ -202,7 +202,7 @@ async fn stored_names(client: &Client, kind: Kind) -> Result<BTreeMap<String, bo
         }
         Kind::Queue => {
             let entry = |Queue { name, counts, .. }| {
-                let QueueCounts { pending, running, succeeded, failed, cancelled } = counts;
+                let QueueCounts { pending, running, succeeded, failed, cancelled, .. } = counts;
                 (name, pending + running + succeeded + failed + cancelled > 0)
             };
             client.list_queues().await?.into_iter().map(entry).collect()

@@ -24,6 +24,14 @@ Examples:
   boomtool destination put orders --url kafka://kafka-1:9092,kafka-2:9092/orders
   boomtool task create '{}' --delay 30d --destination crm --path /orders/17")]
     Put(Box<Put>),
+    /// Connect to a destination as a delivery would, without delivering anything
+    ///
+    /// For a broker, also logs in and looks up the topic, exchange or stream. The exit code is 0
+    /// only if the test passes. To test settings before storing them, use 'destination put --test'.
+    #[command(after_help = "\
+Examples:
+  boomtool destination test crm")]
+    Test(DestinationName),
     /// Show a destination, without its secrets and header values
     #[command(after_help = "\
 Examples:
@@ -115,18 +123,23 @@ pub struct Put {
     /// Show what would change without storing anything
     #[arg(long)]
     dry_run: bool,
+    /// Test the settings like 'destination test', and store them only if the test passes
+    #[arg(long)]
+    pub test: bool,
 }
 
 /// The credentials and TLS settings of a broker.
 #[derive(Debug, Args)]
 struct BrokerArgs {
     /// User name for the broker
+    ///
+    /// A user name and password, a token or an NKey replaces all stored broker credentials.
     #[arg(long, value_name = "TEXT", value_parser = read_flag)]
     broker_username: Option<String>,
     /// Password for the broker; accepts '${VARIABLE}' and @FILE
     #[arg(long, value_name = "TEXT", value_parser = read_flag)]
     broker_password: Option<String>,
-    /// Kafka only: plain, scram-sha-256 or scram-sha-512 [default: plain]
+    /// Kafka only: plain, scram-sha-256 or scram-sha-512 [default: the stored one, or plain]
     #[arg(long, value_name = "NAME", requires = "broker_password")]
     #[arg(hide_short_help = true)]
     broker_mechanism: Option<String>,

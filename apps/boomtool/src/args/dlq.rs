@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 
-use super::item::{BulkArgs, LimitArgs};
-use super::{choice, described, valid};
+use super::item::{BulkArgs, LimitArgs, parse_label_filter};
+use super::{choice, described, parse_past_time, valid};
 use boomerang_client::api::{DeadLetterFilter, DeadLetterSelection, Timestamp};
 use boomerang_core::{ClientRef, DeadLetterId, Invalid, TaskId};
 
@@ -115,11 +115,11 @@ pub struct FilterArgs {
     /// Only dead letters of this client
     #[arg(long, value_name = "ID", value_parser = valid::<ClientRef>)]
     pub client_id: Option<String>,
-    /// Only dead letters created after this time: RFC 3339 or Unix milliseconds
-    #[arg(long, value_name = "TIME")]
+    /// Only dead letters created after this time: RFC 3339, Unix milliseconds, or a duration ago
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
     pub failed_after: Option<Timestamp>,
     /// Only dead letters created before this time
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
     pub failed_before: Option<Timestamp>,
     /// Only dead letters of this task
     #[arg(long, value_name = "ID", value_parser = valid::<TaskId>)]
@@ -136,6 +136,12 @@ pub struct FilterArgs {
     /// Only dead letters whose task or job name starts with this text
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     pub name_prefix: Option<String>,
+    /// Only dead letters whose task or job has this key
+    #[arg(long, value_name = "KEY", value_parser = NonEmptyStringValueParser::new())]
+    pub key: Option<String>,
+    /// Only dead letters with this label; KEY=PREFIX* matches a prefix. Repeatable
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label_filter)]
+    pub labels: Vec<String>,
 }
 
 impl FilterArgs {
@@ -149,6 +155,8 @@ impl FilterArgs {
             class: self.class,
             name: self.name,
             name_prefix: self.name_prefix,
+            key: self.key,
+            label: self.labels,
             ..Default::default()
         }
     }

@@ -7,7 +7,7 @@ use super::delivery::RetryArgs;
 use super::item::{
     BulkArgs, CreateArgs, DueArgs, ItemFilter, LimitArgs, PayloadArgs, parse_item, parse_label,
 };
-use super::{choice, parse_bytes, parse_nonzero, valid};
+use super::{choice, parse_bytes, parse_nonzero, parse_past_time, valid};
 use boomerang_client::api::{
     self, Container, JobAttemptState, JobState, JobTemplate, NewJob, Payload, PullPolicy,
     Resources, Span, Timestamp,
@@ -58,6 +58,15 @@ Examples:
         #[command(flatten)]
         filter: Box<JobFilter>,
     },
+    /// Count failed and retrying jobs by queue, handler and cause, largest group first
+    ///
+    /// A cause is an error without its IDs, numbers and paths. Pass it as --cause to 'job list' or
+    /// 'job retry'.
+    #[command(after_help = "\
+Examples:
+  boomtool job failures --failed-after 1h
+  boomtool job failures --queue mail --json | jq -r .cause")]
+    Failures(Box<JobFilter>),
     /// List a job's attempts, newest first, with the error and stack trace of each failure
     #[command(after_help = "\
 Examples:
@@ -148,11 +157,12 @@ Examples:
     /// Retry failed, cancelled or retrying jobs now
     ///
     /// A failed or cancelled job gets a full set of attempts. A retrying job skips its backoff.
-    /// Without --state, filters select failed jobs. To retry a failed child job, retry its parent.
+    /// Without --state, filters select failed jobs, and with --cause or --failed-after also
+    /// retrying ones. To retry a failed child job, retry its parent.
     #[command(after_help = "\
 Examples:
   boomtool job retry key:order-17 --queue mail
-  boomtool job retry --queue mail --error SMTP --yes
+  boomtool job retry --queue mail --error SMTP --failed-after 1h --yes
   boomtool job retry --state retrying --concurrency-key customer-17 --yes")]
     Retry(Box<JobSelection>),
 }
@@ -369,23 +379,29 @@ pub struct JobFilter {
     /// Only jobs whose latest error contains this text
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     error: Option<String>,
+    /// Only failed and retrying jobs with this cause, as printed by 'job failures'
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    cause: Option<String>,
+    /// Only failed and retrying jobs that last failed at or after this time; 1h is an hour ago
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
+    failed_after: Option<Timestamp>,
     /// Only jobs with this concurrency key
     #[arg(long, value_name = "KEY", value_parser = NonEmptyStringValueParser::new())]
     concurrency_key: Option<String>,
-    /// Only jobs created at or after this time: RFC 3339 or Unix milliseconds
-    #[arg(long, value_name = "TIME")]
+    /// Only jobs created at or after this time: RFC 3339, Unix milliseconds, or a duration ago
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
     #[arg(hide_short_help = true)]
     created_after: Option<Timestamp>,
     /// Only jobs created before this time
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
     #[arg(hide_short_help = true)]
     created_before: Option<Timestamp>,
     /// Only jobs that finished at or after this time
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
     #[arg(hide_short_help = true)]
     ended_after: Option<Timestamp>,
     /// Only jobs that finished before this time
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
     #[arg(hide_short_help = true)]
     ended_before: Option<Timestamp>,
     /// Only jobs whose latest attempt was on this worker
@@ -422,6 +438,8 @@ impl JobFilter {
             task: self.task,
             handler: self.handler,
             error: self.error,
+            cause: self.cause,
+            failed_after: self.failed_after,
             concurrency_key: self.concurrency_key,
             created_after: self.created_after,
             created_before: self.created_before,

@@ -39,7 +39,7 @@ use serde::de::DeserializeOwned;
 
 use super::ToolError;
 use backup::BackupCommand;
-use boomerang_client::api::Span;
+use boomerang_client::api::{Span, Timestamp};
 use boomerang_client::{Credentials, Options, Tls};
 use boomerang_core::time_format::parse_duration;
 use boomerang_core::{ClientId, Invalid, NamespaceName};
@@ -220,6 +220,22 @@ pub enum Command {
     /// Manage schedules, which repeat a callback, job or run
     #[command(subcommand)]
     Schedule(ScheduleCommand),
+    /// Find tasks, jobs, runs, schedules and dead letters by label, key or ID
+    ///
+    /// Lists them newest first, with why each one waits, its latest error, or who cancelled it. If
+    /// more items may match, a warning on standard error says why.
+    #[command(after_help = "\
+Examples:
+  boomtool search customer=17
+  boomtool search order-17 --json | jq .waiting_on")]
+    Search {
+        /// A label as KEY=VALUE or KEY=PREFIX*, or an ID, key, concurrency key or schedule name
+        #[arg(value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        text: String,
+        /// Maximum number of items to show, up to 1000 [default: 100]
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000))]
+        limit: Option<u32>,
+    },
     /// Make destinations, queues, workflows and schedules match a YAML file
     ///
     /// The file has the maps 'destinations', 'queues', 'workflows' and 'schedules'. Each key is a
@@ -431,6 +447,15 @@ pub fn parse_timeout(text: &str) -> Result<Duration, String> {
 
 fn parse_nonzero(text: &str) -> Result<Span, String> {
     parse_timeout(text).map(Span::from)
+}
+
+/// Parses a timestamp, or a duration that counts back from now.
+fn parse_past_time(text: &str) -> Result<Timestamp, String> {
+    match text.parse::<Span>() {
+        // In a request, 0 would remove the filter.
+        Ok(ago) => Ok(Timestamp(crate::now_ms().saturating_sub(ago.0).max(1))),
+        Err(_) => text.parse().map_err(|error| format!("{error}; or as a duration such as 1h")),
+    }
 }
 
 /// Returns the text if it is a valid `T`.
@@ -653,6 +678,16 @@ mod tests {
     #[test]
     fn short_help_fits_on_a_screen() {
         help::assert_short_help_fits(Cli::command());
+    }
+
+    #[test]
+    fn past_time_is_a_timestamp_or_a_duration() {
+        let before_ms = crate::now_ms();
+        let hour_ago = parse_past_time("1h").unwrap();
+        assert!((before_ms..=crate::now_ms()).contains(&(hour_ago.0 + 3_600_000)), "{hour_ago}");
+        assert_eq!(parse_past_time(&before_ms.to_string()).unwrap().0, before_ms);
+        assert_eq!(parse_past_time("9000w").unwrap().0, 1, "0 would match everything");
+        assert!(parse_past_time("yesterday").is_err());
     }
 
     #[test]

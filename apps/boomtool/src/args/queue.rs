@@ -16,7 +16,7 @@ Examples:
   boomtool queue list
   boomtool queue list --output yaml    # with all their settings")]
     List,
-    /// Show a queue's settings and job counts
+    /// Show a queue's settings, job counts, workers, recent activity and busiest keys
     #[command(after_help = "\
 Examples:
   boomtool queue get mail")]

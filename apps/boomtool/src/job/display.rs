@@ -3,10 +3,10 @@
 use indicatif::HumanBytes;
 
 use crate::display::{
-    CELL_WIDTH, elapsed, join, name_of, non_empty, optional, printable, row, truncate,
+    CELL_WIDTH, elapsed, join, json_text, name_of, non_empty, optional, printable, row, truncate,
 };
 use boomerang_client::api::{
-    Container, Job, JobAttempt, JobAttemptState, JobCommand, JobStep, Resources,
+    Container, Job, JobAttempt, JobAttemptState, JobCommand, JobFailureGroup, JobStep, Resources,
 };
 
 pub const JOB_TITLES: &[&str] = &[
@@ -22,6 +22,8 @@ pub const JOB_TITLES: &[&str] = &[
     "WORK",
     "ERROR",
 ];
+pub const FAILURE_TITLES: &[&str] =
+    &["QUEUE", "HANDLER", "FAILED", "RETRYING", "LAST FAILED", "EXAMPLE", "CAUSE"];
 pub const ATTEMPT_TITLES: &[&str] =
     &["ATTEMPT", "CLAIM", "STATE", "WORKER", "STARTED", "TOOK", "EXIT", "ERROR"];
 pub const STEP_TITLES: &[&str] =
@@ -46,6 +48,19 @@ pub fn job_row(job: &Job) -> Vec<String> {
     ]
 }
 
+/// The cause is not truncated, so that it can be passed to `--cause`.
+pub fn failure_row(group: &JobFailureGroup) -> Vec<String> {
+    row![
+        group.queue,
+        group.handler,
+        group.failed,
+        group.retrying,
+        group.last_failed,
+        group.example_id,
+        group.cause
+    ]
+}
+
 pub fn attempt_row(attempt: &JobAttempt) -> Vec<String> {
     row![
         attempt.attempt,
@@ -63,7 +78,7 @@ pub fn attempt_row(attempt: &JobAttempt) -> Vec<String> {
 pub fn step_row(step: &JobStep) -> Vec<String> {
     let outcome = [
         non_empty(&step.error).map(str::to_owned),
-        step.result.as_ref().map(|json| json.get().to_owned()),
+        step.result.as_ref().map(|json| json_text(json.get())),
         step.result_base64.as_ref().map(|base64| format!("base64:{base64}")),
     ];
     row![

@@ -1,4 +1,5 @@
-//! `boomtool job`: create, get, list, attempts, steps, signal, logs, update, cancel, retry.
+//! `boomtool job`: create, get, list, failures, attempts, steps, signal, logs, update, cancel,
+//! retry.
 //!
 //! - `logs`: printing and following job logs
 //! - `display`: text formatting of jobs, attempts and steps
@@ -16,7 +17,10 @@ use boomerang_client::api::{JobChange, JobSignal, Payload};
 use boomerang_model::convert::job_reference;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::start_bulk_change_request::Filter;
-use display::{ATTEMPT_TITLES, JOB_TITLES, STEP_TITLES, attempt_row, job_row, step_row};
+use display::{
+    ATTEMPT_TITLES, FAILURE_TITLES, JOB_TITLES, STEP_TITLES, attempt_row, failure_row, job_row,
+    step_row,
+};
 
 pub(super) async fn run(command: JobCommand, context: &Context) -> Result<(), ToolError> {
     let client = &context.connect().await?;
@@ -27,6 +31,16 @@ pub(super) async fn run(command: JobCommand, context: &Context) -> Result<(), To
         JobCommand::List { length, filter } => {
             let listing = client.list_jobs(filter.into_filter());
             output.list(JOB_TITLES, listing, length.items_max(), job_row).await
+        }
+        JobCommand::Failures(filter) => {
+            let failures = client.group_job_failures(filter.into_filter()).await?;
+            output.rows(FAILURE_TITLES, &failures.groups, failure_row)?;
+            let shown: u64 =
+                failures.groups.iter().map(|group| group.failed + group.retrying).sum();
+            if !failures.complete || shown < failures.count {
+                note("warning: more jobs have failed than are shown; add a filter such as --queue");
+            }
+            Ok(())
         }
         JobCommand::Attempts { job, state } => {
             let mut attempts = client.list_job_attempts(&job.reference()?).await?;

@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::details::details;
-use crate::display::{elapsed, join, name_of, non_empty, optional, or_dash, printable, row};
+use crate::display::{
+    CELL_WIDTH, elapsed, join, json_text, name_of, non_empty, optional, or_dash, printable, row,
+    truncate, why_text,
+};
 use crate::output::{Output, merged};
 use crate::watch::{LiveView, Row, with_retries};
 use crate::{ToolError, interrupted};
@@ -12,7 +15,7 @@ use boomerang_client::api::{Run, RunState, Step, StepCounts, StepFilter, StepSta
 use boomerang_client::{Client, ClientError};
 
 pub(super) const RUN_TITLES: &[&str] =
-    &["RUN", "WORKFLOW", "NAME", "STATE", "DUE", "TOOK", "STEPS", "WAITING FOR"];
+    &["RUN", "WORKFLOW", "NAME", "KEY", "STATE", "DUE", "TOOK", "STEPS", "WAITING FOR", "ERROR"];
 const STEP_TITLES: &[&str] = &["STEP", "KIND", "STATE", "ATTEMPTS", "TOOK", "REASON"];
 
 /// Maximum steps per response.
@@ -25,11 +28,13 @@ pub(super) fn run_row(run: &Run) -> Vec<String> {
         run.id,
         format!("{}@{}", run.workflow, run.version),
         run.name,
+        run.key,
         name_of(run.state),
         run.due,
         elapsed(run.started, run.ended),
         counts_text(&run.steps),
         waiting_text(run),
+        truncate(&run.reason, CELL_WIDTH),
     ]
 }
 
@@ -51,7 +56,8 @@ fn counts_text(counts: &StepCounts) -> String {
 }
 
 fn step_row(step: &Step) -> Vec<String> {
-    let output = optional(step.output.as_ref().map(|output| format!("  output {output}")));
+    let output =
+        optional(step.output.as_ref().map(|json| format!("  output {}", json_text(json.get()))));
     let limit = optional(step.attempts_max.map(|max| format!(" / {max}")));
     row![
         step.id,
@@ -65,13 +71,8 @@ fn step_row(step: &Step) -> Vec<String> {
 
 /// Why the step waits and its last error, or else the reason for its state.
 fn reason_text(step: &Step) -> String {
-    let waiting = step.waiting_on.as_ref().map(|waiting| {
-        let until = optional(waiting.until.map(|until| format!(" until {until}")));
-        let message = optional(non_empty(&waiting.message).map(|text| format!(": {text}")));
-        format!("{}{until}{message}", name_of(waiting.reason))
-    });
-    let error = non_empty(&step.last_error).map(|error| format!("last error: {error}"));
-    non_empty(&join([waiting, error], "; ")).unwrap_or(&step.reason).to_owned()
+    let why = why_text(step.waiting_on.as_ref(), &step.last_error);
+    non_empty(&why).unwrap_or(&step.reason).to_owned()
 }
 
 /// Waits up to `wait` for the run to end, then returns it with all its steps.
@@ -110,7 +111,8 @@ pub(super) async fn watch(
         () = interrupted() => return Err(ToolError::Failed("interrupted; the run continues".into())),
     };
     let succeeded = run.state == RunState::Succeeded;
-    let result = if succeeded { &optional(run.output.as_ref()) } else { &run.reason };
+    let run_output = optional(run.output.as_ref().map(|json| json_text(json.get())));
+    let result = if succeeded { &run_output } else { &run.reason };
     output.print(format!("{}  {}  {}", run.id, name_of(run.state), printable(result)), &run)?;
     if succeeded { Ok(()) } else { Err(ToolError::Failed("the run did not succeed".into())) }
 }

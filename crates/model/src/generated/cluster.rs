@@ -373,6 +373,163 @@ impl From<proto::ReplicaDigest> for ReplicaDigest {
     }
 }
 
+/// Finds the tasks, jobs, runs, schedules and dead letters that the caller may read, including the
+/// finished ones that are still retained.
+#[derive(Debug, Clone, Default, Deserialize, IntoParams, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct SearchQuery {
+    /// A label, as `name=value` or `name=prefix*`. Or an ID, a key, a job's concurrency key or a
+    /// schedule's name. At most 1,024 bytes.
+    #[param(min_length = 1, max_length = 1024, example = "customer=17")]
+    #[schema(min_length = 1, max_length = 1024, example = "customer=17")]
+    pub q: String,
+    /// Maximum number of results. 0 means 100; the maximum is 1,000.
+    #[param(minimum = 1, maximum = 1000)]
+    #[schema(minimum = 1, maximum = 1000)]
+    pub limit: Option<u32>,
+}
+
+impl SearchQuery {
+    pub fn into_message(self) -> Result<proto::SearchRequest, Invalid> {
+        Ok(proto::SearchRequest { query: self.q, limit: convert::page_limit(self.limit)? })
+    }
+}
+
+impl QueryParams for SearchQuery {
+    const NAMES: &[&str] = &["q", "limit"];
+}
+
+/// The results of a search.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct SearchResults {
+    /// Newest first.
+    pub results: Vec<SearchResult>,
+    /// The kinds of which more items may match. Empty if the results are complete.
+    pub incomplete: Vec<SearchGap>,
+}
+
+impl From<proto::SearchResponse> for SearchResults {
+    fn from(message: proto::SearchResponse) -> Self {
+        Self {
+            results: message.results.into_iter().map(SearchResult::from).collect(),
+            incomplete: message.incomplete.into_iter().map(SearchGap::from).collect(),
+        }
+    }
+}
+
+/// An item that a search has found.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct SearchResult {
+    pub kind: SearchKind,
+    pub id: String,
+    /// When the item finished, or else when it is due. Without a due time, when it was created.
+    pub at: Instant,
+    /// The item's own state, in lowercase. A dead letter is `failed`.
+    pub state: String,
+    /// The item's name, or else a job's handler or a run's workflow.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub key: String,
+    pub labels: BTreeMap<String, String>,
+    /// Set only for a job.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub queue: String,
+    /// The latest error, or why a run was cancelled. Unset if the item has succeeded.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub error: String,
+    /// What an unfinished item waits for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiting_on: Option<WaitingOn>,
+    /// The client that cancelled the item.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub cancelled_by: String,
+    /// The client that owns the item.
+    pub client: String,
+}
+
+impl From<proto::SearchResult> for SearchResult {
+    fn from(message: proto::SearchResult) -> Self {
+        Self {
+            kind: SearchKind::from_number(message.kind).unwrap_or_default(),
+            id: message.id,
+            at: Instant(message.at_ms),
+            state: message.state,
+            name: message.name,
+            key: message.key,
+            labels: message.labels.into_iter().collect(),
+            queue: message.queue,
+            error: message.error,
+            waiting_on: message.waiting_on.map(WaitingOn::from),
+            cancelled_by: message.cancelled_by,
+            client: message.client_id,
+        }
+    }
+}
+
+/// The kind of an item.
+///
+/// - `dead_letter`: A failed job stands for its dead letter, which is found only by its own ID.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum SearchKind {
+    #[default]
+    Task,
+    Job,
+    Run,
+    Schedule,
+    DeadLetter,
+}
+
+impl SearchKind {
+    /// Converts a number of [`proto::search_result::Kind`].
+    pub fn from_number(number: i32) -> Option<Self> {
+        match number {
+            1 => Some(Self::Task),
+            2 => Some(Self::Job),
+            3 => Some(Self::Run),
+            4 => Some(Self::Schedule),
+            5 => Some(Self::DeadLetter),
+            _ => None,
+        }
+    }
+
+    /// Converts to a number of [`proto::search_result::Kind`].
+    pub fn number(self) -> i32 {
+        match self {
+            Self::Task => 1,
+            Self::Job => 2,
+            Self::Run => 3,
+            Self::Schedule => 4,
+            Self::DeadLetter => 5,
+        }
+    }
+}
+
+impl From<proto::search_result::Kind> for SearchKind {
+    fn from(value: proto::search_result::Kind) -> Self {
+        Self::from_number(value.into()).unwrap_or_default()
+    }
+}
+
+/// Why a search may have missed items of one kind.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct SearchGap {
+    pub kind: SearchKind,
+    /// For a person to read. The wording may change.
+    pub reason: String,
+}
+
+impl From<proto::SearchGap> for SearchGap {
+    fn from(message: proto::SearchGap) -> Self {
+        Self {
+            kind: SearchKind::from_number(message.kind).unwrap_or_default(),
+            reason: message.reason,
+        }
+    }
+}
+
 /// Activity in the last minute, for the tasks and jobs that the caller can read.
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct Activity {
@@ -451,6 +608,8 @@ impl From<proto::ActivitySecond> for ActivitySecond {
 ///   has kept it waiting.
 /// - `no_handler`: Jobs have been due for more than a minute, and their queue's active workers lack
 ///   their handler.
+/// - `no_worker`: Jobs have been due for more than a minute, and no active worker polls their
+///   queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum AlarmKind {
@@ -476,6 +635,7 @@ pub enum AlarmKind {
     Incomplete,
     BudgetExhausted,
     NoHandler,
+    NoWorker,
 }
 
 impl AlarmKind {
@@ -503,6 +663,7 @@ impl AlarmKind {
             18 => Some(Self::Incomplete),
             20 => Some(Self::BudgetExhausted),
             21 => Some(Self::NoHandler),
+            22 => Some(Self::NoWorker),
             _ => None,
         }
     }
@@ -531,6 +692,7 @@ impl AlarmKind {
             Self::Incomplete => 18,
             Self::BudgetExhausted => 20,
             Self::NoHandler => 21,
+            Self::NoWorker => 22,
         }
     }
 }

@@ -451,8 +451,7 @@ pub struct Job {
     pub labels: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<JobCommand>,
-    /// Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
-    /// `command` or `container`.
+    /// Name of the function that the worker calls, if the job has one.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub handler: String,
     /// The complete environment of the command. Nothing is inherited from the worker.
@@ -552,7 +551,7 @@ impl Job {
             name: message.name,
             labels: message.labels.into_iter().collect(),
             command: Default::default(),
-            handler: input.handler,
+            handler: Default::default(),
             env: command.env.into_iter().collect(),
             working_dir: command.working_dir,
             user: command.user,
@@ -778,6 +777,10 @@ pub struct WaitingOn {
     /// The details, for a person to read. The wording may change.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
+    /// What holds the item back, if that is another object: `queue:NAME`, `key:CONCURRENCY_KEY`,
+    /// `destination:NAME`, `signal:NAME`, `job:ID` or `run:ID`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub subject: String,
 }
 
 impl From<proto::WaitingOn> for WaitingOn {
@@ -786,6 +789,7 @@ impl From<proto::WaitingOn> for WaitingOn {
             reason: WaitingReason::from_number(message.reason).unwrap_or_default(),
             until: Instant::unless_zero(message.until_ms),
             message: message.message,
+            subject: message.subject,
         }
     }
 }
@@ -1108,6 +1112,13 @@ pub struct JobFilter {
     pub ended_after: Option<Instant>,
     /// Matches jobs that finished before this time.
     pub ended_before: Option<Instant>,
+    /// Matches failed and retrying jobs whose latest error equals this text, once the IDs, numbers
+    /// and paths in both are replaced. Takes the `cause` of a failure group, or an error. Uses an
+    /// index.
+    pub cause: Option<String>,
+    /// Matches failed and retrying jobs whose latest failure was at or after this time. Uses an
+    /// index.
+    pub failed_after: Option<Instant>,
 }
 
 impl JobFilter {
@@ -1132,6 +1143,8 @@ impl JobFilter {
             created_before_ms: self.created_before.map(|value| value.0).unwrap_or_default(),
             ended_after_ms: self.ended_after.map(|value| value.0).unwrap_or_default(),
             ended_before_ms: self.ended_before.map(|value| value.0).unwrap_or_default(),
+            cause: self.cause.unwrap_or_default(),
+            failed_after_ms: self.failed_after.map(|value| value.0).unwrap_or_default(),
             ..Default::default()
         }
     }
@@ -1151,6 +1164,7 @@ impl JobFilter {
             ("handler", &self.handler),
             ("error", &self.error),
             ("concurrency_key", &self.concurrency_key),
+            ("cause", &self.cause),
         ])
     }
 }
@@ -1176,6 +1190,8 @@ impl QueryParams for JobFilter {
         "created_before",
         "ended_after",
         "ended_before",
+        "cause",
+        "failed_after",
     ];
 }
 
@@ -1194,6 +1210,65 @@ impl From<proto::ListJobsResponse> for Jobs {
         Self {
             jobs: message.jobs.into_iter().map(Job::from).collect(),
             next: convert::non_empty(message.next_token),
+        }
+    }
+}
+
+/// Failed and retrying jobs, grouped by queue, handler and cause.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct JobFailureGroups {
+    /// Up to 100 groups, largest first.
+    pub groups: Vec<JobFailureGroup>,
+    /// Total number of jobs, including those in groups that were not returned.
+    pub count: u64,
+    /// False if there were too many jobs or groups to count. The counts are then lower bounds.
+    pub complete: bool,
+}
+
+impl From<proto::GroupJobFailuresResponse> for JobFailureGroups {
+    fn from(message: proto::GroupJobFailuresResponse) -> Self {
+        Self {
+            groups: message.groups.into_iter().map(JobFailureGroup::from).collect(),
+            count: message.count,
+            complete: message.complete,
+        }
+    }
+}
+
+/// The jobs that share a `queue`, `handler` and `cause`. Filter by these to list or retry them.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct JobFailureGroup {
+    pub queue: String,
+    /// Unset for jobs that have no handler.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub handler: String,
+    /// The error, with `#` in place of IDs, numbers, paths and the local parts of email addresses.
+    pub cause: String,
+    /// The error of the job `example_id`.
+    pub error: String,
+    /// ID of one job in the group.
+    pub example_id: String,
+    /// Number of jobs that have failed for good.
+    pub failed: u64,
+    /// Number of jobs that wait for another attempt.
+    pub retrying: u64,
+    /// The earliest of the jobs' latest failures.
+    pub first_failed: Instant,
+    pub last_failed: Instant,
+}
+
+impl From<proto::JobFailureGroup> for JobFailureGroup {
+    fn from(message: proto::JobFailureGroup) -> Self {
+        Self {
+            queue: message.queue,
+            handler: message.handler,
+            cause: message.cause,
+            error: message.error,
+            example_id: message.example_id,
+            failed: message.failed,
+            retrying: message.retrying,
+            first_failed: Instant(message.first_failed_ms),
+            last_failed: Instant(message.last_failed_ms),
         }
     }
 }
@@ -1601,6 +1676,13 @@ pub struct Queue {
     /// a sample if the jobs have many different concurrency keys or handlers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest: Option<Instant>,
+    /// Number of active workers that have registered for this queue, or for all queues.
+    pub workers: u32,
+    /// Up to five handlers that the caller's jobs have waited more than a minute for, and that none
+    /// of the queue's active workers has. The empty name stands for jobs without a handler. With
+    /// many workers in the namespace, a list of all queues can lack names that the `no_handler`
+    /// alarm has.
+    pub missing_handlers: Vec<String>,
 }
 
 impl From<proto::Queue> for Queue {
@@ -1610,6 +1692,8 @@ impl From<proto::Queue> for Queue {
             settings: QueueSettings::from(message.settings.unwrap_or_default()),
             counts: QueueCounts::from(message.counts.unwrap_or_default()),
             oldest: message.oldest_ms.map(Instant),
+            workers: message.workers,
+            missing_handlers: message.missing_handlers,
         }
     }
 }
@@ -1617,12 +1701,17 @@ impl From<proto::Queue> for Queue {
 /// The number of jobs in each state. Finished jobs count only while they are retained.
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct QueueCounts {
-    /// Jobs that are scheduled, queued or retrying.
+    /// Jobs that are scheduled, queued, retrying or suspended.
     pub pending: u64,
     pub running: u64,
     pub succeeded: u64,
     pub failed: u64,
     pub cancelled: u64,
+    /// The backlog: the pending jobs that are due now. The others are scheduled, in backoff or
+    /// suspended, or follow another job with their key.
+    pub due: u64,
+    /// True if there were too many jobs to count `due` exactly.
+    pub due_estimated: bool,
 }
 
 impl From<proto::QueueCounts> for QueueCounts {
@@ -1633,6 +1722,127 @@ impl From<proto::QueueCounts> for QueueCounts {
             succeeded: message.succeeded,
             failed: message.failed,
             cancelled: message.cancelled,
+            due: message.due,
+            due_estimated: message.due_estimated,
+        }
+    }
+}
+
+/// Selects the period of a queue's history.
+#[derive(Debug, Clone, Default, Deserialize, IntoParams, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct QueueHistoryQuery {
+    /// `hour` (the default) for 60 intervals of one minute, or `day` for 96 of 15 minutes.
+    #[param(inline)]
+    #[schema(inline)]
+    pub period: Option<QueueHistoryPeriod>,
+}
+
+impl QueueHistoryQuery {
+    pub fn into_message(self) -> proto::GetQueueHistoryRequest {
+        proto::GetQueueHistoryRequest {
+            period: self.period.map(|value| value.number()).unwrap_or_default(),
+            ..Default::default()
+        }
+    }
+}
+
+impl QueryParams for QueueHistoryQuery {
+    const NAMES: &[&str] = &["period"];
+}
+
+/// How far a history goes back.
+///
+/// - `hour`: 60 intervals of one minute.
+/// - `day`: 96 intervals of 15 minutes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum QueueHistoryPeriod {
+    #[default]
+    Hour,
+    Day,
+}
+
+impl QueueHistoryPeriod {
+    /// Converts a number of [`proto::get_queue_history_request::Period`].
+    pub fn from_number(number: i32) -> Option<Self> {
+        match number {
+            0 => Some(Self::Hour),
+            1 => Some(Self::Day),
+            _ => None,
+        }
+    }
+
+    /// Converts to a number of [`proto::get_queue_history_request::Period`].
+    pub fn number(self) -> i32 {
+        match self {
+            Self::Hour => 0,
+            Self::Day => 1,
+        }
+    }
+}
+
+impl From<proto::get_queue_history_request::Period> for QueueHistoryPeriod {
+    fn from(value: proto::get_queue_history_request::Period) -> Self {
+        Self::from_number(value.into()).unwrap_or_default()
+    }
+}
+
+/// The backlog and activity of a queue over time.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct QueueHistory {
+    /// Length of each interval.
+    pub interval: Span,
+    /// One per interval, oldest first. The last interval is the current one, and is incomplete.
+    pub points: Vec<QueueHistoryPoint>,
+}
+
+impl From<proto::GetQueueHistoryResponse> for QueueHistory {
+    fn from(message: proto::GetQueueHistoryResponse) -> Self {
+        Self {
+            interval: Span(message.interval_ms),
+            points: message.points.into_iter().map(QueueHistoryPoint::from).collect(),
+        }
+    }
+}
+
+/// One interval of a queue's history.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct QueueHistoryPoint {
+    /// Start of the interval.
+    pub at: Instant,
+    /// Pending jobs that were due, near the end of the interval.
+    pub due: u64,
+    /// All pending jobs, near the end of the interval.
+    pub pending: u64,
+    /// Jobs that were created.
+    pub submitted: u64,
+    /// Claims by workers, including those for retries and for suspended jobs that resume.
+    pub started: u64,
+    /// Jobs that succeeded.
+    pub succeeded: u64,
+    /// Jobs that failed and will not be retried, or that expired.
+    pub failed: u64,
+    /// Attempts that failed, timed out or lost their lease. Excludes releases and suspensions.
+    pub failed_attempts: u64,
+    /// Mean time from when a job became due until it was claimed. Absent if no job started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub wait_mean: Option<Span>,
+}
+
+impl From<proto::QueueHistoryPoint> for QueueHistoryPoint {
+    fn from(message: proto::QueueHistoryPoint) -> Self {
+        Self {
+            at: Instant(message.at_ms),
+            due: message.due,
+            pending: message.pending,
+            submitted: message.submitted,
+            started: message.started,
+            succeeded: message.succeeded,
+            failed: message.failed,
+            failed_attempts: message.failed_attempts,
+            wait_mean: message.wait_mean_ms.map(Span),
         }
     }
 }
@@ -2136,6 +2346,25 @@ pub struct WorkerPath {
     /// Worker ID, chosen by the worker.
     #[param(pattern = "^[A-Za-z0-9_][A-Za-z0-9_.:@-]{0,127}$", example = "worker-1")]
     pub id: String,
+}
+
+/// Selects workers.
+#[derive(Debug, Clone, Default, Deserialize, IntoParams, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct WorkerQuery {
+    /// Returns only the workers that have registered for this queue, or for all queues.
+    pub queue: Option<String>,
+}
+
+impl WorkerQuery {
+    pub fn into_message(self) -> proto::ListWorkersRequest {
+        proto::ListWorkersRequest { queue: self.queue.unwrap_or_default(), ..Default::default() }
+    }
+}
+
+impl QueryParams for WorkerQuery {
+    const NAMES: &[&str] = &["queue"];
 }
 
 /// The properties that a worker reports when it registers.

@@ -908,6 +908,9 @@ pub struct Destination {
     /// `tls.key` are stored.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub credential_names: Vec<String>,
+    /// Kafka with a password only: `plain`, `scram-sha-256` or `scram-sha-512`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub mechanism: String,
 }
 
 impl From<proto::Destination> for Destination {
@@ -927,7 +930,25 @@ impl From<proto::Destination> for Destination {
             paused: message.paused,
             updated: Instant(message.updated_ms),
             credential_names: message.credential_names,
+            mechanism: message.mechanism,
         }
+    }
+}
+
+/// The result of testing a destination.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct DestinationTest {
+    /// Whether the test has passed.
+    pub ok: bool,
+    /// The checks that passed and those that were not made, or why the test has failed.
+    pub message: String,
+    /// How long the test took.
+    pub elapsed: Span,
+}
+
+impl From<proto::TestDestinationResponse> for DestinationTest {
+    fn from(message: proto::TestDestinationResponse) -> Self {
+        Self { ok: message.ok, message: message.message, elapsed: Span(message.elapsed_ms) }
     }
 }
 

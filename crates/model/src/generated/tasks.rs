@@ -1336,6 +1336,9 @@ pub struct DeadLetter {
     /// up.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub copy: String,
+    /// The key of the task or job, if it has one.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub key: String,
     /// The job that the task could not submit, instead of a payload.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job_template: Option<JobTemplate>,
@@ -1362,6 +1365,7 @@ impl DeadLetter {
             retry: message.retry.map(RetryPolicy::from),
             destination: message.destination,
             copy: message.copy,
+            key: message.key,
             job_template: Default::default(),
             payload: Default::default(),
         }
@@ -1397,6 +1401,12 @@ pub struct DeadLetterFilter {
     pub error: Option<String>,
     /// Matches the dead letter of this job.
     pub job: Option<String>,
+    /// Matches dead letters whose task or job has this key.
+    pub key: Option<String>,
+    /// Matches dead letters that have all of these labels. Each is `key=value` for an exact match,
+    /// or `key=prefix*` for a prefix match.
+    #[serde(default)]
+    pub label: Vec<String>,
     /// Maximum number of dead letters per page or request.
     #[param(minimum = 1, maximum = 1000)]
     #[schema(minimum = 1, maximum = 1000)]
@@ -1418,6 +1428,9 @@ impl DeadLetterFilter {
             name: self.name.unwrap_or_default(),
             error: self.error.unwrap_or_default(),
             job_id: self.job.unwrap_or_default(),
+            key: self.key.unwrap_or_default(),
+            labels: self.label,
+            ..Default::default()
         })
     }
 
@@ -1432,6 +1445,7 @@ impl DeadLetterFilter {
             ("name", &self.name),
             ("error", &self.error),
             ("job", &self.job),
+            ("key", &self.key),
         ])
     }
 }
@@ -1448,6 +1462,8 @@ impl QueryParams for DeadLetterFilter {
         "name",
         "error",
         "job",
+        "key",
+        "label",
         "limit",
         "cursor",
     ];

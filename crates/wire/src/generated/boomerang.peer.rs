@@ -798,7 +798,7 @@ pub struct PartitionRequest {
     /// The operation to perform.
     #[prost(
         oneof = "partition_request::Action",
-        tags = "4, 5, 6, 7, 8, 9, 11, 12, 14, 15, 16, 17, 20"
+        tags = "4, 5, 6, 7, 8, 9, 11, 12, 14, 15, 16, 17, 21"
     )]
     pub action: ::core::option::Option<partition_request::Action>,
 }
@@ -838,6 +838,19 @@ pub mod partition_request {
         #[prost(uint64, tag = "7")]
         pub lease_ms_max: u64,
     }
+    /// Reads the partition's history.
+    #[allow(clippy::all)]
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct History {
+        #[prost(
+            enumeration = "super::super::get_queue_history_request::Period",
+            tag = "1"
+        )]
+        pub period: i32,
+        /// The sender's clock, so that all partitions return the same intervals.
+        #[prost(uint64, tag = "2")]
+        pub now_ms: u64,
+    }
     /// The operation to perform.
     #[allow(clippy::all)]
     #[derive(Clone, PartialEq, ::prost::Oneof)]
@@ -846,9 +859,10 @@ pub mod partition_request {
         Submit(Submit),
         #[prost(message, tag = "5")]
         Claim(Claim),
-        /// Returns the partition's job counts.
-        #[prost(bool, tag = "6")]
-        Count(bool),
+        /// Returns the partition's job counts, and what its jobs lack. The value limits how many delayed
+        /// jobs are read to count those that are due. Unless it is 0, it also limits the workers read.
+        #[prost(uint32, tag = "6")]
+        Count(u32),
         #[prost(message, tag = "7")]
         Purge(super::super::PurgeQueueRequest),
         /// Sent to the system shard's leader: stores the queue settings.
@@ -876,9 +890,8 @@ pub mod partition_request {
         PutKey(super::super::PutQueueKeyRequest),
         #[prost(message, tag = "17")]
         ListKeys(super::super::ListQueueKeysRequest),
-        /// Finds the handlers that the caller's jobs wait for, and that no active worker has.
-        #[prost(bool, tag = "20")]
-        FindMissingHandlers(bool),
+        #[prost(message, tag = "21")]
+        History(History),
     }
 }
 /// The result of a `PartitionRequest`. Which fields are set depends on the operation.
@@ -914,8 +927,18 @@ pub struct PartitionResponse {
     /// With `find_key`: the oldest unfinished job, or empty if there is none.
     #[prost(string, tag = "11")]
     pub first_job_id: ::prost::alloc::string::String,
+    /// With `count`: the handlers that the caller's jobs wait for, and that no active worker has.
     #[prost(string, repeated, tag = "20")]
     pub missing_handlers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// With `count`: a job of the caller has waited a minute, and no active worker has registered for
+    /// the queue.
+    #[prost(bool, tag = "21")]
+    pub lacks_worker: bool,
+    /// With `count`: a worker has polled the partition recently, or is running one of its jobs.
+    #[prost(bool, tag = "22")]
+    pub is_polled: bool,
+    #[prost(message, repeated, tag = "23")]
+    pub points: ::prost::alloc::vec::Vec<super::QueueHistoryPoint>,
 }
 /// The part of starting a workflow run that one shard's leader executes.
 #[allow(clippy::all)]

@@ -544,7 +544,7 @@ pub struct BoomerangEnvelope {
     pub request_id: u64,
     #[prost(
         oneof = "boomerang_envelope::Payload",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 180, 181, 182, 183, 184, 185, 186, 187, 188, 189, 190, 191, 192, 193, 194, 195, 196, 197, 210, 211, 212, 213, 214, 215, 216, 217, 218, 219, 220, 221, 222, 223"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 180, 181, 182, 183, 184, 185, 186, 187, 188, 189, 190, 191, 192, 193, 194, 195, 196, 197, 210, 211, 212, 213, 214, 215, 216, 217, 218, 219, 220, 221, 222, 223, 224, 225, 230, 231, 232, 233, 236, 237"
     )]
     pub payload: ::core::option::Option<boomerang_envelope::Payload>,
 }
@@ -936,6 +936,22 @@ pub mod boomerang_envelope {
         SignalJobRequest(super::SignalJobRequest),
         #[prost(message, tag = "223")]
         SignalJobResponse(super::SignalJobResponse),
+        #[prost(message, tag = "224")]
+        GetQueueHistoryRequest(super::GetQueueHistoryRequest),
+        #[prost(message, tag = "225")]
+        GetQueueHistoryResponse(super::GetQueueHistoryResponse),
+        #[prost(message, tag = "230")]
+        SearchRequest(super::SearchRequest),
+        #[prost(message, tag = "231")]
+        SearchResponse(super::SearchResponse),
+        #[prost(message, tag = "232")]
+        GroupJobFailuresRequest(super::GroupJobFailuresRequest),
+        #[prost(message, tag = "233")]
+        GroupJobFailuresResponse(super::GroupJobFailuresResponse),
+        #[prost(message, tag = "236")]
+        TestDestinationRequest(super::TestDestinationRequest),
+        #[prost(message, tag = "237")]
+        TestDestinationResponse(super::TestDestinationResponse),
     }
 }
 /// Machine-readable error details. Which fields are set depends on the response's status.
@@ -3228,6 +3244,9 @@ pub struct Destination {
     /// `tls.key` are stored.
     #[prost(string, repeated, tag = "7")]
     pub credential_names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Kafka with a password only: `plain`, `scram-sha-256` or `scram-sha-512`.
+    #[prost(string, tag = "8")]
+    pub mechanism: ::prost::alloc::string::String,
 }
 /// The settings of a destination, without its credentials. Limits apply to the whole cluster, and
 /// waiting for a limit does not use an attempt.
@@ -3358,6 +3377,35 @@ pub struct PutDestinationResponse {
     /// For an existing destination: the fields that changed, such as `url` or `secrets`.
     #[prost(string, repeated, tag = "5")]
     pub changed_fields: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Connects to a destination as a delivery would. Stores and delivers nothing.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TestDestinationRequest {
+    /// The destination as this request would store it. Without `settings`, only `name` is used, and
+    /// the stored destination is tested.
+    #[prost(message, optional, tag = "1")]
+    pub destination: ::core::option::Option<PutDestinationRequest>,
+}
+/// The result of a `TestDestinationRequest`. Its status is `OK` even if the test has failed.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TestDestinationResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    /// Whether the test has passed.
+    #[prost(bool, tag = "3")]
+    pub ok: bool,
+    /// The checks that passed and those that were not made, or why the test has failed.
+    #[prost(string, tag = "4")]
+    pub message: ::prost::alloc::string::String,
+    /// How long the test took.
+    #[prost(uint64, tag = "5")]
+    pub elapsed_ms: u64,
 }
 /// Lists the namespace's destinations, sorted by name. A namespace has at most 1,000 destinations.
 #[allow(clippy::all)]
@@ -4453,6 +4501,9 @@ pub struct DeadLetter {
     /// The failed job's handler, if it has one.
     #[prost(string, tag = "21")]
     pub handler: ::prost::alloc::string::String,
+    /// The key of the task or job, if it has one.
+    #[prost(string, tag = "22")]
+    pub key: ::prost::alloc::string::String,
 }
 /// Selects dead letters. Empty fields match everything that the caller may access.
 #[allow(clippy::all)]
@@ -4491,6 +4542,16 @@ pub struct DeadLetterFilter {
     /// Matches the dead letter of this job.
     #[prost(string, tag = "10")]
     pub job_id: ::prost::alloc::string::String,
+    /// Matches dead letters whose task or job has this key.
+    #[prost(string, tag = "11")]
+    pub key: ::prost::alloc::string::String,
+    /// Matches dead letters that have all of these labels. Each is `key=value` for an exact match, or
+    /// `key=prefix*` for a prefix match.
+    #[prost(string, repeated, tag = "12")]
+    pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Skips the dead letters of jobs.
+    #[prost(bool, tag = "13")]
+    pub tasks_only: bool,
 }
 /// Lists dead letters, oldest first.
 #[allow(clippy::all)]
@@ -5762,6 +5823,9 @@ pub struct Job {
     /// ID of the job that has called this one, if any. Retry that job instead of this one.
     #[prost(string, tag = "36")]
     pub parent: ::prost::alloc::string::String,
+    /// The job's handler, if it has one. Also set in lists without `with_input`.
+    #[prost(string, tag = "37")]
+    pub handler: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `Job`.
 pub mod job {
@@ -5842,6 +5906,10 @@ pub struct WaitingOn {
     /// The details, for a person to read. The wording may change.
     #[prost(string, tag = "3")]
     pub message: ::prost::alloc::string::String,
+    /// What holds the item back, if that is another object: `queue:NAME`, `key:CONCURRENCY_KEY`,
+    /// `destination:NAME`, `signal:NAME`, `job:ID` or `run:ID`.
+    #[prost(string, tag = "4")]
+    pub subject: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `WaitingOn`.
 pub mod waiting_on {
@@ -6131,6 +6199,71 @@ pub struct ListJobsRequest {
     /// Matches jobs that finished before this time.
     #[prost(uint64, tag = "22")]
     pub ended_before_ms: u64,
+    /// Matches failed and retrying jobs whose latest error equals this text, once the IDs, numbers and
+    /// paths in both are replaced. Takes the `cause` of a failure group, or an error. Uses an index.
+    #[prost(string, tag = "23")]
+    pub cause: ::prost::alloc::string::String,
+    /// Matches failed and retrying jobs whose latest failure was at or after this time. Uses an index.
+    #[prost(uint64, tag = "24")]
+    pub failed_after_ms: u64,
+}
+/// Counts failed and retrying jobs by queue, handler and cause.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GroupJobFailuresRequest {
+    /// `limit`, `next_token` and `with_input` have no effect.
+    #[prost(message, optional, tag = "1")]
+    pub filter: ::core::option::Option<ListJobsRequest>,
+}
+/// Failed and retrying jobs, grouped by queue, handler and cause.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GroupJobFailuresResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    /// Up to 100 groups, largest first.
+    #[prost(message, repeated, tag = "3")]
+    pub groups: ::prost::alloc::vec::Vec<JobFailureGroup>,
+    /// Total number of jobs, including those in groups that were not returned.
+    #[prost(uint64, tag = "4")]
+    pub count: u64,
+    /// False if there were too many jobs or groups to count. The counts are then lower bounds.
+    #[prost(bool, tag = "5")]
+    pub complete: bool,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// The jobs that share a `queue`, `handler` and `cause`. Filter by these to list or retry them.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobFailureGroup {
+    #[prost(string, tag = "1")]
+    pub queue: ::prost::alloc::string::String,
+    /// Unset for jobs that have no handler.
+    #[prost(string, tag = "2")]
+    pub handler: ::prost::alloc::string::String,
+    /// The error, with `#` in place of IDs, numbers, paths and the local parts of email addresses.
+    #[prost(string, tag = "3")]
+    pub cause: ::prost::alloc::string::String,
+    /// The error of the job `example_id`.
+    #[prost(string, tag = "4")]
+    pub error: ::prost::alloc::string::String,
+    /// ID of one job in the group.
+    #[prost(string, tag = "5")]
+    pub example_id: ::prost::alloc::string::String,
+    /// Number of jobs that have failed for good.
+    #[prost(uint64, tag = "6")]
+    pub failed: u64,
+    /// Number of jobs that wait for another attempt.
+    #[prost(uint64, tag = "7")]
+    pub retrying: u64,
+    /// The earliest of the jobs' latest failures.
+    #[prost(uint64, tag = "8")]
+    pub first_failed_ms: u64,
+    #[prost(uint64, tag = "9")]
+    pub last_failed_ms: u64,
 }
 /// A page of jobs.
 #[allow(clippy::all)]
@@ -6935,9 +7068,16 @@ pub mod queue_settings {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueueCounts {
-    /// Jobs that are scheduled, queued or retrying.
+    /// Jobs that are scheduled, queued, retrying or suspended.
     #[prost(uint64, tag = "1")]
     pub pending: u64,
+    /// The backlog: the pending jobs that are due now. The others are scheduled, in backoff or
+    /// suspended, or follow another job with their key.
+    #[prost(uint64, tag = "6")]
+    pub due: u64,
+    /// True if there were too many jobs to count `due` exactly.
+    #[prost(bool, tag = "7")]
+    pub due_estimated: bool,
     #[prost(uint64, tag = "2")]
     pub running: u64,
     #[prost(uint64, tag = "3")]
@@ -6961,6 +7101,14 @@ pub struct Queue {
     /// sample if the jobs have many different concurrency keys or handlers.
     #[prost(uint64, optional, tag = "4")]
     pub oldest_ms: ::core::option::Option<u64>,
+    /// Number of active workers that have registered for this queue, or for all queues.
+    #[prost(uint32, tag = "5")]
+    pub workers: u32,
+    /// Up to five handlers that the caller's jobs have waited more than a minute for, and that none of
+    /// the queue's active workers has. The empty name stands for jobs without a handler. With many
+    /// workers in the namespace, a list of all queues can lack names that the `no_handler` alarm has.
+    #[prost(string, repeated, tag = "6")]
+    pub missing_handlers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Creates a queue or changes its settings. The response is sent once all partitions use the new
 /// settings.
@@ -7038,6 +7186,109 @@ pub struct ListQueuesResponse {
     pub detail: ::core::option::Option<Detail>,
     #[prost(message, repeated, tag = "3")]
     pub queues: ::prost::alloc::vec::Vec<Queue>,
+}
+/// Reads the backlog and activity of a queue over the last hour or day.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetQueueHistoryRequest {
+    /// Name of the queue.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Default: `HOUR`.
+    #[prost(enumeration = "get_queue_history_request::Period", tag = "2")]
+    pub period: i32,
+}
+/// Nested message and enum types in `GetQueueHistoryRequest`.
+pub mod get_queue_history_request {
+    /// How far a history goes back.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Period {
+        /// 60 intervals of one minute.
+        Hour = 0,
+        /// 96 intervals of 15 minutes.
+        Day = 1,
+    }
+    impl Period {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Hour => "HOUR",
+                Self::Day => "DAY",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "HOUR" => Some(Self::Hour),
+                "DAY" => Some(Self::Day),
+                _ => None,
+            }
+        }
+    }
+}
+/// The result of a `GetQueueHistoryRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetQueueHistoryResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    /// Length of each interval.
+    #[prost(uint64, tag = "3")]
+    pub interval_ms: u64,
+    /// One per interval, oldest first. The last interval is the current one, and is incomplete.
+    #[prost(message, repeated, tag = "4")]
+    pub points: ::prost::alloc::vec::Vec<QueueHistoryPoint>,
+}
+/// One interval of a queue's history.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueHistoryPoint {
+    /// Start of the interval.
+    #[prost(uint64, tag = "1")]
+    pub at_ms: u64,
+    /// Pending jobs that were due, near the end of the interval.
+    #[prost(uint64, tag = "2")]
+    pub due: u64,
+    /// All pending jobs, near the end of the interval.
+    #[prost(uint64, tag = "3")]
+    pub pending: u64,
+    /// Jobs that were created.
+    #[prost(uint64, tag = "4")]
+    pub submitted: u64,
+    /// Claims by workers, including those for retries and for suspended jobs that resume.
+    #[prost(uint64, tag = "5")]
+    pub started: u64,
+    /// Jobs that succeeded.
+    #[prost(uint64, tag = "6")]
+    pub succeeded: u64,
+    /// Jobs that failed and will not be retried, or that expired.
+    #[prost(uint64, tag = "7")]
+    pub failed: u64,
+    /// Attempts that failed, timed out or lost their lease. Excludes releases and suspensions.
+    #[prost(uint64, tag = "8")]
+    pub failed_attempts: u64,
+    /// Mean time from when a job became due until it was claimed. Absent if no job started.
+    #[prost(uint64, optional, tag = "9")]
+    pub wait_mean_ms: ::core::option::Option<u64>,
 }
 /// Settings of one concurrency key that replace those of its queue.
 #[allow(clippy::all)]
@@ -7367,6 +7618,9 @@ pub struct ListWorkersRequest {
     /// `next_token` from the previous response. Empty for the first page.
     #[prost(string, tag = "3")]
     pub next_token: ::prost::alloc::string::String,
+    /// Returns only the workers that have registered for this queue, or for all queues.
+    #[prost(string, tag = "4")]
+    pub queue: ::prost::alloc::string::String,
 }
 /// A page of workers.
 #[allow(clippy::all)]
@@ -8684,6 +8938,140 @@ pub struct FeedShard {
     #[prost(uint64, tag = "4")]
     pub lag_ms: u64,
 }
+/// Finds the tasks, jobs, runs, schedules and dead letters that the caller may read, including the
+/// finished ones that are still retained.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SearchRequest {
+    /// A label, as `name=value` or `name=prefix*`. Or an ID, a key, a job's concurrency key or a
+    /// schedule's name. At most 1,024 bytes.
+    #[prost(string, tag = "1")]
+    pub query: ::prost::alloc::string::String,
+    /// Maximum number of results. 0 means 100; the maximum is 1,000.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+}
+/// The results of a search.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SearchResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    /// Newest first.
+    #[prost(message, repeated, tag = "3")]
+    pub results: ::prost::alloc::vec::Vec<SearchResult>,
+    /// The kinds of which more items may match. Empty if the results are complete.
+    #[prost(message, repeated, tag = "4")]
+    pub incomplete: ::prost::alloc::vec::Vec<SearchGap>,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// An item that a search has found.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SearchResult {
+    #[prost(enumeration = "search_result::Kind", tag = "1")]
+    pub kind: i32,
+    #[prost(string, tag = "2")]
+    pub id: ::prost::alloc::string::String,
+    /// When the item finished, or else when it is due. Without a due time, when it was created.
+    #[prost(uint64, tag = "3")]
+    pub at_ms: u64,
+    /// The item's own state, in lowercase. A dead letter is `failed`.
+    #[prost(string, tag = "4")]
+    pub state: ::prost::alloc::string::String,
+    /// The item's name, or else a job's handler or a run's workflow.
+    #[prost(string, tag = "5")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(map = "string, string", tag = "7")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Set only for a job.
+    #[prost(string, tag = "8")]
+    pub queue: ::prost::alloc::string::String,
+    /// The latest error, or why a run was cancelled. Unset if the item has succeeded.
+    #[prost(string, tag = "9")]
+    pub error: ::prost::alloc::string::String,
+    /// What an unfinished item waits for.
+    #[prost(message, optional, tag = "10")]
+    pub waiting_on: ::core::option::Option<WaitingOn>,
+    /// The client that cancelled the item.
+    #[prost(string, tag = "11")]
+    pub cancelled_by: ::prost::alloc::string::String,
+    /// The client that owns the item.
+    #[prost(string, tag = "12")]
+    pub client_id: ::prost::alloc::string::String,
+}
+/// Nested message and enum types in `SearchResult`.
+pub mod search_result {
+    /// The kind of an item.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Kind {
+        Unspecified = 0,
+        Task = 1,
+        Job = 2,
+        Run = 3,
+        Schedule = 4,
+        /// A failed job stands for its dead letter, which is found only by its own ID.
+        DeadLetter = 5,
+    }
+    impl Kind {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "KIND_UNSPECIFIED",
+                Self::Task => "TASK",
+                Self::Job => "JOB",
+                Self::Run => "RUN",
+                Self::Schedule => "SCHEDULE",
+                Self::DeadLetter => "DEAD_LETTER",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "KIND_UNSPECIFIED" => Some(Self::Unspecified),
+                "TASK" => Some(Self::Task),
+                "JOB" => Some(Self::Job),
+                "RUN" => Some(Self::Run),
+                "SCHEDULE" => Some(Self::Schedule),
+                "DEAD_LETTER" => Some(Self::DeadLetter),
+                _ => None,
+            }
+        }
+    }
+}
+/// Why a search may have missed items of one kind.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SearchGap {
+    #[prost(enumeration = "search_result::Kind", tag = "1")]
+    pub kind: i32,
+    /// For a person to read. The wording may change.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+}
 /// What a create request does if an unfinished item already has its key. The default is to keep that
 /// item.
 #[allow(clippy::all)]
@@ -8813,6 +9201,8 @@ pub enum AlarmKind {
     Overdue = 14,
     /// Jobs have been due for more than a minute, and their queue's active workers lack their handler.
     NoHandler = 21,
+    /// Jobs have been due for more than a minute, and no active worker polls their queue.
+    NoWorker = 22,
     /// Dead letters are waiting to be replayed or purged.
     DeadLetters = 15,
     /// The scheduled backup has failed or is an hour overdue.
@@ -8847,6 +9237,7 @@ impl AlarmKind {
             Self::NoController => "ALARM_KIND_NO_CONTROLLER",
             Self::Overdue => "ALARM_KIND_OVERDUE",
             Self::NoHandler => "ALARM_KIND_NO_HANDLER",
+            Self::NoWorker => "ALARM_KIND_NO_WORKER",
             Self::DeadLetters => "ALARM_KIND_DEAD_LETTERS",
             Self::BackupFailing => "ALARM_KIND_BACKUP_FAILING",
             Self::BudgetExhausted => "ALARM_KIND_BUDGET_EXHAUSTED",
@@ -8873,6 +9264,7 @@ impl AlarmKind {
             "ALARM_KIND_NO_CONTROLLER" => Some(Self::NoController),
             "ALARM_KIND_OVERDUE" => Some(Self::Overdue),
             "ALARM_KIND_NO_HANDLER" => Some(Self::NoHandler),
+            "ALARM_KIND_NO_WORKER" => Some(Self::NoWorker),
             "ALARM_KIND_DEAD_LETTERS" => Some(Self::DeadLetters),
             "ALARM_KIND_BACKUP_FAILING" => Some(Self::BackupFailing),
             "ALARM_KIND_BUDGET_EXHAUSTED" => Some(Self::BudgetExhausted),

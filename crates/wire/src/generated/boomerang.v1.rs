@@ -297,6 +297,31 @@ pub mod boomerang_client {
                 .insert(GrpcMethod::new("boomerang.v1.Boomerang", "GetActivity"));
             self.inner.unary(req, path, codec).await
         }
+        /// Finds tasks, jobs, runs, schedules and dead letters by ID, key or label.
+        pub async fn search(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::SearchRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::SearchResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/Search",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "Search"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Counts dead letters by failure class and callback.
         pub async fn group_dead_letters(
             &mut self,
@@ -745,6 +770,31 @@ pub mod boomerang_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("boomerang.v1.Boomerang", "PutDestination"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Connects to a destination as a delivery would, without storing or delivering anything.
+        pub async fn test_destination(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::TestDestinationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::TestDestinationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/TestDestination",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "TestDestination"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the destinations of the namespace.
@@ -1519,6 +1569,31 @@ pub mod workers_client {
                 .insert(GrpcMethod::new("boomerang.v1.Workers", "ListJobs"));
             self.inner.unary(req, path, codec).await
         }
+        /// Counts failed and retrying jobs by queue, handler and cause.
+        pub async fn group_job_failures(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::GroupJobFailuresRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::GroupJobFailuresResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Workers/GroupJobFailures",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Workers", "GroupJobFailures"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Cancels an unfinished job.
         pub async fn cancel_job(
             &mut self,
@@ -1867,6 +1942,31 @@ pub mod workers_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("boomerang.v1.Workers", "ListQueues"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the backlog and activity of a queue over the last hour or day.
+        pub async fn get_queue_history(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::GetQueueHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::GetQueueHistoryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Workers/GetQueueHistory",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Workers", "GetQueueHistory"));
             self.inner.unary(req, path, codec).await
         }
         /// Removes jobs from a queue.

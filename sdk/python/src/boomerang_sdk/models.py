@@ -470,6 +470,11 @@ DeadLetterFilter = TypedDict(
         "error": str,
         # Matches the dead letter of this job.
         "job": str,
+        # Matches dead letters whose task or job has this key.
+        "key": str,
+        # Matches dead letters that have all of these labels. Each is `key=value` for an exact
+        # match, or `key=prefix*` for a prefix match.
+        "label": Union[str, Sequence[str]],
     },
     total=False,
 )
@@ -603,6 +608,15 @@ class JobFilter(TypedDict, total=False):
     """Matches jobs that finished at or after this time."""
     ended_before: Instant
     """Matches jobs that finished before this time."""
+    cause: str
+    """Matches failed and retrying jobs whose latest error equals this text, once the IDs,
+    numbers and paths in both are replaced. Takes the `cause` of a failure group, or an error.
+    Uses an index.
+    """
+    failed_after: Instant
+    """Matches failed and retrying jobs whose latest failure was at or after this time. Uses an
+    index.
+    """
 
 
 class JobTemplate(TypedDict, total=False):
@@ -1866,6 +1880,8 @@ class DeadLetter:
     (followed by the last error, if any) until it is delivered, `delivered`, or the error if
     it was given up.
     """
+    key: Optional[str]
+    """The key of the task or job, if it has one."""
     job_template: Optional[JobTemplate]
     """The job that the task could not submit, instead of a payload."""
 
@@ -1892,6 +1908,7 @@ class DeadLetter:
             "retry": None if wire.get("retry") is None else _parse_Retry(wire["retry"]),
             "destination": wire.get("destination"),
             "copy": wire.get("copy"),
+            "key": wire.get("key"),
             "job_template": None if wire.get("job_template") is None else _parse_JobTemplate(wire["job_template"]),
         })
 
@@ -1935,6 +1952,8 @@ class Destination:
     """Brokers only: which of `username`, `password`, `token`, `nkey`, `tls.ca`, `tls.cert` and
     `tls.key` are stored.
     """
+    mechanism: Optional[str]
+    """Kafka with a password only: `plain`, `scram-sha-256` or `scram-sha-512`."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Destination:
@@ -1952,6 +1971,7 @@ class Destination:
             "paused": wire["paused"],
             "updated": parse_timestamp(wire["updated"]),
             "credential_names": wire.get("credential_names") or [],
+            "mechanism": wire.get("mechanism"),
         })
 
 
@@ -2133,9 +2153,7 @@ class Job:
     command: Optional[Union[str, list[str]]]
     """A command for `sh -c`, or an array of a program and its arguments."""
     handler: Optional[str]
-    """Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
-    `command` or `container`.
-    """
+    """Name of the function that the worker calls, if the job has one."""
     env: dict[str, str]
     """The complete environment of the command. Nothing is inherited from the worker."""
     working_dir: Optional[str]
@@ -2540,6 +2558,14 @@ class Queue:
     """When the job that has waited longest became due. Absent if no pending job is due. Comes
     from a sample if the jobs have many different concurrency keys or handlers.
     """
+    workers: int
+    """Number of active workers that have registered for this queue, or for all queues."""
+    missing_handlers: list[str]
+    """Up to five handlers that the caller's jobs have waited more than a minute for, and that
+    none of the queue's active workers has. The empty name stands for jobs without a handler.
+    With many workers in the namespace, a list of all queues can lack names that the
+    `no_handler` alarm has.
+    """
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Queue:
@@ -2548,6 +2574,8 @@ class Queue:
             "settings": _parse_QueueSettings(wire["settings"]),
             "counts": QueueCounts.of(wire["counts"]),
             "oldest": None if wire.get("oldest") is None else parse_timestamp(wire["oldest"]),
+            "workers": wire["workers"],
+            "missing_handlers": wire["missing_handlers"],
         })
 
 
@@ -2556,11 +2584,17 @@ class QueueCounts:
     """The number of jobs in each state. Finished jobs count only while they are retained."""
 
     pending: int
-    """Jobs that are scheduled, queued or retrying."""
+    """Jobs that are scheduled, queued, retrying or suspended."""
     running: int
     succeeded: int
     failed: int
     cancelled: int
+    due: int
+    """The backlog: the pending jobs that are due now. The others are scheduled, in backoff or
+    suspended, or follow another job with their key.
+    """
+    due_estimated: bool
+    """True if there were too many jobs to count `due` exactly."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> QueueCounts:
@@ -2570,6 +2604,8 @@ class QueueCounts:
             "succeeded": wire["succeeded"],
             "failed": wire["failed"],
             "cancelled": wire["cancelled"],
+            "due": wire["due"],
+            "due_estimated": wire["due_estimated"],
         })
 
 
@@ -3332,6 +3368,10 @@ class WaitingOn:
     """When the wait ends. Unset if that is not known."""
     message: Optional[str]
     """The details, for a person to read. The wording may change."""
+    subject: Optional[str]
+    """What holds the item back, if that is another object: `queue:NAME`, `key:CONCURRENCY_KEY`,
+    `destination:NAME`, `signal:NAME`, `job:ID` or `run:ID`.
+    """
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> WaitingOn:
@@ -3339,6 +3379,7 @@ class WaitingOn:
             "reason": wire["reason"],
             "until": None if wire.get("until") is None else parse_timestamp(wire["until"]),
             "message": wire.get("message"),
+            "subject": wire.get("subject"),
         })
 
 

@@ -54,6 +54,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
     pause_destination,
     resume_destination,
     list_jobs,
+    group_job_failures,
     get_job,
     cancel_job,
     retry_job,
@@ -62,6 +63,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
     list_queues,
     put_queue,
     get_queue,
+    get_queue_history,
     delete_queue,
     pause_queue,
     resume_queue,
@@ -119,7 +121,8 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
     move_replica,
     verify_group,
     rebalance_cluster,
-    get_activity
+    get_activity,
+    search
 ];
 
 /// The operations whose request body is optional.
@@ -859,6 +862,24 @@ async fn list_jobs(caller: HttpCaller, mut query: QueryString) -> Result<Respons
     Ok(json_response(StatusCode::OK, &Jobs::from(response)))
 }
 
+/// Count failed and retrying jobs by cause
+///
+/// Each node examines its newest 10,000 such jobs. To retry a group, pass its `queue`, `handler`
+/// and `cause` as the filter of `POST /v1/jobs/retry`.
+#[endpoint(
+    get, path = "/v1/jobs/failures", tag = "jobs",
+    params(JobFilter),
+    responses((status = 200, description = "The job counts, grouped by queue, handler and cause", body = JobFailureGroups))
+)]
+async fn group_job_failures(caller: HttpCaller, query: QueryString) -> Result<Response, Failure> {
+    let job_filter: JobFilter = query.parse()?;
+    let caller = caller.without_redirect();
+    let mut request = proto::GroupJobFailuresRequest::default();
+    request.filter = Some(job_filter.into_message());
+    let response = caller.call(request).await?;
+    Ok(json_response(StatusCode::OK, &JobFailureGroups::from(response)))
+}
+
 /// Get a job
 ///
 /// A finished job is available until its queue's retention period ends.
@@ -1028,6 +1049,27 @@ async fn get_queue(
     let response = caller.call(request).await?;
     let response = response.queues.into_iter().next().ok_or_else(Failure::incomplete)?;
     Ok(json_response(StatusCode::OK, &Queue::from(response)))
+}
+
+/// Get the history of a queue
+///
+/// Returns its backlog, throughput, failures and waiting time over the last hour or day.
+#[endpoint(
+    get, path = "/v1/queues/{name}/history", tag = "queues",
+    params(QueuePath, QueueHistoryQuery),
+    responses((status = 200, description = "One point per interval, oldest first", body = QueueHistory))
+)]
+async fn get_queue_history(
+    caller: HttpCaller,
+    Path(queue_path): Path<QueuePath>,
+    query: QueryString,
+) -> Result<Response, Failure> {
+    let queue_history_query: QueueHistoryQuery = query.parse()?;
+    let caller = caller.without_redirect();
+    let mut request = queue_history_query.into_message();
+    request.name = queue_path.name;
+    let response = caller.call(request).await?;
+    Ok(json_response(StatusCode::OK, &QueueHistory::from(response)))
 }
 
 /// Delete an empty queue
@@ -1259,12 +1301,13 @@ async fn append_job_log(
 /// List workers
 #[endpoint(
     get, path = "/v1/workers", tag = "workers",
-    params(Page),
+    params(WorkerQuery, Page),
     responses((status = 200, description = "A page of workers", body = Workers))
 )]
-async fn list_workers(caller: HttpCaller, query: QueryString) -> Result<Response, Failure> {
-    let page: Page = query.parse()?;
-    let mut request = proto::ListWorkersRequest::default();
+async fn list_workers(caller: HttpCaller, mut query: QueryString) -> Result<Response, Failure> {
+    let page: Page = query.take()?;
+    let worker_query: WorkerQuery = query.parse()?;
+    let mut request = worker_query.into_message();
     request.limit = convert::page_limit(page.limit)?;
     request.next_token = page.cursor.unwrap_or_default();
     let response = caller.call(request).await?;
@@ -2190,4 +2233,22 @@ async fn get_activity(caller: HttpCaller) -> Result<Response, Failure> {
     let request = proto::GetActivityRequest::default();
     let response = caller.call(request).await?;
     Ok(json_response(StatusCode::OK, &Activity::from(response)))
+}
+
+/// Search by ID, key or label
+///
+/// Finds the tasks, jobs, runs, schedules and dead letters that the caller may read, including the
+/// finished ones that are still retained. If one of these kinds cannot be read in full, the search
+/// still succeeds, and names the kind in `incomplete`.
+#[endpoint(
+    get, path = "/v1/search", tag = "overview",
+    params(SearchQuery),
+    responses((status = 200, description = "The matching items, newest first", body = SearchResults))
+)]
+async fn search(caller: HttpCaller, query: QueryString) -> Result<Response, Failure> {
+    let search_query: SearchQuery = query.parse()?;
+    let caller = caller.without_redirect();
+    let request = search_query.into_message()?;
+    let response = caller.call(request).await?;
+    Ok(json_response(StatusCode::OK, &SearchResults::from(response)))
 }

@@ -85,6 +85,18 @@ async fn destination_lifecycle() {
     assert_eq!(server.read("/v1/destinations").await, json!({"destinations": [found]}));
     assert_eq!(post("/v1/destinations/crm/resume", Value::Null).await.body["paused"], false);
 
+    for (name, body, status) in [
+        ("crm", Value::Null, StatusCode::OK),
+        ("new", settings.clone(), StatusCode::OK),
+        ("new", Value::Null, StatusCode::NOT_FOUND),
+    ] {
+        let tested = post(&format!("/v1/destinations/{name}/test"), body).await;
+        assert_eq!(tested.status, status, "{}", tested.body);
+        assert_eq!(tested.body["ok"] == true, status == StatusCode::OK, "{}", tested.body);
+    }
+    let without_url = post("/v1/destinations/crm/test", json!({"url": ""})).await;
+    assert_eq!(without_url.body["field"], "url", "{}", without_url.body);
+
     let expected = json!({"destination": "crm", "path": "/orders/17"});
     for callback in [expected.clone(), json!("destination://crm/orders/17")] {
         let task = post("/v1/tasks", json!({"delay": "1h", "callback": callback})).await;

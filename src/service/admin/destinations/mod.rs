@@ -1,4 +1,4 @@
-//! Stores, lists, pauses and deletes a namespace's named destinations.
+//! Stores, tests, lists, pauses and deletes a namespace's named destinations.
 
 #[cfg(test)]
 mod tests;
@@ -23,8 +23,10 @@ use boomerang_wire::proto::{
     DeleteDestinationRequest, DeleteDestinationResponse, Destination, DestinationSettings,
     ListDestinationsRequest, ListDestinationsResponse, PauseDestinationRequest,
     PauseDestinationResponse, PutDestinationRequest, PutDestinationResponse,
+    TestDestinationRequest, TestDestinationResponse,
 };
 use prost::Message;
+use tokio::time::Instant;
 use url::Url;
 
 use crate::Service;
@@ -52,11 +54,7 @@ pub(crate) async fn put(
     let node = &service.node;
     let namespace = session.caller.owner.namespace;
     let name = request.name.parse::<DestinationName>()?;
-    // A destination has a callback's fields at the top level.
-    let requested = parse(&request).map_err(|Invalid(text)| {
-        Problem::invalid(text.replacen("callback.endpoint", "url", 1).replacen("callback.", "", 1))
-    })?;
-    check_address(node, namespace, "url", &requested.callback)?;
+    let requested = validate(node, namespace, &request)?;
     node.throttle.admit_administrative(&session.caller, node.clock.now_ms())?;
     loop {
         let old = read_destination(node, namespace, &name)?;
@@ -95,6 +93,50 @@ pub(crate) async fn put(
             });
         }
     }
+}
+
+pub(crate) async fn test(
+    service: &Service,
+    session: &Session,
+    request: TestDestinationRequest,
+) -> Result<TestDestinationResponse, Problem> {
+    let node = &service.node;
+    let namespace = session.caller.owner.namespace;
+    let request = request.destination.unwrap_or_default();
+    let name = request.name.parse::<DestinationName>()?;
+    node.throttle.admit(&session.caller, "destination tests", node.clock.now_ms())?;
+    let stored = read_destination(node, namespace, &name)?;
+    let callback = if request.settings.is_some() {
+        let mut callback = validate(node, namespace, &request)?.callback;
+        if let Some(stored) = &stored {
+            keep_credentials(&request, &stored.callback, &mut callback)?;
+        }
+        node.keyring.seal(callback)
+    } else {
+        stored.ok_or_else(|| not_found(&name))?.callback
+    };
+    let started = Instant::now();
+    let result = service.destination_tester.test(namespace, &callback).await;
+    Ok(TestDestinationResponse {
+        ok: result.is_ok(),
+        message: result.unwrap_or_else(|failure| failure.text),
+        elapsed_ms: started.elapsed().as_millis() as u64,
+        ..Default::default()
+    })
+}
+
+/// Like [`parse`], and also rejects a blocked IP address.
+fn validate(
+    node: &Node,
+    namespace: NamespaceId,
+    request: &PutDestinationRequest,
+) -> Result<DestinationRow, Problem> {
+    // A destination has a callback's fields at the top level.
+    let requested = parse(request).map_err(|Invalid(text)| {
+        Problem::invalid(text.replacen("callback.endpoint", "url", 1).replacen("callback.", "", 1))
+    })?;
+    check_address(node, namespace, "url", &requested.callback)?;
+    Ok(requested)
 }
 
 /// Builds the row for a new destination, with plaintext credentials.
@@ -265,7 +307,7 @@ fn keep_credentials(
     };
     let BrokerOptions { credentials, tls, .. } = broker_options(old);
     let old = &old.options;
-    // New credentials do not change the mechanism, which no response shows.
+    // New credentials keep the mechanism, unless they name one.
     if new.protocol == Protocol::Kafka
         && request.credentials.as_ref().is_some_and(|given| given.mechanism.is_empty())
         && let Some(broker) = &mut new.options.broker
@@ -467,6 +509,9 @@ fn to_proto(name: &DestinationName, row: &DestinationRow) -> Destination {
         allowed_clients: row.allowed_clients.clone(),
     };
     let broker_secrets = options.broker.as_deref().into_iter().flat_map(BrokerOptions::secrets);
+    let credentials = options.broker.as_ref().map(|broker| &broker.credentials);
+    let sasl_login = credentials
+        .filter(|login| row.callback.protocol == Protocol::Kafka && login.password.is_some());
     Destination {
         name: name.to_string(),
         settings: Some(settings),
@@ -475,6 +520,7 @@ fn to_proto(name: &DestinationName, row: &DestinationRow) -> Destination {
         paused: row.paused,
         updated_ms: row.updated_ms,
         credential_names: broker_secrets.map(|(name, _)| name.to_owned()).collect(),
+        mechanism: sasl_login.map_or("", |login| login.mechanism.name()).to_owned(),
     }
 }
 

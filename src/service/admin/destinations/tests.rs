@@ -111,6 +111,28 @@ async fn new_origin_requires_credentials_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn unsaved_settings_are_tested_without_storing_or_moving_credentials() {
+    let fixture = start_node().await;
+    let request = |url: &str| TestDestinationRequest { destination: Some(put_request(url, &[])) };
+    let tested = fixture.call(&fixture.admin(), request("https://crm.example/v2")).await.unwrap();
+    assert!(tested.ok, "{tested:?}");
+    let problem = fixture.expect_rejection(&fixture.admin(), request("https://evil.example")).await;
+    assert_problem("new origin", &problem, Code::InvalidRequest, "secrets: must be given again");
+    assert_eq!(audit_actions(&fixture).await, ["destination.put"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tests_are_throttled() {
+    let fixture = start_node().await;
+    let admin = fixture.admin();
+    let now_ms = fixture.node.clock.now_ms();
+    while fixture.node.throttle.admit(&admin.caller, "destination tests", now_ms).is_ok() {}
+    let request = TestDestinationRequest { destination: Some(put_request(URL, &[])) };
+    let problem = fixture.expect_rejection(&admin, request).await;
+    assert_problem("throttle", &problem, Code::Overloaded, "too many destination tests");
+}
+
+#[tokio::test(start_paused = true)]
 async fn change_based_on_an_outdated_row_is_not_applied() {
     let fixture = start_node().await;
     let namespace = NamespaceId::DEFAULT;
@@ -336,9 +358,10 @@ async fn broker_credentials_are_kept_only_for_the_same_servers() {
 async fn new_credentials_keep_the_sasl_mechanism() {
     let fixture = TestNode::start().await;
     store(&fixture, put_broker("kafka://h/t", login("scram-sha-512"))).await;
-    for (mechanism, changes) in [("", 0), ("plain", 1)] {
+    for (mechanism, changes, shown) in [("", 0, "scram-sha-512"), ("plain", 1, "plain")] {
         let stored = store(&fixture, put_broker("kafka://h/t", login(mechanism))).await;
         assert_eq!(stored.changed_fields.len(), changes, "mechanism '{mechanism}'");
+        assert_eq!(stored.destination.unwrap().mechanism, shown);
     }
 }
 

@@ -92,6 +92,7 @@ fn table() -> Vec<Row> {
         "VOP-AG VO--AG ------" Shows Task: ListLabelsRequest { prefix: x.label() };
         "VOP-AG VO--AG ------" Shows Task: CountTasksRequest { filter: x.task_filter() };
         "VOP-AG VO--AG ------" Shows Task: GetStatsRequest { client_id: x.client() };
+        "VOP-AG VO--AG ------" Shows Task: SearchRequest { query: x.label() };
         "VOP-AG VO--AG ------" Shows RecentTask: GetActivityRequest {};
         "VOP-AG VO--AG ------" Shows RecentTask: ListEventsRequest { task_id: x.id() };
         "VOP-AG VO--AG ------" Succeeds Schedule: PreviewScheduleRequest { task_id: x.id() };
@@ -144,12 +145,16 @@ fn table() -> Vec<Row> {
         "VOP-AG VO--AG ------" Shows Destination: ListDestinationsRequest { name: x.name() };
         "----AG ----AG ------" Changes Destination:
             PutDestinationRequest { name: x.name(), settings: x.destination("http://new/") };
+        "----AG ----AG ------" Succeeds Destination: TestDestinationRequest {
+            destination: Some(proto::PutDestinationRequest { name: x.name(), ..Default::default() })
+        };
         "-O--AG -O--AG ------" Changes Destination: PauseDestinationRequest { name: x.name(), paused: true };
         "----AG ----AG ------" Changes Destination: DeleteDestinationRequest { name: x.name() };
 
         // Queues and workers
         "VOP-AG VOP-AG ------" Shows EmptyQueue: ListQueuesRequest {};
         "VOP-AG VOP-AG ------" Shows EmptyQueue: ListQueuesRequest { name: x.name() };
+        "VOP-AG VOP-AG ------" Succeeds EmptyQueue: GetQueueHistoryRequest { name: x.name() };
         "-O--AG -O--AG ------" Changes EmptyQueue: PutQueueRequest { name: x.name(), settings: paused() };
         "-O--AG -O--AG ------" Changes EmptyQueue: PauseQueueRequest { name: x.name(), paused: true };
         "-O--AG -O--AG ------" Succeeds EmptyQueue: PutQueueKeyRequest { name: x.name(), key: "k".into() };
@@ -165,6 +170,8 @@ fn table() -> Vec<Row> {
         // Jobs
         "VOP-AG VO--AG ------" Shows Job: GetJobRequest { job_id: x.id() };
         "VOP-AG VO--AG ------" Shows Job: ListJobsRequest { limit: 1_000 };
+        "VOP-AG VO--AG ------" Shows Job: SearchRequest { query: x.id() };
+        "VOP-AG"               Succeeds Nothing: GroupJobFailuresRequest {};
         "VOPWAG VO--AG ------" Shows Lease: ListJobsRequest { queue: x.name() };
         "VOP-AG VO--AG ------" Shows JobLog: ReadJobLogRequest { job_id: x.id() };
         "--P-AG --P-AG ------" Changes EmptyQueue: CreateJobsRequest { queue: x.name(), jobs: vec![x.job()] };

@@ -249,6 +249,7 @@ fn is_derived(key: &Key) -> bool {
             | StateKey::DelayedJob(_)
             | StateKey::JobByKey(_)
             | StateKey::JobByLabel(_)
+            | StateKey::RetryingJob(_)
             | StateKey::JobDeadline(_)
             | StateKey::EndedJob(_)
             | StateKey::OrderHolder(_)
@@ -266,6 +267,9 @@ fn index_keys(id: TaskId, job: &JobRow) -> Vec<Key> {
     }
     for (key, value) in job.spec.tags.labels() {
         keys.push(Key::job_by_label(GROUP, partition, &format!("{key}={value}"), id).into());
+    }
+    if job.state == JobState::Waiting && job.attempt > 1 {
+        keys.push(Key::retrying_job(GROUP, partition, id).into());
     }
     if let Some((kind, at_ms)) = job.deadline() {
         keys.push(Key::job_deadline(GROUP, kind, at_ms, id).into());

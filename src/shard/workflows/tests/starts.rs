@@ -1,5 +1,6 @@
 //! Tests of due times, keys and waiting steps.
 
+use boomerang_core::Tags;
 use boomerang_schema::rows::workflows::{AppKey, OnConflict};
 use boomerang_schema::table::StateKey;
 use boomerang_wire::proto::run::State;
@@ -16,6 +17,11 @@ fn echo() -> Value {
 
 fn with_key(new_run: &mut NewRun, on_conflict: OnConflict) {
     new_run.spec.key = Some(AppKey { text: "k".into(), hash: KEY, on_conflict });
+}
+
+fn replacing_with_label(new_run: &mut NewRun, customer: &str) {
+    with_key(new_run, OnConflict::Replace);
+    new_run.spec.tags = Tags::new("", [("customer".to_owned(), customer.to_owned())]).unwrap();
 }
 
 impl TestShard {
@@ -50,7 +56,7 @@ impl TestShard {
 pub(super) fn extend_sample_log(shard: &mut TestShard) {
     let definition = json!({"steps": [{"id": "ok", "approval": {}, "timeout": "9s"}]});
     let [_, follower] = [(); 2]
-        .map(|()| shard.start_with(&definition, |new_run| with_key(new_run, OnConflict::Replace)));
+        .map(|()| shard.start_with(&definition, |new_run| replacing_with_label(new_run, "17")));
     shard.control(follower, RunAction::Reschedule(DELAY_MS));
 }
 
@@ -116,6 +122,23 @@ fn replace_keeps_id_and_restarts_delay() {
     assert_eq!(shard.due_payloads(), ["2"]);
     shard.run_until_idle(&[]);
     shard.assert_pruned_after_retention(&[id]);
+}
+
+#[test]
+fn label_index_follows_replace_and_prune() {
+    let mut shard = TestShard::default();
+    let ids = ["17", "18"].map(|customer| {
+        shard.start_with(&echo(), |new_run| {
+            replacing_with_label(new_run, customer);
+            new_run.due = Due::In(DELAY_MS);
+        })
+    });
+    let entries = table::RunByLabel::range(GROUP).all_rows(&shard.rows).unwrap();
+    let entries = Vec::from_iter(entries.iter().map(|(key, ())| (key.label.as_str(), key.id)));
+    assert_eq!(entries, [("customer=18", ids[0])]);
+    shard.now_ms += DELAY_MS;
+    shard.run_until_idle(&[]);
+    shard.assert_pruned_after_retention(&ids);
 }
 
 #[test]

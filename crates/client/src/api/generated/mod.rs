@@ -290,6 +290,17 @@ impl Client {
         )
     }
 
+    /// Count failed and retrying jobs by cause.
+    ///
+    /// Each node examines its newest 10,000 such jobs. To retry a group, pass its `queue`,
+    /// `handler` and `cause` as the filter of `POST /v1/jobs/retry`.
+    pub async fn group_job_failures(&self, job_filter: JobFilter) -> Result<JobFailureGroups> {
+        let mut request = proto::GroupJobFailuresRequest::default();
+        request.filter = Some(job_filter.into_message());
+        let response = self.call(request).await?;
+        Ok(response.into())
+    }
+
     /// Get a job.
     ///
     /// A finished job is available until its queue's retention period ends.
@@ -364,6 +375,20 @@ impl Client {
         required(response.queues.into_iter().next())
     }
 
+    /// Get the history of a queue.
+    ///
+    /// Returns its backlog, throughput, failures and waiting time over the last hour or day.
+    pub async fn get_queue_history(
+        &self,
+        name: &str,
+        queue_history_query: QueueHistoryQuery,
+    ) -> Result<QueueHistory> {
+        let mut request = queue_history_query.into_message();
+        request.name = name.to_owned();
+        let response = self.call(request).await?;
+        Ok(response.into())
+    }
+
     /// Delete an empty queue.
     ///
     /// Fails with `conflict` if the queue has jobs in any state, including finished jobs that are
@@ -436,8 +461,8 @@ impl Client {
     }
 
     /// List workers.
-    pub fn list_workers(&self) -> Listing<Worker> {
-        let request = proto::ListWorkersRequest::default();
+    pub fn list_workers(&self, worker_query: WorkerQuery) -> Listing<Worker> {
+        let request = worker_query.into_message();
         self.listing(
             move |limit, cursor| proto::ListWorkersRequest {
                 limit: limit,
@@ -589,5 +614,16 @@ impl Client {
         let request = step_completion.into_message()?;
         self.call(request).await?;
         Ok(())
+    }
+
+    /// Search by ID, key or label.
+    ///
+    /// Finds the tasks, jobs, runs, schedules and dead letters that the caller may read, including
+    /// the finished ones that are still retained. If one of these kinds cannot be read in full, the
+    /// search still succeeds, and names the kind in `incomplete`.
+    pub async fn search(&self, search_query: SearchQuery) -> Result<SearchResults> {
+        let request = search_query.into_message()?;
+        let response = self.call(request).await?;
+        Ok(response.into())
     }
 }
