@@ -91,7 +91,7 @@ export function accessTests() {
       await ui.click("Edit");
       await ui.fill({ Attempts: "7" }, ui.dialog);
       assert.equal(await ui.dialog.getByLabel(/^(Payload|Callback)/).count(), 0);
-      await ui.click("Edit", ui.dialog);
+      await ui.click("Save", ui.dialog);
       await waitFor("the edit is stored", async () => (await api(`GET ${task}`)).retry?.attempts === 7);
       for (const route of Object.values(PAGES)) {
         await ui.open(route);

@@ -12,6 +12,8 @@ export const browser = await chromium.launch({
   args: ["--system-font-family=Inter"],
 });
 
+/** The dialogs whose submit button differs from their title. */
+const SUBMIT_LABELS = { Cancel: "Yes, cancel it", Edit: "Save", Override: "Save", "Allowed networks": "Save" };
 const VIEWPORT = { width: 1280, height: 800 };
 /** Script errors, CSP violations and requests outside the panel's URL during the current test. */
 let problems = [];
@@ -95,7 +97,7 @@ function createUi(page) {
       await ui.click(name, within);
       await ui.fill(fields, ui.dialog);
       if (expectedText) await ui.expectText(expectedText, ui.dialog);
-      await ui.click(name === "Cancel" ? "Yes, cancel it" : name, ui.dialog);
+      await ui.click(SUBMIT_LABELS[name] ?? name, ui.dialog);
       await page.getByRole("dialog", { name, exact: true }).waitFor({ state: "hidden" });
     },
     async undo(text) {

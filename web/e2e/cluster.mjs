@@ -15,13 +15,15 @@ export const TIMEOUT_MS = Number(process.env.TIMEOUT_SECONDS ?? 30) * 1000;
 /** Created only if a test fails. */
 export const failureDir = join(tmpdir(), `boomerang-panel-${randomUUID()}`);
 
+export const PANEL_FLAGS = process.env.PANEL_DIR ? [`--panel-dir=${resolve(process.env.PANEL_DIR)}`] : [];
+
 const serverFlags = [
   // With fewer than four shards, a fourth node would get a replica of each, leaving none to move.
   `--shards=${FULL_SIZE ? 16 : 4}`,
   "--callback-allow=127.0.0.0/8@*",
   // Must exceed the duration of the heap test.
   "--session-timeout=12h",
-  ...(process.env.PANEL_DIR ? [`--panel-dir=${resolve(process.env.PANEL_DIR)}`] : []),
+  ...PANEL_FLAGS,
 ];
 const launcher = spawn(join(process.env.BIN, "cluster"), ["run", "--etcd", "--tls", "--", ...serverFlags], {
   stdio: ["pipe", "pipe", "inherit"],
@@ -65,14 +67,15 @@ export async function waitFor(description, check, timeoutMs = TIMEOUT_MS) {
 }
 
 /**
- * Calls the REST API of node 1 directly, for example `api("GET tasks")`. Retries on 503. A GET that
- * gets 404 returns `undefined`.
+ * Calls a node's REST API directly, for example with "GET tasks". Retries on 503. A GET that gets
+ * 404 returns `undefined`.
  */
-export async function api(request, body, client = "admin") {
+export async function callApi(url, request, body, client) {
   const [method, path] = request.split(" ");
-  const headers = { authorization: `Basic ${btoa(`${client}:${PASSWORD}`)}`, "content-type": "application/json" };
+  const headers = { "content-type": "application/json" };
+  if (client) headers.authorization = `Basic ${btoa(`${client}:${PASSWORD}`)}`;
   const { status, text } = await waitFor(`${request} returns a status other than 503`, async () => {
-    const response = await fetch(`${nodeUrl(1)}/v1/${path}`, { method, headers, body: JSON.stringify(body) });
+    const response = await fetch(`${url}/v1/${path}`, { method, headers, body: JSON.stringify(body) });
     const text = await response.text();
     return response.status !== 503 && { status: response.status, text };
   });
@@ -80,6 +83,8 @@ export async function api(request, body, client = "admin") {
   assert(status < 300, `${request}: ${text}`);
   return text && JSON.parse(text);
 }
+
+export const api = (request, body, client = "admin") => callApi(nodeUrl(1), request, body, client);
 
 export const waitForState = (path, state) =>
   waitFor(`${path} is ${state}`, async () => (await api(`GET ${path}`))?.state === state);

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { uiTest } from "./browser.mjs";
 import { api, waitForState, waitFor } from "./cluster.mjs";
-import { claim, failedJob, largeLogJob, startRun, times } from "./seed.mjs";
+import { callback, claim, failedJob, largeLogJob, startRun, times } from "./seed.mjs";
 
 export function jobAndWorkflowTests() {
   uiTest("a queue is created, edited, paused and purged", async (ui) => {
@@ -18,9 +18,46 @@ export function jobAndWorkflowTests() {
     await ui.click("Pause", within);
     await ui.expectText("paused", within);
     await ui.undo("Paused");
-    await ui.expectText("active", within);
+    await ui.expectText("no worker", within);
     await ui.submitDialog("Purge", {}, { within });
     await ui.expectText("Purged 1 job.");
+  });
+
+  uiTest("a queue's page warns about a missing worker, and overrides and pauses a key", async (ui) => {
+    const within = ui.row("acme");
+    const overrides = async () => (await api("GET queues/exprots/keys?key=acme")).keys[0].overrides;
+    for (const delay of ["0s", "1d", "1d"]) await api("POST jobs", { queue: "exprots", handler: "export", concurrency_key: "acme", delay });
+    await ui.open("queues");
+    await ui.link("exprots").click();
+    for (const text of ["No active worker is registered for this queue.", "1 due, 2 not due"]) await ui.expectText(text);
+    await ui.submitDialog("Override", { "Max running jobs": "2" }, { within });
+    await ui.click("Pause", within);
+    await ui.expectText("paused", within);
+    assert.deepEqual(await overrides(), { concurrency: 2, paused: true });
+    await ui.click("Resume", within);
+    await waitFor("the key is resumed", async () => !(await overrides()).paused);
+    await ui.expectText("2 at once", within);
+    await ui.link("Last day").first().click();
+    await ui.expectText("Each bar covers 15 min.");
+  });
+
+  uiTest("only the selected jobs are retried", async (ui) => {
+    await api("POST jobs/batch", { queue: "selection", jobs: times(3, () => ({ handler: "send" })) });
+    const paths = [];
+    for (let n = 0; n < 3; n++) {
+      const job = await claim("selection");
+      await job.report("fail", { error: "timed out", retryable: false });
+      paths.push(job.path);
+    }
+    await ui.open("jobs?queue=selection");
+    await ui.link("Failed 3").waitFor();
+    await ui.page.getByLabel("Select all").check();
+    await ui.page.getByLabel(paths[0].replace("jobs/", "Select ")).uncheck();
+    await ui.click("Retry 2 selected");
+    await ui.click("Retry", ui.dialog);
+    await ui.expectText("Retried 2 jobs.");
+    const states = await Promise.all(paths.map(async (path) => (await api(`GET ${path}`)).state));
+    assert.deepEqual(states, ["failed", "queued", "queued"]);
   });
 
   uiTest("a job is created, cancelled and retried, and its log is tailed", async (ui) => {
@@ -39,10 +76,11 @@ export function jobAndWorkflowTests() {
   uiTest("the overview leads to dead workers, and to a failed job's stack trace", async (ui) => {
     await ui.open("");
     await ui.expectText("1 dead");
-    await ui.row("mail").waitFor();
+    await ui.expectText("mail", ui.rows("Busiest queues"));
     await ui.link(/^Failed jobs/).click();
-    const row = ui.row("mailbox is full");
-    for (const text of ["render", "1 of 36"]) await ui.expectText(text, row);
+    await ui.page.getByRole("heading", { name: "Failures", exact: true }).waitFor();
+    await ui.link("1 failed", ui.row("mailbox is full")).click();
+    for (const text of ["render", "1 of 36", "mailbox is full"]) await ui.expectText(text, ui.rows("Jobs"));
     await ui.open(failedJob.path);
     await ui.expectText("smtp.send(message)");
   });
@@ -92,6 +130,34 @@ export function jobAndWorkflowTests() {
     await ui.link(/^Undo hold succeeded/).waitFor();
   });
 
+  uiTest("a step that will retry shows its error, and is retried at once", async (ui) => {
+    await api("PUT workflows/dunning", { steps: [{ id: "charge", queue: "dunning", handler: "charge", retry: { attempts: 5 } }] });
+    const run = await startRun("dunning");
+    const job = await claim("dunning");
+    await job.report("fail", { error: "card declined", delay: "2d" });
+    await ui.open(run);
+    const waiting = ui.page.getByRole("list", { name: "Waiting for" });
+    for (const text of ["attempt 2 of 5", "card declined", "Next attempt in 2 d"]) await ui.expectText(text, waiting);
+    const timeline = ui.page.getByRole("list", { name: "Timeline" });
+    for (const text of ["retrying", "Attempt 1", "card declined"]) await ui.expectText(text, timeline);
+    await ui.click("Retry now");
+    await (await claim("dunning")).report("complete");
+    await waitForState(run, "succeeded");
+  });
+
+  uiTest("a waiting task, job and run are each run now", async (ui) => {
+    const create = async (resource, fields) => `${resource}/${(await api(`POST ${resource}`, { ...fields, delay: "1d" })).id}`;
+    for (const [path, state] of [
+      [await create("tasks", { payload: "early", callback }), "succeeded"],
+      [await create("jobs", { queue: "early", handler: "send" }), "queued"],
+      [await create("runs", { workflow: "order" }), "waiting"],
+    ]) {
+      await ui.open(path);
+      await ui.submitDialog("Run now");
+      await waitForState(path, state);
+    }
+  });
+
   uiTest("a huge log opens at its end and can be read from its beginning", async (ui) => {
     await ui.open(largeLogJob.path);
     await largeLogJob.print("the latest line\n");
@@ -134,8 +200,8 @@ export function jobAndWorkflowTests() {
     await waitForState(run, "failed");
     await ui.submitDialog("Retry from here");
     await ui.submitDialog("Approve");
-    await ui.expectText("signal", ui.rows("Waiting for"));
-    await ui.submitDialog("Send signal", { Signal: "paid" });
+    await ui.click("Send “paid”");
+    await ui.click("Send signal", ui.dialog);
     await waitForState(run, "succeeded");
   });
 

@@ -79,10 +79,10 @@ async function seedTasks() {
 async function seedJobs() {
   for (const queue of ["mail", "reports", "video"]) {
     await api(`PUT queues/${queue}`, { lease: "6h", on_worker_dead: "wait", log_bytes: 2 ** 28 });
-    await api("POST jobs/batch", { queue, jobs: times(20, (n) => ({ name: `${queue}-${n}`, handler: "render" })) });
+    await api("POST jobs/batch", { queue, jobs: times(20, (n) => ({ name: `${queue}-${n}`, handler: "render", concurrency_key: `customer-${n % 3}` })) });
   }
   for (const id of ["worker-1", "worker-2"]) {
-    await api(`PUT workers/${id}`, { slots: 8, queues: ["mail", "video"], heartbeat_interval: "30s" });
+    await api(`PUT workers/${id}`, { slots: 8, version: "2.4.1", queues: ["mail", "video"], heartbeat_interval: "30s" });
     const heartbeat = () =>
       api(`POST workers/${id}/heartbeat`, { cpu_millis: 1500, memory_bytes: 4e8 }).catch(() => {});
     await heartbeat();
@@ -167,6 +167,7 @@ export const LISTS = [
   "bulk",
   "queues",
   "jobs",
+  "failures",
   "workers",
   "workflows",
   "runs",
@@ -186,6 +187,7 @@ export const PAGES = {
   "failed-task": `tasks/${deadLetter.task}`,
   schedule: "schedules/monthly-invoices",
   "dead-letter": `dead-letters/${deadLetter.id}`,
+  "mail-queue": "queues/mail",
   job: largeLogJob.path,
   "failed-job": failedJob.path,
   workflow: "workflows/order",

@@ -30,7 +30,7 @@ const [proxy, origin] = await listen((request, response) => {
   if (!node) return response.destroy();
   if (!url.startsWith(`${PREFIX}/`)) return response.writeHead(404).end();
   const upstreamRequest = http.request(
-    nodeUrl(node) + url.slice(PREFIX.length),
+    (typeof node === "string" ? node : nodeUrl(node)) + url.slice(PREFIX.length),
     { method, headers },
     (upstreamResponse) => {
       response.writeHead(upstreamResponse.statusCode, upstreamResponse.headers).flushHeaders();
@@ -43,7 +43,10 @@ const [proxy, origin] = await listen((request, response) => {
 export { RECEIVER };
 export const PANEL = `${origin}${PREFIX}/`;
 
-/** Drops the browser's connections and routes new ones to node `next`. Null drops those too. */
+/**
+ * Drops the browser's connections and routes new ones to `next`, which is a node's ID or URL. Null
+ * drops those too.
+ */
 export function routeTo(next) {
   node = next;
   proxy.closeAllConnections();

@@ -73,16 +73,15 @@ export function taskTests() {
     assert.deepEqual(await names(), previousPage);
   });
 
-  uiTest("Ctrl-K finds IDs, keys, names and labels of finished tasks, and pages and actions", async ({ page, ...ui }) => {
+  uiTest("Ctrl-K finds IDs, keys and labels of finished tasks, and pages and actions", async ({ page, ...ui }) => {
     const { id } = await register({ name: "needle", key: "pin-7", labels: { hay: "stack" }, delay: "1ms" });
     await waitForState(`tasks/${id}`, "succeeded");
     for (const [text, heading] of [
       [id, "needle"],
-      ["needle", "needle"],
       ["pin-7", "needle"],
       ["hay=stack", "needle"],
       ["order-17", "Garden chairs"],
-      ["plan=", "Tasks"],
+      ["plan=", "Search"],
       ["audit", "Audit"],
       ["create job", "Create job"],
     ]) {
@@ -92,7 +91,7 @@ export function taskTests() {
       await ui.waitUntilLoaded();
       await page.keyboard.press("Enter");
       await page.getByRole("heading", { name: heading, exact: true }).waitFor();
-      if (heading === "Tasks") await ui.row("trial-ends").waitFor();
+      if (heading === "Search") await ui.link("trial-ends").waitFor();
     }
   });
 
@@ -219,6 +218,34 @@ export function taskTests() {
     await ui.open(path);
     await ui.submitDialog("Edit", { "Copy dead letters to": "" });
     assert.equal((await api(`GET ${path}`)).dead_letters, undefined);
+  });
+
+  uiTest("a destination is tested before it is saved, and from the list", async (ui) => {
+    await ui.open("destinations");
+    await ui.click("Test", ui.row("crm"));
+    await ui.expectText("The test passed");
+    await ui.click("Create destination");
+    await ui.fill({ Name: "unsaved", URL: "http://10.1.2.3/hook" }, ui.dialog);
+    await ui.click("Test", ui.dialog);
+    await ui.expectText("callback address blocked", ui.dialog);
+    await ui.fill({ URL: "tcp://127.0.0.1:1" }, ui.dialog);
+    await ui.click("Test", ui.dialog);
+    await ui.expectText("The test failed", ui.dialog);
+    await ui.fill({ URL: RECEIVER }, ui.dialog);
+    await ui.click("Test", ui.dialog);
+    await ui.expectText("The test passed", ui.dialog);
+    assert.equal(await api("GET destinations/unsaved"), undefined);
+  });
+
+  uiTest("a namespace's allowed networks are edited, and its note is kept", async (ui) => {
+    const staging = async () => (await api("GET namespaces")).namespaces.find(({ name }) => name === "staging");
+    await api("PUT namespaces/staging", { note: "Before production" });
+    await ui.open("destinations?namespace=staging");
+    await ui.submitDialog("Allowed networks", { Networks: "10.1.2.0/24:8080\n10.9.0.0/16" });
+    const { note, callback_allow } = await staging();
+    assert.deepEqual([note, callback_allow], ["Before production", ["10.1.2.0/24:8080", "10.9.0.0/16"]]);
+    await ui.undo("Saved");
+    await waitFor("the networks are removed", async () => !(await staging()).callback_allow?.length);
   });
 
   uiTest("a destination is created, limited, re-keyed, paused, used and deleted", async (ui) => {

@@ -5,9 +5,11 @@ import { execFileSync } from "node:child_process";
 import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 import axe from "axe-core";
+import { BILLING_PAGES, BILLING_URL } from "./billing.mjs";
 import { uiTest } from "./browser.mjs";
 import { FULL_SIZE } from "./cluster.mjs";
 import { PAGES } from "./seed.mjs";
+import { routeTo } from "./servers.mjs";
 
 const THEMES = FULL_SIZE ? ["light", "dark"] : ["light"];
 /** Fraction of a screenshot that may differ. IDs, times and charts change in every test run. */
@@ -55,10 +57,11 @@ async function checkScreenshot(page, name) {
 }
 
 export function visualTests() {
-  for (const [name, route] of Object.entries({ login: "", ...PAGES })) {
+  for (const [name, route] of Object.entries({ login: "", ...PAGES, ...BILLING_PAGES })) {
     uiTest(
       `appearance of ${name}`,
       async ({ page, open, waitForConnection }) => {
+        if (name in BILLING_PAGES) routeTo(BILLING_URL);
         await open(route);
         if (name !== "login") await waitForConnection("live");
         assert.deepEqual(await page.getByRole("alert").allInnerTexts(), []);
@@ -82,7 +85,10 @@ export function visualTests() {
       ["roles", "Find anything"],
       ["tasks", "Create task"],
       ["destinations", "Create destination"],
+      ["destinations", "Allowed networks"],
       ["schedules", "Create schedule"],
+      ["queues", "Create queue"],
+      ["failures?failed=all", "Retry all"],
     ]) {
       await ui.open(route);
       await ui.button(name).press("Enter");

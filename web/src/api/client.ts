@@ -1,4 +1,5 @@
 import { useState } from "react";
+import { observeServerDate } from "../lib/clock";
 import { parseResponse } from "../lib/json";
 import { queryString, route, type QueryParams } from "../lib/route";
 import { t } from "../texts";
@@ -63,6 +64,7 @@ export async function call<O extends Operation>(
     signal: signal ? AbortSignal.any([signal, timeout]) : timeout,
   }).catch(throwNoResponse);
   if (!response.ok) throw await errorFromResponse(response);
+  observeServerDate(response.headers.get("Date"));
   const responseText = await response.text().catch(throwNoResponse);
   return (responseText ? parseResponse(responseText) : undefined) as ResponseOf<O>;
 }

@@ -17,4 +17,16 @@ export function setViewerZone(zone: string) {
 
 /** The current time in Unix milliseconds, updated every second while the tab is visible. */
 export const clock = createStore(Date.now());
-setInterval(() => document.hidden || clock.set(Date.now()), 1000);
+// In unit tests, the timer can fire after the document is gone.
+setInterval(() => globalThis.document?.hidden || clock.set(Date.now()), 1000);
+
+let serverOffsetMs = 0;
+
+/** Records how far the browser's clock is from the `Date` header of a response. */
+export function observeServerDate(header: string | null) {
+  const offsetMs = Date.parse(header ?? "") - Date.now();
+  if (!Number.isNaN(offsetMs)) serverOffsetMs = offsetMs;
+}
+
+/** The server's time in Unix milliseconds. It lags by up to a second, plus the network's delay. */
+export const serverNow = () => Date.now() + serverOffsetMs;

@@ -1,4 +1,5 @@
 import { t } from "../texts";
+import { sum } from "./format";
 
 export const MINUTE = 60_000;
 export const HOUR = 60 * MINUTE;
@@ -50,6 +51,14 @@ const UNITS = [
 export function formatDuration(ms: number): string {
   const [size, unit] = UNITS.find(([size]) => ms >= size) ?? [1, "ms"];
   return `${Number((ms / size).toFixed(ms < 10 * size ? 1 : 0))} ${unit}`;
+}
+
+const UNIT_MS: Record<string, number> = { d: DAY, h: HOUR, m: MINUTE, s: 1000, ms: 1 };
+
+/** Converts a duration in a response, such as `1m30s`, to milliseconds. */
+export function parseDuration(duration: string | number): number {
+  if (typeof duration === "number") return duration;
+  return sum([...duration.matchAll(/(\d+)(ms|[dhms])/g)].map(([, count, unit]) => Number(count) * UNIT_MS[unit!]!));
 }
 
 export function relativeTime(at: TimeValue, now: number): string {

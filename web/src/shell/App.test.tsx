@@ -3,7 +3,7 @@ import { expect, test } from "vitest";
 import { QueryClientProvider } from "@tanstack/react-query";
 import { cache, refresh } from "../api/queries";
 import { navigate } from "../lib/route";
-import { fillField, mockServer, clickButton, errorResponse, SAMPLE_TASK, sessionWith } from "../testing";
+import { fillField, mockServer, clickButton, errorResponse, sessionWith } from "../testing";
 import { App } from "./App";
 
 const renderApp = () =>
@@ -56,31 +56,24 @@ test("single sign-on appears only if configured, and returns to the requested pa
   screen.getByRole("button", { name: "Log in" });
 });
 
-test("Ctrl-K finds a task by its name", async () => {
-  mockServer({ "GET v1/session": () => sessionWith(), "GET v1/tasks": () => ({ tasks: [SAMPLE_TASK] }) });
-  renderApp();
-  await waitFor(() => {
-    fireEvent.keyDown(window, { key: "k", ctrlKey: true });
-    fillField("Find anything", "repo");
-  });
-  await screen.findByText("report");
-  fireEvent.keyDown(document.querySelector("dialog input")!, { key: "Enter" });
-  expect(location.hash).toBe("#/tasks/t1");
-});
-
-test("Ctrl-K lists a finished run with the exact key before names that start alike", async () => {
-  mockServer({
-    "GET v1/session": () => sessionWith(),
-    "GET v1/tasks": ({ query }) => ({ tasks: query.name_prefix ? [{ ...SAMPLE_TASK, name: "order-170" }] : [] }),
-    "GET v1/runs": ({ query }) => ({ runs: query.key ? [{ id: "r1", key: query.key, state: "succeeded" }] : [] }),
-  });
+async function searchInPalette(respond: () => unknown) {
+  mockServer({ "GET v1/session": () => sessionWith(), "GET v1/search": respond });
   renderApp();
   await waitFor(() => {
     fireEvent.keyDown(window, { key: "k", ctrlKey: true });
     fillField("Find anything", "order-17");
   });
-  await screen.findByText("order-170");
-  screen.getByText("succeeded");
+}
+
+test("Ctrl-K opens a finished run by its key", async () => {
+  const results = [{ kind: "run", id: "r1", key: "order-17", state: "succeeded" }];
+  await searchInPalette(() => ({ results, incomplete: [] }));
+  await screen.findByText("succeeded");
   fireEvent.keyDown(document.querySelector("dialog input")!, { key: "Enter" });
   expect(location.hash).toBe("#/runs/r1");
+});
+
+test("Ctrl-K reports a failed search", async () => {
+  await searchInPalette(() => errorResponse(503, { detail: "The node is overloaded." }));
+  await screen.findByText(/dead letters: The node is overloaded/);
 });

@@ -3,6 +3,7 @@ import { useState } from "react";
 import { usePermissions } from "../api/session";
 import { navigate } from "../lib/route";
 import { useDebounced } from "../lib/useDebounced";
+import { IncompleteNotice } from "../pages/search/results";
 import { t } from "../texts";
 import { Badge } from "../ui/Badge";
 import { closeDialog, Dialog, openDialog } from "../ui/Dialog";
@@ -29,7 +30,7 @@ export function CommandPalette() {
     enabled: shouldSearch && debouncedText === text,
     gcTime: 0,
   });
-  const results = [...searchLocal(text, can), ...(data ?? [])];
+  const results = [...searchLocal(text, can), ...(data?.results ?? [])];
   const busy = shouldSearch && !data;
 
   return (
@@ -54,6 +55,7 @@ export function CommandPalette() {
           else openResult(results[selected]);
         }}
       />
+      <IncompleteNotice gaps={data?.gaps ?? []} />
       <ul id="search-results" role="listbox" aria-label={t.shell.results} aria-busy={busy}>
         {results.map((result, index) => (
           <li

@@ -6,15 +6,18 @@ import { KeyList } from "../pages/access/KeyList";
 import { QuotaList } from "../pages/access/QuotaList";
 import { RoleList } from "../pages/access/RoleList";
 import { ClusterPage } from "../pages/cluster/ClusterPage";
+import { FailurePage } from "../pages/jobs/Failures";
 import { JobList } from "../pages/jobs/JobList";
 import { JobPage } from "../pages/jobs/JobPage";
-import { QueueList } from "../pages/jobs/QueueList";
 import { WorkerList } from "../pages/jobs/WorkerList";
 import { DeadLetterList } from "../pages/dead-letters/DeadLetterList";
 import { DeadLetterPage } from "../pages/dead-letters/DeadLetterPage";
 import { DestinationList } from "../pages/destinations/DestinationList";
 import { Overview } from "../pages/overview/Overview";
+import { QueueList } from "../pages/queues/QueueList";
+import { QueuePage } from "../pages/queues/QueuePage";
 import { ScheduleList, SchedulePage } from "../pages/schedules/ScheduleList";
+import { SearchPage } from "../pages/search/SearchPage";
 import { BulkList } from "../pages/bulk/BulkList";
 import { TaskList } from "../pages/tasks/TaskList";
 import { TaskPage } from "../pages/tasks/TaskPage";
@@ -43,6 +46,14 @@ const canAdminister = (can: Permissions) => can.administer;
 /** All pages, in sidebar order. */
 export const PAGES: PageDefinition[] = [
   { page: "", title: t.overviewTitle, section: "", icon: "M1 8h3l2-5 4 10 2-5h3", allowed: always, List: Overview },
+  {
+    page: "search",
+    title: t.search.title,
+    section: "",
+    icon: "M7 2a5 5 0 1 0 .01 0M11 11l3 3",
+    allowed: canView,
+    List: SearchPage,
+  },
   {
     page: "tasks",
     title: t.tasksTitle,
@@ -93,6 +104,7 @@ export const PAGES: PageDefinition[] = [
     icon: "M2 4h12M2 8h12M2 12h7",
     allowed: canView,
     List: QueueList,
+    Detail: QueuePage,
   },
   {
     page: "jobs",
@@ -102,6 +114,14 @@ export const PAGES: PageDefinition[] = [
     allowed: canView,
     List: JobList,
     Detail: JobPage,
+  },
+  {
+    page: "failures",
+    title: t.failuresTitle,
+    section: t.work,
+    icon: "M8 2l6 11H2zM8 6v3M8 11v.01",
+    allowed: canView,
+    List: FailurePage,
   },
   {
     page: "workers",

@@ -6,8 +6,10 @@ import { link, listLink } from "../lib/route";
 import { ClientForm } from "../pages/access/ClientForm";
 import { KeyForm } from "../pages/access/KeyList";
 import { DestinationForm } from "../pages/destinations/forms";
-import { QueueForm, CreateJob } from "../pages/jobs/forms";
+import { CreateJob } from "../pages/jobs/forms";
+import { QueueForm } from "../pages/queues/QueueForm";
 import { ScheduleForm } from "../pages/schedules/ScheduleForm";
+import { describeGap, PAGE_OF_KIND } from "../pages/search/results";
 import { CreateTask } from "../pages/tasks/forms";
 import { WorkflowForm } from "../pages/workflows/forms";
 import { t } from "../texts";
@@ -43,73 +45,64 @@ export function searchLocal(text: string, can: Permissions): SearchResult[] {
   ].filter(({ title }) => contains(title, text));
 }
 
-interface Item {
-  id: string;
-  name?: string;
-  key?: string;
-  state?: string;
-  schedule?: boolean;
-}
-
-const toResult = (kind: string, page: string) => (item: Item) => ({
-  kind: item.schedule ? t.schedule : kind,
-  title: titleOf(item),
-  detail: item.name && item.key,
-  state: item.state,
-  href: link(page, item.id),
-});
-
-/**
- * Searches the server by ID, key, name and label, including finished items. Exact matches come
- * first. Failed lookups are ignored, because most endpoints either find nothing or reject the text
- * as invalid.
- */
-export async function searchRemote(text: string, signal: AbortSignal): Promise<SearchResult[]> {
+/** Looks up the labels, queues, workflows and destinations whose names match. */
+function lookUpNames(text: string, signal: AbortSignal): [source: string, Promise<SearchResult[]>][] {
   const get = <O extends Operation>(operation: O, params: ParamsOf<O>) =>
     call(operation, params, undefined, { signal });
-  const [task, job, run] = [toResult(t.task, "tasks"), toResult(t.job, "jobs"), toResult(t.run, "runs")];
-  const byFilter = (filter: { key?: string; name?: string; name_prefix?: string; label?: string[] }) => [
-    get("get /v1/tasks", { ...filter, limit: LIMIT }).then(({ tasks }) => tasks.map(task)),
-    get("get /v1/jobs", { ...filter, limit: LIMIT }).then(({ jobs }) => jobs.map(job)),
-    get("get /v1/runs", { ...filter, limit: LIMIT }).then(({ runs }) => runs.map(run)),
-  ];
-  const byId = () => [
-    get("get /v1/tasks/{id}", { id: text })
-      .catch(() => get("get /v1/tasks/{id}/history", { id: text }))
-      .then((found) => task({ id: text, ...found })),
-    get("get /v1/jobs/{id}", { id: text }).then(job),
-    get("get /v1/runs/{id}", { id: text }).then(run),
-    get("get /v1/dead-letters/{id}", { id: text }).then(toResult(t.deadLetter, "dead-letters")),
-  ];
-  const matchingNames = (kind: string, items: { name: string }[], href: (name: string) => string) =>
+  const matching = (kind: string, items: { name: string }[], href: (name: string) => string) =>
     items
       .filter(({ name }) => contains(name, text))
       .slice(0, LIMIT)
       .map(({ name }) => ({ kind, title: name, href: href(name) }));
-
-  const lookups = await Promise.allSettled<SearchResult | SearchResult[]>([
-    ...(/^[\da-f]{8}-\S{27,}$/i.test(text) ? byId() : []),
-    ...byFilter({ key: text.replace(/^key:(?=.)/, "") }),
-    // Finished tasks are indexed by their exact name only.
-    get("get /v1/tasks", { name: text, limit: LIMIT }).then(({ tasks }) => tasks.map(task)),
-    ...(/.=./.test(text) ? byFilter({ label: [text] }) : []),
-    ...byFilter({ name_prefix: text }),
-    get("get /v1/labels", { prefix: text, limit: LIMIT }).then(({ labels }) =>
-      labels.map(({ label }) => ({ kind: t.label, title: label, href: listLink("tasks", { label }) })),
-    ),
-    get("get /v1/queues", {}).then(({ queues }) =>
-      matchingNames(t.queue, queues, (queue) => listLink("jobs", { queue })),
-    ),
-    get("get /v1/workflows", { limit: 1000 }).then(({ workflows }) =>
-      matchingNames(t.workflow, workflows, (name) => link("workflows", name)),
-    ),
-    get("get /v1/destinations", {}).then(({ destinations }) =>
-      matchingNames(t.destinations.destination, destinations, (name) => listLink("destinations", { name })),
-    ),
-  ]);
-  const found = lookups.flatMap((lookup) => (lookup.status === "fulfilled" ? lookup.value : []));
+  const labels = get("get /v1/labels", { prefix: text, limit: LIMIT }).then(({ labels }) =>
+    labels.map(({ label }) => ({ kind: t.label, title: label, href: listLink("search", { q: label }) })),
+  );
+  const queues = get("get /v1/queues", {}).then(({ queues }) =>
+    matching(t.queue, queues, (name) => link("queues", name)),
+  );
+  const workflows = get("get /v1/workflows", { limit: 1000 }).then(({ workflows }) =>
+    matching(t.workflow, workflows, (name) => link("workflows", name)),
+  );
+  const destinations = get("get /v1/destinations", {}).then(({ destinations }) =>
+    matching(t.destinations.destination, destinations, (name) => listLink("destinations", { name })),
+  );
   return [
-    ...new Map(found.map((result) => ["href" in result && result.href, result])).values(),
-    { kind: t.filter, title: t.shell.nameContainsSearch(text), href: listLink("tasks", { name_part: text }) },
+    [t.labels, labels],
+    [t.queues, queues],
+    [t.workflowsTitle, workflows],
+    [t.destinationsTitle, destinations],
   ];
+}
+
+/** Searches the server. `gaps` describes each source that failed or was not read in full. */
+export async function searchRemote(text: string, signal: AbortSignal) {
+  const gaps: string[] = [];
+  const items = call("get /v1/search", { q: text }, undefined, { signal }).then(({ results, incomplete }) => {
+    gaps.push(...incomplete.map(describeGap));
+    const first = results.slice(0, LIMIT).map((result) => ({
+      kind: t.search.kinds[result.kind],
+      title: titleOf(result),
+      detail: result.name && result.key,
+      state: result.state,
+      href: link(PAGE_OF_KIND[result.kind], result.id),
+    }));
+    const all = { kind: t.search.title, title: t.search.showAll(text), href: listLink("search", { q: text }) };
+    return results.length > 1 ? [all, ...first] : first;
+  });
+  const found = await Promise.all(
+    [[t.search.items, items] as const, ...lookUpNames(text, signal)].map(([source, lookup]) =>
+      lookup.catch((error: Error) => {
+        gaps.push(`${source}: ${error.message}`);
+        return [];
+      }),
+    ),
+  );
+  const name = `${text}*`;
+  const results: SearchResult[] = [
+    ...found.flat(),
+    { kind: t.filter, title: t.shell.nameContainsSearch(text), href: listLink("tasks", { name_part: text }) },
+    { kind: t.filter, title: t.shell.nameStartsSearch(t.jobsTitle, text), href: listLink("jobs", { name }) },
+    { kind: t.filter, title: t.shell.nameStartsSearch(t.runs, text), href: listLink("runs", { name }) },
+  ];
+  return { results, gaps };
 }

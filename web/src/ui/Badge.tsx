@@ -15,6 +15,8 @@ const TONES = {
     "under_replicated",
     "missed",
     "merged",
+    "no_worker",
+    "no_handler",
   ],
   bad: ["dead", "failed", "down", "lost", "no_leader", "expired", "timed_out", "disk_low", "stalled", "corrupt"],
 };

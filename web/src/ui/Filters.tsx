@@ -38,6 +38,7 @@ export function Filters({ filters }: { filters: Filter[] }) {
     <form
       ref={ref}
       role="search"
+      aria-label={t.filters}
       className="filters"
       onChange={(event) => event.target instanceof HTMLSelectElement && apply()}
       onSubmit={(event) => {

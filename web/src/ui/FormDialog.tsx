@@ -9,8 +9,11 @@ import { ErrorNotice } from "./QueryView";
 import { showToast, type ActionResult } from "./Toasts";
 
 interface Props {
-  /** Also the label of the submit button. */
   title: string;
+  /** Defaults to the title, with the exceptions in `SUBMIT_LABELS`. */
+  submitLabel?: string;
+  /** Displayed before the buttons, where it stays visible while the form scrolls. */
+  footer?: ReactNode;
   submit: (values: FormValues) => Promise<ActionResult>;
   /** Called with the initial values, and after each change. */
   onChange?: (values: FormValues) => void;
@@ -20,8 +23,11 @@ interface Props {
   children: ReactNode;
 }
 
+// Users would mistake a plain "Cancel" for the button that closes the dialog.
+const SUBMIT_LABELS = { [t.cancel]: t.confirmCancel, [t.edit]: t.save };
+
 /** A dialog that stays open, keeping the user's input, until the server accepts the request. */
-export function FormDialog({ title, submit, onChange, danger, disabled, wide, children }: Props) {
+export function FormDialog({ title, submitLabel, footer, submit, onChange, danger, disabled, wide, children }: Props) {
   const ref = useRef<HTMLFormElement>(null);
   const values = () => new FormValues(new FormData(ref.current!));
   useEffect(() => onChange?.(values()), []);
@@ -52,12 +58,12 @@ export function FormDialog({ title, submit, onChange, danger, disabled, wide, ch
         {children}
         <footer>
           <ErrorNotice error={error} />
+          {footer}
           <button type="button" onClick={closeDialog}>
             {t.close}
           </button>
           <button className={danger ? "danger" : "primary"} disabled={disabled} aria-busy={isPending}>
-            {/* Users would mistake a plain "Cancel" for the button that closes the dialog. */}
-            {title === t.cancel ? t.confirmCancel : title}
+            {submitLabel ?? SUBMIT_LABELS[title] ?? title}
           </button>
         </footer>
       </form>

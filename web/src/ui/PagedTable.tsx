@@ -51,8 +51,9 @@ type Props<T, Row> = Omit<ComponentProps<typeof Table<Row>>, "rows"> & {
 
 /** A table with one page of a list query, followed by pagination buttons. */
 export function PagedTable<T extends Cursors, Row>({ query, rows, empty, ...table }: Props<T, Row>) {
-  const { namespace: _namespace, step: _step, ...filters } = route.use().search;
-  const filter = queryString(filters);
+  const { id, search } = route.use();
+  // On the page of one object, the other parameters do not filter this table.
+  const filter = queryString(id ? { cursor: search.cursor } : { ...search, namespace: undefined });
   const emptyState = (page: T) =>
     page.next ? <EmptyState text={t.noMatchesOnPage} /> : filter ? <EmptyState text={t.noMatches} /> : empty;
   return (

@@ -9,6 +9,13 @@ export type Column<Row> = [
   width?: number,
 ];
 
+/** Checkboxes in a first column. The values are row keys. */
+interface Selection {
+  selectable: string[];
+  selected: string[];
+  onChange: (selected: string[]) => void;
+}
+
 interface Props<Row> {
   label: string;
   rows: Row[];
@@ -19,7 +26,15 @@ interface Props<Row> {
   actionsWidth?: number;
   /** Content that spans all columns below a row. */
   expansion?: (row: Row) => ReactNode;
+  selection?: Selection | false;
   empty?: ReactNode;
+}
+
+function SelectBox({ selection, keys, label }: { selection: Selection; keys: string[]; label: string }) {
+  const checked = keys.length > 0 && keys.every((key) => selection.selected.includes(key));
+  const others = selection.selected.filter((key) => !keys.includes(key));
+  const toggle = () => selection.onChange(checked ? others : [...others, ...keys]);
+  return <input type="checkbox" aria-label={label} checked={checked} onChange={toggle} />;
 }
 
 function setTooltipIfTruncated(cell: HTMLElement) {
@@ -38,6 +53,7 @@ export function Table<Row>({
   actions,
   actionsWidth = 3.5,
   expansion,
+  selection,
   empty,
 }: Props<Row>) {
   const [frozenRows, setFrozenRows] = useState<Row[]>();
@@ -55,7 +71,13 @@ export function Table<Row>({
   const visibleRows = frozenRows ?? rows;
   if (visibleRows.length === 0) return empty;
 
-  const widths = [...columns.map(([, , width = 2]) => width), ...(actions ? [actionsWidth] : [])];
+  // "Select all" must not select the rows that a frozen table does not display yet.
+  const visibleKeys = visibleRows.map((row) => String(rowKey(row)));
+  const widths = [
+    ...(selection ? [0.8] : []),
+    ...columns.map(([, , width = 2]) => width),
+    ...(actions ? [actionsWidth] : []),
+  ];
   return (
     <div
       ref={ref}
@@ -78,6 +100,15 @@ export function Table<Row>({
         </colgroup>
         <thead>
           <tr>
+            {selection && (
+              <td className="select">
+                <SelectBox
+                  selection={selection}
+                  keys={selection.selectable.filter((key) => visibleKeys.includes(key))}
+                  label={t.selectAll}
+                />
+              </td>
+            )}
             {columns.map(([title]) => (
               <th key={title} scope="col">
                 {title}
@@ -92,11 +123,19 @@ export function Table<Row>({
         </thead>
         <tbody>
           {visibleRows.map((visibleRow) => {
-            const row = latestByKey.get(rowKey(visibleRow));
+            const key = rowKey(visibleRow);
+            const row = latestByKey.get(key);
             const expanded = expansion?.(row ?? visibleRow);
             return (
-              <Fragment key={rowKey(visibleRow)}>
+              <Fragment key={key}>
                 <tr className={row ? undefined : "removed"}>
+                  {selection && (
+                    <td className="select">
+                      {selection.selectable.includes(String(key)) && (
+                        <SelectBox selection={selection} keys={[String(key)]} label={t.select(key)} />
+                      )}
+                    </td>
+                  )}
                   {columns.map(([title, cell]) => (
                     <td key={title} onPointerEnter={(event) => setTooltipIfTruncated(event.currentTarget)}>
                       {cell(row ?? visibleRow)}
@@ -106,7 +145,8 @@ export function Table<Row>({
                 </tr>
                 {expanded && (
                   <tr className="expansion">
-                    <td colSpan={widths.length}>{expanded}</td>
+                    {selection && <td />}
+                    <td colSpan={widths.length - (selection ? 1 : 0)}>{expanded}</td>
                   </tr>
                 )}
               </Fragment>

@@ -17,18 +17,14 @@ export function ClientForm({ client }: { client?: Api["ClientAccount"] }) {
   async function submit(values: FormValues) {
     const name = values.raw("name").trim();
     if (!client) await assertNameUnused(name, isRegistered(name));
-    await call(
-      "put /v1/clients/{name}",
-      { name },
-      {
-        password: values.raw("password"),
-        roles: splitList(values.raw("roles")),
-        callback: readCallback(values, client?.callback),
-        limits: client?.limits,
-        retry: client?.retry,
-        dead_letters: client?.dead_letters,
-      },
-    );
+    await call("put /v1/clients/{name}", { name }, {
+      password: values.raw("password"),
+      roles: splitList(values.raw("roles")),
+      callback: readCallback(values, client?.callback),
+      limits: client?.limits,
+      retry: client?.retry,
+      dead_letters: values.text("dead_letters"),
+    } satisfies Record<keyof Api["ClientSettings"], unknown>);
     return t.saved;
   }
   return (
@@ -45,6 +41,12 @@ export function ClientForm({ client }: { client?: Api["ClientAccount"] }) {
         required
       />
       <CallbackFields callback={client?.callback} hint={t.access.callbackHint} />
+      <Field
+        label={t.tasks.deadLetterCopies}
+        name="dead_letters"
+        initial={client?.dead_letters}
+        hint={t.access.deadLetterCopiesHint}
+      />
       {client && <p className="notice warn">{t.access.editHint}</p>}
     </FormDialog>
   );

@@ -8,6 +8,7 @@ import { navigate, link, queryString, type QueryParams } from "../../lib/route";
 import { isFinished } from "../../lib/states";
 import { t } from "../../texts";
 import { FormDialog } from "../../ui/FormDialog";
+import { Meter } from "../../ui/Meter";
 import { QueryView } from "../../ui/QueryView";
 import { DialogButton } from "../../ui/buttons";
 import { Select } from "../../ui/fields";
@@ -31,19 +32,30 @@ export function BulkButton(props: Props) {
   return usePermissions().change() && <DialogButton label={t.bulk.changeAll} dialog={<BulkForm {...props} />} />;
 }
 
-async function dryRun(operation: BulkOperation, request: Api["TaskBulkRequest"], signal: AbortSignal): Promise<number> {
-  let change = await call(operation, {}, { ...request, dry_run: true });
+/** Polls a bulk change until it ends, and throws unless it is done. An aborted `signal` stops it. */
+async function waitForEnd(change: Api["BulkChange"], signal?: AbortSignal, onProgress?: (done: number) => void) {
   while (change.state === "running") {
+    onProgress?.(change.done);
     await new Promise((resolve) => setTimeout(resolve, 250));
-    change = await call(signal.aborted ? "post /v1/bulk/{id}/stop" : "get /v1/bulk/{id}", { id: change.id });
+    change = await call(signal?.aborted ? "post /v1/bulk/{id}/stop" : "get /v1/bulk/{id}", { id: change.id });
   }
   if (change.state !== "done") throw new Error(change.error ?? change.state);
-  return change.found;
+  return change;
 }
 
-/** Applies an action to all matching items. Submitting is disabled until a dry run finds some. */
-function BulkForm({ resource, filter }: Props) {
-  const [verb, setVerb] = useState<Verb>(filter.finished || isFinished(filter) ? "retry" : VERBS[resource][0]);
+async function dryRun(operation: BulkOperation, request: Api["TaskBulkRequest"], signal: AbortSignal): Promise<number> {
+  return (await waitForEnd(await call(operation, {}, { ...request, dry_run: true }), signal)).found;
+}
+
+/**
+ * Applies an action to all matching items. Submitting is disabled until a dry run finds some. With
+ * `only`, the dialog displays the progress itself instead of opening the list of bulk changes.
+ */
+export function BulkForm({ resource, filter, only }: Props & { only?: "retry" }) {
+  const [verb, setVerb] = useState<Verb>(
+    only ?? (filter.finished || isFinished(filter) ? "retry" : VERBS[resource][0]),
+  );
+  const [done, setDone] = useState<number>();
   const idempotency = useIdempotencyKey();
   const operation = `post /v1/${resource}/${verb}` as BulkOperation;
   const conditions = [...new URLSearchParams(queryString(filter))];
@@ -56,22 +68,26 @@ function BulkForm({ resource, filter }: Props) {
     gcTime: 0,
   });
 
+  const noun = resource.slice(0, -1);
   async function submit() {
-    await call(operation, {}, request, idempotency);
+    const started = await call(operation, {}, request, idempotency);
+    if (only) {
+      const change = await waitForEnd(started, undefined, setDone);
+      return t.bulk.retried(change.done, change.found - change.done, noun);
+    }
     navigate(link("bulk"));
     return t.bulk.started;
   }
   const irreversible = verb !== "pause" && verb !== "resume";
-  const noun = resource.slice(0, -1);
   return (
     <FormDialog
-      title={t.bulk.changeAll}
+      title={only ? t.retry : t.bulk.changeAll}
       submit={submit}
-      danger={irreversible}
+      danger={irreversible && !only}
       disabled={!count.data}
-      onChange={(values) => setVerb(values.choice<Verb>("action")!)}
+      onChange={(values) => setVerb(only ?? values.choice<Verb>("action")!)}
     >
-      <Select label={t.action} name="action" options={VERBS[resource]} initial={verb} />
+      {!only && <Select label={t.action} name="action" options={VERBS[resource]} initial={verb} />}
       <p>{conditions.map(([name, value]) => `${humanize(name)}: ${value}`).join(" · ") || t.bulk.noFilter(noun)}</p>
       <QueryView query={count}>
         {(found) => (
@@ -81,6 +97,8 @@ function BulkForm({ resource, filter }: Props) {
           </p>
         )}
       </QueryView>
+      {only && <small>{t.bulk.retrySkips}</small>}
+      {done !== undefined && <Meter value={done} max={count.data} />}
     </FormDialog>
   );
 }

@@ -1,14 +1,14 @@
 import { useQuery } from "@tanstack/react-query";
 import { useState } from "react";
 import { call } from "../../api/client";
-import type { Api } from "../../api/types";
+import type { Api, ParamsOf } from "../../api/types";
 import { millis } from "../../lib/time";
 import { t } from "../../texts";
 import { FormDialog } from "../../ui/FormDialog";
 import { QueryView } from "../../ui/QueryView";
 import { Meter } from "../../ui/Meter";
 
-export type DeadLetterFilter = Record<string, string | undefined>;
+export type DeadLetterFilter = NonNullable<ParamsOf<"get /v1/dead-letters">>;
 
 type PageAction = (filter: Api["DeadLetterFilter"]) => Promise<{ count: number; next?: string | null }>;
 

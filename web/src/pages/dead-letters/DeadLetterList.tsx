@@ -2,15 +2,15 @@ import type { UseQueryResult } from "@tanstack/react-query";
 import { useApi } from "../../api/queries";
 import { usePermissions } from "../../api/session";
 import type { ResponseOf } from "../../api/types";
-import { humanize } from "../../lib/format";
+import { humanize, splitList } from "../../lib/format";
 import { queryString, linkWithParams, route } from "../../lib/route";
 import { t } from "../../texts";
+import { CauseTable } from "../../ui/CauseTable";
 import { type Filter, Filters } from "../../ui/Filters";
 import { ItemLink } from "../../ui/ItemLink";
 import { QueryView } from "../../ui/QueryView";
 import { Card, EmptyState, Page } from "../../ui/Page";
 import { PagedTable, usePaging } from "../../ui/PagedTable";
-import { Table } from "../../ui/Table";
 import { Time } from "../../ui/Time";
 import { DialogButton } from "../../ui/buttons";
 import { callbackUrl } from "../../ui/callback";
@@ -21,6 +21,8 @@ import { DeadLetterTarget } from "./DeadLetterTarget";
 
 const FILTERS: Filter[] = [
   NAME_FILTER,
+  { name: "key", label: t.key },
+  { name: "label", label: t.labels, placeholder: t.labelExample },
   { name: "class", label: t.deadLetters.failureClass },
   { name: "error", label: t.error },
   { name: "callback", label: t.callback },
@@ -30,8 +32,11 @@ const FILTERS: Filter[] = [
   { name: "failed_before", label: t.deadLetters.failedBefore, time: true },
 ];
 
-/** An error starts with the callback URL, which has its own column. */
-const withoutUrl = (error = "", url = "") => (error.startsWith(`${url}: `) ? error.slice(url.length + 2) : error);
+/** An error starts with the callback's origin, which has its own column. */
+const withoutUrl = (error = "", url = "") => {
+  const [origin = ""] = error.split(": ", 1);
+  return origin.includes("://") && url.startsWith(origin) ? error.slice(origin.length + 2) : error;
+};
 
 export function DeadLetterList() {
   const can = usePermissions();
@@ -40,6 +45,7 @@ export function DeadLetterList() {
     ...Object.fromEntries(FILTERS.map(({ name }) => [name, search[name]])),
     name: undefined,
     ...nameFilter(search.name),
+    label: splitList(search.label),
   };
   const query = useApi("get /v1/dead-letters", { ...filter, ...usePaging() }, { live: true });
   const causes = useApi("get /v1/dead-letters/groups", filter, { pollMs: 15_000, enabled: !search.cursor });
@@ -82,34 +88,19 @@ function Causes({ query }: { query: UseQueryResult<ResponseOf<"get /v1/dead-lett
       {({ groups, complete }) =>
         groups.length > 0 && (
           <Card title={t.deadLetters.mostCommonCauses}>
-            <Table
+            <CauseTable
               label={t.deadLetters.mostCommonCauses}
               rows={groups.slice(0, 10)}
               rowKey={(group) => group.example}
-              columns={[
-                [
-                  t.deadLetters.count,
-                  (group) => (
-                    <a href={linkWithParams({ class: group.class, callback: group.callback, error: group.error })}>
-                      {!complete && t.accuracy.at_least}
-                      {t.deadLetters.total(group.count)}
-                    </a>
-                  ),
-                  3,
-                ],
-                [
-                  t.error,
-                  (group) => (
-                    <span className="wrap">
-                      <span className="badge bad">{humanize(group.class)}</span>{" "}
-                      {withoutUrl(group.error, group.callback)}
-                    </span>
-                  ),
-                  8,
-                ],
-                [t.callback, (group) => <span className="wrap">{group.callback}</span>, 5],
-                [t.deadLetters.latest, (group) => <Time brief at={group.last_failed} />],
-              ]}
+              complete={complete}
+              count={(group) => t.deadLetters.total(group.count)}
+              href={(group) => linkWithParams({ class: group.class, callback: group.callback, error: group.error })}
+              error={(group) => (
+                <>
+                  <span className="badge bad">{humanize(group.class)}</span> {withoutUrl(group.error, group.callback)}
+                </>
+              )}
+              source={[t.callback, (group) => <span className="wrap">{group.callback}</span>, 3]}
             />
           </Card>
         )

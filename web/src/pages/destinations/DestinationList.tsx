@@ -10,8 +10,9 @@ import { EmptyState, Page } from "../../ui/Page";
 import { PAGE_SIZE, Pager } from "../../ui/PagedTable";
 import { QueryView } from "../../ui/QueryView";
 import { Table } from "../../ui/Table";
-import { ConfirmButton, DialogButton, PauseResumeButton } from "../../ui/buttons";
-import { DestinationForm, isBroker, RotateSecrets } from "./forms";
+import { ActionButton, ConfirmButton, DialogButton, PauseResumeButton } from "../../ui/buttons";
+import { AllowedNetworks } from "./AllowedNetworks";
+import { DestinationForm, isBroker, RotateSecrets, testDestination } from "./forms";
 
 const lines = (...texts: (string | 0)[]) => texts.map((text, index) => text !== 0 && <div key={index}>{text}</div>);
 
@@ -24,7 +25,12 @@ export function DestinationList() {
   return (
     <Page
       title={t.destinationsTitle}
-      actions={can.administer && <DialogButton primary label={t.createDestination} dialog={<DestinationForm />} />}
+      actions={
+        <>
+          {can.manageCluster && <DialogButton label={t.destinations.allowedNetworks} dialog={<AllowedNetworks />} />}
+          {can.administer && <DialogButton primary label={t.createDestination} dialog={<DestinationForm />} />}
+        </>
+      }
     >
       <Filters filters={[{ name: "name", label: t.nameContains }]} />
       <QueryView query={query}>
@@ -47,7 +53,7 @@ export function DestinationList() {
                     {row.method} {row.url}
                   </span>
                 ),
-                4,
+                3.6,
               ],
               [
                 t.destinations.limits,
@@ -65,12 +71,13 @@ export function DestinationList() {
               ],
               [
                 t.destinations.credentials,
-                ({ secret_count, header_names, credential_names = [] }) => (
+                ({ secret_count, header_names, credential_names = [], mechanism }) => (
                   <div className="wrap">
                     {lines(
                       secret_count && t.destinations.secretCount(secret_count),
                       ...header_names,
                       ...credential_names,
+                      mechanism || 0,
                     )}
                   </div>
                 ),
@@ -78,7 +85,7 @@ export function DestinationList() {
               ],
               [t.destinations.allowedClients, (row) => row.allowed_clients.join(", "), 2.1],
             ]}
-            actionsWidth={4.6}
+            actionsWidth={5.3}
             actions={can.operate && ((row) => <Actions destination={row} />)}
             empty={
               name ? (
@@ -106,6 +113,7 @@ function Actions({ destination }: { destination: Api["Destination"] }) {
       <PauseResumeButton paused={paused} send={(verb) => call(`post /v1/destinations/{name}/${verb}`, { name })} />
       {usePermissions().administer && (
         <>
+          <ActionButton label={t.destinations.test} run={() => testDestination(name)} />
           <DialogButton label={t.edit} dialog={<DestinationForm destination={destination} />} />
           {!isBroker(destination.url) && (
             <DialogButton label={t.destinations.rotateSecrets} dialog={<RotateSecrets name={name} />} />

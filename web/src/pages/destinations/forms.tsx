@@ -1,3 +1,4 @@
+import { useMutation } from "@tanstack/react-query";
 import { useState } from "react";
 import { assertNameUnused } from "../../api/assertNameUnused";
 import { call } from "../../api/client";
@@ -6,19 +7,62 @@ import { splitList } from "../../lib/format";
 import { FormValues } from "../../lib/formValues";
 import { t } from "../../texts";
 import { FormDialog } from "../../ui/FormDialog";
+import { ErrorNotice } from "../../ui/QueryView";
 import { headersChanged, HeadersField, MethodField } from "../../ui/callback";
-import { Checkbox, Field, NumberField, TextArea } from "../../ui/fields";
+import { Checkbox, Field, NumberField, Select, TextArea } from "../../ui/fields";
 
 export const isBroker = (url: string) => /^((nats|kafka)(\+tls)?|amqps?):\/\//.test(url);
 
-/** Returns `undefined` to keep what is stored, unless a field is filled or removal is checked. */
-function brokerSection(values: FormValues, section: string, names: string[]) {
-  const filled = names.filter((name) => values.text(`${section}.${name}`));
-  if (filled.length === 0 && !values.checked(`${section}.remove`)) return undefined;
+const MECHANISMS = ["plain", "scram-sha-256", "scram-sha-512"];
+const BROKER_FIELDS = { credentials: ["username", "password", "token", "nkey"], tls: ["ca", "cert", "key"] };
+
+/**
+ * Returns `undefined` to keep what is stored. The server replaces a section as a whole, so a change
+ * must enter each stored value again, unless removal is checked.
+ */
+function brokerSection(values: FormValues, section: "credentials" | "tls", destination?: Api["Destination"]) {
+  const filled = BROKER_FIELDS[section].filter((name) => values.text(`${section}.${name}`));
+  const mechanism = values.text(`${section}.mechanism`);
+  if (!values.checked(`${section}.remove`)) {
+    const mechanismChanged = mechanism && destination?.mechanism && mechanism !== destination.mechanism;
+    if (filled.length === 0 && !mechanismChanged) return undefined;
+    const missing = BROKER_FIELDS[section]
+      .filter((name) => !filled.includes(name))
+      .map((name) => (section === "tls" ? `tls.${name}` : name))
+      .filter((name) => destination?.credential_names?.includes(name));
+    if (missing.length > 0) throw new Error(t.destinations.broker.enterAgain(missing));
+  }
+  if (mechanism && filled.includes("password")) filled.push("mechanism");
   return Object.fromEntries(filled.map((name) => [name, values.raw(`${section}.${name}`)]));
 }
 
-function BrokerFields({ url, stored = [] }: { url: string; stored?: string[] }) {
+/** PUT keeps omitted credentials and resets other omitted settings, so the type requires all. */
+function readDestination(values: FormValues, destination?: Api["Destination"]) {
+  const secret = values.text("secrets");
+  return {
+    url: values.raw("url").trim(),
+    method: values.text("method"),
+    timeout: values.text("timeout"),
+    secrets: secret ? [secret] : undefined,
+    headers: headersChanged(values, "headers", destination?.header_names) ? values.headers("headers") : undefined,
+    credentials: brokerSection(values, "credentials", destination),
+    tls: brokerSection(values, "tls", destination),
+    rate_limit: values.number("rate_limit"),
+    rate_period: values.text("rate_period"),
+    concurrency: values.number("concurrency"),
+    allowed_clients: splitList(values.raw("allowed_clients")),
+  } satisfies Record<keyof Api["NewDestination"], unknown>;
+}
+
+/** Tests the stored destination, or else `unsaved`. Throws if the test fails. */
+export async function testDestination(name: string, unsaved?: Api["NewDestination"]) {
+  const { ok, message, elapsed } = await call("post /v1/destinations/{name}/test", { name }, unsaved);
+  if (!ok) throw new Error(t.destinations.testFailed(message));
+  return t.destinations.testPassed(String(elapsed), message);
+}
+
+function BrokerFields({ url, destination }: { url: string; destination?: Api["Destination"] }) {
+  const stored = destination?.credential_names ?? [];
   const texts = t.destinations.broker;
   const hasStored = (isTls: boolean) => stored.some((name) => name.startsWith("tls.") === isTls);
   return (
@@ -28,7 +72,12 @@ function BrokerFields({ url, stored = [] }: { url: string; stored?: string[] }) 
         <Field label={texts.username} name="credentials.username" />
         <Field label={texts.password} name="credentials.password" type="password" autoComplete="new-password" />
         {url.startsWith("kafka") && (
-          <Field label={texts.mechanism} name="credentials.mechanism" hint={texts.mechanismHint} />
+          <Select
+            label={texts.mechanism}
+            name="credentials.mechanism"
+            options={MECHANISMS}
+            initial={destination?.mechanism}
+          />
         )}
       </div>
       {url.startsWith("nats") && (
@@ -55,29 +104,40 @@ export function DestinationForm({ destination }: { destination?: Api["Destinatio
   async function submit(values: FormValues) {
     const name = values.raw("name").trim();
     if (!destination) await assertNameUnused(name, call("get /v1/destinations/{name}", { name }));
-    const secret = values.text("secrets");
-    await call(
-      "put /v1/destinations/{name}",
-      { name },
-      {
-        url: values.raw("url").trim(),
-        method: values.text("method"),
-        timeout: values.text("timeout"),
-        // The server keeps omitted credentials, and resets other omitted settings.
-        secrets: secret ? [secret] : undefined,
-        headers: headersChanged(values, "headers", destination?.header_names) ? values.headers("headers") : undefined,
-        credentials: brokerSection(values, "credentials", ["username", "password", "mechanism", "token", "nkey"]),
-        tls: brokerSection(values, "tls", ["ca", "cert", "key"]),
-        rate_limit: values.number("rate_limit"),
-        rate_period: values.text("rate_period"),
-        concurrency: values.number("concurrency"),
-        allowed_clients: splitList(values.raw("allowed_clients")),
-      },
-    );
+    await call("put /v1/destinations/{name}", { name }, readDestination(values, destination));
     return t.saved;
   }
+  const test = useMutation({
+    mutationFn: async (values: FormValues) =>
+      testDestination(values.raw("name").trim(), readDestination(values, destination)),
+  });
+  const footer = (
+    <>
+      <ErrorNotice error={test.error} />
+      {test.data && (
+        <p role="status" className="notice good">
+          {test.data}
+        </p>
+      )}
+      <button
+        type="button"
+        className="aside"
+        aria-busy={test.isPending}
+        onClick={({ currentTarget: { form } }) =>
+          form!.reportValidity() && test.mutate(new FormValues(new FormData(form!)))
+        }
+      >
+        {t.destinations.test}
+      </button>
+    </>
+  );
   return (
-    <FormDialog title={destination ? t.edit : t.createDestination} submit={submit}>
+    <FormDialog
+      title={destination ? t.edit : t.createDestination}
+      submit={submit}
+      footer={footer}
+      onChange={test.reset}
+    >
       <div className="fields">
         <Field label={t.name} name="name" initial={destination?.name} readOnly={Boolean(destination)} required />
         {!isBroker(url) && <MethodField name="method" initial={destination?.method} />}
@@ -90,9 +150,7 @@ export function DestinationForm({ destination }: { destination?: Api["Destinatio
         onChange={(event) => setUrl(event.target.value.trim())}
         required
       />
-      {(isBroker(url) || destination?.credential_names) && (
-        <BrokerFields url={url} stored={destination?.credential_names} />
-      )}
+      {(isBroker(url) || destination?.credential_names) && <BrokerFields url={url} destination={destination} />}
       <HeadersField name="headers" stored={destination?.header_names} />
       {!isBroker(url) && (
         <Field

@@ -1,7 +1,7 @@
 import { useApi, useRefetchOnChange } from "../../api/queries";
 import type { Api } from "../../api/types";
 import { formatLabels } from "../../lib/format";
-import { listLink, linkWithParams, route } from "../../lib/route";
+import { link, linkWithParams, route } from "../../lib/route";
 import { isUnstarted } from "../../lib/states";
 import { t } from "../../texts";
 import { Badge } from "../../ui/Badge";
@@ -13,9 +13,11 @@ import { Card, Code, Collapsible, EmptyState, DetailList, Page } from "../../ui/
 import { Table } from "../../ui/Table";
 import { Time } from "../../ui/Time";
 import { Elapsed } from "../../ui/Elapsed";
+import { Waiting } from "../../ui/Waiting";
 import { RescheduleButton } from "../../ui/itemForm";
 import { PayloadCard } from "../../ui/payload";
 import { JobActions, jobState } from "./JobActions";
+import { JobTimeline } from "./JobTimeline";
 import { LogView } from "./LogView";
 
 export function JobPage({ id }: { id: string }) {
@@ -39,21 +41,37 @@ export function JobPage({ id }: { id: string }) {
       <QueryView query={query}>
         {(job) => (
           <>
+            <Waiting
+              cause={job.waiting_on}
+              item={{ ...job, resource: "jobs", title: titleOf(job), mayControl: job.may_control }}
+              error={job.state === "retrying" ? job.last_attempt?.error : undefined}
+              attempt={job.attempt}
+              attemptsMax={job.attempts_max}
+            />
             <div className="columns">
               <Card title={t.details}>
                 <DetailList
                   items={[
                     [t.id, <code>{job.id}</code>],
                     [t.key, job.key],
-                    [t.queue, <a href={listLink("jobs", { queue: job.queue })}>{job.queue}</a>],
+                    [t.queue, <a href={link("queues", job.queue)}>{job.queue}</a>],
+                    [t.workflows.concurrencyKey, job.concurrency_key],
                     [t.jobs.command, job.command && <code>{[job.command].flat().join(" ")}</code>],
                     [t.jobs.handler, job.handler],
                     [t.jobs.image, job.container?.image],
                     [t.run, job.run && <ItemLink page="runs" item={{ id: job.run }} />],
+                    [t.jobs.parent, job.parent && <ItemLink page="jobs" item={{ id: job.parent }} />],
                     [t.task, job.task && !job.run && <ItemLink page="tasks" item={{ id: job.task }} />],
                     [t.created, <Time at={job.created} />],
-                    [t.due, job.due && !job.ended && job.state !== "running" && <Time at={job.due} />],
+                    [
+                      t.due,
+                      job.due && !job.ended && job.state !== "running" && job.state !== "waiting" && (
+                        <Time at={job.due} />
+                      ),
+                    ],
                     [t.ended, job.ended && <Time at={job.ended} />],
+                    [t.cancelledBy, job.cancelled_by],
+                    [t.error, job.state === "failed" && job.failure?.error],
                     [t.attempt, <Meter value={job.attempt} max={job.attempts_max} />],
                     [t.client, job.client],
                     [t.labels, formatLabels(job.labels).length > 0 && <Labels page="jobs" labels={job.labels} />],
@@ -65,9 +83,12 @@ export function JobPage({ id }: { id: string }) {
               <PayloadCard source={job} />
             </div>
             {job.last_attempt ? (
-              <JobAttempts id={job.id} last={job.last_attempt} />
+              <JobAttempts job={job} last={job.last_attempt} />
             ) : (
-              job.state === "queued" && <EmptyState text={t.jobs.notStarted} command="boomerang-worker --allow-shell" />
+              job.command &&
+              job.waiting_on?.reason === "no_worker" && (
+                <EmptyState text={t.jobs.notStarted} command="boomerang-worker --allow-shell" />
+              )
             )}
           </>
         )}
@@ -76,8 +97,9 @@ export function JobPage({ id }: { id: string }) {
   );
 }
 
-/** Lists the attempts, followed by the log of the selected one. */
-function JobAttempts({ id, last }: { id: string; last: Api["JobAttempt"] }) {
+/** Shows the timeline of a job that has steps, the attempts, and the log of the selected one. */
+function JobAttempts({ job, last }: { job: Api["Job"]; last: Api["JobAttempt"] }) {
+  const { id } = job;
   const query = useApi("get /v1/jobs/{id}/attempts", { id }, { pollMs: false });
   // Earlier attempts no longer change. The last one comes from the job, so the two always agree.
   useRefetchOnChange(query, last.claim);
@@ -88,6 +110,7 @@ function JobAttempts({ id, last }: { id: string; last: Api["JobAttempt"] }) {
     <QueryView query={query}>
       {() => (
         <>
+          {job.step_count > 0 && <JobTimeline job={job} attempts={attempts} />}
           <Card title={t.attempts}>
             <Table
               label={t.attempts}

@@ -1,3 +1,4 @@
+import type { ReactNode } from "react";
 import { call } from "../../api/client";
 import { useApi } from "../../api/queries";
 import { usePermissions } from "../../api/session";
@@ -13,49 +14,57 @@ import { Time } from "../../ui/Time";
 import { ActionButton, ConfirmButton } from "../../ui/buttons";
 
 export function WorkerList() {
-  const can = usePermissions();
-  const query = useApi("get /v1/workers", usePaging(), { pollMs: 2000 });
   return (
     <Page title={t.workers}>
-      <PagedTable
-        label={t.workers}
-        query={query}
-        rows={(page) => page.workers}
-        rowKey={(worker) => worker.id}
-        columns={[
-          [
-            t.jobs.worker,
-            ({ id, profile }) => (
-              <a title={profile.host} href={listLink("jobs", { worker_id: id })}>
-                {id}
-              </a>
-            ),
-            2.3,
-          ],
-          [t.state, (worker) => <Badge state={worker.state} />],
-          [
-            t.jobs.running,
-            ({ id, load, profile }) => (
-              <a href={listLink("jobs", { worker_id: id, state: "running" })}>
-                <Meter value={load.jobs?.length ?? 0} max={profile.slots} />
-              </a>
-            ),
-            2.4,
-          ],
-          [
-            t.jobs.load,
-            ({ load }) =>
-              t.jobs.loadOf(formatNumber((load.cpu_millis ?? 0) / 1000), formatBytes(load.memory_bytes ?? 0)),
-            3,
-          ],
-          [t.queues, (worker) => worker.profile.queues?.join(", "), 1.8],
-          [t.jobs.lastPoll, (worker) => <Time brief at={worker.last_poll} />],
-          [t.jobs.lastHeartbeat, (worker) => <Time brief at={worker.last_heartbeat} />],
-        ]}
-        actions={can.operate && ((worker) => <Actions worker={worker} />)}
-        empty={<EmptyState text={t.jobs.noWorkers} command="boomerang-worker --allow-shell" />}
-      />
+      <WorkerTable empty={<EmptyState text={t.jobs.noWorkers} command="boomerang-worker --allow-shell" />} />
     </Page>
+  );
+}
+
+/** All workers, or those that poll `queue`. */
+export function WorkerTable({ queue, empty }: { queue?: string; empty: ReactNode }) {
+  const can = usePermissions();
+  const query = useApi("get /v1/workers", { queue, ...usePaging() }, { pollMs: 2000 });
+  return (
+    <PagedTable
+      label={t.workers}
+      query={query}
+      rows={(page) => page.workers}
+      rowKey={(worker) => worker.id}
+      columns={[
+        [
+          t.jobs.worker,
+          ({ id, profile }) => (
+            <a title={profile.host} href={listLink("jobs", { worker_id: id })}>
+              {id}
+            </a>
+          ),
+          2.3,
+        ],
+        [t.state, (worker) => <Badge state={worker.state} />, 1.8],
+        [t.version, (worker) => worker.profile.version, 1.4],
+        [
+          t.jobs.running,
+          ({ id, load, profile }) => (
+            <a href={listLink("jobs", { worker_id: id, state: "running" })}>
+              <Meter value={load.jobs?.length ?? 0} max={profile.slots} />
+            </a>
+          ),
+          2.4,
+        ],
+        [
+          t.jobs.load,
+          ({ load }) => t.jobs.loadOf(formatNumber((load.cpu_millis ?? 0) / 1000), formatBytes(load.memory_bytes ?? 0)),
+          2.9,
+        ],
+        [t.queues, (worker) => worker.profile.queues?.join(", "), 1.8],
+        [t.jobs.lastPoll, (worker) => <Time brief at={worker.last_poll} />, 1.8],
+        [t.jobs.lastHeartbeat, (worker) => <Time brief at={worker.last_heartbeat} />],
+      ]}
+      actionsWidth={2.7}
+      actions={can.operate && ((worker) => <Actions worker={worker} />)}
+      empty={empty}
+    />
   );
 }
 

@@ -1,15 +1,16 @@
 import { useApi } from "../../api/queries";
 import { type Permissions, usePermissions } from "../../api/session";
+import type { Api } from "../../api/types";
 import { link, listLink } from "../../lib/route";
 import { t } from "../../texts";
 import { QueryView } from "../../ui/QueryView";
 
 export const overdueLink = () => listLink("tasks", { state: "unfinished", due_before: new Date().toISOString() });
 
-function alarmLink(kind: string, can: Permissions) {
+function alarmLink({ kind, subject }: Api["Alarm"], can: Permissions) {
   if (kind === "overdue") return overdueLink();
   if (kind === "dead_letters") return link("dead-letters");
-  if (kind === "no_handler") return link("workers");
+  if (kind === "no_worker" || kind === "no_handler") return link("queues", subject ?? "");
   if (kind === "quota") return link("quotas");
   return can.manageCluster ? link("cluster") : undefined;
 }
@@ -23,12 +24,12 @@ export function Alarms() {
       {({ alarms }) =>
         alarms.length === 0
           ? !query.error && <p className="notice good">{t.overview.noAlarms}</p>
-          : alarms.map(({ kind, severity, text, advice }, index) => (
-              <div key={index} className={`notice ${severity === "critical" ? "bad" : "warn"}`}>
-                <a href={alarmLink(kind, can)}>
-                  <strong>{text}</strong>
+          : alarms.map((alarm, index) => (
+              <div key={index} className={`notice ${alarm.severity === "critical" ? "bad" : "warn"}`}>
+                <a href={alarmLink(alarm, can)}>
+                  <strong>{alarm.text}</strong>
                 </a>
-                <p>{advice}</p>
+                <p>{alarm.advice}</p>
               </div>
             ))
       }

@@ -4,11 +4,15 @@ import { t } from "../../texts";
 import { Page } from "../../ui/Page";
 import { DialogButton } from "../../ui/buttons";
 import { NodeTable } from "../cluster/NodeTable";
+import { Failures } from "../jobs/Failures";
+import { SearchBox } from "../search/SearchBox";
 import { CreateTask } from "../tasks/forms";
 import { Alarms } from "./Alarms";
 import { Histogram } from "./Histogram";
 import { Rates } from "./Rates";
 import { BusiestQueues, WorkTiles } from "./work";
+
+const CAUSES_MAX = 5;
 
 export function Overview() {
   const can = usePermissions();
@@ -17,6 +21,7 @@ export function Overview() {
       title={t.overviewTitle}
       actions={can.create && <DialogButton primary label={t.createTask} dialog={<CreateTask />} />}
     >
+      {can.view && <SearchBox />}
       <Alarms />
       {can.view && (
         <>
@@ -27,6 +32,7 @@ export function Overview() {
             <Histogram title={t.overview.nextWeek} bucket={6 * HOUR} buckets={28} />
           </div>
           <BusiestQueues />
+          <Failures groupsMax={CAUSES_MAX} />
         </>
       )}
       {can.manageCluster && <NodeTable />}

@@ -1,59 +1,42 @@
-import type { ReactNode } from "react";
 import { useApi } from "../../api/queries";
 import type { Api } from "../../api/types";
-import { formatNumber, sum } from "../../lib/format";
+import { formatNumber } from "../../lib/format";
 import { link, listLink } from "../../lib/route";
 import { t } from "../../texts";
 import { Card } from "../../ui/Page";
 import { ErrorNotice, QueryView, useLastError } from "../../ui/QueryView";
 import { Table } from "../../ui/Table";
-import { QUEUE_COLUMNS } from "../jobs/QueueList";
+import { Tile } from "../../ui/Tile";
+import { QUEUE_COLUMNS } from "../queues/QueueList";
+import { formatCount, JOB_COUNTS, type JobCount } from "../queues/counts";
 import { useApprovalCount } from "../workflows/approvals";
 
 const QUEUES_MAX = 5;
-
-function Tile({
-  title,
-  href,
-  value = "–",
-  tone,
-  note,
-}: {
-  title: string;
-  href: string;
-  value?: string;
-  tone?: string | false;
-  note?: ReactNode;
-}) {
-  return (
-    <a className="card tile" href={href}>
-      <h2>{title}</h2>
-      <p>
-        <b className={tone || undefined}>{value}</b> {note}
-      </p>
-    </a>
-  );
-}
 
 /** Totals of jobs, workers and pending approvals. */
 export function WorkTiles() {
   const queues = useApi("get /v1/queues", {});
   const workers = useApi("get /v1/workers", { limit: 1000 }, { pollMs: 10_000 });
   const approvals = useApprovalCount();
-  const jobs = (count: keyof Api["QueueCounts"]) =>
-    queues.data && formatNumber(sum(queues.data.queues.map(({ counts }) => counts[count])));
+  const jobs = (count: JobCount) => queues.data && formatCount(count, queues.data.queues);
+  const { backlog, notDue, running, failed } = JOB_COUNTS;
   const dead = workers.data?.workers.filter(({ state }) => state === "dead").length ?? 0;
   const alive = workers.data && formatNumber(workers.data.workers.length - dead) + (workers.data.next ? "+" : "");
   return (
     <>
       <div className="tiles" aria-busy={queues.isPending || workers.isPending}>
-        <Tile title={t.overview.pendingJobs} href={link("queues")} value={jobs("pending")} />
-        <Tile title={t.overview.runningJobs} href={listLink("jobs", { state: "running" })} value={jobs("running")} />
+        <Tile
+          title={t.overview.jobBacklog}
+          href={link("queues")}
+          value={jobs(backlog)}
+          note={queues.data && t.overview.notDue(jobs(notDue)!)}
+        />
+        <Tile title={t.overview.runningJobs} href={listLink("jobs", { state: "running" })} value={jobs(running)} />
         <Tile
           title={t.overview.failedJobs}
-          href={listLink("jobs", { state: "failed" })}
-          value={jobs("failed")}
-          tone={queues.data && jobs("failed") !== "0" && "bad"}
+          href={listLink("failures", { failed: "all" })}
+          value={jobs(failed)}
+          tone={queues.data && jobs(failed) !== "0" && "bad"}
         />
         <Tile
           title={t.workers}
@@ -73,10 +56,10 @@ export function WorkTiles() {
   );
 }
 
-/** The queues with the most pending, running and failed jobs. */
+/** The queues with the most due, running and failed jobs. */
 export function BusiestQueues() {
   const query = useApi("get /v1/queues", {});
-  const load = ({ counts }: Api["Queue"]) => counts.pending + counts.running + counts.failed;
+  const load = ({ counts }: Api["Queue"]) => counts.due + counts.running + counts.failed;
   return (
     <QueryView query={query}>
       {({ queues }) =>

@@ -34,7 +34,7 @@ test.each([
   fillField("Cron", "30 2 * * *\n0 9 * * *");
   await screen.findByText("about 30 2 * * *; 0 9 * * *");
   screen.getByText("DST: shifted");
-  await clickButton("Edit");
+  await clickButton("Save");
   await screen.findByText("Saved.");
   expect(requests.find(({ endpoint }) => endpoint.startsWith("PUT"))!.body).toMatchObject({
     ...unedited,

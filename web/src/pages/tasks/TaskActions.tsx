@@ -1,4 +1,4 @@
-import { call, useIdempotencyKey } from "../../api/client";
+import { call } from "../../api/client";
 import { usePermissions } from "../../api/session";
 import type { Api } from "../../api/types";
 import { FormValues } from "../../lib/formValues";
@@ -6,6 +6,7 @@ import { isFinished } from "../../lib/states";
 import { t } from "../../texts";
 import { FormDialog } from "../../ui/FormDialog";
 import { titleOf } from "../../ui/ItemLink";
+import { TriggerTask } from "../../ui/TriggerTask";
 import { ConfirmButton, DialogButton, PauseResumeButton } from "../../ui/buttons";
 import { Field } from "../../ui/fields";
 
@@ -40,21 +41,12 @@ export function TaskActions({ task }: { task: Task }) {
           send={(verb) => call(`post /v1/tasks/{id}/${verb}`, { id })}
         />
       )}
-      <DialogButton label={t.tasks.trigger} dialog={<Trigger task={task} />} />
+      <DialogButton
+        label={t.tasks.trigger}
+        dialog={<TriggerTask title={t.tasks.trigger} id={id} name={name} isRecurring={isRecurring(task)} />}
+      />
       <ConfirmButton danger label={t.cancel} question={t.tasks.cancelQuestion(name)} run={cancel} />
     </>
-  );
-}
-
-function Trigger({ task }: { task: Task }) {
-  const idempotency = useIdempotencyKey();
-  const name = titleOf(task);
-  const submit = () =>
-    call("post /v1/tasks/{id}/trigger", { id: task.id }, undefined, idempotency).then(() => t.tasks.dueNow);
-  return (
-    <FormDialog title={t.tasks.trigger} submit={submit}>
-      <p>{isRecurring(task) ? t.tasks.triggerExtra(name) : t.tasks.triggerEarly(name)}</p>
-    </FormDialog>
   );
 }
 

@@ -12,6 +12,7 @@ import { QueryView, useLastError } from "../../ui/QueryView";
 import { Meter } from "../../ui/Meter";
 import { Card, DetailList, Page } from "../../ui/Page";
 import { Time } from "../../ui/Time";
+import { Waiting } from "../../ui/Waiting";
 import { DialogButton } from "../../ui/buttons";
 import { Target } from "../../ui/callback";
 import { PayloadCard } from "../../ui/payload";
@@ -62,8 +63,17 @@ function Actions({ task }: { task: Api["Task"] }) {
 }
 
 function Details({ task }: { task: Api["Task"] }) {
+  const { id, state } = task;
+  const mayControl = usePermissions().change(task.client);
   return (
     <>
+      <Waiting
+        cause={task.waiting_on}
+        item={{ resource: "tasks", id, title: titleOf(task), state, isRecurring: isRecurring(task), mayControl }}
+        error={task.attempt > 1 ? task.last_failure?.error : undefined}
+        attempt={task.attempt}
+        attemptsMax={task.retry?.attempts}
+      />
       <div className="columns">
         <Card title={t.details}>
           <DetailList
@@ -73,6 +83,7 @@ function Details({ task }: { task: Api["Task"] }) {
               [t.created, <Time at={task.created} />],
               [t.due, task.due && <Time at={task.due} />],
               [t.ended, task.ended && <Time at={task.ended} />],
+              [t.cancelledBy, task.cancelled_by],
               [t.repeats, describeTimetable(task.timetable ?? { every: task.every })],
               [t.note, task.pause_note],
               [t.target, (task.callback || task.job) && <Target of={task} />],

@@ -36,7 +36,7 @@ test("an edit sends only changed fields with If-Match, and can be undone", async
   const requests = mockServer({ "PATCH v1/tasks/t1": () => ({ version: 4 }) });
   renderWithSession(<EditTask task={SAMPLE_TASK} />);
   fillField("Payload", "é");
-  await clickButton("Edit");
+  await clickButton("Save");
   (await screen.findByText("Undo")).click();
   await screen.findByText("Undone.");
   expect(requests.map(({ headers, body }) => [headers["If-Match"], body])).toEqual([
@@ -56,7 +56,7 @@ test.each([
     "retry.attempts",
   ]);
   fillField("Attempts", "5");
-  await clickButton("Edit");
+  await clickButton("Save");
   await screen.findByText("Saved.");
   expect(requests.map(({ body }) => body)).toEqual([{ retry: { attempts: 5 } }]);
 });
@@ -114,7 +114,7 @@ test("clearing the URL for dead letters removes it", async () => {
   const requests = mockServer({ "PATCH v1/tasks/t1": () => ({ version: 4 }) });
   renderWithSession(<EditTask task={{ ...SAMPLE_TASK, dead_letters: "tcp://127.0.0.1:8" }} />);
   fillField("Copy dead letters to", "");
-  await clickButton("Edit");
+  await clickButton("Save");
   await screen.findByText("Saved.");
   expect(requests.map(({ body }) => body)).toEqual([{ dead_letters: "" }]);
 });
@@ -124,10 +124,10 @@ test("changing a callback does not silently drop its headers", async () => {
   const callback = { destination: "crm", path: "/orders", header_names: ["x-shop"], timeout: "5s" };
   renderWithSession(<EditTask task={{ ...SAMPLE_TASK, callback }} />);
   fillField("Method", "PUT");
-  await clickButton("Edit");
+  await clickButton("Save");
   await screen.findByText(/“x-shop” has no value/);
   fillField("Headers", "x-shop: a: b");
-  await clickButton("Edit");
+  await clickButton("Save");
   await screen.findByText("Saved.");
   expect(requests.map(({ body }) => body)).toEqual([
     { callback: { url: "destination://crm/orders", method: "PUT", headers: { "x-shop": "a: b" }, timeout: "5s" } },

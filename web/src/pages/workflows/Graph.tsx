@@ -6,6 +6,7 @@ import { t } from "../../texts";
 import { toneOf } from "../../ui/Badge";
 import { Elapsed } from "../../ui/Elapsed";
 import { BOX, compensationPath, edgePaths, type GraphNode, layoutGraph, type PositionedStep } from "./layout";
+import { stepState } from "./steps";
 
 /** Pixels rendered beyond the viewport. Also the scroll distance that triggers a rerender. */
 const OVERSCAN = 250;
@@ -89,7 +90,7 @@ const StepBox = memo(function StepBox({ position, step }: { position: Positioned
       aria-current={id === selected}
       data-fan-out={fans_out}
       data-compensation={Boolean(compensates)}
-      className={toneOf(step?.state ?? "")}
+      className={toneOf(step ? stepState(step) : "")}
       style={{ left: position.x, top: position.y, ...BOX }}
     >
       <strong>
@@ -97,7 +98,7 @@ const StepBox = memo(function StepBox({ position, step }: { position: Positioned
         {step?.children ? ` × ${formatNumber(step.children)}` : ""}
       </strong>{" "}
       <small>
-        {step?.state ?? humanize(kind)} {step && <Elapsed {...step} />}
+        {step ? stepState(step) : humanize(kind)} {step && <Elapsed {...step} />}
       </small>
     </a>
   );

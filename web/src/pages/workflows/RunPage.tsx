@@ -8,20 +8,24 @@ import { toneOf } from "../../ui/Badge";
 import { Labels } from "../../ui/Labels";
 import { QueryView } from "../../ui/QueryView";
 import { Card, Code, EmptyState, DetailList, Page } from "../../ui/Page";
+import { SendSignal } from "../../ui/SendSignal";
 import { Time } from "../../ui/Time";
 import { Elapsed } from "../../ui/Elapsed";
+import { Waiting } from "../../ui/Waiting";
 import { DialogButton } from "../../ui/buttons";
 import { RescheduleButton } from "../../ui/itemForm";
 import { RunGraph } from "./RunGraph";
+import { RunTimeline } from "./RunTimeline";
 import { StepCard } from "./StepCard";
 import { RunActions } from "./actions";
-import { WaitingSteps } from "./approvals";
-import { SendSignal } from "./forms";
+import { PendingApprovals } from "./approvals";
+import { stepState, useSteps, waitingItemOf, WaitingSteps } from "./steps";
 import { RunHistory, StepTable } from "./tables";
+
+const WAITING_STEPS_MAX = 3;
 
 export function RunPage({ id }: { id: string }) {
   const query = useApi("get /v1/runs/{id}", { id }, { live: true });
-  const { step, view } = route.use().search;
   const run = query.data;
   return (
     <Page
@@ -31,7 +35,7 @@ export function RunPage({ id }: { id: string }) {
         run && (
           <>
             {run.may_signal && !isFinished(run) && (
-              <DialogButton label={t.workflows.sendSignal} dialog={<SendSignal id={id} />} />
+              <DialogButton label={t.workflows.sendSignal} dialog={<SendSignal resource="runs" id={id} />} />
             )}
             {run.may_cancel && isUnstarted(run) && <RescheduleButton resource="runs" id={id} />}
             <RunActions run={run} />
@@ -39,46 +43,58 @@ export function RunPage({ id }: { id: string }) {
         )
       }
     >
-      <QueryView query={query}>
-        {(run) => (
-          <>
-            <WaitingSteps run={run} />
-            <RunGraph run={run} />
-            <div className="columns">
-              <Details run={run} />
-              {step ? (
-                <StepCard key={step} run={run} name={step} />
-              ) : (
-                <Card title={t.workflows.step}>
-                  <EmptyState text={t.workflows.selectStep} />
-                </Card>
-              )}
-            </div>
-            <div className="actions">
-              <button
-                aria-pressed={!view}
-                onClick={() => navigate(linkWithParams({ view: undefined, state: undefined }))}
-              >
-                {t.workflows.steps}
-              </button>
-              <button aria-pressed={Boolean(view)} onClick={() => navigate(linkWithParams({ view: "history" }))}>
-                {t.history}
-              </button>
-            </div>
-            {view ? <RunHistory id={id} /> : <StepTable id={id} />}
-          </>
-        )}
-      </QueryView>
+      <QueryView query={query}>{(run) => <Content run={run} />}</QueryView>
     </Page>
   );
 }
 
-function Details({ run }: { run: Api["Run"] }) {
-  // The server counts waiting steps as running.
-  const waiting = run.state === "waiting" ? run.steps.running : run.waiting_for.length;
-  const counts = Object.entries({ ...run.steps, running: run.steps.running - waiting, waiting }).filter(
-    ([, count]) => count > 0,
+function Content({ run }: { run: Api["Run"] }) {
+  const { id } = run;
+  const { step, view } = route.use().search;
+  const steps = useSteps(run);
+  const item = waitingItemOf(run);
+  return (
+    <>
+      <Waiting cause={run.waiting_on} item={item} />
+      {!run.waiting_on && (
+        <WaitingSteps
+          run={item}
+          steps={steps?.filter((step) => step.kind !== "approval") ?? []}
+          limit={WAITING_STEPS_MAX}
+        />
+      )}
+      <PendingApprovals run={run} />
+      <RunGraph id={id} steps={steps} />
+      <div className="columns">
+        <Details run={run} steps={steps ?? []} />
+        {step ? (
+          <StepCard key={step} run={run} name={step} />
+        ) : (
+          <Card title={t.workflows.step}>
+            <EmptyState text={t.workflows.selectStep} />
+          </Card>
+        )}
+      </div>
+      <RunTimeline run={run} steps={steps ?? []} />
+      <div className="actions">
+        <button aria-pressed={!view} onClick={() => navigate(linkWithParams({ view: undefined, state: undefined }))}>
+          {t.workflows.steps}
+        </button>
+        <button aria-pressed={Boolean(view)} onClick={() => navigate(linkWithParams({ view: "history" }))}>
+          {t.history}
+        </button>
+      </div>
+      {view ? <RunHistory id={id} /> : <StepTable id={id} />}
+    </>
   );
+}
+
+function Details({ run, steps }: { run: Api["Run"]; steps: Api["Step"][] }) {
+  // The server counts waiting and retrying steps as running.
+  const waiting = run.state === "waiting" ? run.steps.running : run.waiting_for.length;
+  const retrying = steps.filter((step) => stepState(step) === "retrying").length;
+  const running = run.steps.running - waiting - retrying;
+  const counts = Object.entries({ ...run.steps, running, retrying, waiting }).filter(([, count]) => count > 0);
   return (
     <Card title={t.details}>
       <DetailList
@@ -94,12 +110,17 @@ function Details({ run }: { run: Api["Run"] }) {
           [
             t.workflows.steps,
             counts.map(([state, count]) => (
-              <a key={state} className={`chip ${toneOf(state)}`} href={linkWithParams({ state, view: undefined })}>
+              <a
+                key={state}
+                className={`chip ${toneOf(state)}`}
+                href={linkWithParams({ state: state === "retrying" ? "running" : state, view: undefined })}
+              >
                 {formatNumber(count)} {state}
               </a>
             )),
           ],
           [t.reason, run.reason],
+          [t.cancelledBy, run.cancelled_by],
           [t.labels, formatLabels(run.labels).length > 0 && <Labels page="runs" labels={run.labels} />],
           [t.due, !run.started && <Time at={run.due} />],
           [t.started, run.started && <Time at={run.started} />],

@@ -9,6 +9,7 @@ import { Card, Code, DetailList } from "../../ui/Page";
 import { Time } from "../../ui/Time";
 import { Elapsed } from "../../ui/Elapsed";
 import { CancelRun, ApprovalButtons, RetryRun } from "./actions";
+import { stepState, StepWaiting, waitingItemOf } from "./steps";
 import { StepLink } from "./tables";
 
 export function StepCard({ run, name }: { run: Api["Run"]; name: string }) {
@@ -21,28 +22,32 @@ export function StepCard({ run, name }: { run: Api["Run"]; name: string }) {
       </a>
     );
   return (
-    <Card title={name} state={step?.state} actions={step && <Actions run={run} step={step} />}>
+    <Card title={name} state={step && stepState(step)} actions={step && <Actions run={run} step={step} />}>
       <QueryView query={query}>
         {() =>
           step && (
-            <DetailList
-              items={[
-                [t.workflows.kind, humanize(step.kind)],
-                [t.workflows.compensates, step.compensates && <StepLink step={step.compensates} />],
-                [t.reason, step.reason],
-                [
-                  t.workflows.after,
-                  step.after.length > 20 ? t.workflows.stepCount(step.after.length) : step.after.join(", "),
-                ],
-                [t.started, <Time at={step.started} />],
-                [t.duration, step.started && <Elapsed {...step} />],
-                [t.attempts, step.attempts],
-                [t.task, idLink("tasks", step.task)],
-                [t.job, idLink("jobs", step.job)],
-                [t.run, idLink("runs", step.child_run)],
-                [t.workflows.output, step.output != null && <Code value={step.output} />],
-              ]}
-            />
+            <>
+              <StepWaiting run={waitingItemOf(run)} step={step} />
+              <DetailList
+                items={[
+                  [t.workflows.kind, humanize(step.kind)],
+                  [t.workflows.compensates, step.compensates && <StepLink step={step.compensates} />],
+                  [t.reason, !step.waiting_on && step.reason],
+                  [
+                    t.workflows.after,
+                    step.after.length > 20 ? t.workflows.stepCount(step.after.length) : step.after.join(", "),
+                  ],
+                  [t.started, <Time at={step.started} />],
+                  [t.duration, step.started && <Elapsed {...step} />],
+                  [t.attempts, step.attempts],
+                  [t.tasks.lastFailure, !step.waiting_on && step.last_error],
+                  [t.task, idLink("tasks", step.task)],
+                  [t.job, idLink("jobs", step.job)],
+                  [t.run, idLink("runs", step.child_run)],
+                  [t.workflows.output, step.output != null && <Code value={step.output} />],
+                ]}
+              />
+            </>
           )
         }
       </QueryView>

@@ -1,6 +1,5 @@
 import { useApi } from "../../api/queries";
 import type { Api } from "../../api/types";
-import { humanize } from "../../lib/format";
 import { link, route } from "../../lib/route";
 import { t } from "../../texts";
 import { Filters } from "../../ui/Filters";
@@ -36,7 +35,6 @@ export function useApprovalCount(enabled = true): string | undefined {
   return count ? `${count}${data.next ? "+" : ""}` : "";
 }
 
-/** The step's prompt, or the signal that it waits for. */
 function Prompt({ run, step }: Waiting) {
   const { data } = useApi("get /v1/runs/{id}/steps", { id: run.id, step }, { enabled: Boolean(step), pollMs: false });
   return <span className="wrap">{data?.steps[0]?.reason}</span>;
@@ -97,18 +95,18 @@ export function ApprovalList() {
   );
 }
 
-/** Lists the steps of a run that wait for an approval, a signal or a step token. */
-export function WaitingSteps({ run }: { run: Api["Run"] }) {
-  if (run.waiting_for.length === 0) return null;
+/** Uses `waiting_for`, because an approver may lack the permission to list the run's steps. */
+export function PendingApprovals({ run }: { run: Api["Run"] }) {
+  const approvals = run.waiting_for.filter(({ kind }) => kind === "approval");
+  if (approvals.length === 0) return null;
   return (
-    <Card title={t.workflows.waitingFor}>
+    <Card title={t.approvals}>
       <Table
-        label={t.workflows.waitingFor}
-        rows={run.waiting_for}
+        label={t.approvals}
+        rows={approvals}
         rowKey={({ step }) => step}
         columns={[
           [t.workflows.step, ({ step }) => <StepLink step={step} />, 3],
-          [t.workflows.kind, ({ kind }) => humanize(kind)],
           [t.workflows.prompt, (waiting) => <Prompt run={run} {...waiting} />, 7],
           [t.workflows.since, ({ since }) => <Time brief at={since} />],
         ]}

@@ -65,18 +65,3 @@ export function StartRun({ workflow: { name, version } }: { workflow: Api["Workf
     </FormDialog>
   );
 }
-
-export function SendSignal({ id }: { id: string }) {
-  const submit = async (values: FormValues) =>
-    call(
-      "post /v1/runs/{id}/signals/{signal}",
-      { id, signal: values.raw("signal") },
-      { payload: values.json("payload") },
-    ).then(() => t.workflows.signalSent);
-  return (
-    <FormDialog title={t.workflows.sendSignal} submit={submit}>
-      <Field label={t.workflows.signal} name="signal" required />
-      <TextArea label={t.payload} name="payload" hint={t.workflows.json} />
-    </FormDialog>
-  );
-}

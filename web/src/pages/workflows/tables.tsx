@@ -8,6 +8,7 @@ import { Filters } from "../../ui/Filters";
 import { PagedTable, usePaging } from "../../ui/PagedTable";
 import { Time } from "../../ui/Time";
 import { Elapsed } from "../../ui/Elapsed";
+import { stepState } from "./steps";
 
 const STATES = ["pending", "ready", "running", "waiting", "succeeded", "failed", "skipped", "omitted", "cancelled"];
 
@@ -32,11 +33,11 @@ export function StepTable({ id }: { id: string }) {
         rowKey={(step) => step.id}
         columns={[
           [t.workflows.step, (step) => <StepLink step={step.id} />, 3],
-          [t.state, (step) => <Badge state={step.state} />, 2.2],
+          [t.state, (step) => <Badge state={stepState(step)} />, 2.2],
           [t.workflows.kind, (step) => humanize(step.kind)],
           [t.started, (step) => <Time at={step.started} />, 4.2],
           [t.duration, (step) => <Elapsed {...step} />, 1.5],
-          [t.reason, (step) => step.reason, 6],
+          [t.reason, (step) => step.last_error ?? step.reason ?? step.waiting_on?.message, 6],
         ]}
       />
     </>

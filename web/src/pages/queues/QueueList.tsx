@@ -2,8 +2,7 @@ import { call } from "../../api/client";
 import { useApi } from "../../api/queries";
 import { usePermissions } from "../../api/session";
 import type { Api } from "../../api/types";
-import { formatNumber } from "../../lib/format";
-import { listLink, route } from "../../lib/route";
+import { link, route } from "../../lib/route";
 import { t } from "../../texts";
 import { Badge } from "../../ui/Badge";
 import { Filters } from "../../ui/Filters";
@@ -13,22 +12,25 @@ import { PAGE_SIZE, Pager } from "../../ui/PagedTable";
 import { type Column, Table } from "../../ui/Table";
 import { Time } from "../../ui/Time";
 import { ConfirmButton, DialogButton, PauseResumeButton } from "../../ui/buttons";
-import { QueueForm } from "./forms";
+import { QueueForm } from "./QueueForm";
+import { countLink, formatCount, JOB_COUNTS, type JobCount, queueState } from "./counts";
 
-const countColumn = (title: string, count: keyof Api["QueueCounts"], state: string = count): Column<Api["Queue"]> => [
-  title,
-  ({ name, counts }) => <a href={listLink("jobs", { queue: name, state })}>{formatNumber(counts[count])}</a>,
-  1.7,
+const countColumn = (count: JobCount): Column<Api["Queue"]> => [
+  count.title,
+  (queue) => <a href={countLink(count, queue.name)}>{formatCount(count, [queue])}</a>,
+  1.55,
 ];
 
 export const QUEUE_COLUMNS: Column<Api["Queue"]>[] = [
-  [t.queue, ({ name }) => <a href={listLink("jobs", { queue: name })}>{name}</a>, 3],
-  [t.state, (queue) => <Badge state={queue.settings.paused ? "paused" : "active"} />],
-  countColumn(t.jobs.pending, "pending", "unfinished"),
-  [t.jobs.oldest, (queue) => <Time brief at={queue.oldest} />],
-  countColumn(t.jobs.running, "running"),
-  countColumn(t.jobs.succeeded, "succeeded"),
-  countColumn(t.failed, "failed"),
+  [t.queue, ({ name }) => <a href={link("queues", name)}>{name}</a>, 2.4],
+  [t.state, (queue) => <Badge state={queueState(queue)} />, 2.1],
+  countColumn(JOB_COUNTS.backlog),
+  [t.jobs.oldest, (queue) => <Time brief at={queue.oldest} />, 1.9],
+  countColumn(JOB_COUNTS.notDue),
+  countColumn(JOB_COUNTS.running),
+  countColumn(JOB_COUNTS.succeeded),
+  countColumn(JOB_COUNTS.failed),
+  [t.workers, (queue) => queue.workers, 1.4],
 ];
 
 export function QueueList() {
@@ -53,7 +55,8 @@ export function QueueList() {
             rows={remaining.slice(0, PAGE_SIZE)}
             rowKey={(queue) => queue.name}
             columns={QUEUE_COLUMNS}
-            actions={can.operate && ((queue) => <Actions queue={queue} />)}
+            actionsWidth={3}
+            actions={can.operate && ((queue) => <QueueActions queue={queue} />)}
             empty={<EmptyState text={t.jobs.noQueues} command="boomtool job create --shell 'uname -a'" />}
           />
         )}
@@ -63,7 +66,7 @@ export function QueueList() {
   );
 }
 
-function Actions({ queue }: { queue: Api["Queue"] }) {
+export function QueueActions({ queue }: { queue: Api["Queue"] }) {
   const { name } = queue;
   async function purge() {
     const { purged, more } = await call("post /v1/queues/{name}/purge", { name });
