@@ -51,7 +51,7 @@ impl<G: FailureGroup> GroupCounts<G> {
             .or_insert(addition);
     }
 
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.0.len() < COUNTED_GROUPS_MAX
     }
 

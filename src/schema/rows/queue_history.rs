@@ -35,7 +35,7 @@ impl HistoryPeriod {
     }
 }
 
-/// What has happened to a partition's jobs within an interval.
+/// Counts of a partition's job events within an interval.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueActivity {
     pub submitted: u64,

@@ -51,7 +51,7 @@ pub(crate) fn read_part(
             example_id: id.to_string(),
             failure: Some(failure_to(&row.failure, id.died_ms)),
         });
-        Ok(counts.has_room())
+        Ok(counts.has_capacity())
     })?;
     let (largest, has_all) = counts.largest(node);
     let complete = resume_after.is_none() && has_all;

@@ -75,7 +75,7 @@ pub(crate) fn read_part(
             first_failed_ms: job.failed_ms(),
             last_failed_ms: job.failed_ms(),
         });
-        Ok(counts.has_room())
+        Ok(counts.has_capacity())
     };
     let resume_after = scan(node, session, &filter, groups, usize::MAX, SCANNED_JOBS_MAX, visit)?;
     let (largest, has_all) = counts.largest(node);
