@@ -6,9 +6,8 @@
 //!
 //! - [`id`]: task, dead letter and client IDs
 //! - [`slot`]: slots, shards and Raft groups
-//! - [`policy`]: callback, retry and dead-letter settings
-//! - [`http`](HttpHeaders), [`destination`](DestinationName): HTTP options and named destinations
-//! - [`broker`](BrokerUrl): URLs and credentials of message brokers
+//! - [`policy`]: callback, retry and dead-letter settings, with [HTTP options](HttpHeaders),
+//!   [named destinations](DestinationName) and [message brokers](BrokerUrl)
 //! - [`due`](Due), [`recurrence`]: a task's first due time and repeat interval
 //! - [`timetable`]: due times from cron expressions, time zones and exclusions
 //! - [`delivery`]: one outgoing attempt, its fencing token and its outcome
@@ -34,15 +33,12 @@
 #![warn(missing_docs)]
 
 mod backoff;
-mod broker;
 pub mod causes;
 mod check;
 mod claim_limits;
 mod delivery;
-mod destination;
 mod due;
 mod headers;
-mod http;
 mod id;
 mod limits;
 pub mod locks;
@@ -59,26 +55,26 @@ mod slot;
 mod tags;
 pub mod time_format;
 pub mod timetable;
-mod url;
 
 pub use backoff::JitteredBackoff;
-pub use broker::{
-    BROKER_SERVERS_MAX, BrokerCredentials, BrokerOptions, BrokerTls, BrokerUrl, KafkaCompression,
-    SaslMechanism,
-};
 pub use check::{check_limit, truncate_utf8, truncated};
 pub use claim_limits::{Block, ClaimLimits, ClaimUsage, RateShare, RateUsage};
 pub use delivery::{
     DeadLetterNotice, Delivery, DeliveryId, FailedResponse, Failure, FailureClass, Fence, Outcome,
 };
-pub use destination::{DestinationName, DestinationUser};
 pub use due::Due;
 pub use headers::Headers;
-pub use http::{HttpHeaders, HttpMethod};
 pub use id::{ClientId, DeadLetterId, IdempotencyHash, TaskId, TaskRef};
 pub use limits::{ClientLimits, Limits};
 pub use name::check_name;
 pub use owner::{AccessScope, ClientNumber, ClientRef, NamespaceId, NamespaceName, Owner};
+pub use policy::broker::{
+    BROKER_SERVERS_MAX, BrokerCredentials, BrokerOptions, BrokerTls, BrokerUrl, KafkaCompression,
+    SaslMechanism,
+};
+pub use policy::destination::{DestinationName, DestinationUser};
+pub use policy::http::{HttpHeaders, HttpMethod};
+pub use policy::url::UrlParts;
 pub use policy::{
     Backoff, Callback, CallbackOptions, Endpoint, Policy, PolicyId, Protocol, Retry, RetryDefaults,
     Secret,
@@ -91,7 +87,6 @@ pub use run_ref::{RunRef, run_placement_hash, run_placement_text};
 pub use slot::{GroupId, SHARDS_MAX, SLOTS, ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots};
 pub use tags::Tags;
 pub use timetable::Timetable;
-pub use url::UrlParts;
 
 /// Unix time in milliseconds, as assigned by a shard's leader.
 pub type InstantMs = u64;

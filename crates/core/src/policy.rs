@@ -5,6 +5,11 @@
 //! a million tasks can share one copy. Each task stores its own [URL path](Callback::url_path), so
 //! tasks that differ only in it share a policy too.
 
+pub(crate) mod broker;
+pub(crate) mod destination;
+pub(crate) mod http;
+pub(crate) mod url;
+
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
@@ -12,9 +17,9 @@ use base64::Engine as _;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::broker::check_headers;
+use self::broker::check_headers;
+use self::destination::check_endpoint;
 use super::check::check_range;
-use super::destination::check_endpoint;
 use super::{
     BrokerOptions, BrokerUrl, DestinationUser, HttpHeaders, HttpMethod, InstantMs, Invalid,
     QueueName, UrlParts, WorkflowName, check_limit,

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::destination::{percent_decode, percent_decode_bytes};
-use super::{Callback, HttpHeaders, Invalid, Protocol, Secret, UrlParts};
+use crate::{Callback, HttpHeaders, Invalid, Protocol, Secret, UrlParts};
 
 /// Maximum number of servers in a broker's URL.
 pub const BROKER_SERVERS_MAX: usize = 16;

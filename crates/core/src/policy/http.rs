@@ -6,8 +6,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::headers::{is_header_value, is_token};
-use super::{Invalid, Secret};
+use crate::headers::{is_header_value, is_token};
+use crate::{Invalid, Secret};
 
 const HEADERS_MAX: usize = 16;
 const NAME_BYTES_MAX: usize = 128;

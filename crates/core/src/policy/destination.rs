@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::broker::check_headers;
-use super::name::{is_name, name};
-use super::{BrokerUrl, Callback, CallbackOptions, ClientId, Invalid, Protocol};
+use crate::name::{is_name, name};
+use crate::{BrokerUrl, Callback, CallbackOptions, ClientId, Invalid, Protocol};
 
 const NAME_BYTES_MAX: usize = 64;
 /// How many layers of percent-encoding a path may have.
