@@ -5,6 +5,7 @@ mod error;
 pub mod format;
 pub mod keys;
 pub mod overlay;
+mod redacted;
 pub mod rows;
 pub mod sealing;
 pub mod table;

@@ -23,7 +23,7 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundK
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::rows::Redacted;
+use crate::redacted::Redacted;
 
 const KEY_BYTES: usize = 32;
 

@@ -1,6 +1,7 @@
 //! Encoded keys and key ranges. The [table] declares their layouts, and generates the
 //! constructors, such as [`Key::task`].
 
+mod access;
 pub mod fields;
 pub mod jobs;
 pub mod parking;
@@ -11,6 +12,7 @@ use std::cmp::Ordering;
 use std::marker::PhantomData;
 use std::ops::Deref;
 
+pub use access::{Rows, Write};
 use boomerang_core::{GroupId, InstantMs, Owner, TaskId};
 use fields::Field;
 pub use range::{BorrowedRow, KeyRange, RowVisitor, ScanRows, prefix_end};
@@ -18,7 +20,6 @@ pub use range::{BorrowedRow, KeyRange, RowVisitor, ScanRows, prefix_end};
 use crate::codec;
 use crate::error::StoreError;
 use crate::format::Format;
-use crate::overlay::{Rows, Write};
 use crate::table::{self, RowKind, StateRow};
 
 const TASK: u8 = table::Task::TAG[0];

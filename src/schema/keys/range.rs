@@ -6,10 +6,9 @@ use std::ops::ControlFlow;
 use boomerang_core::GroupId;
 
 use super::fields::Field;
-use super::{Key, RowKey};
+use super::{Key, RowKey, Rows};
 use crate::codec;
 use crate::error::StoreError;
-use crate::overlay::Rows;
 use crate::table::{RowKind, StateRow};
 
 /// Bytes preallocated for the fields of a range's start.

@@ -35,6 +35,7 @@ use self::job_steps::ParentCall;
 use crate::error::StoreError;
 use crate::format::{Format, TestField};
 use crate::keys::{HISTORY_BUCKET_MS, HistoryId};
+pub use crate::redacted::Redacted;
 use crate::sealing::WrappedKey;
 
 /// Length of the start of a payload that `Debug` prints.
@@ -43,16 +44,6 @@ const PAYLOAD_PREVIEW_BYTES: usize = 32;
 /// What a row and its index entries count toward the byte quota, apart from their contents. Stored
 /// totals depend on this value, so it is part of the storage format.
 pub const COUNTED_ROW_BYTES: usize = 64;
-
-/// A field that `Debug`, and therefore `boomerang inspect`, never prints.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Redacted<T>(pub T);
-
-impl<T> fmt::Debug for Redacted<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("***")
-    }
-}
 
 /// The client-supplied data that a task delivers.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
