@@ -13,7 +13,7 @@ use std::path::Path;
 
 use rocksdb::{AsColumnFamilyRef, ReadOptions};
 
-use crate::rocks::Db;
+use crate::db::Db;
 use crate::sst::{DirectFile, STEP_BYTES, Verify, VerifyError, u32_at, varint};
 
 /// Values of at least this size are stored in blob files.

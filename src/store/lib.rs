@@ -19,6 +19,7 @@ pub mod activity;
 mod blob;
 pub mod corruption;
 pub mod data_dir;
+mod db;
 pub mod engine;
 pub mod export;
 mod file_deletion;

@@ -26,7 +26,7 @@ use boomerang_base::{critical, threads};
 use boomerang_core::locks::Mutex;
 use rocksdb::{BoundColumnFamily, CompactOptions, LiveFile, Range};
 
-use crate::rocks::{Db, scan_options_until, state_family, state_property};
+use crate::db::{Db, scan_options_until, state_family, state_property};
 use crate::{blob, space};
 
 const MIB: u64 = 1024 * 1024;
@@ -542,7 +542,7 @@ mod tests {
         options.set_compaction_style(DBCompactionStyle::Universal);
         options.set_disable_auto_compactions(true);
         options.set_max_open_files(64);
-        let families = [(crate::rocks::STATE_FAMILY, options.clone())];
+        let families = [(crate::db::STATE_FAMILY, options.clone())];
         let db = Db::open_cf_with_opts(&options, dir, families).unwrap();
         Shared::new(Arc::new(db), Arc::default())
     }

@@ -20,14 +20,14 @@ use futures::{FutureExt, StreamExt};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BoundColumnFamily, Cache, ColumnFamilyDescriptor,
-    DBCompactionStyle, DBCompressionType, DBRawIteratorWithThreadMode, DBWithThreadMode, Env,
-    ErrorKind, FlushOptions, IngestExternalFileOptions, MultiThreaded, Options, ReadOptions,
-    ReadTier, SliceTransform, SstFileWriter, UniversalCompactOptions, WriteBatch,
-    WriteBufferManager, WriteOptions,
+    DBCompactionStyle, DBCompressionType, DBRawIteratorWithThreadMode, Env, ErrorKind,
+    FlushOptions, IngestExternalFileOptions, Options, ReadOptions, ReadTier, SliceTransform,
+    SstFileWriter, UniversalCompactOptions, WriteBatch, WriteBufferManager, WriteOptions,
 };
 use tokio::sync::oneshot;
 
 use crate::corruption::LatentCorruption;
+use crate::db::{Db, STATE_FAMILY, scan_options, scan_options_until, state_family, state_property};
 use crate::engine::{BorrowedRow, Engine, PinnedRows, RowVisitor, StagedRows, StateSnapshot};
 use crate::file_deletion::{self, FileDeleter, ReaderLock};
 use crate::reclaim::{Reclaimer, space_to_compact};
@@ -35,8 +35,6 @@ use crate::snapshot::Page;
 use crate::space;
 use crate::traffic::{Traffic, Workload};
 use crate::{Row, StoreLimits, blob, multi_get};
-
-pub(crate) const STATE_FAMILY: &str = "state";
 
 const MIB: usize = 1024 * 1024;
 
@@ -148,8 +146,6 @@ const BULK_COMPACTION: CompactionSettings = CompactionSettings {
 // A compaction must start before the file count reaches the limit. Otherwise the node could report
 // a compaction backlog that RocksDB never works off, and reject new tasks forever.
 const _: () = assert!(BULK_COMPACTION.runs_max + BULK_COMPACTION.width_min < STATE_FILES_MAX);
-
-pub(crate) type Db = DBWithThreadMode<MultiThreaded>;
 
 pub(crate) struct RocksEngine {
     /// `None` if read-only. Declared first so that it is dropped before the database: its thread
@@ -409,15 +405,6 @@ impl RocksEngine {
     fn family(&self) -> Arc<BoundColumnFamily<'_>> {
         state_family(&self.db)
     }
-}
-
-pub(crate) fn state_family(db: &Db) -> Arc<BoundColumnFamily<'_>> {
-    db.cf_handle(STATE_FAMILY).expect("column family exists")
-}
-
-/// A numeric property of the state, or 0 if it is unavailable.
-pub(crate) fn state_property(db: &Db, property: &str) -> u64 {
-    db.property_int_value_cf(&state_family(db), property).ok().flatten().unwrap_or(0)
 }
 
 impl Engine for RocksEngine {
@@ -845,20 +832,6 @@ fn families(cache: &Cache, limits: StoreLimits, is_paused: bool) -> [ColumnFamil
     let mut options = state_options(cache, limits);
     options.set_disable_auto_compactions(is_paused);
     [ColumnFamilyDescriptor::new(STATE_FAMILY, options)]
-}
-
-/// Options for iterators, which must see every row in a range regardless of the prefix Bloom
-/// filters.
-fn scan_options() -> ReadOptions {
-    let mut options = ReadOptions::default();
-    options.set_total_order_seek(true);
-    options
-}
-
-pub(crate) fn scan_options_until(until: &[u8]) -> ReadOptions {
-    let mut options = scan_options();
-    options.set_iterate_upper_bound(until);
-    options
 }
 
 fn table_options(cache: &Cache) -> BlockBasedOptions {
