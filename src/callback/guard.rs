@@ -30,7 +30,7 @@ use boomerang_core::{BrokerUrl, Callback, NamespaceId, Protocol, UrlParts};
 use boomerang_faults::Fault;
 use ipnet::IpNet;
 
-use crate::broker::client::Address;
+use crate::address::Address;
 
 /// An arbitrary port for the routing check in [`is_local_address`]. Nothing is sent to it.
 const DISCARD_PORT: u16 = 9;

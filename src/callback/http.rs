@@ -14,11 +14,8 @@
 //! Proxy environment variables are ignored: they belong to the node's operator, not to the client
 //! that owns the callback.
 
-use std::convert::Infallible;
 use std::fmt::{Display, Write as _};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
@@ -34,8 +31,8 @@ use boomerang_schema::sealing::Keyring;
 use boomerang_workflow::VALUE_BYTES_MAX;
 use bytes::Bytes;
 use hmac::{Hmac, KeyInit, Mac};
-use http_body_util::{BodyExt, Full};
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
 use hyper::header::{
     ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue,
     LOCATION, RETRY_AFTER, USER_AGENT,
@@ -49,6 +46,7 @@ use url::Url;
 use crate::connect::ConnectorError;
 use crate::failures::SendError;
 use crate::pool::{Pool, RequestError};
+use crate::timed_body::TimedBody;
 use crate::{
     AttemptResult, USER_AGENT_TEXT, cannot_decrypt, envelope, failures, open_secret, with_owner,
 };
@@ -60,36 +58,6 @@ const BODY_TIMEOUT: Duration = Duration::from_millis(250);
 /// Shorter header values are not redacted from responses. They are unlikely to be credentials, and
 /// likely to match unrelated text.
 const REDACTED_BYTES_MIN: usize = 8;
-
-/// A request body that records the attempt's lateness when the request is written to a connection.
-pub struct TimedBody {
-    body: Full<Bytes>,
-    lateness: LatenessTimer,
-    /// Holds the attempt's memory even if the payload is empty, in which case `body` drops it.
-    _payload: Bytes,
-}
-
-impl Body for TimedBody {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        Pin::new(&mut self.body).poll_frame(context)
-    }
-
-    /// hyper first calls this just before it writes the headers. It never polls an empty body.
-    fn is_end_stream(&self) -> bool {
-        self.lateness.record();
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
 
 pub struct HttpTransport {
     pub keyring: Arc<Keyring>,
@@ -227,11 +195,7 @@ fn request(
     request_url.set_fragment(None);
     let uri: Uri =
         request_url.as_str().parse().map_err(|error| invalid_url(url.as_str(), &error))?;
-    let mut request = Request::new(TimedBody {
-        body: Full::new(payload.clone()),
-        lateness: lateness.clone(),
-        _payload: payload.clone(),
-    });
+    let mut request = Request::new(TimedBody::new(payload.clone(), lateness.clone()));
     let method = match method {
         HttpMethod::Post => Method::POST,
         HttpMethod::Put => Method::PUT,

@@ -15,6 +15,7 @@
 //! The service crate implements [`JobRunner`] for tasks whose target is a queue or a workflow.
 //! The cluster crate implements [`Relay`] for destinations that only other nodes can connect to.
 
+mod address;
 pub mod broker;
 mod connect;
 mod destinations;
@@ -36,6 +37,7 @@ pub mod test_util;
 mod tester;
 #[cfg(test)]
 pub(crate) mod tests;
+mod timed_body;
 pub mod trust;
 mod udp;
 

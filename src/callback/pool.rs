@@ -34,8 +34,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::codegen::Service;
 
 use crate::connect::{ConnectTimeout, Connector, ConnectorError};
-use crate::http::TimedBody;
 use crate::socket::{READ_BYTES_MAX, Socket};
+use crate::timed_body::TimedBody;
 use crate::trust::{TlsSessions, TrustStore};
 use crate::{CallbackSettings, KEEP_ALIVE};
 

@@ -1,7 +1,6 @@
 //! The interface to the broker clients. They are slow to compile, so they are in the optional crate
 //! `boomerang-broker`, and the node passes them in as [`Clients`].
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -11,6 +10,8 @@ use futures::future::BoxFuture;
 use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Mutex;
+
+pub use crate::address::Address;
 
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -36,22 +37,6 @@ pub trait Connector: Send + Sync {
         &'a self,
         address: &'a Address,
     ) -> BoxFuture<'a, Result<Vec<SocketAddr>, BoxError>>;
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Address {
-    /// A name or an IP address, without brackets.
-    pub host: String,
-    pub port: u16,
-}
-
-impl fmt::Display for Address {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.host.contains(':') {
-            true => write!(f, "[{}]:{}", self.host, self.port),
-            false => write!(f, "{}:{}", self.host, self.port),
-        }
-    }
 }
 
 /// Does not implement `Debug`, so that it cannot be logged.
