@@ -5,42 +5,34 @@
 use std::sync::Arc;
 
 use boomerang_base::trace::TraceContext;
+use boomerang_core::GroupId;
 use boomerang_wire::operations::{Request, operation, wait_ms};
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::responses::ResponseMessage;
 use boomerang_wire::routing::{RoutingContext, Target};
-use boomerang_wire::{operations, proto};
+use boomerang_wire::{operations, peer, proto};
+use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use crate::auth::sessions::Session;
-use crate::handlers::Variant;
+use crate::call::{Call, Source, Turn};
+use crate::handlers::{Variant, not_a_request};
 use crate::jobs::keys;
 use crate::metrics::requests::RequestTimer;
-use crate::operation::{AnyResponse, Call, Source, Turn, response_channel};
+use crate::node::Node;
+use crate::node::executor::Executor;
 use crate::problem::Problem;
+use crate::response::{AnyResponse, Pending, response_channel};
 use crate::routing::erased::{Forwardable, typed};
 use crate::routing::{leader, once};
+use crate::scan::Part;
 use crate::spans::RequestSpan;
-use crate::{Service, handlers};
+use crate::{Service, feed, handlers, jobs, targets, workflows};
 
 pub use crate::handlers::response_bytes_max;
 pub use crate::routing::once::with_request_id;
-
-/// The error for a payload that is not a request. Its message explains why the server does not
-/// accept the payload.
-pub(crate) fn not_a_request(payload: &Payload) -> Problem {
-    Problem::invalid(match payload {
-        Payload::AuthHandshake(_) | Payload::SessionRefresh(_) => {
-            "a handshake or session refresh is not valid here; a session belongs to its own node"
-        }
-        Payload::CallbackRequest(_) | Payload::CallbackResponse(_) => {
-            "a callback is sent by the server, to the receiver's own address"
-        }
-        _ => "the envelope holds a response where a request was expected",
-    })
-}
 
 /// Handles a request, routing it to other nodes if needed.
 ///
@@ -84,14 +76,14 @@ pub fn handle<'a>(
 
 /// Executes a request that another node forwarded to this one.
 pub(crate) async fn execute_forwarded(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: Arc<Session>,
     payload: Payload,
 ) -> Payload {
     let Some(operation) = operation(&payload) else {
         return malformed_request(not_a_request(&payload));
     };
-    match Box::new(payload).execute(service, &session).await {
+    match Box::new(payload).execute(node, &session).await {
         Ok(response) => *response,
         Err(problem) => (operation.reject)(problem.into()),
     }
@@ -131,7 +123,7 @@ fn dispatch(mut call: Call<'_>, mut request: Box<Payload>) -> Turn<'_> {
         return handlers::run(call, request, Variant::Waiting);
     }
     if keys::job_key_in(&mut request).is_some() {
-        let work = keys::route(call.service.clone(), call.session.clone(), request);
+        let work = keys::route(call.service.node.clone(), call.session.clone(), request);
         return call.long_poll(Box::pin(work));
     }
     if node.router.serves_all() {
@@ -167,7 +159,7 @@ fn run_on_leader(call: Call<'_>, request: Box<Payload>) -> Turn<'_> {
         return handlers::run(call, request, Variant::Local);
     };
     let request_bytes = request.encoded_len();
-    let work = once::execute(call.service, &call.session, request, recording);
+    let work = once::execute(&call.service.node, &call.session, request, recording);
     call.spawned(request_bytes, work)
 }
 
@@ -221,7 +213,7 @@ pub fn call_in_trace(
 
 /// Authorizes a request, routes it and waits for the response. Records no span and no metrics, and
 /// ignores a suspension, because the node itself makes these requests.
-pub(crate) fn call_unobserved(
+fn call_unobserved(
     service: &Arc<Service>,
     session: Arc<Session>,
     request: Box<Payload>,
@@ -234,4 +226,74 @@ pub(crate) fn call_unobserved(
         }
         response.await
     })
+}
+
+impl Executor for Service {
+    fn call(
+        self: Arc<Self>,
+        session: Arc<Session>,
+        request: Box<Payload>,
+    ) -> Pending<Box<Payload>> {
+        Box::pin(async move { call_unobserved(&self, session, request).await })
+    }
+
+    fn run(self: Arc<Self>, session: Arc<Session>, request: Box<Payload>) -> Pending<Box<Payload>> {
+        Box::pin(async move {
+            let (respond, response) = response_channel();
+            let call = Call { service: &self, session, source: Source::Routed, respond };
+            if let Some(turn) = handlers::run(call, request, Variant::Local) {
+                turn.await;
+            }
+            response.await
+        })
+    }
+
+    fn read_part(
+        &self,
+        session: &Session,
+        request: &Payload,
+        groups: &[GroupId],
+    ) -> Result<Part<Bytes>, Problem> {
+        handlers::read_part(&self.node, session, request, groups)
+    }
+
+    fn partition(
+        self: Arc<Self>,
+        session: Arc<Session>,
+        request: peer::PartitionRequest,
+    ) -> Pending<peer::PartitionResponse> {
+        Box::pin(async move { jobs::partition::handle(&self, &session, request).boxed().await })
+    }
+
+    fn place_run(
+        self: Arc<Self>,
+        session: Arc<Session>,
+        request: peer::PlaceRunRequest,
+    ) -> Pending<peer::PlaceRunResponse> {
+        Box::pin(async move { workflows::start::place_run(&self, &session, request).boxed().await })
+    }
+
+    fn shard_feed(
+        self: Arc<Self>,
+        session: Arc<Session>,
+        request: peer::ShardFeedRequest,
+    ) -> Pending<peer::ShardFeedResponse> {
+        Box::pin(async move { feed::shard::handle(&self.node, &session, request).boxed().await })
+    }
+
+    fn notify(
+        self: Arc<Self>,
+        _: Arc<Session>,
+        request: peer::NotifyRequest,
+    ) -> Pending<peer::NotifyResponse> {
+        Box::pin(async move { targets::settle_waiter(&self.node, request).boxed().await })
+    }
+
+    fn record_outcome(
+        self: Arc<Self>,
+        session: Arc<Session>,
+        request: peer::RecordOutcomeRequest,
+    ) -> Pending<peer::RecordOutcomeResponse> {
+        Box::pin(async move { once::record_outcome(&self.node, &session, request).await })
+    }
 }

@@ -1,7 +1,12 @@
-//! Request fields that tasks, jobs and runs have in common.
+//! Request and response fields that tasks, jobs and runs have in common.
 
+use std::fmt::Display;
+
+use boomerang_core::{InstantMs, Invalid};
 use boomerang_schema::rows::workflows::OnConflict;
 use boomerang_wire::proto;
+use boomerang_wire::proto::WaitingOn;
+use boomerang_wire::proto::waiting_on::Reason;
 
 use crate::problem::Problem;
 
@@ -23,4 +28,22 @@ pub(crate) fn on_conflict(field: i32, key: &str) -> Result<OnConflict, Problem> 
         Ok(proto::OnConflict::Replace) => Ok(OnConflict::Replace),
         Ok(proto::OnConflict::Reject) => Ok(OnConflict::Reject),
     }
+}
+
+/// Rejects a field that is longer than `bytes_max`.
+pub(crate) fn check_field_size(field: &str, bytes: usize, bytes_max: usize) -> Result<(), Invalid> {
+    boomerang_core::check_limit(field, bytes, bytes_max, "bytes")
+}
+
+pub(crate) fn waiting_on(
+    reason: Reason,
+    until_ms: Option<InstantMs>,
+    message: impl Into<String>,
+) -> WaitingOn {
+    let until_ms = until_ms.unwrap_or(0);
+    WaitingOn { reason: reason.into(), until_ms, message: message.into(), subject: String::new() }
+}
+
+pub(crate) fn with_subject(cause: WaitingOn, kind: &str, name: impl Display) -> WaitingOn {
+    WaitingOn { subject: format!("{kind}:{name}"), ..cause }
 }

@@ -14,11 +14,11 @@ use boomerang_wire::proto::{ListEventsRequest, ListEventsResponse, event};
 
 use crate::Service;
 use crate::auth::sessions::Session;
+use crate::labels::LabelFilter;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::{collect, page_budget};
 use crate::scan::{IndexPosition, Part, encode_page_token, invalid_page_token, page_start};
-use crate::tasks::labels::LabelFilter;
 
 const TOKEN_PREFIX: char = 'e';
 /// Size of an event's position: timestamp, node ID and event number.

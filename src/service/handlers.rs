@@ -8,10 +8,10 @@
 //!
 //! - `blocking`: a plain `fn` that borrows its request and reads the store. Runs in order.
 //! - `pooled`: the same for a slow read. Runs on a reader thread, and the connection does not wait.
-//! - `pipelined`: returns a [`Pending`](crate::operation::Pending) response once its write is
+//! - `pipelined`: returns a [`Pending`](crate::response::Pending) response once its write is
 //!   proposed. The connection waits only until then.
 //! - `callback`: like `pipelined`, but passes its response to a
-//!   [`Respond`](crate::operation::Respond), which saves a Tokio task. For the hot writes.
+//!   [`Respond`](crate::response::Respond), which saves a Tokio task. For the hot writes.
 //!
 //! A row can add these options, in this order:
 //!
@@ -29,11 +29,11 @@ use boomerang_wire::proto::boomerang_envelope::Payload;
 use bytes::Bytes;
 use futures::FutureExt;
 
-use crate::api::not_a_request;
 use crate::auth::sessions::Session;
+use crate::call::{Call, Turn};
 use crate::node::Node;
-use crate::operation::{AnyResponse, Call, Turn};
 use crate::problem::Problem;
+use crate::response::AnyResponse;
 use crate::routing::pages::read_encoded_part;
 use crate::scan::Part;
 use crate::{
@@ -46,6 +46,20 @@ pub(crate) enum Variant {
     Local,
     Waiting,
     InCluster,
+}
+
+/// The error for a payload that is not a request. Its message explains why the server does not
+/// accept the payload.
+pub(crate) fn not_a_request(payload: &Payload) -> Problem {
+    Problem::invalid(match payload {
+        Payload::AuthHandshake(_) | Payload::SessionRefresh(_) => {
+            "a handshake or session refresh is not valid here; a session belongs to its own node"
+        }
+        Payload::CallbackRequest(_) | Payload::CallbackResponse(_) => {
+            "a callback is sent by the server, to the receiver's own address"
+        }
+        _ => "the envelope holds a response where a request was expected",
+    })
 }
 
 /// Converts the response to a request of type `R`.

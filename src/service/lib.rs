@@ -5,9 +5,27 @@
 //! leader, where it may arrive through [`peer`]. The table in [`handlers`] names the function that
 //! handles it, and says how that function is run.
 //!
-//! The handlers are in the module of their feature, such as [`tasks`], [`jobs`], [`workflows`] or
-//! [`admin`]. They build on [`node`] (replicated state), [`auth`] (sessions and permissions),
-//! [`scan`] (index scans across shards) and [`problem`] (errors).
+//! # Layers
+//!
+//! A module uses only its own layer and those below it. `tests/workspace.rs` enforces this table.
+//!
+//! ```text
+//!   entry points:    api, peer, flags
+//!   handler table:   handlers, call
+//!   across features: advance, bulk, dead_letters, events, metrics, schedules, search, targets
+//!   features:        admin, backup, feed, workflows
+//!   scheduling:      tasks
+//!   queues:          jobs
+//!   handler state:   Service
+//!   components:      audit, failure_groups, grants, login, quotas, references, spans
+//!   routing:         routing, system_replica
+//!   this node:       node
+//!   foundation:      auth, common, labels, problem, response, scan
+//! ```
+//!
+//! [`Service`] owns the state of every feature, so only the layers above it may take it. Code that
+//! needs only the replicated state takes the [`Node`]. Routing runs handlers through the
+//! [`Executor`](node::executor::Executor) that the `Node` is given.
 
 pub mod admin;
 pub mod advance;
@@ -16,6 +34,7 @@ pub mod audit;
 pub mod auth;
 mod backup;
 mod bulk;
+mod call;
 mod common;
 mod dead_letters;
 mod events;
@@ -25,14 +44,15 @@ pub mod flags;
 mod grants;
 mod handlers;
 pub mod jobs;
+mod labels;
 pub mod login;
 mod metrics;
 pub mod node;
-mod operation;
 pub mod peer;
 pub mod problem;
 pub mod quotas;
 mod references;
+mod response;
 pub mod routing;
 mod scan;
 mod schedules;
@@ -139,7 +159,6 @@ pub struct Service {
     surveyor: Arc<Surveyor>,
     grants: Arc<GrantService>,
     destination_tester: DestinationTester,
-    running_requests: routing::once::RunningRequests,
 }
 
 impl Service {
@@ -151,7 +170,8 @@ impl Service {
                 directory: Directory::new(deps.store.clone()),
                 router: Router::new(deps.cluster.clone(), deps.proposer.slots().clone()),
                 leader_index: Default::default(),
-                service: this.clone(),
+                running_requests: Default::default(),
+                executor: this.clone(),
                 config: deps.config,
                 virtual_time: deps.clock.as_virtual().map(|_| Default::default()),
                 clock: deps.clock,
@@ -179,7 +199,6 @@ impl Service {
             });
             Self {
                 login,
-                running_requests: Default::default(),
                 quotas: deps.quotas,
                 tracker: deps.jobs,
                 logs: deps.logs,
@@ -225,7 +244,10 @@ impl Service {
             groups.panic_guarded("job log rotation", jobs::logs::local::rotate(self.clone())),
             groups.panic_guarded("sealing key rotation", sealing_key::run(self.node.clone())),
             groups.panic_guarded("queue maintenance", jobs::maintenance::run(self.clone())),
-            groups.panic_guarded("quota monitor", quotas::monitor::run(self.clone())),
+            groups.panic_guarded(
+                "quota monitor",
+                quotas::monitor::run(self.node.clone(), self.quotas.clone()),
+            ),
             groups.panic_guarded("bulk runner", bulk::runner::run(self.clone())),
             groups.panic_guarded("destination grants", self.grants.clone().run()),
             groups.panic_guarded("node liveness", admin::liveness::run(self.node.clone())),
@@ -348,6 +370,6 @@ impl Service {
         request: GetJobRequest,
     ) -> Result<Job, Problem> {
         session.caller.check(Permission::Work)?;
-        jobs::read::get(self, session, request).await
+        jobs::read::get(&self.node, session, request).await
     }
 }

@@ -144,14 +144,14 @@ impl PeerHandler {
     ) -> Result<forward_response::Result, Status> {
         use forward_request::Request;
         use forward_response::Result as Response;
-        let service = &self.service;
+        let node = &self.service.node;
         let senders_group = decode_group(request.group)?;
         let request =
             request.request.ok_or_else(|| Status::invalid_argument("request: is missing"))?;
         // The handler finds the shard in this node's slot map, which can differ from the sender's
         // during a migration. Check that shard, so that the sender retries if it is led elsewhere.
         let group = slot_of(&request, session.caller.owner.namespace)
-            .map_or(senders_group, |slot| service.node.slots().group_of(slot));
+            .map_or(senders_group, |slot| node.slots().group_of(slot));
         let work = match request {
             Request::Envelope(bytes) => {
                 return self
@@ -160,22 +160,22 @@ impl PeerHandler {
                     .await;
             }
             Request::Partition(request) => {
-                request.execute(service, session).map_ok(Response::Partition).boxed()
+                request.execute(node, session).map_ok(Response::Partition).boxed()
             }
             Request::PlaceRun(request) => {
-                request.execute(service, session).map_ok(Response::PlaceRun).boxed()
+                request.execute(node, session).map_ok(Response::PlaceRun).boxed()
             }
             Request::Notify(request) => {
-                request.execute(service, session).map_ok(Response::Notify).boxed()
+                request.execute(node, session).map_ok(Response::Notify).boxed()
             }
             Request::RecordOutcome(request) => {
-                request.execute(service, session).map_ok(Response::RecordOutcome).boxed()
+                request.execute(node, session).map_ok(Response::RecordOutcome).boxed()
             }
             Request::ShardFeed(request) => {
-                request.execute(service, session).map_ok(Response::ShardFeed).boxed()
+                request.execute(node, session).map_ok(Response::ShardFeed).boxed()
             }
         };
-        if !service.node.router.can_serve(group, Access::Read).await {
+        if !node.router.can_serve(group, Access::Read).await {
             return Ok(Response::NotLeader(self.leader_hint(group)));
         }
         Ok(work.await.unwrap_or_else(|problem| match problem.is_not_leader() {
@@ -199,7 +199,7 @@ impl PeerHandler {
         }
         let holder = session.caller.holder();
         let read = operation(&payload).filter(|_| !effect(&payload).is_write());
-        let mut response = api::execute_forwarded(&self.service, session, payload).await;
+        let mut response = api::execute_forwarded(&self.service.node, session, payload).await;
         // A small read can have a large response. Drop one that does not fit: reads can be retried.
         if let Some(read) = read
             && let bytes = response.encoded_len()

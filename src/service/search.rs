@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::Service;
 use crate::auth::sessions::Session;
-use crate::jobs::check_field_size;
+use crate::common::check_field_size;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::erased::call;

@@ -12,7 +12,6 @@ use boomerang_schema::keys::Key;
 use boomerang_wire::problems::Code;
 use boomerang_wire::routing::Access;
 use futures::future::BoxFuture;
-use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::node::Node;
@@ -26,26 +25,6 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(32);
 const RETRY_AFTER: Duration = Duration::from_millis(500);
-
-/// The start and the result of the last request for the leader's applied index. Concurrent misses
-/// share requests, so that a flood of them keeps only one in flight.
-#[derive(Default)]
-pub(crate) struct LeaderIndex(Mutex<Option<(Instant, Option<u64>)>>);
-
-impl LeaderIndex {
-    /// Returns the result of a `fetch` that started after this call.
-    async fn get(&self, fetch: impl Future<Output = Option<u64>>) -> Option<u64> {
-        let called_at = Instant::now();
-        let mut last = self.0.lock().await;
-        if let Some((_, index)) = last.filter(|(started_at, _)| *started_at > called_at) {
-            return index;
-        }
-        let started_at = Instant::now();
-        let index = fetch.await;
-        *last = Some((started_at, index));
-        index
-    }
-}
 
 pub(crate) fn applied_index(node: &Node) -> Result<u64, StoreError> {
     let applied = Key::applied(GroupId::SYSTEM).read(&node.store)?;
@@ -137,27 +116,11 @@ pub(crate) fn lagging() -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
-
     use boomerang_wire::proto;
     use boomerang_wire::proto::callback_config::Protocol;
-    use futures::future::join_all;
 
     use super::*;
     use crate::test_util::{TestNode, local_task};
-
-    #[tokio::test(start_paused = true)]
-    async fn concurrent_misses_share_a_request_that_started_after_them() {
-        let leader_index = LeaderIndex::default();
-        let requests = Cell::new(0);
-        let fetch = async || {
-            requests.set(requests.get() + 1);
-            sleep(Duration::from_millis(70)).await;
-            Some(requests.get())
-        };
-        let indexes = join_all((0..4).map(|_| leader_index.get(fetch()))).await;
-        assert_eq!(indexes, [1, 2, 2, 2].map(Some));
-    }
 
     #[tokio::test(start_paused = true)]
     async fn miss_without_a_replica_is_retryable_at_once() {

@@ -18,7 +18,7 @@ use std::time::Duration;
 use boomerang_callback::{JobOrigin, JobRunner};
 use boomerang_core::{
     Callback, ClientId, ClientLimits, Delivery, Failure, FailureClass, Headers, IdempotencyHash,
-    InstantMs, Invalid, Outcome, Owner, QueueName, Role, Roles, Tags, TaskId,
+    InstantMs, Outcome, Owner, QueueName, Role, Roles, Tags, TaskId,
 };
 use boomerang_dispatch::notifications;
 use boomerang_dispatch::propose::limiter::WorkKind;
@@ -31,12 +31,11 @@ use boomerang_schema::rows::schedules::NextDue;
 use boomerang_schema::rows::workflows::Delegation;
 use boomerang_shard::jobs::ParentState;
 use boomerang_shard::{delivered_due, read_task};
-use boomerang_wire::convert::{dead_letter_to, job_from_payload, optional_retry_to};
+use boomerang_wire::convert::{dead_letter_to, optional_retry_to};
 use boomerang_wire::peer::place_run_request::Action;
 use boomerang_wire::peer::{NotifyRequest, NotifyResponse, PlaceRunRequest, place_run_request};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::NewJob;
-use boomerang_workflow::Json;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -44,12 +43,12 @@ use tokio::time::timeout;
 
 use crate::Service;
 use crate::auth::sessions::Session;
-use crate::jobs::convert::job_from_proto;
-use crate::jobs::state::call_leader;
 use crate::jobs::submit::TaskOrigin;
-use crate::jobs::{parents, queues, submit};
+use crate::jobs::{parents, submit};
 use crate::node::Node;
 use crate::problem::Problem;
+use crate::routing::calls::call_leader;
+use crate::tasks::targets::build_job;
 use crate::workflows::start;
 
 /// The time limit of an attempt. It starts once the namespace's limiter has admitted the attempt.
@@ -82,7 +81,7 @@ impl JobRunner for TaskTargets {
     }
 
     fn may_retry_run(&self, run: TaskId, owner: Owner, client: ClientId) -> BoxFuture<'_, bool> {
-        let state = parents::state_of(&self.service, Parent::Run(run), owner, client);
+        let state = parents::state_of(&self.service.node, Parent::Run(run), owner, client);
         state.map(|state| state != ParentState::Gone).boxed()
     }
 }
@@ -158,7 +157,7 @@ impl TaskTargets {
             notification: codec::encode(node.store.formats().write_format(), notification).into(),
             output: output.clone(),
         };
-        call_leader(&self.service, session, node.slots().group_of(slot), request).await?;
+        call_leader(&self.service.node, session, node.slots().group_of(slot), request).await?;
         Ok(Outcome::Acknowledged)
     }
 
@@ -277,7 +276,7 @@ impl TaskTargets {
             let waiter = waiter.clone();
             let request =
                 PlaceRunRequest { parent_retries: step.retries, waiter, ..request.clone() };
-            if start::rejoin(&self.service, session, run, action, &request).boxed().await? {
+            if start::rejoin(&self.service.node, session, run, action, &request).boxed().await? {
                 return Ok(outcome);
             }
         }
@@ -314,7 +313,7 @@ impl TaskTargets {
     ) -> Result<(), Problem> {
         let service = &self.service;
         let run = start::start(service, session, request.clone()).boxed().await?.run_id.parse()?;
-        start::rejoin(service, session, run, Action::Recall, &request).boxed().await.map(drop)
+        start::rejoin(&service.node, session, run, Action::Recall, &request).boxed().await.map(drop)
     }
 
     /// The client limits that apply to an attempt. A workflow step's payload does not exist until
@@ -339,13 +338,12 @@ impl TaskTargets {
 
 /// Handles a notification on the leader of the task that waits for it.
 pub(crate) async fn settle_waiter(
-    service: &Service,
-    _: &Session,
+    node: &Node,
     request: NotifyRequest,
 ) -> Result<NotifyResponse, Problem> {
-    let Node { proposer, store, metrics, clock, .. } = &*service.node;
+    let Node { proposer, store, metrics, clock, .. } = node;
     let notification: Notification = codec::decode(&request.notification)?;
-    let group = service.node.group_of(notification.waiter.task);
+    let group = node.group_of(notification.waiter.task);
     let now_ms = clock.now_ms();
     notifications::settle(proposer, store, metrics, now_ms, group, notification, request.output)
         .await
@@ -400,44 +398,6 @@ async fn next_occurrence_ms(node: &Node, id: TaskId) -> Result<Option<InstantMs>
     }))
 }
 
-/// Rejects a task if the queue would reject its job, or if its payload is not a valid workflow
-/// input.
-pub(crate) fn check(
-    node: &Node,
-    session: &Session,
-    callback: &Callback,
-    payload: Bytes,
-    headers: Option<&Headers>,
-    tags: &Tags,
-) -> Result<(), Problem> {
-    if !callback.is_queue() {
-        return Ok(Json::value("payload", &payload).map(drop)?);
-    }
-    // Use a placeholder idempotency key, because the real job will have one.
-    let (queue, job) = build_job(callback, payload, headers, tags, "key".to_owned())?;
-    let settings =
-        queues::settings(node, session.caller.owner.namespace, &queue)?.unwrap_or_default();
-    job_from_proto(node, session, &settings, job).map(drop)
-}
-
-fn build_job(
-    callback: &Callback,
-    payload: Bytes,
-    headers: Option<&Headers>,
-    tags: &Tags,
-    idempotency_key: String,
-) -> Result<(QueueName, NewJob), Invalid> {
-    let mut job = job_from_payload(payload, headers)?;
-    if let Some(name) = tags.name().filter(|_| job.name.is_empty()) {
-        job.name = name.to_owned();
-    }
-    job.labels.extend(tags.labels().iter().cloned());
-    if job.timeout_ms == 0 {
-        job.timeout_ms = callback.options.timeout_ms.unwrap_or(0);
-    }
-    Ok((callback.endpoint.as_str().parse()?, NewJob { idempotency_key, ..job }))
-}
-
 #[cfg(test)]
 mod tests {
     use boomerang_core::{GroupId, NamespaceId};
@@ -452,6 +412,7 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
+    use crate::jobs::queues;
     use crate::test_util;
     use crate::test_util::{
         LOCAL_SHARD, REMOTE_SHARD, ReceiverBehavior, TestNode, local_task, remote_task,

@@ -24,10 +24,13 @@ use super::stopped::{describe, stopped_shards};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::queue_admin::{UnservedQueue, unserved_queues};
-use crate::metrics::budgets::{ADMINISTRATORS, ANONYMOUS};
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::erased::call;
+
+/// The labels of the tenants that are not namespaces. They are not valid names.
+pub(crate) const ADMINISTRATORS: &str = "(administrators)";
+pub(crate) const ANONYMOUS: &str = "(anonymous)";
 
 /// Timeout for the task, job and quota checks, which query every shard.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -101,7 +104,7 @@ pub(crate) async fn list(
         let checks = async {
             collector.check_tasks(node, session).await?;
             collector.check_schedules(node, session).await?;
-            collector.check_queues(service, session).await
+            collector.check_queues(&service.node, session).await
         };
         let result = timeout(SHARD_TIMEOUT, Box::pin(checks)).await;
         if !matches!(result, Ok(Ok(()))) {
@@ -461,10 +464,10 @@ impl AlarmCollector {
 
     async fn check_queues(
         &mut self,
-        service: &Arc<Service>,
+        node: &Arc<Node>,
         session: &Arc<Session>,
     ) -> Result<(), Problem> {
-        for UnservedQueue { name, missing_handlers } in unserved_queues(service, session).await? {
+        for UnservedQueue { name, missing_handlers } in unserved_queues(node, session).await? {
             let describe = |handler: &String| match handler.as_str() {
                 "" => "for commands".to_owned(),
                 name => format!("'{name}'"),

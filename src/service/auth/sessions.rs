@@ -17,7 +17,9 @@ use std::sync::{Arc, OnceLock};
 use boomerang_base::budget::{Budget, Holder, Permit};
 use boomerang_base::certs::revocation::CertStatus;
 use boomerang_core::locks::RwLock;
-use boomerang_core::{ClientId, ClientLimits, Grants, GroupId, InstantMs, Owner, Policy, Roles};
+use boomerang_core::{
+    ClientId, ClientLimits, Grants, GroupId, IdempotencyHash, InstantMs, Owner, Policy, Roles,
+};
 use boomerang_raft::Observer;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::ShardMetaRow;
@@ -25,12 +27,12 @@ use boomerang_schema::sealing::Keyring;
 use boomerang_shard::{Effect, api_key_expiry};
 use boomerang_store::Store;
 use boomerang_wire::problems::Code;
+use serde::{Deserialize, Serialize};
 
 use super::authenticator::random_hex;
 use super::caller::Caller;
 use super::fingerprint::Fingerprint;
 use crate::problem::Problem;
-use crate::routing::once::RequestId;
 
 /// The memory of a session and of its entries in the table, without its policy.
 const SESSION_BYTES: usize = 1024;
@@ -38,6 +40,15 @@ const SESSION_BYTES: usize = 1024;
 const ITEM_BYTES: usize = 64;
 /// 128 random bits, so that IDs cannot be guessed.
 pub const SESSION_ID_BYTES: usize = 16;
+
+/// A caller's request ID.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestId {
+    /// Includes the caller, the kind of request and its subject.
+    pub(crate) hash: IdempotencyHash,
+    /// See [`boomerang_wire::proto::UniqueRequestId::is_repeat`].
+    pub(crate) is_repeat: bool,
+}
 
 #[derive(Debug)]
 pub struct Session {

@@ -36,6 +36,7 @@ use tokio::sync::Semaphore;
 use crate::auth::sessions::Session;
 use crate::failure_groups::{cause_of, without_path};
 use crate::jobs::read::{job_id, read_inputs};
+use crate::labels::LabelFilter;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::leader::send_to_leader;
@@ -43,7 +44,6 @@ use crate::routing::pages::collect;
 use crate::scan::{
     IndexPosition, PageBudget, Part, Scan, ScanSpec, ShardRange, invalid_page_token, page_start,
 };
-use crate::tasks::labels::LabelFilter;
 
 /// Identifies the dead letter index in page tokens.
 const INDEX: char = 'd';

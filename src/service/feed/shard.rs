@@ -18,17 +18,15 @@ use boomerang_wire::proto::feed_gap::Reason;
 use boomerang_wire::proto::feed_record::{Kind, Outcome};
 use boomerang_wire::routing::Access;
 
-use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
 
 pub(crate) async fn handle(
-    service: &Service,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     request: ShardFeedRequest,
 ) -> Result<ShardFeedResponse, Problem> {
-    let node = &service.node;
     let group = u16::try_from(request.group).ok().filter(|group| (1..=SHARDS_MAX).contains(group));
     let group = GroupId(group.ok_or_else(|| Problem::invalid("group: must be a data shard"))?);
     if !request.settings.is_empty() {

@@ -17,7 +17,6 @@ use boomerang_wire::proto::{
 };
 use futures::future::try_join_all;
 
-use super::check_field_size;
 use super::convert::KEY_BYTES_MAX;
 use super::queues::Queue;
 use super::state::propose_and_wait;
@@ -25,6 +24,7 @@ use super::submit::partition_of_key;
 use super::waiting::blocked;
 use crate::Service;
 use crate::auth::sessions::Session;
+use crate::common::check_field_size;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::page_budget;
@@ -36,15 +36,15 @@ const SCANNED_KEYS_MAX: usize = 10_000;
 const REMOVAL_BATCH_SIZE: usize = 512;
 
 async fn find_queue(
-    service: &Arc<Service>,
+    node: &Node,
     session: &Arc<Session>,
     name: &str,
     key: &str,
 ) -> Result<Queue, Problem> {
     let name = name.parse()?;
     check_field_size("key", key.len(), KEY_BYTES_MAX)?;
-    system_replica::catch_up(&service.node).await?;
-    Queue::existing(&service.node, session.caller.owner.namespace, &name)
+    system_replica::catch_up(node).await?;
+    Queue::existing(node, session.caller.owner.namespace, &name)
 }
 
 pub(crate) async fn put(
@@ -52,10 +52,10 @@ pub(crate) async fn put(
     session: &Arc<Session>,
     request: PutQueueKeyRequest,
 ) -> Result<PutQueueKeyResponse, Problem> {
-    let queue = find_queue(service, session, &request.name, &request.key).await?;
+    let queue = find_queue(&service.node, session, &request.name, &request.key).await?;
     let number = partition_of_key(&request.key, queue.settings.partitions)
         .ok_or_else(|| Problem::invalid("key: must not be empty"))?;
-    let key = queue.call(service, session, number, Action::PutKey(request)).await?.keys.pop();
+    let key = queue.call(&service.node, session, number, Action::PutKey(request)).await?.keys.pop();
     Ok(PutQueueKeyResponse { key, ..Default::default() })
 }
 
@@ -68,14 +68,14 @@ pub(crate) async fn list(
         let text = "the keys of a queue belong to all of its clients; use the role 'viewer'";
         return Err(Problem::new(Code::Unauthorized, text));
     }
-    let queue = find_queue(service, session, &request.name, &request.key).await?;
+    let queue = find_queue(&service.node, session, &request.name, &request.key).await?;
     let mut budget = page_budget(&service.node, request.limit);
     let only = partition_of_key(&request.key, queue.settings.partitions);
     let mut keys = Vec::new();
     // One partition at a time, so that only two pages are in memory.
     for number in only.map_or(0..queue.settings.partitions, |number| number..number + 1) {
         let action = Action::ListKeys(request.clone());
-        keys.extend(queue.call(service, session, number, action).await?.keys);
+        keys.extend(queue.call(&service.node, session, number, action).await?.keys);
         keep_longest(&mut keys, budget.items);
     }
     let count = (0..).zip(&keys).take_while(|(count, key)| budget.admit(*count, *key)).count();

@@ -16,15 +16,15 @@ use boomerang_wire::proto::{
 
 use super::convert::priority_from_proto;
 use super::queues;
-use super::read::{change_job, job_id};
-use super::state::rejection_to_problem;
+use super::read::job_id;
+use super::state::{change_job, rejection_to_problem};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::Respond;
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
 use crate::references::check_edited_content;
+use crate::response::Respond;
 use crate::system_replica;
 
 /// Cancels a job. If it is running, its worker is notified to stop.
@@ -53,7 +53,7 @@ pub(crate) async fn retry(
     respond: Respond<RetryJobResponse>,
 ) {
     let validated = Box::pin(validate_retry(service, &session, &request)).await;
-    change_with_quota(service, validated, respond, |job, state, _| RetryJobResponse {
+    change_with_quota(&service.node, validated, respond, |job, state, _| RetryJobResponse {
         state: state.into(),
         due_ms: job.due_ms,
         ..Default::default()
@@ -101,7 +101,7 @@ pub(crate) async fn update(
     respond: Respond<UpdateJobResponse>,
 ) {
     let validated = Box::pin(validate_update(service, &session, request)).await;
-    change_with_quota(service, validated, respond, |job, _, _| UpdateJobResponse {
+    change_with_quota(&service.node, validated, respond, |job, _, _| UpdateJobResponse {
         due_ms: job.due_ms,
         ..Default::default()
     })
@@ -188,7 +188,7 @@ fn find(node: &Node, id: TaskId, access_scope: AccessScope) -> Result<Option<Job
 
 /// Like [`change_job`], and holds the reservation until the change is applied.
 async fn change_with_quota<A: 'static>(
-    service: &Service,
+    node: &Arc<Node>,
     validated: Result<(JobRequest, QuotaReservation), Problem>,
     respond: Respond<A>,
     to_response: fn(&JobRow, job::State, bool) -> A,
@@ -201,5 +201,5 @@ async fn change_with_quota<A: 'static>(
         drop(reservation);
         respond(response);
     });
-    change_job(&service.node, Ok(request), respond, to_response).await;
+    change_job(node, Ok(request), respond, to_response).await;
 }

@@ -13,9 +13,9 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::{job, job_attempt};
 use prost::Message;
 
-use super::check_field_size;
 use crate::auth::sessions::Session;
 use crate::common;
+use crate::common::check_field_size;
 use crate::node::Node;
 use crate::problem::Problem;
 

@@ -11,16 +11,16 @@ use boomerang_wire::peer::partition_request::Action;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 
-use super::check_field_size;
 use super::convert::KEY_BYTES_MAX;
 use super::queues::Queue;
 use super::read::job_id;
-use super::state::call_leader;
 use super::submit::partition_of_key;
-use crate::Service;
 use crate::auth::sessions::Session;
-use crate::operation::AnyResponse;
+use crate::common::check_field_size;
+use crate::node::Node;
 use crate::problem::Problem;
+use crate::response::AnyResponse;
+use crate::routing::calls::call_leader;
 use crate::system_replica;
 
 const PREFIX: &str = "key:";
@@ -43,16 +43,16 @@ fn parse(text: &str) -> Result<(QueueName, &str), Problem> {
 }
 
 /// An ID that no job has, in the slot that a job with the key `key:QUEUE/KEY` would get.
-fn unused_id(service: &Service, session: &Session, text: &str) -> Result<TaskId, Problem> {
+fn unused_id(node: &Node, session: &Session, text: &str) -> Result<TaskId, Problem> {
     let (name, key) = parse(&text[PREFIX.len()..])?;
-    let queue = Queue::existing_or_default(&service.node, session.caller.owner.namespace, &name)?;
+    let queue = Queue::existing_or_default(node, session.caller.owner.namespace, &name)?;
     let number = partition_of_key(key, queue.settings.partitions).unwrap_or(0);
     Ok(TaskId::new(0, queue.partition(number).slot, 0))
 }
 
 /// Returns the ID of the caller's job that a key refers to. Any other text is returned unchanged.
 pub(super) async fn resolve(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     id_or_key: String,
     target: KeyTarget,
@@ -60,11 +60,10 @@ pub(super) async fn resolve(
     let Some(text) = id_or_key.strip_prefix(PREFIX) else { return Ok(id_or_key) };
     let (name, key) = parse(text)?;
     let namespace = session.caller.owner.namespace;
-    let node = &service.node;
     let queue = system_replica::confirm(node, || Queue::existing(node, namespace, &name)).await?;
     let partition = partition_of_key(key, queue.settings.partitions).unwrap_or(0);
     let action = Action::FindKey(key.to_owned());
-    let found = Box::pin(queue.call(service, session, partition, action)).await?;
+    let found = Box::pin(queue.call(node, session, partition, action)).await?;
     if target == KeyTarget::Started && !found.first_job_id.is_empty() {
         return Ok(found.first_job_id);
     }
@@ -96,7 +95,7 @@ pub(crate) fn job_key_in(request: &mut Payload) -> Option<&mut String> {
 
 /// Replaces the key in `request` with the job's ID, and executes the request on the job's leader.
 pub(crate) async fn route(
-    service: Arc<Service>,
+    node: Arc<Node>,
     session: Arc<Session>,
     mut request: Box<Payload>,
 ) -> AnyResponse {
@@ -104,14 +103,14 @@ pub(crate) async fn route(
     let is_signal = matches!(*request, Payload::SignalJobRequest(_));
     let target = if is_signal { KeyTarget::Started } else { KeyTarget::Latest };
     let field = job_key_in(&mut request).expect("the request has a key");
-    let (id, miss) = match Box::pin(resolve(&service, &session, field.clone(), target)).await {
+    let (id, miss) = match Box::pin(resolve(&node, &session, field.clone(), target)).await {
         // The shard must record the miss, or a late copy could act on the next job with this key.
         Err(miss) if miss.code == Code::NotFound && session.request_id.is_some() => {
-            (unused_id(&service, &session, field)?, Some(miss))
+            (unused_id(&node, &session, field)?, Some(miss))
         }
         found => (job_id(&found?)?, None),
     };
     *field = id.to_string();
-    let response = call_leader(&service, &session, service.node.group_of(id), request).await;
+    let response = call_leader(&node, &session, node.group_of(id), request).await;
     response.map_err(|problem| miss.filter(|_| problem.code == Code::NotFound).unwrap_or(problem))
 }

@@ -11,14 +11,14 @@ use boomerang_wire::proto::{
     FinishJobRequest, FinishJobResponse, HeartbeatJobRequest, HeartbeatJobResponse, job,
 };
 
-use super::check_field_size;
 use super::convert::shown_due_ms;
-use super::read::{change_job, lease};
-use super::state::propose;
+use super::read::lease;
+use super::state::{change_job, propose};
 use crate::Service;
 use crate::auth::sessions::Session;
-use crate::operation::Respond;
+use crate::common::check_field_size;
 use crate::problem::Problem;
+use crate::response::Respond;
 
 const PROGRESS_BYTES_MAX: usize = 4 * 1024;
 const RESULT_BYTES_MAX: usize = 64 * 1024;

@@ -19,11 +19,11 @@ use super::waiting::WaitReasons;
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::failure_groups::cause_of;
+use crate::labels::LabelFilter;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::{collect, page_budget};
 use crate::scan::{IndexPosition, Part, Scan, ScanSpec, ShardRange, count_entries, page_start};
-use crate::tasks::labels::LabelFilter;
 
 /// Identifies this index in page tokens.
 const INDEX: char = 'j';

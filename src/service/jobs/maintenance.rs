@@ -24,8 +24,8 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::parents::parent_states;
 use super::queue_history::{self, SampledMinutes};
 use super::recheck::{Rechecked, recheck_waiters};
-use super::state::{is_shard_paused, propose_and_wait};
-use super::{millis, queues, read, spans};
+use super::state::propose_and_wait;
+use super::{events, millis, queues, spans};
 use crate::Service;
 use crate::node::Node;
 use crate::problem::Problem;
@@ -53,7 +53,7 @@ pub(crate) async fn run(service: Arc<Service>) {
         let handle = move |group| handle_deadlines(service, group, kind);
         for_each_led_shard(node, DEADLINE_CHECK_INTERVAL, handle)
     });
-    let trimming = for_each_led_shard(node, TRIM_INTERVAL, |group| trim(service, group));
+    let trimming = for_each_led_shard(node, TRIM_INTERVAL, |group| trim(&service.node, group));
     let keys = for_each_led_shard(node, TRIM_INTERVAL, |group| expire_keys(node, group));
     let rechecked = Rechecked::default();
     let recheck = |group| recheck_waiters(node, group, &rechecked);
@@ -166,7 +166,7 @@ async fn handle_deadlines_in_range(
         for (at_ms, id, reply) in join_all(expirations).await {
             match reply? {
                 JobReply::Job { job, .. } => {
-                    read::report_state_change(node, id, &job);
+                    events::report_state_change(node, id, &job);
                     if !job.is_expired {
                         node.metrics.job_leases_expired.inc();
                         spans::end_attempt(node, id, &job);
@@ -215,17 +215,17 @@ pub(crate) async fn rewind_jobs(node: &Node, group: GroupId) -> Result<(), Probl
 }
 
 /// Removes the finished jobs that exceed their queue's retention time or size limit.
-async fn trim(service: &Arc<Service>, group: GroupId) -> Result<(), Problem> {
-    let node = &*service.node;
+async fn trim(node: &Arc<Node>, group: GroupId) -> Result<(), Problem> {
+    let node = &*node;
     // Remove nothing while the operator inspects a paused cluster.
-    if is_shard_paused(node, group)? || node.config.testing.keeps_jobs {
+    if node.is_shard_paused(group)? || node.config.testing.keeps_jobs {
         return Ok(());
     }
     let mut pending_partitions = blocking::in_place(|| partitions_to_trim(node, group))?;
     let started = Instant::now();
     while !pending_partitions.is_empty() && started.elapsed() < TRIM_INTERVAL {
         for (partition, retention) in std::mem::take(&mut pending_partitions) {
-            let parents = parent_states(service, group, partition, retention).boxed().await?;
+            let parents = parent_states(node, group, partition, retention).boxed().await?;
             let request = JobRequest::Trim(partition, retention, parents);
             // Trim the partition again only if this request removed many jobs. On a busy queue, a
             // few more jobs always expire during a trim, so a loop that ran until none were left

@@ -53,8 +53,8 @@ use super::convert::{job_to_proto, resources_from_proto};
 use super::held_reports::{self, HELD_REPORTS, HeldReports};
 use super::queues::Queue;
 use super::ready::{Handlers, PartitionStore, ReadyJobs, WorkerOffer};
-use super::state::{is_shard_paused, propose_and_wait};
-use super::{WAIT_SLICE, millis, read, spans, workers};
+use super::state::propose_and_wait;
+use super::{WAIT_SLICE, events, millis, read, spans, workers};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::JobTracker;
@@ -488,7 +488,7 @@ impl Matcher {
 
     async fn run_round(&mut self) -> Result<(), Problem> {
         if self.is_shard_paused {
-            self.is_shard_paused = is_shard_paused(&self.context.node, self.context.group)?;
+            self.is_shard_paused = self.context.node.is_shard_paused(self.context.group)?;
         }
         let is_turn_over = self.ready.lane_count() == 0 || self.next_turn.1 <= Instant::now();
         if self.ready.needs_reload() && is_turn_over {
@@ -773,7 +773,7 @@ impl PartitionContext {
         let Self { node, group, queue, number, .. } = self;
         let (mut claimed, is_closed) = match reply {
             JobReply::Claimed(claimed) => {
-                claimed.iter().for_each(|(id, job)| read::report_state_change(node, *id, job));
+                claimed.iter().for_each(|(id, job)| events::report_state_change(node, *id, job));
                 (claimed, false)
             }
             JobReply::Closed(claimed) => (claimed, true),

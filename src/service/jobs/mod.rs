@@ -14,6 +14,7 @@
 pub(crate) mod concurrency_keys;
 pub(crate) mod control;
 pub(crate) mod convert;
+mod events;
 pub(crate) mod failures;
 pub mod held_reports;
 pub(crate) mod keys;
@@ -204,9 +205,4 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 
 pub(crate) fn millis_rounded_up(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
-}
-
-/// Rejects a field that is longer than `bytes_max`.
-pub(crate) fn check_field_size(field: &str, bytes: usize, bytes_max: usize) -> Result<(), Invalid> {
-    boomerang_core::check_limit(field, bytes, bytes_max, "bytes")
 }

@@ -15,38 +15,37 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{GetJobRequest, GetRunRequest, job, run};
 use futures::{FutureExt, StreamExt, stream};
 
-use super::state::read_from_leader;
-use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
+use crate::routing::calls::read_from_leader;
 
 const CONCURRENT_LOOKUPS: usize = 16;
 
 /// The parents of the jobs that the partition's next `Trim` request would remove.
 pub(super) async fn parent_states(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     group: GroupId,
     partition: Partition,
     retention: Retention,
 ) -> Result<BTreeMap<Parent, ParentState>, Problem> {
-    let parents = blocking::in_place(|| find_parents(&service.node, group, partition, retention))?;
+    let parents = blocking::in_place(|| find_parents(node, group, partition, retention))?;
     let lookups = Vec::from_iter(parents.into_iter().map(|(parent, (owner, client))| {
-        state_of(service, parent, owner, client).map(move |state| (parent, state)).boxed()
+        state_of(node, parent, owner, client).map(move |state| (parent, state)).boxed()
     }));
     Ok(stream::iter(lookups).buffer_unordered(CONCURRENT_LOOKUPS).collect().await)
 }
 
 /// A parent whose shard does not respond counts as unfinished.
 pub(crate) async fn state_of(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     parent: Parent,
     owner: Owner,
     client: ClientId,
 ) -> ParentState {
     let roles = Roles::of(Role::Operator);
     let session = Arc::new(Session::on_behalf_of(client, owner, roles, ClientLimits::default()));
-    match read_state(service, &session, parent).await {
+    match read_state(node, &session, parent).await {
         Ok(state) => state,
         Err(problem) if problem.code == Code::NotFound => ParentState::Gone,
         Err(_) => ParentState::Unfinished,
@@ -79,16 +78,16 @@ fn find_parents(
 }
 
 async fn read_state(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     parent: Parent,
 ) -> Result<ParentState, Problem> {
     let (Parent::Job(id) | Parent::Run(id)) = parent;
-    let group = service.node.group_of(id);
+    let group = node.group_of(id);
     Ok(match parent {
         Parent::Job(_) => {
             let request = GetJobRequest { job_id: id.to_string(), ..Default::default() };
-            let response = read_from_leader(service, session, group, request, 0).await?;
+            let response = read_from_leader(node, session, group, request, 0).await?;
             match response.job.unwrap_or_default().state() {
                 job::State::Succeeded => ParentState::Gone,
                 job::State::Failed | job::State::Cancelled => ParentState::Retryable,
@@ -97,7 +96,7 @@ async fn read_state(
         }
         Parent::Run(_) => {
             let request = GetRunRequest { run_id: id.to_string(), ..Default::default() };
-            let response = read_from_leader(service, session, group, request, 0).await?;
+            let response = read_from_leader(node, session, group, request, 0).await?;
             match response.run.unwrap_or_default().state() {
                 run::State::Succeeded => ParentState::Gone,
                 _ => ParentState::Retryable,

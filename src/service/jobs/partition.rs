@@ -20,7 +20,7 @@ use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::queues::Queue;
 use crate::jobs::read::is_visible;
-use crate::jobs::state::{is_shard_paused, propose_and_wait};
+use crate::jobs::state::propose_and_wait;
 use crate::jobs::waiting::{LANE_SAMPLE_ROWS, UNSERVED_MS, WaitReasons, first_ready_ms};
 use crate::jobs::{concurrency_keys, matcher, queue_history, queues, submit};
 use crate::node::Node;
@@ -40,7 +40,7 @@ async fn find(
     let queue = match Queue::find(&service.node, namespace, &name)? {
         Some(queue) if queue.version >= request.version => queue,
         _ => {
-            queues::catch_up(service, namespace, request.version).await?;
+            queues::catch_up(&service.node, namespace, request.version).await?;
             Queue::existing(&service.node, namespace, &name)?
         }
     };
@@ -81,7 +81,7 @@ async fn find_open(
     if let Some(closed_version) =
         closed_version.filter(|closed_version| queue.version <= *closed_version)
     {
-        Box::pin(queues::renew(service, session, &queue.name, closed_version)).await?;
+        Box::pin(queues::renew(&service.node, session, &queue.name, closed_version)).await?;
         (queue, group, _) = find(service, session, request).await?;
     }
     // The sending node chose the partition from a key's hash and the partition count that it knew.
@@ -162,7 +162,7 @@ pub(crate) async fn handle(
             response = matcher::claim(service, session, queue, (group, number), claim).await?;
         }
         Action::CloseClaim(close) => {
-            queues::catch_up(service, namespace, request.version).await?;
+            queues::catch_up(&service.node, namespace, request.version).await?;
             // The claim may still be in flight when the first job creates the queue.
             let name = request.queue.parse()?;
             let queue = Queue::existing_or_default(&service.node, namespace, &name)?;
@@ -238,7 +238,7 @@ async fn count(
                     })?;
                 response.missing_handlers = Vec::from_iter(unserved.missing_handlers);
                 response.has_overdue_job =
-                    unserved.has_overdue_job && !is_shard_paused(node, group)?;
+                    unserved.has_overdue_job && !node.is_shard_paused(group)?;
             }
             Ok(())
         };

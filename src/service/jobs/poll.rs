@@ -42,13 +42,13 @@ use super::convert::{resources_from_proto, resources_to_proto};
 use super::matcher::RESERVED_WAIT;
 use super::queues::Queue;
 use super::ready::Handlers;
-use super::state::call_leader;
 use super::workers::QUEUES_MAX;
 use super::{WAIT_SLICE, held_reports, millis, wait_duration, workers};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::router::Route;
 use crate::problem::Problem;
+use crate::routing::calls::call_leader;
 use crate::routing::erased::erase;
 use crate::routing::leader::CALL_BYTES;
 use crate::system_replica;
@@ -117,7 +117,7 @@ struct Claimer {
 
 impl Claimer {
     async fn call(&self, action: Action) -> Result<PartitionResponse, Problem> {
-        self.target.queue.call(&self.service, &self.session, self.target.number, action).await
+        self.target.queue.call(&self.service.node, &self.session, self.target.number, action).await
     }
 
     /// If the leader fails during the claim, asks the next one for the outcome.
@@ -325,7 +325,10 @@ impl ActivePoll {
             ..Default::default()
         };
         tokio::spawn(
-            async move { drop(call_leader(&service, &session, GroupId::SYSTEM, erase(request)).await) }.boxed(),
+            async move {
+                drop(call_leader(&service.node, &session, GroupId::SYSTEM, erase(request)).await)
+            }
+            .boxed(),
         );
     }
 
@@ -544,7 +547,7 @@ impl ActivePoll {
         let key = (self.worker.clone(), target.partition, self.offered(&target, &self.free));
         let action = self.request(&target, 0, millis(WAIT_SLICE));
         let peek = async move {
-            if target.queue.call(&service, &session, target.number, action).await.is_err() {
+            if target.queue.call(&service.node, &session, target.number, action).await.is_err() {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         };

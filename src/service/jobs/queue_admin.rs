@@ -47,9 +47,9 @@ pub(crate) async fn put(
         Callback::set_dead_letter_administrator(&mut dlq.destination);
     }
     if request.dry_run {
-        return Box::pin(queues::preview(service, session, &name, &request)).await;
+        return Box::pin(queues::preview(&service.node, session, &name, &request)).await;
     }
-    let queue = store(service, session, &name, Action::Put(request)).await?;
+    let queue = store(&service.node, session, &name, Action::Put(request)).await?;
     Ok(PutQueueResponse { queue: Some(queue), ..Default::default() })
 }
 
@@ -59,18 +59,18 @@ pub(crate) async fn pause(
     request: PauseQueueRequest,
 ) -> Result<PauseQueueResponse, Problem> {
     let name: QueueName = request.name.parse()?;
-    let queue = store(service, session, &name, Action::Pause(request.paused)).await?;
+    let queue = store(&service.node, session, &name, Action::Pause(request.paused)).await?;
     Ok(PauseQueueResponse { queue: Some(queue), ..Default::default() })
 }
 
 async fn store(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     name: &QueueName,
     change: Action,
 ) -> Result<proto::Queue, Problem> {
-    let queue = Queue::put(service, session, name, change).await?;
-    queue.describe(service, session).await.map_err(queues::saved_but_not_in_effect)
+    let queue = Queue::put(node, session, name, change).await?;
+    queue.describe(node, session).await.map_err(queues::saved_but_not_in_effect)
 }
 
 /// Lists a namespace's queues with their settings and job counts.
@@ -86,8 +86,9 @@ pub(crate) async fn list(
     for batch in matching_queues(&service.node, session.caller.owner.namespace, &request.name)?
         .chunks(CONCURRENT_QUEUES_MAX)
     {
-        let calls =
-            batch.iter().map(|queue| queue.describe_with(service, session, &workers, rows_max));
+        let calls = batch
+            .iter()
+            .map(|queue| queue.describe_with(&service.node, session, &workers, rows_max));
         for result in join_all(calls).await {
             match result {
                 // Skip a queue that was deleted while the list was being read.
@@ -110,17 +111,17 @@ pub(crate) struct UnservedQueue {
 /// Needs no leader of the system shard. Reads all workers once, and then a limited number for each
 /// queue, so a missing handler can go unreported in a namespace with many workers.
 pub(crate) async fn unserved_queues(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
 ) -> Result<Vec<UnservedQueue>, Problem> {
-    let queues = matching_queues(&service.node, session.caller.owner.namespace, "")?;
-    let workers = WorkerCounts::read(&service.node, session).await?;
+    let queues = matching_queues(node, session.caller.owner.namespace, "")?;
+    let workers = WorkerCounts::read(node, session).await?;
     let rows_max = (QUEUE_ROWS_MAX / queues.len().max(1) as u32).max(LISTED_QUEUE_ROWS_MAX);
     let mut found = Vec::new();
     for batch in queues.chunks(CONCURRENT_QUEUES_MAX) {
         let calls = batch.iter().map(|queue| {
             let action = Action::Count(rows_max / u32::from(queue.settings.partitions));
-            queue.call_all(service, session, action)
+            queue.call_all(node, session, action)
         });
         let results = join_all(calls).await;
         for (queue, result) in batch.iter().zip(results) {
@@ -168,8 +169,10 @@ pub(crate) async fn purge(
     let partial_failure = |problem: Problem| {
         Problem::maybe_done(format!("some jobs may have been removed: {}", problem.text))
     };
-    let responses =
-        queue.call_all(service, session, Action::Purge(request)).await.map_err(partial_failure)?;
+    let responses = queue
+        .call_all(&service.node, session, Action::Purge(request))
+        .await
+        .map_err(partial_failure)?;
     let purged = responses.iter().map(|response| response.purged).sum();
     let more = responses.iter().any(|response| response.more);
     Ok(PurgeQueueResponse { purged, more, ..Default::default() })
@@ -188,10 +191,10 @@ pub(crate) async fn delete(
     let queue = Queue::existing(&service.node, owner.namespace, &name)?;
     // Count the jobs first, so that the partitions of a queue that is in use are not closed to new
     // submissions.
-    check_empty(&name, &queue.call_all(service, session, Action::Count(0)).await?)?;
+    check_empty(&name, &queue.call_all(&service.node, session, Action::Count(0)).await?)?;
     service.node.throttle.admit(&session.caller, "queue deletions", service.node.clock.now_ms())?;
 
-    check_empty(&name, &queue.call_all(service, session, Action::Close(true)).await?)?;
+    check_empty(&name, &queue.call_all(&service.node, session, Action::Close(true)).await?)?;
     let entry = AuditRow {
         namespace: Some(owner.namespace),
         ..caller_entry(&session.caller, "queue.delete", &name, "")

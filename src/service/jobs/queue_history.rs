@@ -21,7 +21,7 @@ use boomerang_wire::proto::{GetQueueHistoryRequest, GetQueueHistoryResponse, Que
 use futures::future::join_all;
 
 use super::queues::Queue;
-use super::state::{is_shard_paused, propose_and_wait};
+use super::state::propose_and_wait;
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
@@ -85,7 +85,7 @@ pub(super) async fn sample(
 ) -> Result<(), Problem> {
     let minute_ms = HistoryPeriod::HOUR.interval_start(node.clock.now_ms() + SAMPLE_LEAD_MS);
     let previous_ms = sampled_minutes.lock().insert(group, minute_ms);
-    if previous_ms == Some(minute_ms) || is_shard_paused(node, group)? {
+    if previous_ms == Some(minute_ms) || node.is_shard_paused(group)? {
         return Ok(());
     }
     let reader = node.clone();
@@ -135,7 +135,7 @@ pub(crate) async fn get(
     let period = history_period(request.period());
     let history = History { period: request.period, now_ms: service.node.clock.now_ms() };
     let mut points = vec![QueueHistoryPoint::default(); period.points];
-    for response in queue.call_all(service, session, Action::History(history)).await? {
+    for response in queue.call_all(&service.node, session, Action::History(history)).await? {
         for (total, point) in points.iter_mut().zip(response.points) {
             add_point(total, point);
         }

@@ -22,12 +22,12 @@ use futures::future::try_join_all;
 
 use super::convert::stored_dead_letter;
 use super::queue_history::QUEUE_ROWS_MAX;
-use super::state::{CallKind, call_leader, call_leader_with, propose_and_wait};
+use super::state::propose_and_wait;
 use super::workers::WorkerCounts;
-use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
+use crate::routing::calls::{CallKind, call_leader, call_leader_with};
 use crate::system_replica;
 
 const RETRY_AFTER: Duration = Duration::from_millis(250);
@@ -70,25 +70,24 @@ pub(crate) fn version(node: &Node, namespace: NamespaceId) -> Result<u64, Proble
 
 /// Waits until this node has applied the namespace's queue settings up to `min_version`.
 pub(crate) async fn catch_up(
-    service: &Service,
+    node: &Node,
     namespace: NamespaceId,
     min_version: u64,
 ) -> Result<(), Problem> {
-    let node = &service.node;
     system_replica::wait_until(node, || Ok(version(node, namespace)? >= min_version)).await
 }
 
 /// Sends a request to the system shard's leader, then waits until this node has applied the version
 /// in the response.
 async fn call_registry(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     queue: String,
     action: Action,
 ) -> Result<(), Problem> {
     let request = PartitionRequest { queue, action: Some(action), ..Default::default() };
-    let response = call_leader(service, session, GroupId::SYSTEM, request).await?;
-    catch_up(service, session.caller.owner.namespace, response.version).await
+    let response = call_leader(node, session, GroupId::SYSTEM, request).await?;
+    catch_up(node, session.caller.owner.namespace, response.version).await
 }
 
 /// For a failure after a queue's new settings were stored. The text of `cause` may say that nothing
@@ -105,12 +104,12 @@ pub(super) fn saved_but_not_in_effect(cause: Problem) -> Problem {
 /// the queue's partitions, because that partition then rejects versions up to `closed_version`.
 /// Returns once this node has applied either a later version or the deletion of this queue.
 pub(super) async fn renew(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     name: &QueueName,
     closed_version: u64,
 ) -> Result<(), Problem> {
-    call_registry(service, session, name.to_string(), Action::Renew(closed_version)).await
+    call_registry(node, session, name.to_string(), Action::Renew(closed_version)).await
 }
 
 /// Handles [`renew`] on the system shard's leader.
@@ -281,18 +280,18 @@ fn settings_to_proto(settings: &QueueSettings) -> proto::QueueSettings {
 
 /// Returns the queue as [`Queue::put`] would leave it, without storing anything.
 pub(super) async fn preview(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     name: &QueueName,
     request: &proto::PutQueueRequest,
 ) -> Result<proto::PutQueueResponse, Problem> {
-    system_replica::catch_up(&service.node).await?;
-    let current = Queue::find(&service.node, session.caller.owner.namespace, name)?;
+    system_replica::catch_up(node).await?;
+    let current = Queue::find(node, session.caller.owner.namespace, name)?;
     let before = current.as_ref().map(|queue| &queue.settings);
     let settings = merge_settings(before, request)?;
     let would_change = before != Some(&settings);
     let queue = match current {
-        Some(queue) => queue.describe(service, session).await?,
+        Some(queue) => queue.describe(node, session).await?,
         None => proto::Queue {
             name: name.to_string(),
             counts: Some(proto::QueueCounts::default()),
@@ -352,7 +351,7 @@ impl Queue {
 
     /// Applies an [`Action::Put`] or an [`Action::Pause`]. May be called on any node.
     pub async fn put(
-        service: &Arc<Service>,
+        node: &Arc<Node>,
         session: &Arc<Session>,
         name: &QueueName,
         change: Action,
@@ -360,20 +359,20 @@ impl Queue {
         let namespace = session.caller.owner.namespace;
         let action = Some(change);
         let request = PartitionRequest { queue: name.to_string(), action, ..Default::default() };
-        let response = call_leader(service, session, GroupId::SYSTEM, request).await?;
-        catch_up(service, namespace, response.version).await.map_err(saved_but_not_in_effect)?;
-        Self::existing(&service.node, namespace, name)
+        let response = call_leader(node, session, GroupId::SYSTEM, request).await?;
+        catch_up(node, namespace, response.version).await.map_err(saved_but_not_in_effect)?;
+        Self::existing(node, namespace, name)
     }
 
     /// Creates a queue with default settings for the caller's job, unless it exists. This has lower
     /// limits than [`Self::put`].
     pub async fn create(
-        service: &Arc<Service>,
+        node: &Arc<Node>,
         session: &Arc<Session>,
         name: &QueueName,
     ) -> Result<Self, Problem> {
-        call_registry(service, session, name.to_string(), Action::Create(true)).await?;
-        Self::existing(&service.node, session.caller.owner.namespace, name)
+        call_registry(node, session, name.to_string(), Action::Create(true)).await?;
+        Self::existing(node, session.caller.owner.namespace, name)
     }
 
     pub fn partition(&self, number: u8) -> Partition {
@@ -383,7 +382,7 @@ impl Queue {
     /// Sends a request to the leader of one partition.
     pub async fn call(
         &self,
-        service: &Arc<Service>,
+        node: &Arc<Node>,
         session: &Arc<Session>,
         number: u8,
         action: Action,
@@ -397,19 +396,19 @@ impl Queue {
             partitions: self.settings.partitions.into(),
             action: Some(action),
         };
-        let group = service.node.slots().group_of(self.partition(number).slot);
-        call_leader_with(service, session, group, request, kind).await
+        let group = node.slots().group_of(self.partition(number).slot);
+        call_leader_with(node, session, group, request, kind).await
     }
 
     pub async fn call_all(
         &self,
-        service: &Arc<Service>,
+        node: &Arc<Node>,
         session: &Arc<Session>,
         action: Action,
     ) -> Result<Vec<PartitionResponse>, Problem> {
         try_join_all(
             (0..self.settings.partitions)
-                .map(|number| self.call(service, session, number, action.clone())),
+                .map(|number| self.call(node, session, number, action.clone())),
         )
         .await
     }
@@ -418,23 +417,23 @@ impl Queue {
     /// partition's leader catches up to these settings.
     pub async fn describe(
         self,
-        service: &Arc<Service>,
+        node: &Arc<Node>,
         session: &Arc<Session>,
     ) -> Result<proto::Queue, Problem> {
-        let workers = WorkerCounts::read(&service.node, session).await?;
-        self.describe_with(service, session, &workers, QUEUE_ROWS_MAX).await
+        let workers = WorkerCounts::read(node, session).await?;
+        self.describe_with(node, session, &workers, QUEUE_ROWS_MAX).await
     }
 
     /// Like [`Self::describe`]. `rows_max` limits the delayed jobs and the workers that are read.
     pub(super) async fn describe_with(
         &self,
-        service: &Arc<Service>,
+        node: &Arc<Node>,
         session: &Arc<Session>,
         workers: &WorkerCounts,
         rows_max: u32,
     ) -> Result<proto::Queue, Problem> {
         let action = Action::Count(rows_max / u32::from(self.settings.partitions));
-        let responses = self.call_all(service, session, action).await?;
+        let responses = self.call_all(node, session, action).await?;
         Ok(proto::Queue {
             name: self.name.to_string(),
             settings: Some(settings_to_proto(&self.settings)),

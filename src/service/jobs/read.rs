@@ -1,31 +1,28 @@
-//! The client's view of a job: reading it, waiting for it to finish, and reporting its state
-//! changes.
+//! The client's view of a job: reading it, and waiting for it to finish.
 
 use std::sync::Arc;
 
-use boomerang_base::events::{Audience, Details, EventType, Subject};
-use boomerang_core::{GroupId, Headers, Invalid, JobState, Permission, TaskId};
+use boomerang_core::{GroupId, Invalid, Permission, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{Key, RowKey};
-use boomerang_schema::rows::jobs::{JobAttemptState, JobInputRow, JobRow, Report};
-use boomerang_shard::jobs::{JobRejection, JobReply, JobRequest, Lease};
+use boomerang_schema::rows::jobs::{JobInputRow, JobRow};
+use boomerang_shard::jobs::{JobRejection, Lease};
 use boomerang_wire::convert::redacted_dead_letter;
-use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
-use boomerang_wire::proto::{GetJobRequest, GetJobResponse, job};
+use boomerang_wire::proto::{GetJobRequest, GetJobResponse};
 use prost::Message;
 use tokio::time::Instant;
 
-use super::convert::{attempt_to_proto, correlation_id, job_to_proto, state_to_proto};
+use super::convert::{attempt_to_proto, job_to_proto};
 use super::keys::KeyTarget;
-use super::state::{propose, read_from_leader, rejection_to_problem};
+use super::state::rejection_to_problem;
 use super::waiting::WaitReasons;
-use super::{WAIT_SLICE, keys, millis, spans, wait_duration};
+use super::{WAIT_SLICE, keys, millis, wait_duration};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::Respond;
 use crate::problem::Problem;
+use crate::routing::calls::read_from_leader;
 use crate::routing::pages::page_bytes;
 
 pub(crate) fn job_id(text: &str) -> Result<TaskId, Problem> {
@@ -150,166 +147,27 @@ pub(crate) async fn wait(
     request: GetJobRequest,
 ) -> Result<GetJobResponse, Problem> {
     let job_id =
-        Box::pin(keys::resolve(service, session, request.job_id, KeyTarget::Latest)).await?;
-    let job = get(service, session, GetJobRequest { job_id, ..request }).await?;
+        Box::pin(keys::resolve(&service.node, session, request.job_id, KeyTarget::Latest)).await?;
+    let job = get(&service.node, session, GetJobRequest { job_id, ..request }).await?;
     Ok(GetJobResponse { job: Some(job), ..Default::default() })
 }
 
 /// Reads a job, after waiting up to `wait_ms` for it to finish. May be called on any node.
 pub(crate) async fn get(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     mut request: GetJobRequest,
 ) -> Result<proto::Job, Problem> {
     let slot = job_id(&request.job_id)?.slot();
     let deadline = Instant::now() + wait_duration(request.wait_ms)?;
     loop {
-        let group = service.node.slots().group_of(slot);
+        let group = node.slots().group_of(slot);
         let response =
-            read_from_leader(service, session, group, request.clone(), request.wait_ms).await?;
+            read_from_leader(node, session, group, request.clone(), request.wait_ms).await?;
         let job = response.job.unwrap_or_default();
         request.wait_ms = millis(deadline.saturating_duration_since(Instant::now()));
         if job.ended_ms > 0 || request.wait_ms == 0 {
             return Ok(job);
         }
     }
-}
-
-/// Proposes a change to one job. `to_response` builds the response from the resulting job, its
-/// state, and a flag that is true if the job changed.
-pub(crate) async fn change_job<A: 'static>(
-    node: &Arc<Node>,
-    request: Result<JobRequest, Problem>,
-    respond: Respond<A>,
-    to_response: fn(&JobRow, job::State, bool) -> A,
-) {
-    let request = match request {
-        Ok(request) => request,
-        Err(problem) => return respond(Err(problem)),
-    };
-    let id = request.jobs()[0];
-    let callback_node = node.clone();
-    let is_finish = matches!(request, JobRequest::Finish(..));
-    let is_cancel = matches!(request, JobRequest::Cancel(..));
-    let is_update = matches!(request, JobRequest::Update(..));
-    let to_response = move |reply| {
-        let JobReply::Job { job, changed } = reply else {
-            unreachable!("unexpected reply to a job change: {reply:?}")
-        };
-        if is_update {
-            emit_event(&callback_node, id, &job, EventType::Changed);
-        } else if changed && !job.cancelling {
-            report_state_change(&callback_node, id, &job);
-        }
-        if changed && is_finish {
-            spans::end_attempt(&callback_node, id, &job);
-        }
-        to_response(&job, state_to_proto(id, &job, callback_node.clock.now_ms()), changed)
-    };
-    propose(node, node.group_of(id), request, move |reply| {
-        respond(reply.map(to_response).map_err(|problem| match problem.code {
-            // These two conflict only with a job that has started or finished.
-            Code::Conflict if is_cancel || is_update => Problem { code: Code::TooLate, ..problem },
-            _ => problem,
-        }))
-    })
-    .await;
-}
-
-/// Logs a job that has failed and will not be retried.
-fn log_failure(node: &Node, id: TaskId, job: &JobRow) {
-    let attempt = job.last_attempt.as_ref();
-    let group = node.group_of(id);
-    let queue = || {
-        let partition = Key::partition(group, job.partition).read(&node.store);
-        Some(partition.ok()??.queue.to_string())
-    };
-    let cause = match attempt.map(|attempt| attempt.state) {
-        _ if job.is_expired => "job expired",
-        Some(JobAttemptState::Expired) => "lease expired",
-        Some(JobAttemptState::TimedOut) => "timeout",
-        _ => "worker reported failure",
-    };
-    tracing::warn!(
-        job_id = %id,
-        namespace = node.directory.namespace_label(job.owner.namespace),
-        client = job.client.as_str(),
-        queue = queue(),
-        name = job.spec.tags.name(),
-        dead_letter_id = job.dead_letter_id.map(tracing::field::display),
-        task_id = job.spec.task.map(tracing::field::display),
-        attempts = attempt.map_or(0, |attempt| attempt.attempt),
-        worker = attempt.map(|attempt| attempt.worker.as_str()),
-        trace_id = job.spec.headers.as_deref().and_then(Headers::trace_id),
-        correlation_id = correlation_id(id, job),
-        cause,
-        exit_code = attempt.and_then(|attempt| attempt.exit_code),
-        error = job.last_error(),
-        "job failed"
-    );
-}
-
-/// Reports that a job has just entered its current state. The report goes to the metrics, the event
-/// stream and the server log.
-pub(super) fn report_state_change(node: &Node, id: TaskId, job: &JobRow) {
-    let metrics = &node.metrics;
-    let attempt = job.last_attempt.as_ref();
-    let (event_type, counter) = match job.state {
-        JobState::Waiting if attempt.is_none() => {
-            (EventType::Created, Some(&metrics.jobs_submitted))
-        }
-        JobState::Waiting if attempt.is_some_and(|last| last.report == Some(Report::Suspend)) => {
-            (EventType::Changed, None)
-        }
-        JobState::Waiting => (EventType::Retried, None),
-        JobState::Running => (EventType::Dispatched, Some(&metrics.jobs_claimed)),
-        JobState::Succeeded => (EventType::Acknowledged, Some(&metrics.jobs_succeeded)),
-        JobState::Failed => (EventType::Dead, Some(&metrics.jobs_failed)),
-        JobState::Cancelled => (EventType::Cancelled, None),
-    };
-    if let Some(counter) = counter {
-        counter.inc();
-    }
-    let worker = attempt.map(|attempt| attempt.worker.as_str());
-    tracing::debug!(
-        job_id = %id,
-        namespace = node.directory.namespace_label(job.owner.namespace),
-        trace_id = job.spec.headers.as_deref().and_then(Headers::trace_id),
-        correlation_id = correlation_id(id, job),
-        state = ?job.state,
-        worker,
-        "job state changed"
-    );
-    if job.state == JobState::Failed {
-        log_failure(node, id, job);
-    }
-    emit_event(node, id, job, event_type);
-}
-
-pub(super) fn emit_event(node: &Node, id: TaskId, job: &JobRow, event_type: EventType) {
-    let metrics = &node.metrics;
-    let now_ms = node.clock.now_ms();
-    let audience = Audience { owner: job.owner, controller: job.controller(), starter: None };
-    if !metrics.events.has_capacity(now_ms, job.owner) {
-        return metrics.events.count(now_ms, event_type, audience, 1);
-    }
-    let (attempt, failure) = job
-        .last_attempt
-        .as_ref()
-        .map(|last| (last.attempt, last.error.clone()))
-        .unwrap_or_default();
-    let subject = Subject::new(id, &job.client, Some(&job.spec.tags));
-    metrics.events.emit(
-        now_ms,
-        event_type,
-        audience,
-        Some(subject),
-        Details {
-            occurrence: 0,
-            attempt,
-            due_ms: job.due_ms,
-            failure,
-            correlation_id: correlation_id(id, job),
-        },
-    );
 }

@@ -1,61 +1,27 @@
-//! Access to the replicated job state: reading rows, proposing changes and calling a shard's
-//! leader.
+//! Access to the replicated job state: proposing changes, and explaining their rejections.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_base::budget::{Budget, Budgets, Holder};
+use boomerang_base::budget::Holder;
+use boomerang_base::events::EventType;
 use boomerang_core::{GroupId, JobState};
 use boomerang_dispatch::propose::{Proposal, ProposeError, ReplyCallback};
-use boomerang_schema::StoreError;
+use boomerang_schema::rows::jobs::JobRow;
 use boomerang_shard::Reply;
 use boomerang_shard::jobs::{JobRejection, JobReply, JobRequest, PutKey};
-use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
-use boomerang_wire::routing::Access;
-use futures::FutureExt;
-use futures::future::BoxFuture;
+use boomerang_wire::proto::job;
 use tokio::sync::oneshot;
 
-use crate::Service;
-use crate::auth::sessions::Session;
-use crate::jobs::convert::ordered_conflict;
-use crate::jobs::held_reports;
+use crate::jobs::convert::{ordered_conflict, state_to_proto};
+use crate::jobs::events::{emit_event, report_state_change};
+use crate::jobs::{held_reports, spans};
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::routing::erased::{Forwardable, erase, typed};
-use crate::routing::forward::CALL_WAIT_MAX;
-use crate::routing::leader::{CALL_BYTES, route_to_leader};
+use crate::response::Respond;
 
 const BUSY_RETRY_AFTER: Duration = Duration::from_millis(250);
-/// Maximum number of calls that wait on other nodes. Together with the calls that the
-/// `background_requests` and `peer_calls` budgets allow, they must stay within the stream limit of
-/// one connection between nodes.
-const WAITING_CALLS_MAX: usize = 6_144;
-
-/// What a call to a shard's leader waits for there.
-#[derive(Clone, Copy)]
-pub(crate) enum CallKind {
-    Immediate,
-    /// Waits for a job or workflow run to change or end.
-    Wait,
-    /// Waits for a job in a partition. Fails at once without a permit: the caller can poll.
-    Peek,
-}
-
-/// What a call that waits on another node costs in the `long_polls` budget.
-pub(crate) fn waiting_call_bytes(long_polls: &Budget) -> usize {
-    CALL_BYTES.max(long_polls.capacity() / WAITING_CALLS_MAX)
-}
-
-/// Whether the shard's delivery is paused.
-pub(crate) fn is_shard_paused(node: &Node, group: GroupId) -> Result<bool, StoreError> {
-    // Check the clock first, because a resume stores the pause before it releases the clock.
-    if node.clock.as_held().is_some() {
-        return Ok(true);
-    }
-    Ok(node.shard_meta(group)?.is_paused())
-}
 
 /// Converts a state machine rejection to an API error.
 pub(crate) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> Problem {
@@ -230,69 +196,43 @@ pub(crate) async fn propose_and_wait(
     }
 }
 
-/// Executes a request on the shard's leader.
-///
-/// If the leader is another node, the request is charged to the budget for its `kind`. A
-/// request to another node runs to completion even if this future is dropped, because that node
-/// would close the connection if many requests were cancelled.
-pub(crate) fn call_leader_with<'a, R: Forwardable>(
-    service: &'a Arc<Service>,
-    session: &'a Arc<Session>,
-    group: GroupId,
-    request: R,
-    kind: CallKind,
-) -> BoxFuture<'a, Result<R::Response, Problem>> {
-    let node = &service.node;
-    Box::pin(async move {
-        if node.router.may_serve(group, Access::Read) {
-            match request.clone().execute(service, session).await {
-                Err(problem) if problem.is_not_leader() => {}
-                response => return response,
-            }
-        }
-        let holder = session.caller.holder();
-        let Budgets { peer_calls, long_polls, .. } = &*node.budgets;
-        let permit = match kind {
-            CallKind::Immediate => {
-                peer_calls.acquire_within(holder, CALL_BYTES, CALL_WAIT_MAX).await
-            }
-            CallKind::Wait => {
-                long_polls
-                    .acquire_within(holder, waiting_call_bytes(long_polls), CALL_WAIT_MAX)
-                    .await
-            }
-            CallKind::Peek => long_polls.try_acquire(holder, waiting_call_bytes(long_polls)),
-        }?;
-        let node = node.clone();
-        let session = session.clone();
-        let forward_request = async move {
-            let _permit = permit;
-            route_to_leader(&node, &session, request, group, Access::Read).await
+/// Proposes a change to one job. `to_response` builds the response from the resulting job, its
+/// state, and a flag that is true if the job changed.
+pub(crate) async fn change_job<A: 'static>(
+    node: &Arc<Node>,
+    request: Result<JobRequest, Problem>,
+    respond: Respond<A>,
+    to_response: fn(&JobRow, job::State, bool) -> A,
+) {
+    let request = match request {
+        Ok(request) => request,
+        Err(problem) => return respond(Err(problem)),
+    };
+    let id = request.jobs()[0];
+    let callback_node = node.clone();
+    let is_finish = matches!(request, JobRequest::Finish(..));
+    let is_cancel = matches!(request, JobRequest::Cancel(..));
+    let is_update = matches!(request, JobRequest::Update(..));
+    let to_response = move |reply| {
+        let JobReply::Job { job, changed } = reply else {
+            unreachable!("unexpected reply to a job change: {reply:?}")
         };
-        tokio::spawn(forward_request.boxed())
-            .await
-            .unwrap_or_else(|_| Err(ProposeError::Stopping.into()))
+        if is_update {
+            emit_event(&callback_node, id, &job, EventType::Changed);
+        } else if changed && !job.cancelling {
+            report_state_change(&callback_node, id, &job);
+        }
+        if changed && is_finish {
+            spans::end_attempt(&callback_node, id, &job);
+        }
+        to_response(&job, state_to_proto(id, &job, callback_node.clock.now_ms()), changed)
+    };
+    propose(node, node.group_of(id), request, move |reply| {
+        respond(reply.map(to_response).map_err(|problem| match problem.code {
+            // These two conflict only with a job that has started or finished.
+            Code::Conflict if is_cancel || is_update => Problem { code: Code::TooLate, ..problem },
+            _ => problem,
+        }))
     })
-}
-
-/// Like [`call_leader_with`], for a request that does not long-poll.
-pub(crate) fn call_leader<'a, R: Forwardable>(
-    service: &'a Arc<Service>,
-    session: &'a Arc<Session>,
-    group: GroupId,
-    request: R,
-) -> BoxFuture<'a, Result<R::Response, Problem>> {
-    call_leader_with(service, session, group, request, CallKind::Immediate)
-}
-
-/// Like [`call_leader_with`], for a read that waits on the leader for up to `wait_ms`.
-pub(crate) async fn read_from_leader<O: Request>(
-    service: &Arc<Service>,
-    session: &Arc<Session>,
-    group: GroupId,
-    request: O,
-    wait_ms: u64,
-) -> Result<O::Response, Problem> {
-    let kind = if wait_ms > 0 { CallKind::Wait } else { CallKind::Immediate };
-    typed::<O>(call_leader_with(service, session, group, erase(request), kind).await)
+    .await;
 }

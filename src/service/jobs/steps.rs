@@ -28,16 +28,17 @@ use prost::Message;
 
 use super::convert::{KEY_BYTES_MAX, correlation_id, job_from_proto};
 use super::leases::STORED_ERROR_BYTES_MAX;
+use super::queues;
 use super::read::{is_visible, job_id, lease};
 use super::state::{propose, propose_and_wait, rejection_to_problem};
-use super::{check_field_size, queues};
 use crate::Service;
 use crate::auth::sessions::Session;
+use crate::common::check_field_size;
 use crate::node::Node;
-use crate::operation::{Respond, response_channel};
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
 use crate::quotas::messages::Amount;
+use crate::response::{Respond, response_channel};
 use crate::routing::leader::respond_within_budget;
 use crate::routing::pages::page_budget;
 

@@ -28,9 +28,9 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::convert::{job_from_proto, state_to_proto};
+use super::events::{emit_event, report_state_change};
 use super::queues;
 use super::queues::Queue;
-use super::read::{emit_event, report_state_change};
 use super::state::{propose_and_wait, rejection_to_problem};
 use crate::Service;
 use crate::auth::sessions::Session;
@@ -170,9 +170,9 @@ pub(crate) async fn submit(
         Some(queue) => queue,
         None => {
             match rejection_by_new_queue(service, session, jobs.clone(), task).boxed().await {
-                None => {
-                    Queue::create(service, session, name).await.map_err(queues::retry_if_deleted)?
-                }
+                None => Queue::create(&service.node, session, name)
+                    .await
+                    .map_err(queues::retry_if_deleted)?,
                 Some(rejection) => {
                     // A new queue would reject these jobs. But this node's replica may lag, so
                     // check whether the queue exists after all. An existing queue might allow more
@@ -195,7 +195,7 @@ pub(crate) async fn submit(
         jobs.iter().map(|job| partition_of_job(job, partitions).unwrap_or(round_robin)).collect();
     if placement.iter().all(|partition| *partition == placement[0]) {
         let action = submit_action(&service.node, jobs, origin);
-        return Ok(queue.call(service, session, placement[0], action).await?.submitted);
+        return Ok(queue.call(&service.node, session, placement[0], action).await?.submitted);
     }
     // Validate all jobs before sending any. Otherwise one partition could store its jobs while
     // another rejects the request as invalid.
@@ -212,7 +212,7 @@ pub(crate) async fn submit(
     let queue = &queue;
     let calls = by_partition.into_iter().map(|(partition, jobs)| async move {
         let response = queue
-            .call(service, session, partition, submit_action(&service.node, jobs, origin))
+            .call(&service.node, session, partition, submit_action(&service.node, jobs, origin))
             .await;
         (partition, response.map(|response| response.submitted.into_iter()))
     });

@@ -790,7 +790,7 @@ async fn finished_job_counts_against_byte_quota_until_removed() {
 async fn failed_attempts_store_no_output_far_over_the_byte_quota() {
     let fixture = Fixture::start(QueueSettings::default()).await;
     let node = &fixture.test_node;
-    tokio::spawn(crate::quotas::monitor::run(node.service.clone()));
+    tokio::spawn(crate::quotas::monitor::run(node.node.clone(), node.service.quotas.clone()));
     set_quota(node, Quota { payload_bytes: 10_000, ..Default::default() }).await;
     fixture.submit([with_payload(1)]).await;
     for _ in 0..10 {
@@ -912,8 +912,9 @@ async fn stale_node_cannot_submit_to_a_deleted_queue() {
         }
         for number in [0, 3] {
             let action = partition_request::Action::Submit(submission());
-            let rejection =
-                Box::pin(stale_queue.call(service, &client, number, action)).await.unwrap_err();
+            let rejection = Box::pin(stale_queue.call(&service.node, &client, number, action))
+                .await
+                .unwrap_err();
             assert_problem("stale sender", &rejection, Code::Overloaded, "nothing was stored");
             let group = fixture.test_node.node.slots().group_of(stale_queue.partition(number).slot);
             let rejection = Box::pin(submit::store(
@@ -943,7 +944,7 @@ async fn queue_stays_usable_after_an_interrupted_deletion() {
     let queue = fixture.queue();
     let admin = fixture.test_node.admin();
     Box::pin(queue.call_all(
-        &fixture.test_node.service,
+        &fixture.test_node.node,
         &admin,
         partition_request::Action::Close(true),
     ))

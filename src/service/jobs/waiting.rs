@@ -19,8 +19,8 @@ use boomerang_wire::proto::waiting_on::Reason;
 use boomerang_wire::proto::{WaitingOn, worker};
 
 use super::queues::{self, Queue};
-use super::state::is_shard_paused;
 use super::workers;
+use crate::common::{waiting_on, with_subject};
 use crate::node::Node;
 use crate::problem::Problem;
 
@@ -31,19 +31,6 @@ pub(crate) const LANE_SAMPLE_ROWS: usize = 64;
 /// A handler or worker counts as missing once a job has waited this long for it.
 pub(super) const UNSERVED_MS: u64 = 60_000;
 const PAGE_ROWS: usize = 64;
-
-pub(crate) fn waiting_on(
-    reason: Reason,
-    until_ms: Option<InstantMs>,
-    message: impl Into<String>,
-) -> WaitingOn {
-    let until_ms = until_ms.unwrap_or(0);
-    WaitingOn { reason: reason.into(), until_ms, message: message.into(), subject: String::new() }
-}
-
-pub(crate) fn with_subject(cause: WaitingOn, kind: &str, name: impl Display) -> WaitingOn {
-    WaitingOn { subject: format!("{kind}:{name}"), ..cause }
-}
 
 /// `kind` is "queue" or "key".
 pub(super) fn blocked(block: Block, kind: &str, name: impl Display) -> WaitingOn {
@@ -186,7 +173,7 @@ impl<'a> WaitReasons<'a> {
             };
             return Ok(Some(waiting_on(reason, Some(job.due_ms), message)));
         }
-        if is_shard_paused(node, group)? {
+        if node.is_shard_paused(group)? {
             return Ok(Some(waiting_on(Reason::Paused, None, "the cluster's delivery is paused")));
         }
         if node.suspensions().contains(job.owner.namespace) {

@@ -18,15 +18,15 @@ use boomerang_wire::proto::{
     ListWorkersRequest, ListWorkersResponse, worker,
 };
 
-use super::check_field_size;
 use super::convert::{resources_from_proto, resources_to_proto};
 use super::read::job_id;
 use super::state::propose_pipelined;
 use crate::Service;
 use crate::auth::sessions::Session;
+use crate::common::check_field_size;
 use crate::node::Node;
-use crate::operation::Pending;
 use crate::problem::Problem;
+use crate::response::Pending;
 use crate::routing::pages::page_budget;
 
 /// Maximum number of queues that one worker may poll.

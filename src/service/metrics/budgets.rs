@@ -13,6 +13,7 @@ use boomerang_wire::peer::BudgetShortage;
 use tokio::time::{Instant, sleep};
 
 use super::label;
+use crate::admin::alarms::{ADMINISTRATORS, ANONYMOUS};
 use crate::node::Node;
 
 /// Longer than the interval at which a caller reports a wait in its own queue.
@@ -23,9 +24,6 @@ const CROWDED_OUT_SAMPLES_MIN: u64 = 3;
 const OWN_SHARE_SAMPLES_MIN: u64 = 13;
 /// How long the alarm outlasts its cause, so that a recurring shortage is one alarm.
 const ALARM_DURATION: Duration = Duration::from_secs(30);
-/// The labels of the tenants that are not namespaces. They are not valid names.
-pub(crate) const ADMINISTRATORS: &str = "(administrators)";
-pub(crate) const ANONYMOUS: &str = "(anonymous)";
 
 /// One tenant's use of one resource.
 #[derive(Default)]

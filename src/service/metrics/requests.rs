@@ -8,7 +8,7 @@ use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::responses::{ResponseMessage, ResponseStatus};
 use tokio::time::Instant;
 
-use crate::operation::AnyResponse;
+use crate::response::AnyResponse;
 
 /// Sets the label values of the request metrics.
 pub(crate) fn define(metrics: &Metrics) {

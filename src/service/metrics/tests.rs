@@ -400,7 +400,7 @@ async fn forwarded_request_counts_once() {
     Page::scrape(&fixture, 100).await.assert(SERIES, Some(1.0));
 
     let forwarded = peer.requests().remove(0);
-    Box::pin(crate::api::execute_forwarded(&leader.service, leader.client(), forwarded)).await;
+    Box::pin(crate::api::execute_forwarded(&leader.node, leader.client(), forwarded)).await;
     let page = Page::scrape(&leader, 100).await;
     page.assert("tasks_pending", Some(2.0));
     page.assert(SERIES, Some(1.0));

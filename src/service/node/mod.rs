@@ -1,7 +1,10 @@
 //! Access to replicated state: local reads, proposals and leadership. All request handlers build on
 //! this module.
 
+pub(crate) mod executor;
+mod leader_index;
 pub mod router;
+mod running_requests;
 pub(crate) mod threads;
 pub(crate) mod virtual_time;
 
@@ -31,20 +34,21 @@ use boomerang_store::Store;
 use boomerang_wire::convert::merge_policy;
 use boomerang_wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
 use boomerang_wire::routing::Access;
+use executor::Executor;
+use leader_index::LeaderIndex;
 use rand::RngExt;
 use router::Router;
+use running_requests::RunningRequests;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use virtual_time::VirtualTime;
 
-use crate::Service;
 use crate::auth::caller::Caller;
 use crate::auth::directory::Directory;
 use crate::auth::sessions::Session;
 use crate::auth::throttle::Throttle;
-use crate::operation::{Pending, response_channel};
 use crate::problem::Problem;
-use crate::system_replica::LeaderIndex;
+use crate::response::{Pending, response_channel};
 
 /// Retry delay suggested while a slot is migrating between shards.
 const SLOT_MIGRATING_RETRY: Duration = Duration::from_millis(50);
@@ -113,8 +117,9 @@ pub(crate) struct Node {
     pub cluster: Cluster,
     pub router: Router,
     pub leader_index: LeaderIndex,
-    /// Weak, because the service owns this `Node`.
-    pub service: Weak<Service>,
+    pub running_requests: RunningRequests,
+    /// Weak, because the executor owns this `Node`.
+    pub executor: Weak<dyn Executor>,
 }
 
 impl Node {
@@ -148,9 +153,9 @@ impl Node {
         Err(Problem::overloaded(text, router::OPERATOR_RETRY))
     }
 
-    /// Returns the service, which can execute any request. Fails once the node has shut down.
-    pub(crate) fn service(&self) -> Result<Arc<Service>, Problem> {
-        self.service.upgrade().ok_or_else(|| ProposeError::Stopping.into())
+    /// Fails once the node has shut down.
+    pub(crate) fn executor(&self) -> Result<Arc<dyn Executor>, Problem> {
+        self.executor.upgrade().ok_or_else(|| ProposeError::Stopping.into())
     }
 
     /// Proposes a change, and returns once its order among other writes is fixed.
@@ -181,6 +186,15 @@ impl Node {
     /// Reads a shard's metadata from the local replica. Returns the default if it has none yet.
     pub(crate) fn shard_meta(&self, group: GroupId) -> Result<ShardMetaRow, StoreError> {
         Ok(Key::shard_meta(group).read(&self.store)?.unwrap_or_default())
+    }
+
+    /// Whether the shard's delivery is paused.
+    pub(crate) fn is_shard_paused(&self, group: GroupId) -> Result<bool, StoreError> {
+        // Check the clock first, because a resume stores the pause before it releases the clock.
+        if self.clock.as_held().is_some() {
+            return Ok(true);
+        }
+        Ok(self.shard_meta(group)?.is_paused())
     }
 
     /// Checks that this node still leads `group` and that `group` still owns `slot`. Call this

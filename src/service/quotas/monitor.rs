@@ -18,8 +18,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::messages::QuotaUsage;
-use super::usage;
-use crate::Service;
+use super::{Quotas, usage};
 use crate::node::Node;
 use crate::problem::Problem;
 
@@ -30,11 +29,11 @@ const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// Runs until the node shuts down.
-pub(crate) async fn run(service: Arc<Service>) {
-    let node = &*service.node;
+pub(crate) async fn run(node: Arc<Node>, quotas: Arc<Quotas>) {
+    let node = &*node;
     loop {
         let started = Instant::now();
-        let all = usage::of_all_quotas(node, &service.quotas).await;
+        let all = usage::of_all_quotas(node, &quotas).await;
         let pause = (started.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
         let limits =
             all.iter().map(|(owner, quota, used)| (*owner, occurrence_limits(quota, used)));
@@ -42,7 +41,7 @@ pub(crate) async fn run(service: Arc<Service>) {
         let far_over = all.iter().filter(|(_, quota, used)| {
             quota.payload_bytes.is_some_and(|limit| used.amount.bytes / 2 > limit)
         });
-        *service.quotas.far_over_quota.write() = far_over.map(|(owner, ..)| *owner).collect();
+        *quotas.far_over_quota.write() = far_over.map(|(owner, ..)| *owner).collect();
         let full: Vec<Owner> = all
             .into_iter()
             .filter(|(_, quota, used)| used.history_bytes >= quota.history_bytes_max())

@@ -279,7 +279,7 @@ async fn recurring_task_waits_until_dead_letters_are_purged() {
     let by_size = Quota { payload_bytes: 500, ..Default::default() };
     for quota in [by_count, by_size] {
         let node = TestNode::start().await.with_all_shards().await;
-        tokio::spawn(monitor::run(node.service.clone()));
+        tokio::spawn(monitor::run(node.node.clone(), node.service.quotas.clone()));
         set_quota(&node, quota).await;
         node.set_receiver_behavior(ReceiverBehavior::Reject);
         node.call(&node.client(), every(1_000)).await.unwrap();
@@ -303,7 +303,7 @@ async fn recurring_task_waits_until_dead_letters_are_purged() {
 #[tokio::test(start_paused = true)]
 async fn occurrences_count_against_the_rate_quota() {
     let node = TestNode::start().await.with_all_shards().await;
-    tokio::spawn(monitor::run(node.service.clone()));
+    tokio::spawn(monitor::run(node.node.clone(), node.service.quotas.clone()));
     set_quota(&node, Quota { registrations_per_second: 5, ..Default::default() }).await;
     for _ in 0..5 {
         node.call(&node.client(), every(100)).await.unwrap();
@@ -316,7 +316,7 @@ async fn occurrences_count_against_the_rate_quota() {
 #[tokio::test(start_paused = true)]
 async fn history_stops_at_a_quarter_of_the_byte_quota() {
     let node = TestNode::start().await.with_all_shards().await;
-    tokio::spawn(monitor::run(node.service.clone()));
+    tokio::spawn(monitor::run(node.node.clone(), node.service.quotas.clone()));
     set_quota(&node, Quota { payload_bytes: 4_000, ..Default::default() }).await;
     for _ in 0..50 {
         let task_id = node.create_task().await;

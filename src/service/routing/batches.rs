@@ -9,7 +9,7 @@ use boomerang_wire::responses::{Execution, ResponseMessage};
 use boomerang_wire::routing::{Effect, final_response};
 use futures::future::join_all;
 
-use super::erased::{erase, execute_local, typed};
+use super::erased::{Forwardable, erase, typed};
 use super::forward;
 use super::forward::Forwarded;
 use super::leader::lost_response;
@@ -69,7 +69,7 @@ pub(crate) async fn send_items<B: Batch>(
             ));
             async move {
                 let response = match node_id {
-                    None => Forwarded::Response(execute_local(node, session, request).await),
+                    None => Forwarded::Response(request.execute(node, session).await),
                     // The receiver routes each item by itself, so it ignores the group.
                     Some(node_id) => {
                         forward::send(node, node_id, session, &request, GroupId::SYSTEM).await

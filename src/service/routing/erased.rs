@@ -16,11 +16,10 @@ use futures::future::BoxFuture;
 
 use super::once::{self, Recording};
 use crate::auth::sessions::Session;
-use crate::handlers::{self, Variant};
 use crate::node::Node;
-use crate::operation::{AnyResponse, Call, Source, response_channel};
+use crate::node::executor::Executor;
 use crate::problem::Problem;
-use crate::{Service, api, feed, jobs, targets, workflows};
+use crate::response::{AnyResponse, Pending};
 
 /// An authorized request that this node can execute, or send to another in a `ForwardRequest`.
 pub(crate) trait Forwardable: Clone + Send + Sync + 'static {
@@ -35,7 +34,7 @@ pub(crate) trait Forwardable: Clone + Send + Sync + 'static {
     /// to shards that this node does not lead.
     fn execute<'a>(
         self,
-        service: &'a Arc<Service>,
+        node: &'a Arc<Node>,
         session: &'a Arc<Session>,
     ) -> BoxFuture<'a, Result<Self::Response, Problem>>;
 
@@ -61,20 +60,13 @@ impl Forwardable for Box<Payload> {
 
     fn execute<'a>(
         self,
-        service: &'a Arc<Service>,
+        node: &'a Arc<Node>,
         session: &'a Arc<Session>,
     ) -> BoxFuture<'a, AnyResponse> {
-        if let Some(recording) = self.recording(&service.node, session) {
-            return once::execute(service, session, self, recording);
+        if let Some(recording) = self.recording(node, session) {
+            return once::execute(node, session, self, recording);
         }
-        Box::pin(async move {
-            let (respond, response) = response_channel();
-            let call = Call { service, session: session.clone(), source: Source::Routed, respond };
-            if let Some(turn) = handlers::run(call, self, Variant::Local) {
-                turn.await;
-            }
-            response.await
-        })
+        with_executor(node, |executor| executor.run(session.clone(), self))
     }
 
     fn to_message(&self) -> Sent {
@@ -99,9 +91,10 @@ impl Forwardable for Box<Payload> {
 }
 
 /// Declares the requests that only nodes can send: their variant in `ForwardRequest` and
-/// `ForwardResponse`, their messages, their handler, their effect and their recording.
+/// `ForwardResponse`, their messages, their method of [`Executor`], their effect and their
+/// recording.
 macro_rules! peer_requests {
-    ($($variant:ident($request:ident) => $response:ident, $handler:path, $effect:path, $recording:path;)*) => {
+    ($($variant:ident($request:ident) => $response:ident, $handler:ident, $effect:path, $recording:path;)*) => {
         $(impl Forwardable for peer::$request {
             type Response = peer::$response;
 
@@ -115,12 +108,12 @@ macro_rules! peer_requests {
 
             fn execute<'a>(
                 self,
-                service: &'a Arc<Service>,
+                node: &'a Arc<Node>,
                 session: &'a Arc<Session>,
             ) -> BoxFuture<'a, Result<Self::Response, Problem>> {
-                match self.recording(&service.node, session) {
-                    Some(recording) => once::execute(service, session, self, recording),
-                    None => Box::pin($handler(service, session, self)),
+                match self.recording(node, session) {
+                    Some(recording) => once::execute(node, session, self, recording),
+                    None => with_executor(node, |executor| executor.$handler(session.clone(), self)),
                 }
             }
 
@@ -147,14 +140,24 @@ macro_rules! peer_requests {
 }
 
 peer_requests! {
-    Partition(PartitionRequest) => PartitionResponse, jobs::partition::handle, partition_effect,
+    Partition(PartitionRequest) => PartitionResponse, partition, partition_effect,
         partition_recording;
-    PlaceRun(PlaceRunRequest) => PlaceRunResponse, workflows::start::place_run, place_run_effect,
+    PlaceRun(PlaceRunRequest) => PlaceRunResponse, place_run, place_run_effect, unrecorded;
+    ShardFeed(ShardFeedRequest) => ShardFeedResponse, shard_feed, idempotent, unrecorded;
+    Notify(NotifyRequest) => NotifyResponse, notify, idempotent, unrecorded;
+    RecordOutcome(RecordOutcomeRequest) => RecordOutcomeResponse, record_outcome, idempotent,
         unrecorded;
-    ShardFeed(ShardFeedRequest) => ShardFeedResponse, feed::shard::handle, idempotent, unrecorded;
-    Notify(NotifyRequest) => NotifyResponse, targets::settle_waiter, idempotent, unrecorded;
-    RecordOutcome(RecordOutcomeRequest) => RecordOutcomeResponse, once::record_outcome, idempotent,
-        unrecorded;
+}
+
+/// Starts a handler, unless the node has shut down.
+fn with_executor<A: Send + 'static>(
+    node: &Node,
+    start: impl FnOnce(Arc<dyn Executor>) -> Pending<A>,
+) -> Pending<A> {
+    match node.executor() {
+        Ok(executor) => start(executor),
+        Err(problem) => Box::pin(async { Err(problem) }),
+    }
 }
 
 fn partition_effect(request: &peer::PartitionRequest) -> Effect {
@@ -226,20 +229,11 @@ pub(crate) fn typed<O: Request>(response: AnyResponse) -> Result<O::Response, Pr
     Ok(O::response_in(*response?).expect("the response type matches the request type"))
 }
 
-/// Like [`Forwardable::execute`], for a caller that has only the [`Node`].
-pub(crate) async fn execute_local<R: Forwardable>(
-    node: &Node,
-    session: &Arc<Session>,
-    request: R,
-) -> Result<R::Response, Problem> {
-    request.execute(&node.service()?, session).await
-}
-
 /// Authorizes, routes and executes a request that this node makes on behalf of `session`.
 pub(crate) async fn call<O: Request>(
     node: &Node,
     session: Arc<Session>,
     request: O,
 ) -> Result<O::Response, Problem> {
-    typed::<O>(api::call_unobserved(&node.service()?, session, erase(request)).await)
+    typed::<O>(node.executor()?.call(session, erase(request)).await)
 }

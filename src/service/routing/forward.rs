@@ -28,11 +28,10 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::erased::Forwardable;
-use super::once::RequestId;
 use crate::auth::authenticator::{ClaimedIdentity, StoredCredentials};
 use crate::auth::caller::Caller;
 use crate::auth::fingerprint::Fingerprint;
-use crate::auth::sessions::Session;
+use crate::auth::sessions::{RequestId, Session};
 use crate::node::Node;
 use crate::node::router::Route;
 use crate::problem::Problem;

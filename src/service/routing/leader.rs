@@ -12,14 +12,14 @@ use boomerang_wire::routing::{Access, final_response};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use super::erased::{Forwardable, erase, execute_local, typed};
+use super::erased::{Forwardable, erase, typed};
 use super::forward;
 use super::forward::Forwarded;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::node::router::{RetryDeadline, Route};
-use crate::operation::Respond;
 use crate::problem::Problem;
+use crate::response::Respond;
 
 /// Estimated memory of a request's Tokio task and of its call to another node, without its message.
 pub(crate) const CALL_BYTES: usize = 4 * 1024;
@@ -171,7 +171,7 @@ pub(crate) fn route_to_leader<'a, R: Forwardable>(
         loop {
             match node.router.route(group, failed_node) {
                 Route::Local if node.router.can_serve(group, access).await => {
-                    match execute_local(node, session, request.clone()).await {
+                    match request.clone().execute(node, session).await {
                         Err(problem) if problem.is_not_leader() => {}
                         response => return finish(response, unknown_outcome),
                     }
@@ -216,7 +216,7 @@ pub(crate) async fn read_without_waiting<R: Forwardable>(
     for _ in 0..3 {
         match node.router.route(group, failed_node) {
             Route::Local if node.router.can_serve(group, Access::Read).await => {
-                return execute_local(node, session, request).await;
+                return request.execute(node, session).await;
             }
             Route::Remote(node_id) if Some(node_id) != failed_node => {
                 match forward::send(node, node_id, session, &request, group).await {

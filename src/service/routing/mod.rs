@@ -2,6 +2,7 @@
 //!
 //! - [`leader`]: a request for one shard runs locally, is redirected, or is forwarded by
 //!   [`forward`].
+//! - [`calls`]: a handler sends a request of its own to a leader.
 //! - [`batches`]: each item goes to its own leader, with one message per node.
 //! - [`once`]: a state change with a request ID is executed once.
 //! - [`pages`]: a list is read from all leaders and merged.
@@ -11,6 +12,7 @@
 //! not to have been executed. Otherwise the response reports that the outcome is unknown.
 
 pub(crate) mod batches;
+pub(crate) mod calls;
 pub(crate) mod erased;
 pub mod forward;
 pub(crate) mod leader;

@@ -18,10 +18,8 @@
 //! A claim is too frequent for this, and is recorded by the entry that makes it. See
 //! [`crate::jobs::poll`].
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
-use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, IdempotencyHash, SHARDS_MAX};
 use boomerang_dispatch::propose::{Proposal, ProposeError};
 use boomerang_schema::rows::requests::REQUEST_PERIOD_MS;
@@ -36,14 +34,11 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use prost::Message;
-use serde::{Deserialize, Serialize};
-use tokio_util::sync::CancellationToken;
 
 use super::erased::Forwardable;
 use super::leader::route_to_leader;
-use crate::Service;
-use crate::auth::sessions::Session;
-use crate::jobs::check_field_size;
+use crate::auth::sessions::{RequestId, Session};
+use crate::common::check_field_size;
 use crate::node::Node;
 use crate::problem::Problem;
 
@@ -52,15 +47,6 @@ const ID_BYTES_MAX: usize = 64;
 const RESPONSE_BYTES_MAX: usize = 4 * 1024;
 /// Longer than a client retries.
 const NO_RETRY_MS: u64 = REQUEST_PERIOD_MS;
-
-/// A caller's request ID.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RequestId {
-    /// Includes the caller, the kind of request and its subject.
-    pub(crate) hash: IdempotencyHash,
-    /// See [`UniqueRequestId::is_repeat`].
-    pub(crate) is_repeat: bool,
-}
 
 /// Returns the session in which to execute `request`. It carries `id` if the request can use one.
 pub fn with_request_id(
@@ -116,59 +102,36 @@ impl Recording {
     }
 }
 
-/// The requests that this node is executing. Each token is cancelled when its request ends.
-#[derive(Default)]
-pub(crate) struct RunningRequests(Mutex<HashMap<IdempotencyHash, CancellationToken>>);
-
-/// Ends an entry of [`RunningRequests`] when it is dropped.
-struct RunningGuard(Arc<Service>, IdempotencyHash);
-
-impl Drop for RunningGuard {
-    fn drop(&mut self) {
-        let ended = self.0.running_requests.0.lock().remove(&self.1);
-        ended.inspect(CancellationToken::cancel);
-    }
-}
-
 /// Executes `request` on this node, unless a copy of it has been executed.
 pub(crate) fn execute<R: Forwardable>(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Session,
     request: R,
     recording: Recording,
 ) -> BoxFuture<'static, Result<R::Response, Problem>> {
-    let service = service.clone();
+    let node = node.clone();
     // The handler's own requests are not copies of this one.
     let session = Arc::new(session.with_request_id(None));
     Box::pin(async move {
-        let running = &service.running_requests.0;
-        let ended = CancellationToken::new();
-        loop {
-            let other = running.lock().entry(recording.id).or_insert_with(|| ended.clone()).clone();
-            if other == ended {
-                break;
-            }
-            other.cancelled().await;
-        }
+        let guard = node.running_requests.start(recording.id).await;
         // Spawned, because the client cancels this copy if another is answered first.
-        let guard = RunningGuard(service.clone(), recording.id);
         let work = async move {
             let _guard = guard;
-            execute_recorded(&service, &session, request, recording).await
+            execute_recorded(&node, &session, request, recording).await
         };
         tokio::spawn(work.boxed()).await.unwrap_or_else(|_| Err(ProposeError::Stopping.into()))
     })
 }
 
 async fn execute_recorded<R: Forwardable>(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     request: R,
     Recording { id, group, may_restart }: Recording,
 ) -> Result<R::Response, Problem> {
     let begin = Proposal::Plain(Request::BeginRequest(id));
     let holder = Some(session.caller.holder());
-    let is_restart = match service.node.proposer.submit_and_wait_for(holder, group, begin).await? {
+    let is_restart = match node.proposer.submit_and_wait_for(holder, group, begin).await? {
         Reply::Answered(stored) => {
             let stored = ForwardResponse::decode(stored).ok().and_then(|stored| stored.result);
             let response = stored.and_then(|stored| request.parse(stored));
@@ -177,7 +140,7 @@ async fn execute_recorded<R: Forwardable>(
         Reply::Exists if !may_restart => return Err(unknown_outcome("its leader failed")),
         reply => reply == Reply::Exists,
     };
-    let mut response = request.clone().execute(service, session).await;
+    let mut response = request.clone().execute(node, session).await;
     let stored = match response.as_ref().map_err(|problem| problem.code) {
         Err(Code::MaybeDone | Code::Failed) => return response,
         Err(Code::Overloaded | Code::NotLeader | Code::LimitReached) if is_restart => {
@@ -197,7 +160,7 @@ async fn execute_recorded<R: Forwardable>(
     let could_run_again = may_restart && stored.is_some();
     let request_id = Bytes::copy_from_slice(&id.0);
     let outcome = RecordOutcomeRequest { group: group.0.into(), request_id, response: stored };
-    match route_to_leader(&service.node, session, outcome, group, Access::Write).await {
+    match route_to_leader(node, session, outcome, group, Access::Write).await {
         Err(_) if could_run_again => {
             Err(Problem::maybe_done("the request's outcome could not be recorded; send it again"))
         }
@@ -206,9 +169,9 @@ async fn execute_recorded<R: Forwardable>(
 }
 
 /// Runs on the shard's leader.
-pub(super) async fn record_outcome(
-    service: &Arc<Service>,
-    session: &Arc<Session>,
+pub(crate) async fn record_outcome(
+    node: &Node,
+    session: &Session,
     request: RecordOutcomeRequest,
 ) -> Result<RecordOutcomeResponse, Problem> {
     let group = u16::try_from(request.group).ok().filter(|group| *group <= SHARDS_MAX);
@@ -216,7 +179,7 @@ pub(super) async fn record_outcome(
         return Err(Problem::invalid("the request to record an outcome is malformed"));
     };
     let end = Proposal::Plain(Request::EndRequest(IdempotencyHash(id), request.response));
-    service.node.propose(session, GroupId(group), end).await.await?;
+    node.propose(session, GroupId(group), end).await.await?;
     Ok(RecordOutcomeResponse {})
 }
 

@@ -24,7 +24,6 @@ use super::forward;
 use super::forward::Forwarded;
 use crate::auth::sessions::Session;
 use crate::common::page_limit;
-use crate::handlers;
 use crate::node::Node;
 use crate::node::router::{RetryDeadline, Route};
 use crate::node::threads::PAGE_WAIT_MAX;
@@ -155,8 +154,9 @@ pub(crate) async fn read_local_part(
     request: Box<Payload>,
     groups: Vec<GroupId>,
 ) -> Result<Part<Bytes>, Problem> {
-    let read =
-        move |node: &Node, session: &Session| handlers::read_part(node, session, &request, &groups);
+    let read = move |node: &Node, session: &Session| {
+        node.executor()?.read_part(session, &request, &groups)
+    };
     node.read_page(session, read).await
 }
 

@@ -17,8 +17,8 @@ use boomerang_wire::responses::ResponseStatus;
 
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::AnyResponse;
 use crate::problem::Problem;
+use crate::response::AnyResponse;
 
 /// The span of a sampled request. It is recorded even if the request is abandoned, because the
 /// request may have created work that refers to it.

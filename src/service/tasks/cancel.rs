@@ -21,8 +21,8 @@ use super::{ChangeEvent, TargetTask, finished};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::Respond;
 use crate::problem::Problem;
+use crate::response::Respond;
 use crate::routing::batches::{Batch, add_leader_hints, send_items};
 use crate::routing::leader::respond_in_background;
 

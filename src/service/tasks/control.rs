@@ -17,9 +17,9 @@ use super::{ChangeEvent, TargetTask, current_state, not_found, reserve_quota};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::Pending;
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
+use crate::response::Pending;
 
 const NOTE_BYTES_MAX: usize = 1_024;
 /// How long a trigger's idempotency key is retained.

@@ -24,17 +24,17 @@ use prost::Message;
 use rand::RngExt;
 use sha2::{Digest, Sha256};
 
-use super::{current_state, due_or_zero, keys};
+use super::{current_state, due_or_zero, keys, targets};
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Respond, response_channel};
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
+use crate::response::{Respond, response_channel};
 use crate::routing::leader::{
     reroute_permit, respond_in_background, respond_within_budget, send_to_leader,
 };
 use crate::tasks::planning::{first_plan, stored_schedule};
-use crate::{Service, references, targets};
+use crate::{Service, references};
 
 /// Maximum length of `origin.sender`.
 const SENDER_BYTES_MAX: usize = 64;

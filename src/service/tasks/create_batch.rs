@@ -20,9 +20,9 @@ use super::create::{TaskRoute, generate_idempotency_key, propose_task, quota_byt
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Respond, response_channel};
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
+use crate::response::{Respond, response_channel};
 use crate::routing::batches::{Batch, add_leader_hints, is_not_leader, send_items};
 use crate::routing::leader::{reroute_permit, respond_in_background, respond_within_budget};
 

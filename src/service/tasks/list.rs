@@ -30,11 +30,11 @@ use boomerang_store::{Row, Store};
 use boomerang_wire::convert::redacted_url;
 use boomerang_wire::proto::{ListTasksRequest, ListTasksResponse, TaskDetails, TaskState};
 
-use super::labels::LabelFilter;
 use super::{details, finished, state};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::common::page_limit;
+use crate::labels::LabelFilter;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::{collect, page_bytes};

@@ -15,10 +15,10 @@ mod index_intersection;
 #[cfg(test)]
 mod instruction_tests;
 mod keys;
-pub(crate) mod labels;
 pub(crate) mod list;
 pub(crate) mod list_labels;
 pub(crate) mod planning;
+pub(crate) mod targets;
 pub(crate) mod update;
 pub(crate) mod waiting;
 #[cfg(test)]

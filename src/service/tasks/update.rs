@@ -16,8 +16,8 @@ use prost::Message;
 use super::{ChangeEvent, TargetTask, due_or_zero, finished, reserve_quota};
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::Pending;
 use crate::problem::Problem;
+use crate::response::Pending;
 use crate::system_replica;
 use crate::{Service, references};
 

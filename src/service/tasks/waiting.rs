@@ -7,8 +7,7 @@ use boomerang_schema::rows::{CursorRow, Parking, TaskRow};
 use boomerang_wire::proto::waiting_on::Reason;
 use boomerang_wire::proto::{TaskState, WaitingOn};
 
-use crate::jobs::state::is_shard_paused;
-use crate::jobs::waiting::{waiting_on, with_subject};
+use crate::common::{waiting_on, with_subject};
 use crate::node::Node;
 
 /// `None` while an attempt is in flight.
@@ -45,7 +44,7 @@ pub(crate) fn explain(
                 until_due(Reason::DueTime, "the task is not due yet")
             }
         }
-        _ if is_shard_paused(node, group)? => {
+        _ if node.is_shard_paused(group)? => {
             waiting_on(Reason::Paused, None, "delivery is paused in the cluster")
         }
         _ if cursor.is_blocked => {

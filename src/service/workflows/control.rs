@@ -21,7 +21,8 @@ use super::read::run_details;
 use super::state::{Run, propose, quotas_of, resolve_run_id};
 use crate::Service;
 use crate::auth::sessions::Session;
-use crate::jobs::{WAIT_SLICE, check_field_size};
+use crate::common::check_field_size;
+use crate::jobs::WAIT_SLICE;
 use crate::problem::Problem;
 use crate::routing::pages::{ITEM_OVERHEAD_BYTES, page_bytes};
 

@@ -22,11 +22,11 @@ use super::access::RunAccess;
 use super::state::Run;
 use crate::Service;
 use crate::auth::sessions::Session;
+use crate::labels::LabelFilter;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::{collect, page_budget};
 use crate::scan::{Part, Scan, ScanSpec, ShardRange, count_entries, page_start};
-use crate::tasks::labels::LabelFilter;
 use crate::workflows::read::{APPROVER_SCANNED_STEPS_MAX, run_summary, summary_for_approver};
 
 /// First character of this list's page tokens.

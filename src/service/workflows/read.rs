@@ -26,10 +26,10 @@ use super::{access, waiting};
 use crate::Service;
 use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
-use crate::jobs::state::read_from_leader;
 use crate::jobs::{WAIT_SLICE, millis, wait_duration};
 use crate::node::Node;
 use crate::problem::Problem;
+use crate::routing::calls::read_from_leader;
 use crate::routing::pages::page_budget;
 use crate::scan::invalid_page_token;
 
@@ -211,7 +211,8 @@ pub(crate) async fn get(
     loop {
         let group = service.node.slots().group_of(slot);
         let response =
-            read_from_leader(service, session, group, request.clone(), request.wait_ms).await?;
+            read_from_leader(&service.node, session, group, request.clone(), request.wait_ms)
+                .await?;
         request.wait_ms = millis(deadline.saturating_duration_since(Instant::now()));
         if response.run.as_ref().is_some_and(|run| run.ended_ms > 0) || request.wait_ms == 0 {
             return Ok(response);
@@ -314,7 +315,7 @@ pub(crate) async fn steps(
 ) -> Result<proto::ListRunStepsResponse, Problem> {
     let read = move |node: &Node, session: &Session| read_steps(node, session, &request);
     let (mut page, may_read_jobs) = service.node.read_page(session.clone(), read).await?;
-    waiting::add_jobs(service, &session.caller, may_read_jobs, &mut page.steps).await;
+    waiting::add_jobs(&service.node, &session.caller, may_read_jobs, &mut page.steps).await;
     Ok(page)
 }
 

@@ -35,10 +35,11 @@ use super::definitions::{catalog_serial, load_definition, scan_workflows};
 use super::state::{propose, quotas_of};
 use crate::auth::authenticator::random_bytes;
 use crate::auth::sessions::Session;
-use crate::jobs::check_field_size;
+use crate::common::check_field_size;
 use crate::jobs::queues;
-use crate::jobs::state::call_leader;
+use crate::node::Node;
 use crate::problem::Problem;
+use crate::routing::calls::call_leader;
 use crate::{Service, common, system_replica};
 
 const KEY_BYTES_MAX: usize = 256;
@@ -185,57 +186,56 @@ fn parse_slot(number: u32) -> Result<Slot, Problem> {
 
 /// Waits until this node has applied every previously acknowledged change to the namespace's
 /// definitions.
-async fn sync_catalog(service: &Arc<Service>, session: &Arc<Session>) -> Result<(), Problem> {
-    if service.node.router.is_single_node() {
+async fn sync_catalog(node: &Arc<Node>, session: &Arc<Session>) -> Result<(), Problem> {
+    if node.router.is_single_node() {
         return Ok(());
     }
     let request = PlaceRunRequest { action: Action::Catalog.into(), ..Default::default() };
-    let response = call_leader(service, session, GroupId::SYSTEM, request).await?;
-    catch_up(service, session, response.serial).await
+    let response = call_leader(node, session, GroupId::SYSTEM, request).await?;
+    catch_up(node, session, response.serial).await
 }
 
 /// Waits until this node has applied the changes to the namespace's definitions up to `min_serial`.
-async fn catch_up(service: &Service, session: &Session, min_serial: u64) -> Result<(), Problem> {
+async fn catch_up(node: &Node, session: &Session, min_serial: u64) -> Result<(), Problem> {
     let namespace = session.caller.owner.namespace;
-    let node = &service.node;
     system_replica::wait_until(node, || Ok(catalog_serial(node, namespace)? >= min_serial)).await
 }
 
 async fn call_slot_leader(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     slot: Slot,
     action: Action,
     request: &PlaceRunRequest,
 ) -> Result<PlaceRunResponse, Problem> {
     let request = PlaceRunRequest { action: action.into(), slot: slot.0.into(), ..request.clone() };
-    call_leader(service, session, service.node.slots().group_of(slot), request).await
+    call_leader(node, session, node.slots().group_of(slot), request).await
 }
 
 /// Returns the run that `response` names. If `response` points to another slot instead, looks up
 /// the run there.
 async fn resolve_run(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     request: &PlaceRunRequest,
     mut response: PlaceRunResponse,
 ) -> Result<Option<CreateRunResponse>, Problem> {
     if let Some(reserved) = response.reserved {
-        response = call_slot_leader(service, session, parse_slot(reserved)?, Action::Find, request)
-            .await?;
+        response =
+            call_slot_leader(node, session, parse_slot(reserved)?, Action::Find, request).await?;
     }
     Ok(response.run)
 }
 
 /// Finds the run with the request's idempotency key, if there is one.
 async fn find(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     request: &PlaceRunRequest,
 ) -> Result<Option<CreateRunResponse>, Problem> {
     let Some(key) = idempotency_key(session, request) else { return Ok(None) };
-    let response = call_slot_leader(service, session, key.slot(), Action::Find, request).await?;
-    resolve_run(service, session, request, response).await
+    let response = call_slot_leader(node, session, key.slot(), Action::Find, request).await?;
+    resolve_run(node, session, request, response).await
 }
 
 /// Starts a run from any node. `request` specifies what to run, and this function picks the slot.
@@ -246,12 +246,12 @@ pub(crate) async fn start(
 ) -> Result<CreateRunResponse, Problem> {
     check_field_size("idempotency_key", request.idempotency_key.len(), KEY_BYTES_MAX)?;
     Headers::new("", "", &request.traceparent)?;
-    sync_catalog(service, session).await?;
+    sync_catalog(&service.node, session).await?;
     let ValidatedStart { version, required_slot, .. } =
         match validate(service, session, &request).await {
             Ok(validated) => validated,
             // This may be a retry of a start that succeeded before the definition changed.
-            Err(problem) => return find(service, session, &request).await?.ok_or(problem),
+            Err(problem) => return find(&service.node, session, &request).await?.ok_or(problem),
         };
     request.version = version;
     request.serial = catalog_serial(&service.node, session.caller.owner.namespace)?;
@@ -262,12 +262,13 @@ pub(crate) async fn start(
     let mut earlier_start = None;
     if let Some(key_slot) = key_slot.filter(|key_slot| *key_slot != run_slot) {
         request.reserve = Some(run_slot.0.into());
-        let response = call_slot_leader(service, session, key_slot, Action::Find, &request).await?;
+        let response =
+            call_slot_leader(&service.node, session, key_slot, Action::Find, &request).await?;
         earlier_start = (response.reserved != request.reserve).then_some(response);
     }
     let response = match earlier_start {
         Some(response) => response,
-        None => call_slot_leader(service, session, run_slot, Action::Start, &request).await?,
+        None => call_slot_leader(&service.node, session, run_slot, Action::Start, &request).await?,
     };
     let key_conflict = || {
         Problem::new(
@@ -276,12 +277,12 @@ pub(crate) async fn start(
              key; use a new idempotency key",
         )
     };
-    resolve_run(service, session, &request, response).await?.ok_or_else(key_conflict)
+    resolve_run(&service.node, session, &request, response).await?.ok_or_else(key_conflict)
 }
 
 /// Resumes or recalls a run. Returns false if there is no such run to continue.
 pub(crate) async fn rejoin(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     run: TaskId,
     action: Action,
@@ -289,7 +290,7 @@ pub(crate) async fn rejoin(
 ) -> Result<bool, Problem> {
     let request =
         PlaceRunRequest { run_id: run.to_string(), input: Default::default(), ..request.clone() };
-    match call_slot_leader(service, session, run.slot(), action, &request).await {
+    match call_slot_leader(node, session, run.slot(), action, &request).await {
         Err(problem) if problem.code == Code::NotFound => Ok(false),
         Err(problem) => Err(Problem { text: format!("run {run}: {}", problem.text), ..problem }),
         Ok(_) => Ok(true),
@@ -350,7 +351,7 @@ pub(crate) async fn by_event(
     check_field_size("idempotency_key", idempotency_key.len(), KEY_BYTES_MAX)?;
     Json::value("input", input.as_bytes())?;
     Headers::new("", "", &traceparent)?;
-    sync_catalog(service, session).await?;
+    sync_catalog(&service.node, session).await?;
     let read = || scan_workflows(&service.node, session.caller.owner.namespace, None, usize::MAX);
     let mut workflows = service.node.read_record(session.caller.holder(), read).await?;
     workflows.retain(|(_, row)| row.is_triggered_by(&event, session.caller.owner));
@@ -503,7 +504,7 @@ async fn store(
     slot: Slot,
     request: PlaceRunRequest,
 ) -> Result<RunReply, Problem> {
-    catch_up(service, session, request.serial).await?;
+    catch_up(&service.node, session, request.serial).await?;
     // The requesting node already ran this validation, so a failure means that the definition has
     // changed since, or that no compiler was free. Reject as busy, so that the start is retried.
     let validated = validate(service, session, &request).await.ok();

@@ -15,10 +15,10 @@ use boomerang_workflow::{NOTE_BYTES_MAX, StepState};
 use futures::{StreamExt, stream};
 
 use super::state::Run;
-use crate::Service;
 use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
-use crate::jobs::waiting::{waiting_on, with_subject};
+use crate::common::{waiting_on, with_subject};
+use crate::node::Node;
 use crate::problem::Problem;
 use crate::{jobs, tasks};
 
@@ -92,7 +92,7 @@ pub(super) fn has_active_job(step: &Step) -> bool {
 
 /// Adds what the steps' jobs know. A step stays unchanged if its job cannot be read in time.
 pub(super) async fn add_jobs(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     caller: &Caller,
     may_read_jobs: bool,
     steps: &mut [Step],
@@ -102,20 +102,15 @@ pub(super) async fn add_jobs(
         Session::on_behalf_of(caller.client.clone(), caller.owner, roles, ClientLimits::default());
     let reader = &Arc::new(reader);
     let active = steps.iter_mut().filter(|step| has_active_job(step));
-    let reads: Vec<_> = active.map(|step| add_job(service, reader, may_read_jobs, step)).collect();
+    let reads: Vec<_> = active.map(|step| add_job(node, reader, may_read_jobs, step)).collect();
     let reads = stream::iter(reads).buffer_unordered(JOB_READS_MAX);
     reads.take_until(tokio::time::sleep(JOB_READS_TIMEOUT)).count().await;
 }
 
-async fn add_job(
-    service: &Arc<Service>,
-    reader: &Arc<Session>,
-    may_read_jobs: bool,
-    step: &mut Step,
-) {
+async fn add_job(node: &Arc<Node>, reader: &Arc<Session>, may_read_jobs: bool, step: &mut Step) {
     let read = |all_attempts| {
         let request = GetJobRequest { job_id: step.job_id.clone(), all_attempts, wait_ms: 0 };
-        Box::pin(jobs::read::get(service, reader, request))
+        Box::pin(jobs::read::get(node, reader, request))
     };
     let Ok(mut job) = read(false).await else { return };
     if job.attempt > 1 && last_error(&job).is_none() {

@@ -17,9 +17,9 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::local::RETRY_AFTER;
 use super::{LogId, local};
 use crate::Service;
-use crate::jobs::state::waiting_call_bytes;
 use crate::node::Node;
 use crate::problem::Problem;
+use crate::routing::calls::waiting_call_bytes;
 use crate::routing::forward;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);

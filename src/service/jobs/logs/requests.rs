@@ -18,8 +18,9 @@ use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::keys::KeyTarget;
 use crate::jobs::{keys, read};
-use crate::operation::Respond;
+use crate::node::Node;
 use crate::problem::Problem;
+use crate::response::Respond;
 use crate::routing::pages::page_bytes;
 
 /// Estimated memory of an in-progress append, excluding its chunks.
@@ -77,7 +78,7 @@ async fn store(
         Arc::new(Session::on_behalf_of(client, owner, Roles::of(Role::Worker), session.limits));
     let log = {
         let job = Box::pin(read::get(
-            &service,
+            &service.node,
             &worker_session,
             GetJobRequest { job_id, ..Default::default() },
         ))
@@ -111,7 +112,7 @@ pub(crate) async fn read(
     // leader. An internal session is never redirected.
     let session = Arc::new(Session::internal(session.caller.clone(), None, session.limits));
     request.job_id =
-        Box::pin(keys::resolve(service, &session, request.job_id, KeyTarget::Latest)).await?;
+        Box::pin(keys::resolve(&service.node, &session, request.job_id, KeyTarget::Latest)).await?;
     let deadline = Instant::now() + Duration::from_millis(request.wait_ms);
     loop {
         let (response, log) = read_once(service, &session, &request).await?;
@@ -133,7 +134,7 @@ pub(crate) async fn read(
 
 /// Fetches the job, including the requested attempt if it is still retained.
 async fn fetch_job(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     request: &ReadJobLogRequest,
 ) -> Result<Job, Problem> {
@@ -142,9 +143,9 @@ async fn fetch_job(
         all_attempts,
         ..Default::default()
     };
-    let job = Box::pin(read::get(service, session, get(false))).await?;
+    let job = Box::pin(read::get(node, session, get(false))).await?;
     if job.attempts.first().is_some_and(|last| (1..last.claim).contains(&request.claim)) {
-        return Box::pin(read::get(service, session, get(true))).await;
+        return Box::pin(read::get(node, session, get(true))).await;
     }
     Ok(job)
 }
@@ -159,7 +160,7 @@ async fn read_once(
     // Read the job before the log. If the job shows that the attempt has ended, all of the
     // attempt's log data is already stored, so the log read cannot miss any.
     let Job { queue, attempts, headers, ended_ms, .. } =
-        fetch_job(service, session, request).await?;
+        fetch_job(&service.node, session, request).await?;
     let mut response = ReadJobLogResponse {
         offset: request.offset,
         next_offset: request.offset,

@@ -646,7 +646,8 @@ async fn large_steps_are_paged_and_limited_to_8_mib() {
 #[tokio::test(start_paused = true)]
 async fn steps_and_signals_are_accepted_up_to_twice_the_byte_quota() {
     let (fixture, lease) = start_with_lease(named("a")).await;
-    tokio::spawn(crate::quotas::monitor::run(fixture.test_node.service.clone()));
+    let node = &fixture.test_node;
+    tokio::spawn(crate::quotas::monitor::run(node.node.clone(), node.service.quotas.clone()));
     set_quota(&fixture.test_node, Quota { payload_bytes: 10_000, ..Default::default() }).await;
     for name in ["x", "y"] {
         fixture.record_one(&lease, run(name, &"1".repeat(15_000))).await;

@@ -2,40 +2,19 @@
 
 use std::sync::Arc;
 
-use boomerang_dispatch::propose::ProposeError;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use futures::future::BoxFuture;
-use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::problem::Problem;
+use crate::response::{Pending, Respond};
 use crate::routing::leader::respond_in_background;
-
-/// Receives the response to a request. Called once, on any thread.
-pub(crate) type Respond<A> = Box<dyn FnOnce(Result<A, Problem>) + Send>;
-
-/// A response that is not ready yet.
-pub(crate) type Pending<A> = BoxFuture<'static, Result<A, Problem>>;
-
-/// The response to a request of any type.
-pub(crate) type AnyResponse = Result<Box<Payload>, Problem>;
 
 /// What a connection must await, if anything, before it reads its next request. For a write, that
 /// is as soon as its order among other writes is fixed, which can be before its response is ready.
 pub(crate) type Turn<'a> = Option<BoxFuture<'a, ()>>;
-
-/// Returns a response callback and a future that resolves to the response passed to it.
-pub(crate) fn response_channel<A: Send + 'static>()
--> (Respond<A>, impl Future<Output = Result<A, Problem>> + Send) {
-    let (sender, response) = oneshot::channel();
-    let respond = Box::new(move |response| {
-        // The caller may have stopped waiting.
-        let _ = sender.send(response);
-    });
-    (respond, async { response.await.unwrap_or_else(|_| Err(ProposeError::Stopping.into())) })
-}
 
 /// Where a request comes from, which decides whether its handler needs a Tokio task.
 #[derive(Clone, Copy)]
