@@ -22,8 +22,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Extension, Path, Request, State};
-use axum::http::header::{self, AsHeaderName};
-use axum::http::{HeaderMap, HeaderName, StatusCode, Uri};
+use axum::http::header;
+use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
@@ -50,18 +50,18 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::backlog::{Backlog, WINDOW_BYTES};
-pub(crate) use self::response::StaticBody;
 use self::response::StreamExecutor;
 use crate::connection_limiter::{ConnectionLimiter, ConnectionPermit};
 use crate::grpc::health;
+use crate::headers::{header_text, target_host};
 use crate::memory::RequestMemory;
-use crate::proxy;
 use crate::rest;
-use crate::rest::RestSettings;
 use crate::rest::auth::caller::ConnectionInfo;
 use crate::rest::auth::metrics::ShowNames;
 use crate::rest::json::ok;
+use crate::rest::{Rest, RestSettings};
 use crate::tls::{AlpnProtocol, Tls, client_identity, is_encrypted};
+use crate::{compat, grpc, proxy};
 
 /// `Retry-After` for a shard without a leader. An election takes about a second.
 const RETRY_AFTER_SECONDS: &str = "1";
@@ -150,7 +150,7 @@ pub async fn serve(
             .route("/v1/shards/{shard}/leader", get(leader))
             .with_state(service.clone())
             .merge(probes)
-            .merge(rest::routes(service, rest, scrape))
+            .merge(api_routes(service, rest, scrape))
             .fallback(rest::not_found);
         assert!(routers.started.set(with_host_check(router, hosts)).is_ok(), "only set here");
     };
@@ -173,6 +173,26 @@ pub async fn serve(
     futures::future::join(accept, stop.run_until_cancelled(add_api)).await;
     connections.close();
     let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, connections.wait()).await;
+}
+
+/// Builds the router for the REST and gRPC APIs, and for the compatibility APIs that are enabled.
+pub(crate) fn api_routes(
+    service: Arc<Service>,
+    settings: RestSettings,
+    metrics: axum::Router,
+) -> axum::Router {
+    let rest = Rest::new(service, &settings);
+    let mut compatible = axum::Router::new();
+    if settings.original_web {
+        compatible = compatible.merge(compat::original::web::routes());
+    }
+    if let Some(timeout_ms) = settings.compat_jobs_timeout_ms {
+        let jobs = compat::jobs::routes(timeout_ms);
+        compatible = compatible.merge(rest::middleware::with_cors(jobs, &settings.origins));
+    }
+    rest::routes(&rest, &settings, metrics)
+        .merge(compatible.with_state(rest.clone()))
+        .merge(grpc::routes(rest))
 }
 
 /// Whether to accept a request with this `Host` header.
@@ -360,22 +380,6 @@ async fn check_host(
             (StatusCode::FORBIDDEN, message).into_response()
         }
     }
-}
-
-/// Returns a header's value. A non-ASCII value becomes "?", which never matches a loopback host.
-pub(crate) fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
-    headers.get(name).map(|value| value.to_str().unwrap_or("?"))
-}
-
-/// Splits a comma-separated header into its items.
-pub(crate) fn header_items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
-    let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
-    values.flat_map(|value| value.split(',')).map(str::trim)
-}
-
-/// Returns the host and port that a request is for. HTTP/2 has them in the URI, not in `Host`.
-pub(crate) fn target_host<'a>(uri: &'a Uri, headers: &'a HeaderMap) -> Option<&'a str> {
-    uri.authority().map(|authority| authority.as_str()).or(header_text(headers, header::HOST))
 }
 
 /// Matches `localhost` and loopback addresses such as `127.0.0.1` and `[::1]`, with or without a

@@ -4,6 +4,7 @@ pub mod compat;
 pub mod connection_limiter;
 pub mod flags;
 mod grpc;
+mod headers;
 pub mod http;
 mod memory;
 mod page_tokens;

@@ -322,6 +322,10 @@ fn finishes_work(request: &Payload) -> bool {
     )
 }
 
+/// Marks an HTTP response whose body is in memory anyway, so that it is not charged.
+#[derive(Clone, Copy)]
+pub(crate) struct StaticBody;
+
 #[cfg(test)]
 mod tests {
     use boomerang_base::budget::Budgets;

@@ -15,7 +15,7 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tokio::time::{Instant, sleep};
 
 use crate::connection_limiter::ConnectionAccount;
-use crate::memory::{Charge, RequestMemory};
+use crate::memory::{Charge, RequestMemory, StaticBody};
 use crate::rest::error::Failure;
 
 /// hyper gets a body in chunks of this size. Taking the next one counts as progress.
@@ -25,10 +25,6 @@ tokio::task_local! {
     /// When hyper took the last chunk of this HTTP/2 stream, unless it has asked for the next.
     static SENDING_SINCE: Cell<Option<Instant>>;
 }
-
-/// Marks a response whose body is in memory anyway, so that it is not charged.
-#[derive(Clone, Copy)]
-pub(crate) struct StaticBody;
 
 /// `stream` is from [`super::backlog::Backlog::track`].
 pub(super) fn charge(response: Response, memory: Arc<RequestMemory>, stream: Arc<()>) -> Response {

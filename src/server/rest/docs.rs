@@ -5,7 +5,7 @@ use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::routing::get;
 use axum::{Extension, Router};
 
-use crate::http::StaticBody;
+use crate::memory::StaticBody;
 
 /// The path, media type and content of each file.
 const FILES: [(&str, &str, &str); 3] = [

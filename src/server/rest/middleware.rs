@@ -101,7 +101,7 @@ pub(super) fn with_security_headers_and_compression<S: Clone + Send + Sync + 'st
 }
 
 /// Allows cross-origin requests from `origins`, such as `https://panel.example`.
-pub(super) fn with_cors<S: Clone + Send + Sync + 'static>(
+pub(crate) fn with_cors<S: Clone + Send + Sync + 'static>(
     routes: Router<S>,
     origins: &Arc<[HeaderValue]>,
 ) -> Router<S> {

@@ -51,7 +51,7 @@ use error::Failure;
 use futures::future::BoxFuture;
 use panel::flags::PanelSettings;
 
-use crate::http::StaticBody;
+use crate::memory::StaticBody;
 
 /// An error quotes at most this much of a request's path.
 const QUOTED_PATH_BYTES_MAX: usize = 256;
@@ -74,6 +74,18 @@ pub struct RestSettings {
 /// State shared by all handlers. A single `Arc`, because each layer clones it for each request.
 #[derive(Clone)]
 pub(crate) struct Rest(Arc<Opaque<RestState>>);
+
+impl Rest {
+    pub(crate) fn new(service: Arc<Service>, settings: &RestSettings) -> Self {
+        Self(Arc::new(Opaque::new(RestState {
+            service,
+            authenticator: HttpAuthenticator::new(settings.open),
+            origins: settings.origins.clone(),
+            panel: settings.panel.clone(),
+            oidc_provider: settings.panel.oidc.clone().map(Provider::new),
+        })))
+    }
+}
 
 impl Deref for Rest {
     type Target = RestState;
@@ -160,10 +172,10 @@ async fn method_not_allowed(method: Method, uri: Uri) -> Failure {
         .with_status(StatusCode::METHOD_NOT_ALLOWED)
 }
 
-/// Builds the router for `/v1`, its documentation, the gRPC API and, if enabled, the panel and the
-/// compatibility APIs. Adds authentication to `metrics`, which serves `/metrics`.
-pub(crate) fn routes(service: Arc<Service>, settings: RestSettings, metrics: Router) -> Router {
-    let RestSettings { open, original_web, compat_jobs_timeout_ms, origins, panel, .. } = settings;
+/// Builds the router for `/v1`, its documentation, and the panel if that is enabled. Adds
+/// authentication to `metrics`, which serves `/metrics`.
+pub(crate) fn routes(rest: &Rest, settings: &RestSettings, metrics: Router) -> Router {
+    let RestSettings { origins, panel, .. } = settings;
     let routes = ENDPOINTS.into_iter().flatten().fold(Router::new(), |routes, endpoint| {
         let handler = |State(rest), request| (endpoint.call)(request, rest);
         routes.route(endpoint.path, on(endpoint.method, handler))
@@ -178,27 +190,11 @@ pub(crate) fn routes(service: Arc<Service>, settings: RestSettings, metrics: Rou
     let routes = routes
         .route("/v1/openapi.json", get(serve_openapi))
         .route("/docs/errors/{code}", get(error_page));
-    let routes = middleware::with_cors(routes, &origins).merge(docs::routes());
-    let routes =
-        if original_web { routes.merge(crate::compat::original::web::routes()) } else { routes };
-    let routes = match compat_jobs_timeout_ms {
-        Some(timeout_ms) => {
-            routes.merge(middleware::with_cors(crate::compat::jobs::routes(timeout_ms), &origins))
-        }
-        None => routes,
-    };
-    let routes = if panel.is_off { routes } else { routes.merge(panel::routes(&panel)) };
-    let oidc_provider = panel.oidc.clone().map(Provider::new);
-    let rest = Rest(Arc::new(Opaque::new(RestState {
-        service,
-        authenticator: HttpAuthenticator::new(open),
-        origins,
-        panel,
-        oidc_provider,
-    })));
-    let metrics = match open {
+    let routes = middleware::with_cors(routes, origins).merge(docs::routes());
+    let routes = if panel.is_off { routes } else { routes.merge(panel::routes(panel)) };
+    let metrics = match settings.open {
         true => metrics.layer(Extension(auth::metrics::ShowNames)),
         false => metrics.layer(from_fn_with_state(rest.clone(), auth::metrics::authorize)),
     };
-    routes.with_state(rest.clone()).merge(metrics).merge(crate::grpc::routes(rest))
+    routes.with_state(rest.clone()).merge(metrics)
 }

@@ -49,7 +49,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use utoipa::IntoParams;
 
 use super::cookies::{CookieJar, check_same_origin};
-use crate::http::header_items;
+use crate::headers::header_items;
 use crate::memory::RequestMemory;
 use crate::page_tokens::FilterHash;
 use crate::rest::Rest;

@@ -9,7 +9,7 @@ use boomerang_service::problem::Problem;
 use cookie::time::Duration;
 use cookie::{Cookie, SameSite};
 
-use crate::http::{header_text, target_host};
+use crate::headers::{header_text, target_host};
 use crate::rest::Rest;
 
 /// The cookies of one request.

@@ -22,7 +22,8 @@ use flags::PanelSettings;
 use flate2::read::GzDecoder;
 use sha2::{Digest, Sha256};
 
-use crate::http::{StaticBody, header_items};
+use crate::headers::header_items;
+use crate::memory::StaticBody;
 
 const INDEX: &str = "index.html";
 const POLICY: &str = "default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; \

@@ -23,13 +23,14 @@ use hyper_util::service::TowerToHyperService;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
+use super::RestSettings;
 use super::auth::caller::ConnectionInfo;
 use super::error::page;
 use super::middleware::with_request_id;
 use super::openapi::generate_openapi;
 use super::panel::flags::PanelSettings;
-use super::{RestSettings, routes};
 use crate::connection_limiter::{ConnectionLimiter, ConnectionLimits, ConnectionPermit};
+use crate::http::api_routes;
 use crate::memory::{MESSAGE_BYTES, RequestMemory};
 
 const UPDATE_ENV_VAR: &str = "UPDATE_OPENAPI";
@@ -96,7 +97,7 @@ impl TestServer {
             panel,
             ..RestSettings::default()
         };
-        let routes = routes(node.service.clone(), settings, axum::Router::new());
+        let routes = api_routes(node.service.clone(), settings, axum::Router::new());
         let routes = TowerToHyperService::new(routes);
         let limits = ConnectionLimits { total: 100, per_address: 100 };
         let limiter =

@@ -3,6 +3,8 @@
 use std::io::Read;
 use std::time::Duration;
 
+use crate::http::api_routes;
+
 use super::*;
 
 impl TestServer {
@@ -187,7 +189,7 @@ async fn panel_files_negotiate_gzip_and_reject_path_traversal() {
     let built_in = PanelSettings { files: files.into(), ..Default::default() };
     let node = TestNode::start().await;
     let get = async |panel: &PanelSettings, path: &str, name: &str, value: &str| {
-        let router = routes(
+        let router = api_routes(
             node.service.clone(),
             RestSettings { panel: panel.clone(), ..Default::default() },
             axum::Router::new(),
