@@ -3,7 +3,6 @@
 //! Exit codes: 0 graceful shutdown, 1 failure, 2 usage error. A panic in a thread or task started
 //! by `boomerang_base::critical` aborts the process, and a shutdown that hangs kills it.
 
-use std::error::Error;
 use std::ffi::OsString;
 use std::io::{BufWriter, Write};
 use std::os::unix::process::CommandExt;
@@ -26,6 +25,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
+use crate::command::{CommandError, INVALID, show, start_runtime};
 use crate::config_check::{self, ConfigCommand};
 use crate::doctor::{self, DoctorOptions};
 use crate::inspect::{InspectOptions, inspect};
@@ -192,11 +192,6 @@ Examples:
 const DEV_DATA_DIR: &str = ".boomerang-dev";
 
 const THREADS_MIN: usize = 4;
-/// Exit code for a usage error or an invalid configuration.
-pub(crate) const INVALID: u8 = 2;
-
-/// Why a command failed. An [`InvalidFlag`] is a usage error.
-pub(crate) type CommandError = Box<dyn Error>;
 
 /// Runs the command given by the process arguments. `panel` holds the web panel's files by path.
 pub fn main(panel: EmbeddedFiles) -> ExitCode {
@@ -356,11 +351,6 @@ fn parse_with_config() -> Result<(Cli, ArgMatches), InvalidFlag> {
     Ok(parse(&args))
 }
 
-/// Writes to stdout. A closed stdout must not interrupt a command or change its exit code.
-pub(crate) fn show(text: &str) {
-    let _ = std::io::stdout().write_all(text.as_bytes());
-}
-
 /// Replaces this process with `boomerang-postgres`. Returns the reason if that fails.
 fn run_postgres() -> String {
     let program = match std::env::current_exe() {
@@ -372,10 +362,6 @@ fn run_postgres() -> String {
         "cannot run {}: {error}; install it next to boomerang, or build it with 'make build'",
         program.display()
     )
-}
-
-pub(crate) fn start_runtime(builder: &mut Builder) -> Result<Runtime, String> {
-    builder.enable_all().build().map_err(|error| format!("cannot start the runtime: {error}"))
 }
 
 fn main_runtime() -> Result<Runtime, String> {

@@ -24,7 +24,7 @@ use rustix::io::Errno;
 use tokio::runtime::Builder;
 use tracing::Level;
 
-use crate::cli::{CommandError, INVALID, start_runtime};
+use crate::command::{CommandError, INVALID, start_runtime};
 use crate::file_limits;
 use crate::settings::{MASK, NodeFlags, Settings, all_settings, innermost};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use boomerang_core::causes::root_cause;
 use tokio::runtime::Builder;
 
-use crate::cli::start_runtime;
+use crate::command::start_runtime;
 use crate::settings::resolve_address;
 
 const TIMEOUT: Duration = Duration::from_secs(3);

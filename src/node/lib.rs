@@ -10,6 +10,7 @@
 mod allowlists;
 mod bootstrap;
 pub mod cli;
+mod command;
 mod config_check;
 mod doctor;
 pub mod file_limits;

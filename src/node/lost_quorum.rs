@@ -20,7 +20,7 @@ use boomerang_raft::peer_credentials::PeerCredentials;
 use boomerang_service::audit;
 use tokio::runtime::Builder;
 
-use crate::cli::{CommandError, show, start_runtime};
+use crate::command::{CommandError, show, start_runtime};
 use crate::settings::NodeFlags;
 
 const CONSEQUENCES: &str = "

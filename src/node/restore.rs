@@ -27,7 +27,7 @@ use boomerang_store::space;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::bootstrap::CLUSTER_SECRET_BYTES;
-use crate::cli::{CommandError, show, start_runtime};
+use crate::command::{CommandError, show, start_runtime};
 use crate::file_limits;
 use crate::settings::check_cluster_name;
 

@@ -21,7 +21,7 @@ use boomerang_callback::guard::AllowedNetwork;
 use boomerang_cli::{hide_unless, is_explicit, read_config_file};
 use boomerang_cluster::Placement;
 use boomerang_cluster::flags::PlacementFlags;
-use boomerang_core::SHARDS_MAX;
+use boomerang_core::{InstantMs, SHARDS_MAX};
 use boomerang_dispatch::DispatchSettings;
 use boomerang_dispatch::flags::allowed_priority;
 use boomerang_log::LogFormat;
@@ -41,7 +41,6 @@ use clap::{ArgMatches, Args as _};
 use crate::memory::{MemoryFlags, MemoryLimit};
 use crate::scheduled_backups::{BackupFlags, BackupSettings};
 use crate::telemetry;
-use crate::virtual_clock::VirtualClockSettings;
 
 const SHARDS_DEFAULT: u16 = 4;
 
@@ -298,6 +297,12 @@ pub struct Settings {
     pub known_format: Format,
     /// All settings, formatted for display.
     pub setting_views: Arc<[SettingView]>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct VirtualClockSettings {
+    /// The time at which a new data directory starts. `None` is the real time.
+    pub start_ms: Option<InstantMs>,
 }
 
 impl Settings {

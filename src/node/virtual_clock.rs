@@ -14,7 +14,7 @@ use boomerang_core::time_format::{format_instant, parse_instant};
 use boomerang_store::data_dir::database_path;
 
 use crate::last_run;
-use crate::settings::Settings;
+use crate::settings::{Settings, VirtualClockSettings};
 
 const CLOCK_FILE: &str = "virtual-clock";
 /// The earliest start time, 2000-01-01.
@@ -24,12 +24,6 @@ const BURST_RATE: u64 = 1_000_000_000;
 /// The highest `--timers-max`.
 const TIMERS_MAX: usize = 1 << 31;
 const COOL_DOWN: Duration = Duration::from_millis(1);
-
-#[derive(Debug, Clone, Copy)]
-pub struct VirtualClockSettings {
-    /// The time at which a new data directory starts. `None` is the real time.
-    pub start_ms: Option<InstantMs>,
-}
 
 pub(crate) fn parse_start(text: &str) -> Result<InstantMs, String> {
     let start_ms = parse_instant(text)?;

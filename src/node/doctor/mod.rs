@@ -20,7 +20,7 @@ use boomerang_store::data_dir::lock_holder;
 use serde::Serialize;
 use tokio::runtime::Builder;
 
-use crate::cli::{show, start_runtime};
+use crate::command::{show, start_runtime};
 use crate::config_check::{startup_errors, unknown_variables};
 use crate::settings::{NodeFlags, Settings};
 
