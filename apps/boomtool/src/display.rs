@@ -6,11 +6,11 @@ use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
 
-use super::job::display::work_text;
 use super::output::{table, titled_table};
 use boomerang_client::api::{
-    AttemptFailure, Backoff, CallbackDetails, DeadLetter, JobTemplate, Json, Occurrence, Payload,
-    RetryPolicy, Schedule, Span, Task, TaskAttempt, Timestamp, Timetable, WaitingOn,
+    AttemptFailure, Backoff, CallbackDetails, Container, DeadLetter, JobCommand, JobTemplate, Json,
+    Occurrence, Payload, RetryPolicy, Schedule, Span, Task, TaskAttempt, Timestamp, Timetable,
+    WaitingOn,
 };
 use boomerang_core::InstantMs;
 
@@ -323,6 +323,25 @@ pub fn truncate(text: &str, width: usize) -> String {
         Some((end, _)) => format!("{}...", &text[..end]),
         None => text.to_owned(),
     }
+}
+
+/// What a job executes.
+pub fn work_text(
+    handler: &str,
+    container: &Option<Container>,
+    command: &Option<JobCommand>,
+) -> String {
+    let parts = [
+        non_empty(handler).map(|handler| format!("{handler}()")),
+        container.as_ref().map(|container| format!("[{}]", container.image)),
+        command.as_ref().map(|command| match command {
+            JobCommand::Shell(line) => line.clone(),
+            JobCommand::Argv(argv) => {
+                shlex::try_join(argv.iter().map(String::as_str)).unwrap_or_else(|_| argv.join(" "))
+            }
+        }),
+    ];
+    join(parts, " ")
 }
 
 #[cfg(test)]

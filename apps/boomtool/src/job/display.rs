@@ -4,9 +4,10 @@ use indicatif::HumanBytes;
 
 use crate::display::{
     CELL_WIDTH, elapsed, join, json_text, name_of, non_empty, optional, printable, row, truncate,
+    work_text,
 };
 use boomerang_client::api::{
-    Container, Job, JobAttempt, JobAttemptState, JobCommand, JobFailureGroup, JobStep, Resources,
+    Job, JobAttempt, JobAttemptState, JobFailureGroup, JobStep, Resources,
 };
 
 pub const JOB_TITLES: &[&str] = &[
@@ -115,25 +116,6 @@ pub fn attempt_text(attempt: &JobAttempt) -> String {
         text.push_str(&format!(" ({})", attempt.report.error));
     }
     printable(&text)
-}
-
-/// What a job executes.
-pub fn work_text(
-    handler: &str,
-    container: &Option<Container>,
-    command: &Option<JobCommand>,
-) -> String {
-    let parts = [
-        non_empty(handler).map(|handler| format!("{handler}()")),
-        container.as_ref().map(|container| format!("[{}]", container.image)),
-        command.as_ref().map(|command| match command {
-            JobCommand::Shell(line) => line.clone(),
-            JobCommand::Argv(argv) => {
-                shlex::try_join(argv.iter().map(String::as_str)).unwrap_or_else(|_| argv.join(" "))
-            }
-        }),
-    ];
-    join(parts, " ")
 }
 
 /// Returns an empty string if no resources are required.
