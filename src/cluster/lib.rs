@@ -16,14 +16,18 @@
 //!
 //! [`assembly`] wires this crate to the layers below, for both real and simulated nodes.
 //!
-//! Imports have no cycles. A module uses only its own layer and those below it:
+//! # Layers
+//!
+//! A module uses only its own layer and those below it. `tests/workspace.rs` enforces this table.
 //!
 //! ```text
-//!   startup       placement, assembly, flags, recover
-//!   etcd          etcd
-//!   behavior      agent, converge, lost, fixed, identity, nodes, verify, rebalance, watchdog, ...
-//!   shared state  state
-//!   data          table, plan, status, stall, lineage, comparisons, removed_stores, files, error
+//!   startup:       assembly, flags, placement, recover
+//!   table sources: etcd, fixed
+//!   behavior:      agent, clock_guard, converge, lost, rebalance, relay, watchdog
+//!   peers:         health, identity, nodes, outcomes, stopped, stuck, verify
+//!   shared state:  state
+//!   data:          comparisons, error, files, lineage, peer_ips, peer_log, plan, removed_stores,
+//!                  stall, status, table
 //! ```
 
 pub mod agent;
