@@ -21,7 +21,7 @@ pub struct BrokerClients;
 
 impl Clients for BrokerClients {
     fn validate(&self, credentials: &BrokerCredentials) -> Result<(), Invalid> {
-        nats::login_options(credentials).map(drop).map_err(Invalid::new)
+        nats::login_options(credentials).map(drop)
     }
 
     fn publisher(&self, settings: Settings) -> Box<dyn Publisher> {

@@ -18,7 +18,7 @@ use async_nats::header::{HeaderMap, HeaderName, HeaderValue, NATS_MESSAGE_ID};
 use async_nats::{
     Client, ConnectError, ConnectErrorKind, ConnectOptions, Event, ServerError, StatusCode,
 };
-use boomerang_core::{BrokerCredentials, BrokerUrl};
+use boomerang_core::{BrokerCredentials, BrokerUrl, Invalid};
 use bytes::Bytes;
 use futures::StreamExt;
 use serde::Deserialize;
@@ -46,7 +46,7 @@ const STORE_FAILED: u32 = 10077;
 const PUBLISH_DENIED: &str = "Permissions Violation for Publish";
 
 /// The error does not quote the credentials.
-pub fn login_options(credentials: &BrokerCredentials) -> Result<ConnectOptions, &'static str> {
+pub fn login_options(credentials: &BrokerCredentials) -> Result<ConnectOptions, Invalid> {
     match credentials {
         BrokerCredentials { username: Some(user), password: Some(password), .. } => Ok(
             ConnectOptions::with_user_and_password(user.expose().into(), password.expose().into()),
@@ -59,9 +59,12 @@ pub fn login_options(credentials: &BrokerCredentials) -> Result<ConnectOptions, 
             if text.starts_with("SU") && nkeys::KeyPair::from_seed(text).is_ok() {
                 return Ok(ConnectOptions::with_nkey(text.into()));
             }
-            ConnectOptions::with_credentials(&format!("{text}\n")).map_err(
-                |_| "credentials.nkey: expected a user's NKey seed (SU...) or a .creds file",
-            )
+            ConnectOptions::with_credentials(&format!("{text}\n")).map_err(|_| {
+                Invalid::new(
+                    "credentials.nkey",
+                    "expected a user's NKey seed (SU...) or a .creds file",
+                )
+            })
         }
         _ => Ok(ConnectOptions::new()),
     }
@@ -152,7 +155,8 @@ impl Nats {
                 std::future::ready(())
             }
         };
-        let mut options = login_options(&settings.credentials)?
+        let mut options = login_options(&settings.credentials)
+            .map_err(|error| error.to_string())?
             .name("boomerang")
             .ignore_discovered_servers()
             .max_reconnects(1)

@@ -18,7 +18,7 @@ pub struct FakeClients;
 impl Clients for FakeClients {
     fn validate(&self, credentials: &BrokerCredentials) -> Result<(), Invalid> {
         match credentials.nkey {
-            Some(_) => Err(Invalid::new("credentials.nkey: is not an NKey")),
+            Some(_) => Err(Invalid::new("credentials.nkey", "is not an NKey")),
             None => Ok(()),
         }
     }

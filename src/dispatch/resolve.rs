@@ -65,6 +65,7 @@ fn resolved_policy(ready: &ReadyTask, destination: &NamedDestination) -> Result<
         return Err(Failure::new(FailureClass::Forbidden, text));
     }
     let callback = policy.callback.resolve(&row.callback);
-    let callback = callback.map_err(|error| Failure::new(FailureClass::Unreachable, error.0))?;
+    let callback =
+        callback.map_err(|error| Failure::new(FailureClass::Unreachable, error.to_string()))?;
     Ok(Policy { callback, retry: policy.retry, dead_letter: policy.dead_letter.clone() })
 }

@@ -72,7 +72,10 @@ impl FilterHash {
         // A token with `@` is a due time that the client chose, which is valid with any filter.
         if !token.is_empty() && !token.starts_with('@') {
             let position = token.strip_prefix(&format!("{hash:08x}")).ok_or_else(|| {
-                Problem::invalid("next_token: must come from a previous page with the same filter")
+                Problem::invalid(
+                    "next_token",
+                    "must come from a previous page with the same filter",
+                )
             })?;
             *token = position.to_owned();
         }

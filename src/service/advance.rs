@@ -60,13 +60,14 @@ impl AdvanceTarget {
         };
         if target_ms < now_ms {
             let now = format_instant(now_ms);
-            return Err(Problem::invalid(format!(
-                "{field}: is before the current time, {now}; the clock cannot go back"
-            )));
+            return Err(Problem::invalid(
+                field,
+                format!("is before the current time, {now}; the clock cannot go back"),
+            ));
         }
         if target_ms > VIRTUAL_MS_MAX {
             let limit = format_instant(VIRTUAL_MS_MAX);
-            return Err(Problem::invalid(format!("{field}: the clock cannot go beyond {limit}")));
+            return Err(Problem::invalid(field, format!("the clock cannot go beyond {limit}")));
         }
         Ok(target_ms)
     }

@@ -22,9 +22,9 @@ pub(crate) fn page_limit(limit: u32) -> usize {
 /// Validates the `on_conflict` field of a create request with this `key`.
 pub(crate) fn on_conflict(field: i32, key: &str) -> Result<OnConflict, Problem> {
     match proto::OnConflict::try_from(field) {
-        Err(_) => Err(Problem::invalid("on_conflict: must be keep, replace or reject")),
+        Err(_) => Err(Problem::invalid("on_conflict", "must be keep, replace or reject")),
         Ok(proto::OnConflict::Keep) => Ok(OnConflict::Keep),
-        Ok(_) if key.is_empty() => Err(Problem::invalid("on_conflict: requires a key")),
+        Ok(_) if key.is_empty() => Err(Problem::invalid("on_conflict", "requires a key")),
         Ok(proto::OnConflict::Replace) => Ok(OnConflict::Replace),
         Ok(proto::OnConflict::Reject) => Ok(OnConflict::Reject),
     }

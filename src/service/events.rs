@@ -119,7 +119,7 @@ impl Filter {
         let event_types = request.kinds.iter().map(|number| event::Kind::try_from(*number));
         let event_types = event_types
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|_| Invalid::new("kinds: unknown enum value"))?;
+            .map_err(|_| Invalid::new("kinds", "unknown enum value"))?;
         let filters_by_task = task.is_some() || !labels.is_empty() || !request.client_id.is_empty();
         let include_cluster_events =
             !filters_by_task && session.caller.check(Permission::ManageCluster).is_ok();

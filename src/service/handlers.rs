@@ -51,7 +51,7 @@ pub(crate) enum Variant {
 /// The error for a payload that is not a request. Its message explains why the server does not
 /// accept the payload.
 pub(crate) fn not_a_request(payload: &Payload) -> Problem {
-    Problem::invalid(match payload {
+    Problem::malformed(match payload {
         Payload::AuthHandshake(_) | Payload::SessionRefresh(_) => {
             "a handshake or session refresh is not valid here; a session belongs to its own node"
         }
@@ -175,7 +175,7 @@ macro_rules! handlers {
                 $($(Payload::$request(request) => {
                     read_encoded_part(node, session, request, groups, $parts)
                 })?)*
-                _ => Err(Problem::invalid("this request does not support partial reads")),
+                _ => Err(Problem::malformed("this request does not support partial reads")),
             }
         }
 

@@ -25,7 +25,7 @@ impl LabelFilter {
 
     fn parse(text: &str) -> Result<Self, Invalid> {
         if !text.contains('=') {
-            return Err(Invalid::new(format!("labels: '{text}' must have the form key=value")));
+            return Err(Invalid::new("labels", format!("'{text}' must have the form key=value")));
         }
         let prefix = text.strip_suffix('*');
         Ok(Self { text: prefix.unwrap_or(text).to_owned(), is_prefix: prefix.is_some() })

@@ -1,6 +1,7 @@
 //! API errors: a code, a message and optional details. The code determines what the caller can do
 //! about the error; see [`Code::advice`].
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use boomerang_base::budget::Exhausted;
@@ -33,8 +34,24 @@ impl Problem {
         Self { code, text: text.into(), detail: Some(detail) }
     }
 
-    pub fn invalid(text: impl Into<String>) -> Self {
+    /// `field` is a path in the names of `client.proto`. See [`Invalid`].
+    pub fn invalid(field: impl Display, reason: impl Display) -> Self {
+        Invalid::new(field, reason).into()
+    }
+
+    /// The request is invalid, but no single field is at fault.
+    pub fn malformed(text: impl Into<String>) -> Self {
         Self::new(Code::InvalidRequest, text)
+    }
+
+    /// The parts of a validation error that names a field.
+    pub fn invalid_field(&self) -> Option<Invalid> {
+        self.detail.as_ref()?.invalid.clone().map(|invalid| (*invalid).into())
+    }
+
+    /// Changes the path of a validation error. Returns any other error as it is.
+    pub fn map_invalid(self, change: impl FnOnce(Invalid) -> Invalid) -> Self {
+        self.invalid_field().map_or(self, |invalid| change(invalid).into())
     }
 
     pub fn unauthorized(text: impl Into<String>) -> Self {
@@ -109,7 +126,12 @@ impl From<Problem> for Rejection {
 
 impl From<Invalid> for Problem {
     fn from(invalid: Invalid) -> Self {
-        Self::invalid(invalid.to_string())
+        let text = invalid.to_string();
+        if invalid.path().is_none() {
+            return Self::malformed(text);
+        }
+        let detail = Detail { invalid: Some(Box::new(invalid.into())), ..Default::default() };
+        Self::with_detail(Code::InvalidRequest, text, detail)
     }
 }
 

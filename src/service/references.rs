@@ -44,9 +44,7 @@ pub(crate) fn check_address(
     callback: &Callback,
 ) -> Result<(), Problem> {
     let Some(guard) = &node.config.address_guard else { return Ok(()) };
-    guard
-        .check_literal(namespace, callback)
-        .map_err(|blocked| Problem::invalid(format!("{field}: {blocked}")))
+    guard.check_literal(namespace, callback).map_err(|blocked| Problem::invalid(field, blocked))
 }
 
 /// Like [`check_address`], for a policy's callback and dead-letter destination.
@@ -70,7 +68,7 @@ pub(crate) fn check_reference(
 ) -> Result<(), Problem> {
     let namespace = caller.owner.namespace;
     let unknown = |kind: &str, name: &str| {
-        Problem::invalid(format!("{field}: {kind} '{name}' does not exist; create it first"))
+        Problem::invalid(field, format!("{kind} '{name}' does not exist; create it first"))
     };
     let endpoint = callback.endpoint.as_str();
     if callback.protocol == Protocol::Workflow && !workflow_exists(node, namespace, endpoint)? {
@@ -87,7 +85,7 @@ pub(crate) fn check_reference(
         )));
     }
     let resolved = callback.resolve(&row.callback);
-    resolved.map(drop).map_err(|error| Problem::invalid(format!("{field}: {error}")))
+    resolved.map(drop).map_err(|error| Problem::invalid(field, error))
 }
 
 /// Like [`check_reference`], for a policy's callback and dead-letter destination.

@@ -366,7 +366,7 @@ pub(crate) fn encode_page_token(index: char, position: &[u8]) -> String {
 }
 
 pub(crate) fn invalid_page_token() -> Problem {
-    Problem::invalid("next_token: invalid page token; use one from an earlier page of this list")
+    Problem::invalid("next_token", "invalid page token; use one from an earlier page of this list")
 }
 
 /// The position at which the page with this token starts. An empty token requests the first page.

@@ -45,7 +45,7 @@ pub(crate) async fn search(
     let SearchRequest { query, limit } = request;
     check_field_size("query", query.len(), QUERY_BYTES_MAX)?;
     if query.is_empty() {
-        return Err(Problem::invalid("query: must not be empty"));
+        return Err(Problem::invalid("query", "must not be empty"));
     }
     // A redirect would fail the lookup of an ID in another node's shard.
     let session = Arc::new(Session::internal(session.caller.clone(), None, session.limits));

@@ -84,8 +84,8 @@ impl Shard<'_, '_> {
     ) -> Result<Result<(), Invalid>, StoreError> {
         if task.timetable().is_some() && change.due_ms.is_some() {
             return Ok(Err(Invalid::new(
-                "due_ms: cannot be set on a task with a timetable; create it again with a new \
-                 timetable",
+                "due_ms",
+                "cannot be set on a task with a timetable; create it again with a new timetable",
             )));
         }
         // Only a new payload with its own content type can take the place of a job.
@@ -93,8 +93,9 @@ impl Shard<'_, '_> {
         if has_job_payload(task.headers.as_deref()) && change.payload.is_some() != has_content_type
         {
             return Ok(Err(Invalid::new(
-                "payload: the task submits a job, which cannot be edited; create the schedule or \
-                 task again with the new job",
+                "payload",
+                "the task submits a job, which cannot be edited; create the schedule or task again \
+                 with the new job",
             )));
         }
         if let (Some(recurrence), Some(due_ms)) = (&task.recurrence, change.due_ms)

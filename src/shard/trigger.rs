@@ -11,8 +11,8 @@ use crate::interval::{occurrence_due, past_occurrences};
 use crate::recur::{CHILD_TASKS_MAX, one_shot_copy};
 use crate::{Backfill, NewTimetable, Reply, Shard, Trigger, first_cursor};
 
-fn invalid(text: impl Into<String>) -> Reply {
-    Reply::InvalidChange(Invalid::new(text))
+fn invalid(field: &str, reason: impl std::fmt::Display) -> Reply {
+    Reply::InvalidChange(Invalid::new(field, reason))
 }
 
 impl Shard<'_, '_> {
@@ -77,7 +77,8 @@ impl Shard<'_, '_> {
         if task.timetable().is_some() {
             let Some((new, child_id)) = timetable.zip(child_tasks.first()) else {
                 return Ok(invalid(
-                    "task_id: the task was not yet visible when the backfill was planned; try again",
+                    "task_id",
+                    "the task was not yet visible when the backfill was planned; try again",
                 ));
             };
             let NewTimetable { timetable, timing } = *new;
@@ -85,23 +86,27 @@ impl Shard<'_, '_> {
             let child = one_shot_copy(&task, TaskKind::Timetable(timetable), cursor.due_ms);
             return Ok(match self.add_child_task(id, *child_id, &child, &cursor)? {
                 true => Reply::Done,
-                false => invalid(format!(
-                    "task_id: already has {CHILD_TASKS_MAX} backfills or occurrences in progress"
-                )),
+                false => invalid(
+                    "task_id",
+                    format!("already has {CHILD_TASKS_MAX} backfills or occurrences in progress"),
+                ),
             });
         }
         // For an interval, each occurrence keeps its number, so that receivers can deduplicate it.
         let Some(occurrences) = past_occurrences(&task, &cursor, from_ms, until_ms) else {
-            return Ok(invalid("task_id: is due once; only recurring tasks can be backfilled"));
+            return Ok(invalid("task_id", "is due once; only recurring tasks can be backfilled"));
         };
         let count = occurrences.end.saturating_sub(occurrences.start);
         let capacity =
             CHILD_TASKS_MAX.min(child_tasks.len()).saturating_sub(self.child_tasks(id)?.len());
         if count > capacity as u64 {
-            return Ok(invalid(format!(
-                "until: the range has {count} occurrences, but only {capacity} can be backfilled \
+            return Ok(invalid(
+                "until_ms",
+                format!(
+                    "the range has {count} occurrences, but only {capacity} can be backfilled \
                  now"
-            )));
+                ),
+            ));
         }
         for (occurrence, child_id) in occurrences.zip(child_tasks) {
             let due_ms = occurrence_due(&task, occurrence);

@@ -225,7 +225,7 @@ impl Work {
                     read_timestamp(&Reader::new("sleep_until", time.render(scope)?.node()))?
                         .max(now_ms);
                 if until_ms - now_ms > DURATION_MS_MAX {
-                    return Err(Invalid::new("sleep_until: is more than five years ahead"));
+                    return Err(Invalid::new("sleep_until", "is more than five years ahead"));
                 }
                 ResolvedWork::Sleep { until_ms }
             }

@@ -95,7 +95,7 @@ impl Condition {
             Self::True(value) => match value.render(scope)?.as_str() {
                 "true" => Ok(true),
                 "false" | "null" => Ok(false),
-                _ => Err(Invalid::new("if: the value must be true, false or null")),
+                _ => Err(Invalid::new("if", "the value must be true, false or null")),
             },
             Self::Not(inner) => inner.evaluate(scope, compared).map(|holds| !holds),
             Self::All(parts) => short_circuit(parts, false),
@@ -120,12 +120,12 @@ impl Operator {
         let order = || {
             value
                 .compare(operand)
-                .ok_or_else(|| Invalid::new("if: less_than and greater_than accept only numbers"))
+                .ok_or_else(|| Invalid::new("if", "less_than and greater_than accept only numbers"))
         };
         match self {
             Self::Equals => Ok(value.equality_key() == operand.equality_key()),
             Self::In if operand.kind() != Kind::Array => {
-                Err(Invalid::new("if: 'in' requires a list"))
+                Err(Invalid::new("if", "'in' requires a list"))
             }
             Self::In => {
                 let value = value.equality_key();

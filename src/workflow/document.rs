@@ -63,7 +63,7 @@ impl Document {
     pub fn from_json(text: &str) -> Result<Self, Invalid> {
         check_size("definition", text.len(), DOCUMENT_BYTES_MAX)?;
         serde_json::from_str::<IgnoredAny>(text)
-            .map_err(|error| Invalid::new(format!("definition: {error}")))?;
+            .map_err(|error| Invalid::new("definition", error))?;
         let json = Json::compact("definition", text)?.node().canonical();
         check_size("definition", json.as_str().len(), DOCUMENT_BYTES_MAX).map(|()| Self(json))
     }
@@ -81,7 +81,7 @@ impl Document {
             .read("name", Reader::name)?
             .is_some_and(|declared_name| declared_name != name.as_str())
         {
-            return Err(Invalid::new(format!("name: does not match the workflow name '{name}'")));
+            return Err(Invalid::new("name", format!("does not match the workflow name '{name}'")));
         }
         for key in ["input", "concurrency", "output"] {
             top.read(key, |part| part.clone().at_most(VALUE_BYTES_MAX))?;
@@ -89,7 +89,8 @@ impl Document {
         let input = top.or_default("input", Schema::read)?;
         let Outline { step_fields, after } = Outline::read(&top.require("steps")?)?;
         let schemas = step_fields.iter().map(|(_, step)| schema_bytes(step.object.node));
-        check_size("steps: all 'output' schemas together", schemas.sum(), SCHEMA_BYTES_MAX)?;
+        check_size("all 'output' schemas together", schemas.sum(), SCHEMA_BYTES_MAX)
+            .map_err(|error| Invalid::new("steps", error))?;
         let declarations = step_fields
             .iter()
             .zip(0..)
@@ -132,7 +133,7 @@ impl Document {
         let mut output_resolver = resolver();
         let output = top.read("output", |output| output_resolver.template(output))?;
         if !output_resolver.tokens().is_empty() {
-            return Err(Invalid::new("output: cannot contain a token"));
+            return Err(Invalid::new("output", "cannot contain a token"));
         }
         for step_number in referenced_outputs.into_iter().chain(output_resolver.outputs()) {
             steps[step_number as usize]
@@ -283,7 +284,8 @@ fn read_step(
     resolver: &mut Resolver<'_>,
 ) -> Result<Step, Invalid> {
     let after_bytes = step.get("after").map_or(0, |after| after.node.text().len());
-    check_size(&step.object.path, step.object.node.text().len() - after_bytes, VALUE_BYTES_MAX)?;
+    check_size(&step.object.path, step.object.node.text().len() - after_bytes, VALUE_BYTES_MAX)
+        .map_err(Invalid::into_verbatim)?;
     let is_finally = id == FINALLY;
     let is_compensation = id.ends_with(COMPENSATION_SUFFIX);
     resolver.is_cleanup = is_finally || is_compensation;
@@ -360,7 +362,7 @@ fn read_fan_out(
 /// Runs the checks that involve more than one step. `after` covers only the ordinary steps.
 fn check_across_steps(steps: &[Step], after: &[Vec<usize>]) -> Result<(), Invalid> {
     let reject =
-        |step: &Step, reason: &str| Err(Invalid::new(format!("steps.{}: {reason}", step.id)));
+        |step: &Step, reason: &str| Err(Invalid::verbatim(format!("steps.{}", step.id), reason));
     let reads = (0..after.len())
         .flat_map(|step| steps[step].reads.iter().map(move |read| (step, *read as usize)));
     if let Some((step, read)) = order::find_missing_dependency(after, reads) {

@@ -122,7 +122,10 @@ impl JobTemplate {
             bytes += value.len();
             check_size("command and env", bytes, VALUE_BYTES_MAX)?;
             if value.contains('\0') {
-                return Err(Invalid::new(format!("env.{}: cannot contain a NUL", excerpt(name))));
+                return Err(Invalid::verbatim(
+                    format!("env.{}", excerpt(name)),
+                    "cannot contain a NUL",
+                ));
             }
             command.env.insert(name.clone(), value);
         }

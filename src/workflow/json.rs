@@ -35,7 +35,7 @@ impl Json {
         match as_json(bytes) {
             Some(text) => Self::compact(field, text),
             None if bytes.is_empty() => Ok(Self::default()),
-            None => Err(Invalid::new(format!("{field}: is not JSON"))),
+            None => Err(Invalid::new(field, "is not JSON")),
         }
     }
 
@@ -61,9 +61,10 @@ impl Json {
         while let Some(first) = text.as_bytes().first() {
             match first {
                 b'[' | b'{' if enclosing_keys.len() == DEPTH_MAX => {
-                    return Err(Invalid::new(format!(
-                        "{field}: is nested more than {DEPTH_MAX} levels deep"
-                    )));
+                    return Err(Invalid::new(
+                        field,
+                        format!("is nested more than {DEPTH_MAX} levels deep"),
+                    ));
                 }
                 b'[' | b'{' => enclosing_keys.push(BTreeSet::new()),
                 b']' | b'}' => drop(enclosing_keys.pop()),
@@ -114,20 +115,20 @@ fn insert_key<'a>(
     let key = if raw.contains('\\') {
         // Some parsers decode every unpaired surrogate as U+FFFD, which makes distinct keys equal.
         let unescaped = serde_json::from_str::<String>(quoted).map_err(|_| {
-            Invalid::new(format!(
-                "{field}: key '{}' has an unpaired surrogate; use valid Unicode",
-                excerpt(raw)
-            ))
+            Invalid::new(
+                field,
+                format!("key '{}' has an unpaired surrogate; use valid Unicode", excerpt(raw)),
+            )
         })?;
         Cow::Owned(unescaped)
     } else {
         Cow::Borrowed(raw)
     };
     match keys.replace(key) {
-        Some(key) => Err(Invalid::new(format!(
-            "{field}: duplicate key '{}'; use each key once per object",
-            excerpt(&key)
-        ))),
+        Some(key) => Err(Invalid::new(
+            field,
+            format!("duplicate key '{}'; use each key once per object", excerpt(&key)),
+        )),
         None => Ok(()),
     }
 }
@@ -149,7 +150,7 @@ fn as_json(bytes: &[u8]) -> Option<&str> {
 
 pub(crate) fn check_size(field: &str, bytes: usize, bytes_max: usize) -> Result<(), Invalid> {
     if bytes > bytes_max {
-        Err(Invalid::new(format!("{field}: more than {bytes_max} bytes")))
+        Err(Invalid::new(field, format!("more than {bytes_max} bytes")))
     } else {
         Ok(())
     }

@@ -39,10 +39,7 @@ impl<'a> Reader<'a> {
     }
 
     pub fn invalid(&self, reason: impl Display) -> Invalid {
-        Invalid::new(format!(
-            "{}: {reason}",
-            if self.path.is_empty() { "definition" } else { &self.path }
-        ))
+        Invalid::verbatim(if self.path.is_empty() { "definition" } else { &self.path }, reason)
     }
 
     fn expect_kind(&self, kind: Kind, name: &str) -> Result<Node<'a>, Invalid> {
@@ -54,7 +51,9 @@ impl<'a> Reader<'a> {
     }
 
     pub fn at_most(self, bytes_max: usize) -> Result<Self, Invalid> {
-        check_size(&self.path, self.node.text().len(), bytes_max).map(|()| self)
+        check_size(&self.path, self.node.text().len(), bytes_max)
+            .map(|()| self)
+            .map_err(Invalid::into_verbatim)
     }
 
     pub fn string(&self) -> Result<String, Invalid> {
@@ -73,7 +72,7 @@ impl<'a> Reader<'a> {
     /// Reads the name of a queue, workflow, event or signal.
     pub fn name(&self) -> Result<String, Invalid> {
         let name = self.string()?;
-        check_name(&self.path, &name).map(|()| name)
+        check_name(&self.path, &name).map(|()| name).map_err(Invalid::into_verbatim)
     }
 
     pub fn boolean(&self) -> Result<bool, Invalid> {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::OnceLock;
 
-use boomerang_core::{Invalid, truncated};
+use boomerang_core::{Invalid, truncate_utf8};
 use serde::{Deserialize, Serialize};
 
 use crate::json::{Json, Kind, Node, fold_case};
@@ -159,16 +159,22 @@ impl Schema {
 
     /// Validates `value`. The error includes the path of the first invalid part.
     pub fn check(&self, field: &str, value: Node<'_>) -> Result<(), Invalid> {
-        self.validate(value)
-            .map_err(|reason| Invalid::new(format!("{field}{}", truncated(&reason, 900))))
+        self.validate(value).map_err(|mut error| {
+            error.inner_path = truncate_utf8(error.inner_path, 900);
+            error.in_field(field)
+        })
     }
 
-    fn validate(&self, value: Node<'_>) -> Result<(), String> {
+    fn validate(&self, value: Node<'_>) -> Result<(), Invalid> {
         if !self.types.overlap(Types::of(value)) {
-            return Err(format!(": must be {}, not {}", self.types, Types::of(value)));
+            return Err(Invalid::without_field(format!(
+                "must be {}, not {}",
+                self.types,
+                Types::of(value)
+            )));
         }
         if self.choices.as_ref().is_some_and(|choices| !choices.contains(&value.equality_key())) {
-            return Err(": is not one of the allowed enum values".to_owned());
+            return Err(Invalid::without_field("is not one of the allowed enum values"));
         }
         let size = |count: usize| Json::number(count as u64);
         match value.kind() {
@@ -183,30 +189,30 @@ impl Schema {
                 check_bounds(&self.count, size(value.items().count()).node(), "its length ")?;
                 let Some(schema) = &self.items else { return Ok(()) };
                 value.items().enumerate().try_for_each(|(at, item)| {
-                    schema.validate(item).map_err(|reason| format!(".{at}{reason}"))
+                    schema.validate(item).map_err(|error| below(at, error))
                 })
             }
             Kind::Object => {
                 let mut keys = BTreeSet::new();
                 for (key, value) in value.fields() {
                     match self.properties.get(key.as_ref()) {
-                        Some(schema) => schema
-                            .validate(value)
-                            .map_err(|reason| format!(".{}{reason}", excerpt(&key)))?,
+                        Some(schema) => {
+                            schema.validate(value).map_err(|error| below(excerpt(&key), error))?
+                        }
                         None if self.additional == Some(false) => {
-                            return Err(format!(".{}: unknown field", excerpt(&key)));
+                            return Err(Invalid::verbatim(excerpt(&key), "unknown field"));
                         }
                         // A receiver that ignores case would read a value that was not validated.
                         None if self.has_property_ignoring_case(&key) => {
-                            let key = excerpt(&key);
-                            return Err(format!(".{key}: differs from a property only by case"));
+                            let reason = "differs from a property only by case";
+                            return Err(Invalid::verbatim(excerpt(&key), reason));
                         }
                         None => {}
                     }
                     keys.insert(key);
                 }
                 let missing = self.required.iter().find(|key| !keys.contains(key.as_str()));
-                missing.map_or(Ok(()), |key| Err(format!(".{}: is missing", excerpt(key))))
+                missing.map_or(Ok(()), |key| Err(Invalid::verbatim(excerpt(key), "is missing")))
             }
         }
     }
@@ -229,14 +235,22 @@ impl Schema {
     }
 }
 
-fn check_bounds(bounds: &Bounds, number: Node<'_>, subject: &str) -> Result<(), String> {
+/// Locates the error of a nested value, whose key or index is `key`.
+fn below(key: impl fmt::Display, error: Invalid) -> Invalid {
+    match error.inner_path.as_str() {
+        "" => Invalid::verbatim(key, error.reason),
+        path => Invalid::verbatim(format!("{key}.{path}"), error.reason),
+    }
+}
+
+fn check_bounds(bounds: &Bounds, number: Node<'_>, subject: &str) -> Result<(), Invalid> {
     let compares_as = |ordering, bound: &Json| number.compare(bound.node()) == Some(ordering);
     match bounds {
         [Some(min), _] if compares_as(Ordering::Less, min) => {
-            Err(format!(": {subject}must be at least {}", min.as_str()))
+            Err(Invalid::without_field(format!("{subject}must be at least {}", min.as_str())))
         }
         [_, Some(max)] if compares_as(Ordering::Greater, max) => {
-            Err(format!(": {subject}must be at most {}", max.as_str()))
+            Err(Invalid::without_field(format!("{subject}must be at most {}", max.as_str())))
         }
         _ => Ok(()),
     }

@@ -87,7 +87,8 @@ pub(crate) struct Reference {
 
 impl Reference {
     fn value(&self, scope: &Scope) -> Result<Json, Invalid> {
-        let invalid = |reason: &str| Invalid::new(format!("{{{{{}}}}}: {reason}", self.expression));
+        let invalid =
+            |reason: &str| Invalid::without_field(format!("{{{{{}}}}}: {reason}", self.expression));
         match self.find(scope) {
             Some(found) => found.map_err(|reason| invalid(&reason)),
             None if self.optional => Ok(Json::default()),
@@ -198,7 +199,7 @@ impl Text {
             // A server may collapse an empty, `.` or `..` path segment even if it is
             // percent-encoded, which would change the path.
             if matches!(&*value, "" | "." | "..") && !out.contains('?') {
-                return Err(Invalid::new(format!(
+                return Err(Invalid::without_field(format!(
                     "{{{{{}}}}}: '{value}' is not allowed in a URL path",
                     reference.expression
                 )));

@@ -35,7 +35,7 @@ fn render(template: Value, input: impl ToString) -> Result<Json, Invalid> {
 #[track_caller]
 fn assert_rejected<T: std::fmt::Debug>(result: Result<T, Invalid>, expected: &str) {
     assert!(
-        result.as_ref().is_err_and(|error| error.0.contains(expected)),
+        result.as_ref().is_err_and(|error| error.to_string().contains(expected)),
         "expected '{expected}' in {:.500}",
         format!("{result:?}")
     );

@@ -192,6 +192,27 @@ export function jobAndWorkflowTests() {
     assert.equal(await api("GET workflows/nap"), undefined);
   });
 
+  uiTest("a form marks the field that the server rejects", async (ui) => {
+    const expectMarked = async (title, fields, name, text) => {
+      await ui.fill(fields, ui.dialog);
+      await ui.click(title, ui.dialog);
+      await ui.expectText(text, ui.dialog);
+      await ui.dialog.locator(`[name=${name}][aria-invalid=true]:focus`).waitFor();
+      assert.equal(await ui.dialog.locator("[aria-invalid]").count(), 1);
+    };
+    const Definition = "{input: {required: [client_id]}, steps: [{id: rest, sleep: 1d}]}";
+    await ui.open("workflows");
+    await ui.click("Create workflow");
+    await expectMarked("Create workflow", { Name: "strict", Definition: "steps: [{id: a}]" }, "definition", "steps.a");
+    await ui.fill({ Definition }, ui.dialog);
+    await ui.click("Create workflow", ui.dialog);
+    await ui.dialog.waitFor({ state: "hidden" });
+    await ui.open("workflows/strict");
+    await ui.click("Start run");
+    await expectMarked("Start run", { Input: "{}" }, "input", "input.client_id: is missing");
+    await api("DELETE workflows/strict");
+  });
+
   uiTest("a run is rejected, retried from that step, approved and signalled", async (ui) => {
     const run = await startRun("order");
     await ui.open(run);

@@ -36,7 +36,7 @@ pub(super) async fn run(command: BackupCommand, context: &Context) -> Result<(),
 }
 
 fn open(argument: &str, url: &str) -> Result<Repository, ToolError> {
-    Repository::open(url).map_err(|error| Invalid::new(format!("{argument}: {error}")).into())
+    Repository::open(url).map_err(|error| Invalid::new(argument, error).into())
 }
 
 impl From<BackupError> for ToolError {

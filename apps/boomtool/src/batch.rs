@@ -177,7 +177,7 @@ fn read(
             .map_err(|error| {
                 // The JSON parser sees one line at a time, so its errors always say line 1.
                 let reason = error.to_string().replace(" at line 1 column ", " at column ");
-                Invalid(format!("line {number}: {reason}; nothing was sent"))
+                Invalid::without_field(format!("line {number}: {reason}; nothing was sent"))
             })?;
         tasks.push((number, task));
     }

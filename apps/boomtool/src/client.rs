@@ -250,7 +250,7 @@ fn settings(args: ClientAdd) -> Result<ClientSettings, ToolError> {
         _ => args.new_password,
     };
     if password.is_empty() {
-        return Err(Invalid("--new-password: must not be empty".into()).into());
+        return Err(Invalid::new("--new-password", "must not be empty").into());
     }
     let mut roles = args.roles;
     roles.extend(args.admin.then(|| "admin@*".to_owned()));

@@ -199,10 +199,9 @@ impl Context {
     /// error that names `argument`.
     fn confirm(&self, argument: &str, warning: &str) -> Result<(), ToolError> {
         if !self.interactive {
-            return Err(Invalid::new(format!(
-                "{argument}: requires --yes when not run from a terminal"
-            ))
-            .into());
+            return Err(
+                Invalid::new(argument, "requires --yes when not run from a terminal").into()
+            );
         }
         let mut stderr = io::stderr();
         let mut input = String::new();
@@ -451,6 +450,7 @@ mod tests {
                 code,
                 version: None,
                 in_flight: None,
+                invalid: None,
             };
             assert_eq!(
                 ToolError::from(rejection).explanation(),

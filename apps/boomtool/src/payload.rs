@@ -47,7 +47,7 @@ fn content_type<'a>(payload: &[u8], flag: Option<&'a str>) -> Result<&'a str, In
     let is_valid_json = text.is_some_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok());
     match flag {
         Some(flag) if is_json(flag) && !is_valid_json => {
-            Err(Invalid::new(format!("--content-type: is {flag}, but the payload is not JSON")))
+            Err(Invalid::new("--content-type", format!("is {flag}, but the payload is not JSON")))
         }
         Some(flag) => Ok(flag),
         None if payload.is_empty() => Ok(""),
@@ -68,7 +68,7 @@ pub(super) fn read_input(
 
 pub(super) fn parse_json(subject: &str, bytes: &[u8]) -> Result<Json, Invalid> {
     let json = serde_json::from_slice(bytes).map(Some);
-    json.map_err(|error| Invalid::new(format!("{subject} is not JSON: {error}")))
+    json.map_err(|error| Invalid::without_field(format!("{subject} is not JSON: {error}")))
 }
 
 #[cfg(test)]

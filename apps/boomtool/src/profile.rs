@@ -95,7 +95,7 @@ fn fill_from(path: &Path, global: &mut Global, matches: &ArgMatches) -> Result<(
 }
 
 fn unknown_profile(name: &str) -> ToolError {
-    Invalid::new(format!("unknown profile '{name}'; see 'boomtool profile list'")).into()
+    Invalid::without_field(format!("unknown profile '{name}'; see 'boomtool profile list'")).into()
 }
 
 pub(super) fn run(command: ProfileCommand, context: &Context) -> Result<(), ToolError> {

@@ -204,7 +204,7 @@ fn check_rate_period(stored: &QueueSettings, given: &QueueSettings) -> Result<()
         return Ok(());
     }
     let period = optional(stored.rate_period);
-    Err(Invalid::new(format!(
+    Err(Invalid::without_field(format!(
         "the queue's rate limits share the period {period}; keep it, or also set {flag}"
     )))
 }

@@ -260,7 +260,7 @@ async fn update(client: &Client, args: Update, context: &Context) -> Result<(), 
         ..
     } = update
     {
-        return Err(Invalid::new(
+        return Err(Invalid::without_field(
             "nothing to update: specify --delay, --due, --payload, --file or a delivery flag",
         )
         .into());

@@ -68,7 +68,8 @@ fn read_zones(dir: &Path) -> Result<(String, Vec<proto::ZoneData>), ToolError> {
     }
     if version.is_empty() || zones.is_empty() {
         return Err(Invalid::new(
-            "--from: tzdata.zi has no version, or none of its zones are in the directory",
+            "--from",
+            "tzdata.zi has no version, or none of its zones are in the directory",
         )
         .into());
     }

@@ -166,9 +166,10 @@ impl Job {
     /// is reported. Later attempts of the job can read it from [`Job::info`].
     pub fn set_progress(&self, progress: Bytes) -> Result<(), Invalid> {
         if progress.len() > PROGRESS_BYTES_MAX {
-            return Err(Invalid::new(format!(
-                "progress: must be at most {PROGRESS_BYTES_MAX} bytes"
-            )));
+            return Err(Invalid::new(
+                "progress",
+                format!("must be at most {PROGRESS_BYTES_MAX} bytes"),
+            ));
         }
         self.0.progress.send_replace(Some(progress));
         Ok(())
@@ -177,7 +178,7 @@ impl Job {
     /// Like [`Job::set_progress`], with a value that is stored as JSON.
     pub fn set_progress_json(&self, progress: &impl Serialize) -> Result<(), Invalid> {
         let json = serde_json::to_vec(progress);
-        self.set_progress(json.map_err(|error| Invalid::new(format!("progress: {error}")))?.into())
+        self.set_progress(json.map_err(|error| Invalid::new("progress", error))?.into())
     }
 
     /// For how long the lease is certain to be valid, unless it is extended.

@@ -24,7 +24,7 @@ impl FromStr for Queue {
         let (name, weight) = text.split_once('=').unwrap_or((text, "1"));
         let weight = weight
             .parse()
-            .map_err(|_| Invalid::new("queue: the weight must be a positive integer"))?;
+            .map_err(|_| Invalid::new("queue", "the weight must be a positive integer"))?;
         Ok(Self { name: name.parse()?, weight })
     }
 }
@@ -89,21 +89,23 @@ impl Default for Settings {
 impl Settings {
     pub(crate) fn validate(&self) -> Result<(), Invalid> {
         let rules = [
-            ((1..=32).contains(&self.queues.len()), "queues: must be 1 to 32"),
-            (self.concurrency > 0, "concurrency: must be at least 1"),
-            ((1..=100).contains(&self.load_max), "load max: must be from 1 to 100"),
+            ((1..=32).contains(&self.queues.len()), "queues", "must be 1 to 32"),
+            (self.concurrency > 0, "concurrency", "must be at least 1"),
+            ((1..=100).contains(&self.load_max), "load max", "must be from 1 to 100"),
             (
                 (10..=50_000).contains(&self.poll_interval.as_millis()),
-                "poll interval: must be from 10ms to 50s",
+                "poll interval",
+                "must be from 10ms to 50s",
             ),
             (
                 (100..=600_000).contains(&self.heartbeat_interval.as_millis()),
-                "heartbeat interval: must be from 100ms to 10m",
+                "heartbeat interval",
+                "must be from 100ms to 10m",
             ),
         ];
-        rules.into_iter().try_for_each(
-            |(is_valid, text)| if is_valid { Ok(()) } else { Err(Invalid::new(text)) },
-        )
+        rules.into_iter().try_for_each(|(is_valid, field, reason)| {
+            if is_valid { Ok(()) } else { Err(Invalid::new(field, reason)) }
+        })
     }
 
     /// Returns the queues in weighted random order, for one poll. `random` returns random numbers

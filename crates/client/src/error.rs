@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_core::Invalid;
-use boomerang_model::error::field_path;
+use boomerang_model::field_names::with_rest_names;
+use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{Detail, Status};
 use boomerang_wire::responses::ResponseStatus;
@@ -33,6 +34,8 @@ pub enum ClientError {
         version: Option<u64>,
         /// With `TOO_LATE`: the occurrence and attempt that may be in flight, if any.
         in_flight: Option<(u64, u32)>,
+        /// With `INVALID_REQUEST`: the parts of `message`, if it names a field.
+        invalid: Option<Box<Invalid>>,
     },
     /// The request was sent, but no response arrived in time.
     #[error(
@@ -99,7 +102,7 @@ impl ClientError {
                 (Status::Error, format!("status {number}, unknown to this client: {text}"))
             }
         };
-        let Detail { retry_after_ms, version, occurrence, attempt, .. } =
+        let Detail { retry_after_ms, version, occurrence, attempt, invalid, .. } =
             response_status.detail.cloned().unwrap_or_default();
         Err(ClientError::Server {
             status,
@@ -108,6 +111,7 @@ impl ClientError {
             code: Code::from_status(&response_status).unwrap_or(Code::Failed),
             version: (version > 0).then_some(version),
             in_flight: (attempt > 0).then_some((occurrence, attempt)),
+            invalid: invalid.map(|invalid| Box::new((*invalid).into())),
         })
     }
 
@@ -125,12 +129,13 @@ impl ClientError {
         if let ClientError::Server { code, .. } = self { Some(*code) } else { None }
     }
 
-    /// The path of the field that made the request invalid, such as `callback.url`. An error from a
-    /// node uses the field's name in `proto/client.proto`, such as `lease_ms` for `lease`.
-    pub fn field(&self) -> Option<&str> {
+    /// The path of the field that made the request invalid, such as `callback.url`. It has the
+    /// names of the request's type: `lease` for a type of [`crate::api`], and `lease_ms` for a
+    /// protobuf message.
+    pub fn field(&self) -> Option<String> {
         match self {
-            ClientError::Server { code: Code::InvalidRequest, message, .. }
-            | ClientError::Invalid(Invalid(message)) => field_path(message),
+            ClientError::Server { invalid, .. } => invalid.as_ref()?.path(),
+            ClientError::Invalid(invalid) => invalid.path(),
             _ => None,
         }
     }
@@ -162,12 +167,19 @@ impl ClientError {
 
     /// Removes `path` from the field path in a node's message, if the caller supplied only that
     /// part of the request.
-    pub(super) fn strip_path(mut self, path: &str) -> Self {
-        if let ClientError::Server { message, .. } = &mut self
-            && let Some(rest) =
-                message.strip_prefix(path).and_then(|rest| rest.strip_prefix(['.', ':']))
-        {
-            *message = rest.trim_start().to_owned();
+    pub(super) fn strip_path(self, path: &str) -> Self {
+        self.map_invalid(|invalid| invalid.rename(path, ""))
+    }
+
+    /// Gives the fields in a node's rejection of `R` the names that they have in [`crate::api`].
+    pub(super) fn with_api_names<R: Request>(self) -> Self {
+        self.map_invalid(|invalid| with_rest_names(invalid, R::MESSAGE))
+    }
+
+    fn map_invalid(mut self, change: impl FnOnce(Invalid) -> Invalid) -> Self {
+        if let ClientError::Server { message, invalid: Some(invalid), .. } = &mut self {
+            **invalid = change((**invalid).clone());
+            *message = invalid.to_string();
         }
         self
     }

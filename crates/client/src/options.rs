@@ -126,22 +126,27 @@ impl Options {
     }
 
     pub(super) fn validate(&self) -> Result<(), Invalid> {
-        let invalid = |text: String| Err(Invalid(text));
         if self.addresses.is_empty() {
-            return invalid("addresses: is empty; specify at least one node as host:port".into());
+            return Err(Invalid::new(
+                "addresses",
+                "is empty; specify at least one node as host:port",
+            ));
         }
         for address in &self.addresses {
             if address.contains("://") {
-                return invalid(format!(
-                    "addresses: '{address}' is a URL; use host:port with the node's TCP port (9973 \
-                     by default), not its HTTP port"
+                return Err(Invalid::new(
+                    "addresses",
+                    format!(
+                        "'{address}' is a URL; use host:port with the node's TCP port (9973 by \
+                         default), not its HTTP port"
+                    ),
                 ));
             }
             let port = address
                 .rsplit_once(':')
                 .map(|(host, port)| (!host.is_empty(), port.parse::<u16>()));
             if !matches!(port, Some((true, Ok(port))) if port > 0) {
-                return invalid(format!("addresses: '{address}' is not host:port"));
+                return Err(Invalid::new("addresses", format!("'{address}' is not host:port")));
             }
         }
         for (name, value) in [
@@ -150,23 +155,22 @@ impl Options {
             ("hedge_delay", self.probe_delay()),
         ] {
             if value.is_zero() {
-                return invalid(format!("{name}: must be greater than zero"));
+                return Err(Invalid::new(name, "must be greater than zero"));
             }
         }
         #[cfg(feature = "tls")]
         if matches!(self.credentials, Credentials::Certificate)
             && !self.tls.as_ref().is_some_and(super::Tls::has_identity)
         {
-            return invalid(
-                "credentials: certificate authentication requires a client certificate; use \
-                 Tls::with_identity"
-                    .into(),
-            );
+            return Err(Invalid::new(
+                "credentials",
+                "certificate authentication requires a client certificate; use Tls::with_identity",
+            ));
         }
         if self.inflight_max == 0 || self.inflight_max > INFLIGHT_MAX_LIMIT {
-            return invalid(format!(
-                "inflight_max: {} is not between 1 and {INFLIGHT_MAX_LIMIT}",
-                self.inflight_max
+            return Err(Invalid::new(
+                "inflight_max",
+                format!("{} is not between 1 and {INFLIGHT_MAX_LIMIT}", self.inflight_max),
             ));
         }
         if let Some(retry) = &self.retry {

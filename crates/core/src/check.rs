@@ -7,7 +7,7 @@ use super::Invalid;
 /// Rejects a size above `max`. `unit` is what the size counts, such as `bytes`.
 pub fn check_limit(field: &str, size: usize, max: usize, unit: &str) -> Result<(), Invalid> {
     if size > max {
-        return Err(Invalid::new(format!("{field}: {size} {unit}, the limit is {max}")));
+        return Err(Invalid::new(field, format!("{size} {unit}, the limit is {max}")));
     }
     Ok(())
 }
@@ -20,7 +20,7 @@ pub(crate) fn check_range(
 ) -> Result<(), Invalid> {
     let Some(value) = value.into().filter(|value| !range.contains(value)) else { return Ok(()) };
     let (min, max) = range.into_inner();
-    Err(Invalid::new(format!("{field}: must be from {min} to {max}, not {value}")))
+    Err(Invalid::new(field, format!("must be from {min} to {max}, not {value}")))
 }
 
 /// The first `bytes_max` bytes of `text`, or fewer if that would split a character.

@@ -38,7 +38,7 @@ impl FromStr for Fence {
             Some(Self { term: term.parse().ok()?, seq: seq.parse().ok()? })
         };
         text.split_once('.').and_then(parse).ok_or_else(|| {
-            Invalid::new("token: is not a valid lease token; use the one returned by the poll")
+            Invalid::new("token", "is not a valid lease token; use the one returned by the poll")
         })
     }
 }

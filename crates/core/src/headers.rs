@@ -41,14 +41,15 @@ impl Headers {
         check_header_value("content_type", content_type)?;
         check_header_value("correlation_id", correlation_id)?;
         if !(content_type.is_empty() || is_media_type(content_type)) {
-            return Err(Invalid::new(format!(
-                "content_type: '{content_type}' is not a media type like 'application/json'"
-            )));
+            return Err(Invalid::new(
+                "content_type",
+                format!("'{content_type}' is not a media type like 'application/json'"),
+            ));
         }
         if !traceparent.is_empty() && !Self::is_traceparent(traceparent) {
-            let text = "traceparent: must be a W3C trace context like '00-<32 hex digits>-<16 hex \
+            let reason = "must be a W3C trace context like '00-<32 hex digits>-<16 hex \
                         digits>-01', with nonzero IDs";
-            return Err(Invalid::new(text));
+            return Err(Invalid::new("traceparent", reason));
         }
         let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         Ok(Some(Box::new(Self {
@@ -156,9 +157,10 @@ impl Headers {
 fn check_header_value(field: &str, text: &str) -> Result<(), Invalid> {
     check_limit(field, text.len(), TEXT_BYTES_MAX, "bytes")?;
     if !is_header_value(text) {
-        return Err(Invalid::new(format!(
-            "{field}: must be printable ASCII without leading or trailing spaces"
-        )));
+        return Err(Invalid::new(
+            field,
+            "must be printable ASCII without leading or trailing spaces",
+        ));
     }
     Ok(())
 }

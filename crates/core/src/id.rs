@@ -61,16 +61,17 @@ impl FromStr for TaskId {
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
         if text.is_empty() {
-            return Err(Invalid::new("task_id: is empty"));
+            return Err(Invalid::new("task_id", "is empty"));
         }
         let uuid = uuid::Uuid::try_parse(text)
-            .map_err(|_| Invalid::new(format!("task_id: '{}' is not a UUID", excerpt(text))))?;
+            .map_err(|_| Invalid::new("task_id", format!("'{}' is not a UUID", excerpt(text))))?;
         // Requests are routed by the ID's bits, so any other kind of UUID would map to a random
         // slot.
         if uuid.get_version_num() != 7 || uuid.get_variant() != uuid::Variant::RFC4122 {
-            return Err(Invalid::new(format!(
-                "task_id: '{uuid}' is not a Boomerang task ID (not a UUIDv7)"
-            )));
+            return Err(Invalid::new(
+                "task_id",
+                format!("'{uuid}' is not a Boomerang task ID (not a UUIDv7)"),
+            ));
         }
         Ok(Self(uuid.into_bytes()))
     }
@@ -122,17 +123,17 @@ impl FromStr for TaskRef {
     fn from_str(text: &str) -> Result<Self, Invalid> {
         match text.strip_prefix('@') {
             Some("") => {
-                Err(Invalid::new("task_id: '@' must be followed by the name of a schedule"))
+                Err(Invalid::new("task_id", "'@' must be followed by the name of a schedule"))
             }
             Some(name) => Ok(Self::Schedule(name.to_owned())),
             None => match text.strip_prefix("key:") {
-                Some("") => Err(Invalid::new("task_id: 'key:' must be followed by a key")),
+                Some("") => Err(Invalid::new("task_id", "'key:' must be followed by a key")),
                 Some(key) => Ok(Self::Key(key.to_owned())),
                 None if !text.is_empty() && uuid::Uuid::try_parse(text).is_err() => {
-                    Err(Invalid::new(format!(
-                        "task_id: '{}' is not a UUID; to use a key, write key:KEY",
-                        excerpt(text)
-                    )))
+                    Err(Invalid::new(
+                        "task_id",
+                        format!("'{}' is not a UUID; to use a key, write key:KEY", excerpt(text)),
+                    ))
                 }
                 None => text.parse().map(Self::Id),
             },
@@ -164,10 +165,10 @@ impl FromStr for DeadLetterId {
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let invalid = || {
-            Invalid::new(format!(
-                "dead_letter_id: '{}' is not <task id>@<milliseconds>",
-                excerpt(text)
-            ))
+            Invalid::new(
+                "dead_letter_id",
+                format!("'{}' is not <task id>@<milliseconds>", excerpt(text)),
+            )
         };
         let (task, rest) = text.split_once('@').ok_or_else(invalid)?;
         let (died_ms, number) = rest.split_once('.').unwrap_or((rest, "0"));
@@ -279,18 +280,20 @@ impl ClientId {
 
 fn check_client_id(text: &str) -> Result<(), Invalid> {
     if text.is_empty() {
-        return Err(Invalid::new("client_id: is empty"));
+        return Err(Invalid::new("client_id", "is empty"));
     }
     check_limit("client_id", text.len(), CLIENT_ID_BYTES_MAX, "bytes")?;
     if text.starts_with('#') {
         return Err(Invalid::new(
-            "client_id: must not start with '#', which is reserved for client numbers",
+            "client_id",
+            "must not start with '#', which is reserved for client numbers",
         ));
     }
     // The name is printed in tables, logs and HTTP headers.
     if text.chars().any(|c| c.is_control()) || text.trim() != text {
         return Err(Invalid::new(
-            "client_id: must not contain control characters or leading or trailing whitespace",
+            "client_id",
+            "must not contain control characters or leading or trailing whitespace",
         ));
     }
     Ok(())

@@ -40,6 +40,7 @@ mod delivery;
 mod due;
 mod headers;
 mod id;
+mod invalid;
 mod limits;
 pub mod locks;
 mod name;
@@ -65,6 +66,7 @@ pub use delivery::{
 pub use due::Due;
 pub use headers::Headers;
 pub use id::{ClientId, DeadLetterId, IdempotencyHash, TaskId, TaskRef};
+pub use invalid::Invalid;
 pub use limits::{ClientLimits, Limits};
 pub use name::check_name;
 pub use owner::{AccessScope, ClientNumber, ClientRef, NamespaceId, NamespaceName, Owner};
@@ -90,21 +92,3 @@ pub use timetable::Timetable;
 
 /// Unix time in milliseconds, as assigned by a shard's leader.
 pub type InstantMs = u64;
-
-/// A validation error. The message names the field and the violated rule, and is returned to the
-/// caller unchanged.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct Invalid(pub String);
-
-impl Invalid {
-    /// `text` should name the field and the violated rule.
-    pub fn new(text: impl Into<String>) -> Self {
-        Self(text.into())
-    }
-
-    /// Prefixes the field name with the path of its parent.
-    pub fn within(self, path: &str) -> Self {
-        Self(format!("{path}.{}", self.0))
-    }
-}

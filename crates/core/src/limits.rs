@@ -54,10 +54,10 @@ impl Limits {
     /// Rejects a payload that is too large.
     pub fn check_payload(&self, bytes: usize) -> Result<(), Invalid> {
         if bytes > self.payload_bytes_max {
-            return Err(Invalid::new(format!(
-                "payload: {bytes} bytes, the limit is {} bytes",
-                self.payload_bytes_max
-            )));
+            return Err(Invalid::new(
+                "payload",
+                format!("{bytes} bytes, the limit is {} bytes", self.payload_bytes_max),
+            ));
         }
         Ok(())
     }
@@ -72,9 +72,10 @@ impl Limits {
     pub fn check_interval(&self, interval_ms: u64) -> Result<(), Invalid> {
         if interval_ms > 0 && interval_ms < self.interval_min_ms {
             let min_ms = self.interval_min_ms;
-            return Err(Invalid::new(format!(
-                "repeat_interval_ms: {interval_ms} ms, the minimum is {min_ms} ms"
-            )));
+            return Err(Invalid::new(
+                "repeat_interval_ms",
+                format!("{interval_ms} ms, the minimum is {min_ms} ms"),
+            ));
         }
         self.check_duration("repeat_interval_ms", interval_ms)
     }
@@ -86,11 +87,14 @@ impl Limits {
 
     fn check_duration(&self, field: &str, duration_ms: u64) -> Result<(), Invalid> {
         if duration_ms > self.delay_max_ms {
-            return Err(Invalid::new(format!(
-                "{field}: {duration_ms} ms ahead, the limit is {} ms ({} days)",
-                self.delay_max_ms,
-                self.delay_max_ms / (24 * 3600 * 1000)
-            )));
+            return Err(Invalid::new(
+                field,
+                format!(
+                    "{duration_ms} ms ahead, the limit is {} ms ({} days)",
+                    self.delay_max_ms,
+                    self.delay_max_ms / (24 * 3600 * 1000)
+                ),
+            ));
         }
         Ok(())
     }

@@ -42,10 +42,13 @@ pub fn check_name(field: &str, text: &str) -> Result<(), Invalid> {
     if text.len() <= NAME_BYTES_MAX && is_name(text, "-.:@") {
         return Ok(());
     }
-    Err(Invalid::new(format!(
-        "{field}: must be 1 to {NAME_BYTES_MAX} letters, digits and '-_.:@', and begin with a \
-         letter, a digit or '_'"
-    )))
+    Err(Invalid::new(
+        field,
+        format!(
+            "must be 1 to {NAME_BYTES_MAX} letters, digits and '-_.:@', and begin with a letter, a \
+             digit or '_'"
+        ),
+    ))
 }
 
 /// Whether `text` has only letters, digits, `_` and, after its first character, `punctuation`.

@@ -56,7 +56,7 @@ impl FromStr for ClientNumber {
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let number = text.strip_prefix('#').and_then(|number| number.parse().ok());
-        number.map(Self).ok_or_else(|| Invalid::new("client: expected a client number like #17"))
+        number.map(Self).ok_or_else(|| Invalid::new("client", "expected a client number like #17"))
     }
 }
 
@@ -131,7 +131,7 @@ fn check_namespace(text: &str) -> Result<(), Invalid> {
         |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '_' | '.');
     if text.is_empty() || text.len() > NAME_BYTES_MAX || !text.chars().all(is_allowed) {
         let rule = format!("1 to {NAME_BYTES_MAX} characters from a-z, 0-9, '-', '_' and '.'");
-        return Err(Invalid::new(format!("namespace: must be {rule}")));
+        return Err(Invalid::new("namespace", format!("must be {rule}")));
     }
     Ok(())
 }

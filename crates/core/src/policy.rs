@@ -161,16 +161,17 @@ impl CallbackOptions {
 
     fn validate(&self, protocol: Protocol) -> Result<(), Invalid> {
         let unsupported = |option: &str, required: Protocol| {
-            Err(Invalid::new(format!(
-                "callback.{option}: applies only to {required} callbacks, not {protocol}"
-            )))
+            Err(Invalid::new(
+                format!("callback.{option}"),
+                format!("applies only to {required} callbacks, not {protocol}"),
+            ))
         };
         if !matches!(protocol, Protocol::Http | Protocol::Destination) {
             if self.method.is_some() {
                 return unsupported("method", Protocol::Http);
             }
             if protocol.is_broker() {
-                check_headers(protocol, &self.headers).map_err(Invalid)?;
+                check_headers(protocol, &self.headers)?;
             } else if !self.headers.is_empty() {
                 return unsupported("headers", Protocol::Http);
             }
@@ -178,10 +179,13 @@ impl CallbackOptions {
         if protocol == Protocol::Destination
             && let Some(name) = self.headers.routing_header()
         {
-            return Err(Invalid::new(format!(
-                "callback.headers: '{name}' cannot be used with a destination, because it can \
-                 direct the request to another host or path"
-            )));
+            return Err(Invalid::new(
+                "callback.headers",
+                format!(
+                    "'{name}' cannot be used with a destination, because it can direct the request \
+                     to another host or path"
+                ),
+            ));
         }
         for (option, is_set, required) in [
             ("secret", self.secret.is_some(), Protocol::Http),
@@ -206,18 +210,20 @@ impl Secret {
     /// Accepts 1 to 256 bytes. If the text starts with `whsec_`, the rest must be base64.
     pub fn new(text: &str) -> Result<Self, Invalid> {
         if text.is_empty() || text.len() > SECRET_BYTES_MAX {
-            return Err(Invalid::new(format!(
-                "callback.secret: must be 1 to {SECRET_BYTES_MAX} bytes"
-            )));
+            return Err(Invalid::new(
+                "callback.secret",
+                format!("must be 1 to {SECRET_BYTES_MAX} bytes"),
+            ));
         }
         let secret = Self(text.to_owned());
         if secret.sealed_text().is_some() {
             return Err(Invalid::new(
-                "callback.secret: must not start with 'boomerang-sealed:', which is reserved",
+                "callback.secret",
+                "must not start with 'boomerang-sealed:', which is reserved",
             ));
         }
         if text.starts_with(Self::BASE64_PREFIX) && secret.base64_key().is_none() {
-            return Err(Invalid::new("callback.secret: the text after 'whsec_' is not base64"));
+            return Err(Invalid::new("callback.secret", "the text after 'whsec_' is not base64"));
         }
         Ok(secret)
     }
@@ -323,7 +329,7 @@ impl Callback {
         Some(match scheme {
             "http" | "https" => Self::new(Protocol::Http, url),
             _ if BrokerUrl::protocol_of(url).is_some() => {
-                Err(Invalid::new(format!("callback.endpoint: {}", BrokerUrl::NEEDS_DESTINATION)))
+                Err(Invalid::new("callback.endpoint", BrokerUrl::NEEDS_DESTINATION))
             }
             _ => {
                 Self::new(Protocol::DIRECT.into_iter().find(|known| known.name() == scheme)?, rest)
@@ -353,7 +359,7 @@ impl Callback {
 
     /// Validates `endpoint` for `protocol` and creates a callback with default options.
     pub fn new(protocol: Protocol, endpoint: &str) -> Result<Self, Invalid> {
-        let reject = |reason: &str| Err(Invalid::new(format!("callback.endpoint: {reason}")));
+        let reject = |reason: &str| Err(Invalid::new("callback.endpoint", reason));
         if endpoint.is_empty() {
             return reject("is empty");
         }
@@ -414,7 +420,7 @@ fn check_url_host(host: &str) -> Result<(), Invalid> {
     let port = host.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
     match port {
         Some(_) => check_host_port(host),
-        None if host.is_empty() => Err(Invalid::new("callback.endpoint: the URL has no host")),
+        None if host.is_empty() => Err(Invalid::new("callback.endpoint", "the URL has no host")),
         None => Ok(()),
     }
 }
@@ -428,7 +434,7 @@ fn check_host_port(text: &str) -> Result<(), Invalid> {
     });
     match port {
         Some(port) if port > 0 => Ok(()),
-        _ => Err(Invalid::new(format!("callback.endpoint: '{text}' is not host:port"))),
+        _ => Err(Invalid::new("callback.endpoint", format!("'{text}' is not host:port"))),
     }
 }
 
@@ -539,14 +545,18 @@ impl Retry {
             [("interval_ms", self.interval_ms), ("max_interval_ms", self.interval_max_ms)]
         {
             if value > RETRY_INTERVAL_MS_MAX {
-                return Err(Invalid::new(format!(
-                    "retry.{name}: {value} ms, the limit is {RETRY_INTERVAL_MS_MAX} ms (7 days)"
-                )));
+                return Err(Invalid::new(
+                    format!("retry.{name}"),
+                    format!("{value} ms, the limit is {RETRY_INTERVAL_MS_MAX} ms (7 days)"),
+                ));
             }
         }
         check_range("retry.jitter_percent", u64::from(self.jitter_percent), 0..=100)?;
         if self.interval_max_ms < self.interval_ms {
-            return Err(Invalid::new("retry.max_interval_ms: must be at least interval_ms"));
+            return Err(Invalid::new(
+                "retry.max_interval_ms",
+                "must be at least the first interval",
+            ));
         }
         Ok(())
     }
@@ -681,10 +691,13 @@ impl Policy {
         if !Self::fits_all_protocols(payload_bytes)
             && (uses_udp(self) || self.for_dead_letter_copy().as_ref().is_some_and(uses_udp))
         {
-            return Err(Invalid::new(format!(
-                "payload: {payload_bytes} bytes, the limit for a UDP datagram is \
-                 {UDP_PAYLOAD_BYTES_MAX}"
-            )));
+            return Err(Invalid::new(
+                "payload",
+                format!(
+                    "{payload_bytes} bytes, the limit for a UDP datagram is \
+                     {UDP_PAYLOAD_BYTES_MAX}"
+                ),
+            ));
         }
         Ok(())
     }

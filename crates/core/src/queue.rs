@@ -173,15 +173,18 @@ impl QueueSettings {
         check_range("keep_ms", self.keep_ms, Self::KEEP_MS_MIN..=366 * DAY_MS)?;
         Self::check_lease(self.lease_ms)?;
         if self.concurrency > 0 && self.partitions > 1 {
-            return Err(Invalid::new(format!(
-                "concurrency: requires a queue with one partition, but this one has {}",
-                self.partitions
-            )));
+            return Err(Invalid::new(
+                "concurrency",
+                format!(
+                    "requires a queue with one partition, but this one has {}",
+                    self.partitions
+                ),
+            ));
         }
         if self.ordered && self.priorities > 1 {
             return Err(Invalid::new(
-                "priorities: must be 1 in an ordered queue, because a priority would change the \
-                 order",
+                "priorities",
+                "must be 1 in an ordered queue, because a priority would change the order",
             ));
         }
         self.retry.as_ref().map_or(Ok(()), Retry::validate)

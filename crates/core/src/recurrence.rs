@@ -64,7 +64,7 @@ impl Recurrence {
     /// Rejects values that are out of range, and an `until_ms` earlier than `first_due_ms`.
     pub fn validate(&self, first_due_ms: Option<InstantMs>) -> Result<(), Invalid> {
         if self.interval_ms == 0 {
-            return Err(Invalid::new("recurrence: requires repeat_interval_ms"));
+            return Err(Invalid::new("recurrence", "requires repeat_interval_ms"));
         }
         if let Missed::All { max } = self.missed {
             check_range("recurrence.missed_max", u64::from(max), 1..=Missed::MAX_LIMIT.into())?;
@@ -72,7 +72,7 @@ impl Recurrence {
         if let (Some(until_ms), Some(first)) = (self.until_ms, first_due_ms)
             && until_ms < first
         {
-            return Err(Invalid::new("recurrence.until_ms: is before the first due time"));
+            return Err(Invalid::new("recurrence.until_ms", "is before the first due time"));
         }
         Ok(())
     }

@@ -117,7 +117,7 @@ impl FromStr for Role {
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let found = Self::ALL.into_iter().find(|role| role.name() == text);
-        found.ok_or_else(|| Invalid::new(format!("role: {text:?} is not one of {}", Roles::ALL)))
+        found.ok_or_else(|| Invalid::new("role", format!("{text:?} is not one of {}", Roles::ALL)))
     }
 }
 

@@ -37,18 +37,16 @@ impl FromStr for RunRef {
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let Some(reference) = text.strip_prefix(Self::KEY_PREFIX) else {
-            return text
-                .parse()
-                .map(Self::Id)
-                .map_err(|Invalid(reason)| Invalid::new(reason.replacen("task_id", "run_id", 1)));
+            return text.parse().map(Self::Id).map_err(|error: Invalid| error.in_field("run_id"));
         };
         match reference.split_once('/') {
             Some((workflow, key)) if !key.is_empty() => {
                 Ok(Self::Key(workflow.parse()?, key.into()))
             }
-            _ => {
-                Err(Invalid::new("run_id: a reference by key must have the form key:WORKFLOW/KEY"))
-            }
+            _ => Err(Invalid::new(
+                "run_id",
+                "a reference by key must have the form key:WORKFLOW/KEY",
+            )),
         }
     }
 }

@@ -64,7 +64,7 @@ impl FromStr for GroupId {
         match text.parse::<u16>() {
             Ok(shard) if shard < SHARDS_MAX => Ok(Self::of_shard(ShardId(shard))),
             _ if text == SYSTEM_SHARD => Ok(Self::SYSTEM),
-            _ => Err(Invalid::new(format!(
+            _ => Err(Invalid::without_field(format!(
                 "expected a shard number from 0 to {}, or '{SYSTEM_SHARD}'",
                 SHARDS_MAX - 1
             ))),
@@ -161,7 +161,8 @@ impl Slots {
             || !ranges.is_sorted_by(|before, after| before.first < after.first)
         {
             return Err(Invalid::new(
-                "slots: ranges must be in ascending order and start at slot 0",
+                "slots",
+                "ranges must be in ascending order and start at slot 0",
             ));
         }
         Ok(Self { ranges })
@@ -349,7 +350,7 @@ impl TryFrom<Vec<(u16, u16)>> for SlotSet {
         for (first, count) in ranges {
             let end = first.checked_add(count).filter(|end| *end <= SLOTS);
             let end = end.ok_or_else(|| {
-                Invalid::new(format!("slots: slot numbers must be below {SLOTS}"))
+                Invalid::new("slots", format!("slot numbers must be below {SLOTS}"))
             })?;
             // Set up to 64 bits at a time, for speed: once a shard has gained or lost slots, it
             // decodes its slot set for every Raft log entry.

@@ -29,16 +29,17 @@ impl Tags {
         labels.sort();
         check_limit("labels", labels.len(), Self::LABELS_MAX, "entries")?;
         if labels.windows(2).any(|pair| pair[0].0 == pair[1].0) {
-            return Err(Invalid::new("labels: duplicate key; use each key once"));
+            return Err(Invalid::new("labels", "duplicate key; use each key once"));
         }
         check_text("name", name, TEXT_BYTES_MAX)?;
         for (key, value) in &labels {
             check_text("labels", key, TEXT_BYTES_MAX)?;
             check_text("labels", value, TEXT_BYTES_MAX)?;
             if key.is_empty() || key.contains('=') {
-                return Err(Invalid::new(format!(
-                    "labels: the key '{key}' is empty or contains '='"
-                )));
+                return Err(Invalid::new(
+                    "labels",
+                    format!("the key '{key}' is empty or contains '='"),
+                ));
             }
         }
         Ok(Self { name: (!name.is_empty()).then(|| name.to_owned()), labels, key: None })
@@ -89,7 +90,7 @@ impl Tags {
 fn check_text(field: &str, text: &str, bytes_max: usize) -> Result<(), Invalid> {
     check_limit(field, text.len(), bytes_max, "bytes")?;
     if text.chars().any(char::is_control) {
-        return Err(Invalid::new(format!("{field}: contains control characters")));
+        return Err(Invalid::new(field, "contains control characters"));
     }
     Ok(())
 }

@@ -13,14 +13,14 @@ pub const KEY_PREFIX: &str = "key:";
 
 pub(crate) fn check_key(key: Option<&str>, on_conflict: Option<OnConflict>) -> Result<(), Invalid> {
     match key.is_none() && on_conflict.is_some() {
-        true => Err(Invalid::new("on_conflict: requires a key")),
+        true => Err(Invalid::new("on_conflict", "requires a key")),
         false => Ok(()),
     }
 }
 
 pub(crate) fn check_delay_or_due(delay: Option<Span>, due: Option<Instant>) -> Result<(), Invalid> {
     match delay.is_some() && due.is_some() {
-        true => Err(Invalid::new("delay, due: only one of them can be given")),
+        true => Err(Invalid::among(&["delay", "due"], "only one of them can be given")),
         false => Ok(()),
     }
 }
@@ -64,7 +64,7 @@ impl Reschedule {
     /// Returns `delay_ms` and `due_ms`.
     fn into_fields(self) -> Result<(Option<u64>, Option<u64>), Invalid> {
         if self.delay.is_some() == self.due.is_some() {
-            return Err(Invalid::new("delay, due: exactly one of them must be given"));
+            return Err(Invalid::among(&["delay", "due"], "exactly one of them must be given"));
         }
         Ok((self.delay.map(|delay| delay.0), self.due.map(|due| due.0)))
     }

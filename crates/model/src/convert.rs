@@ -17,7 +17,7 @@ use crate::{DEFAULT_QUEUE, Instant, KEY_PREFIX, LogChunk, RetryPolicy, Span, Wor
 type Result<T> = std::result::Result<T, Invalid>;
 
 fn invalid<T>(field: &str, reason: impl std::fmt::Display) -> Result<T> {
-    Err(Invalid::new(format!("{field}: {reason}")))
+    Err(Invalid::new(field, reason))
 }
 
 // From REST to protobuf.
@@ -123,8 +123,7 @@ pub fn default_retry(
     field: &str,
     retry: Option<RetryPolicy>,
 ) -> Result<Option<proto::RetryPolicy>> {
-    let with_field =
-        |Invalid(text)| Invalid::new(text.replacen("retry.", &format!("retry.{field}."), 1));
+    let with_field = |error: Invalid| error.rename("retry", &format!("retry.{field}"));
     retry.map(RetryPolicy::into_message).transpose().map_err(with_field)
 }
 
@@ -226,7 +225,7 @@ mod tests {
 
     #[test]
     fn broker_url_is_rejected_for_dead_letters() {
-        let error = dlq_policy("dead_letters", Some("kafka://h/t".into())).unwrap_err().0;
+        let error = dlq_policy("dead_letters", Some("kafka://h/t".into())).unwrap_err().to_string();
         assert!(error.starts_with("dead_letters: a broker's URL"), "{error}");
         assert!(dlq_policy("dead_letters", Some("destination://orders".into())).is_ok());
     }

@@ -58,9 +58,9 @@ impl DeadLetterSelection {
         let Self { ids, filter, all } = self;
         match &ids {
             Some(_) if filter.is_some() => {
-                return Err(Invalid::new("ids, filter: only one of them can be given"));
+                return Err(Invalid::among(&["ids", "filter"], "only one of them can be given"));
             }
-            Some(ids) if ids.is_empty() => return Err(Invalid::new("ids: must not be empty")),
+            Some(ids) if ids.is_empty() => return Err(Invalid::new("ids", "must not be empty")),
             _ => {}
         }
         let proto::ListDeadLettersRequest { filter, limit, next_token } = filter
@@ -68,9 +68,9 @@ impl DeadLetterSelection {
             .into_list_request()
             .map_err(|error| error.within("filter"))?;
         if ids.is_none() && !all && filter == Some(proto::DeadLetterFilter::default()) {
-            return Err(Invalid::new(
-                "ids, filter, all: one of them must be given; to select every dead letter, set \
-                 all to true",
+            return Err(Invalid::among(
+                &["ids", "filter", "all"],
+                "one of them must be given; to select every dead letter, set all to true",
             ));
         }
         let dead_letter_ids = ids.unwrap_or_default();

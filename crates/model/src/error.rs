@@ -46,12 +46,3 @@ pub struct ProblemDetails {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quota_max: Option<u64>,
 }
-
-/// Extracts the first field path from a message such as `retry.attempts: must be ...`.
-pub fn field_path(text: &str) -> Option<&str> {
-    let (paths, _) = text.split_once(": ")?;
-    let first = paths.split(", ").next()?;
-    let is_path =
-        |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.[]".contains(c));
-    Some(first).filter(|first| !first.is_empty() && paths.split(", ").all(is_path))
-}

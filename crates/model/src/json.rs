@@ -77,9 +77,10 @@ pub fn text_or_base64(
     match (text, base64.map(|encoded| BASE64.decode(encoded))) {
         (text, None) => Ok(text.map(Bytes::from)),
         (None, Some(Ok(bytes))) => Ok(Some(bytes.into())),
-        (None, Some(Err(error))) => Err(Invalid::new(format!("{field}_base64: {error}"))),
-        (Some(_), Some(_)) => {
-            Err(Invalid::new(format!("{field}, {field}_base64: only one of them can be given")))
-        }
+        (None, Some(Err(error))) => Err(Invalid::new(format!("{field}_base64"), error)),
+        (Some(_), Some(_)) => Err(Invalid::among(
+            &[field, &format!("{field}_base64")],
+            "only one of them can be given",
+        )),
     }
 }

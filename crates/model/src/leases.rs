@@ -39,13 +39,13 @@ impl AttemptEnd {
         outcome: Outcome,
     ) -> Result<FinishJobRequest, Invalid> {
         if self.retryable.is_some() && outcome != Outcome::Fail {
-            return Err(Invalid::new("retryable: is allowed only when failing a job"));
+            return Err(Invalid::new("retryable", "is allowed only when failing a job"));
         }
         if self.stack.is_some() && outcome != Outcome::Fail {
-            return Err(Invalid::new("stack: is allowed only when failing a job"));
+            return Err(Invalid::new("stack", "is allowed only when failing a job"));
         }
         if self.delay.is_some() && outcome == Outcome::Complete {
-            return Err(Invalid::new("delay: is not allowed when completing a job"));
+            return Err(Invalid::new("delay", "is not allowed when completing a job"));
         }
         let result = stored_bytes("result", self.result.take(), self.result_base64.take())?;
         Ok(FinishJobRequest {
@@ -70,9 +70,9 @@ fn steps_to_message(steps: Vec<NewJobStep>) -> Result<Vec<proto::NewJobStep>, In
         let mut job = step.job.take();
         let queue = job.as_mut().and_then(|job| job.queue.take()).unwrap_or_default();
         let job = job.map(|job| job.into_message("")).transpose();
-        let job = job.map_err(|error| Invalid::new(format!("steps[{index}].job.{error}")))?;
+        let job = job.map_err(|error| error.within(&format!("steps[{index}].job")))?;
         let step = step.copy_to_message();
-        let step = step.map_err(|error| Invalid::new(format!("steps[{index}].{error}")))?;
+        let step = step.map_err(|error| error.within(&format!("steps[{index}]")))?;
         Ok(proto::NewJobStep { queue, job, ..step })
     };
     steps.into_iter().enumerate().map(convert).collect()

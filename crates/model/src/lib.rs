@@ -15,6 +15,7 @@ mod common;
 pub mod convert;
 mod dead_letters;
 pub mod error;
+pub mod field_names;
 mod generated;
 mod jobs;
 pub mod json;

@@ -31,7 +31,10 @@ pub(crate) fn decode_payload(
     let (bytes, default_type) = match (value, base64) {
         (None, None) => return Ok(Bytes::new()),
         (Some(_), Some(_)) => {
-            return Err(Invalid::new("payload, payload_base64: only one of them can be given"));
+            return Err(Invalid::among(
+                &["payload", "payload_base64"],
+                "only one of them can be given",
+            ));
         }
         (Some(value), None) => {
             if value.get().starts_with('"')
@@ -45,9 +48,8 @@ pub(crate) fn decode_payload(
             }
         }
         (None, Some(text)) => {
-            let bytes = BASE64
-                .decode(text)
-                .map_err(|error| Invalid::new(format!("payload_base64: {error}")))?;
+            let bytes =
+                BASE64.decode(text).map_err(|error| Invalid::new("payload_base64", error))?;
             (bytes.into(), OCTETS)
         }
     };

@@ -97,11 +97,12 @@ impl Callback {
             (Some(url), None, None) => target_of_url(&url)?,
             (None, Some(name), path) => target_of_destination(name, path.unwrap_or_default())?,
             (Some(_), None, Some(_)) => {
-                return Err(Invalid::new("callback.path: requires 'destination'"));
+                return Err(Invalid::new("callback.path", "requires 'destination'"));
             }
             _ => {
-                return Err(Invalid::new(
-                    "callback.url, callback.destination: exactly one of them must be given",
+                return Err(Invalid::among(
+                    &["callback.url", "callback.destination"],
+                    "exactly one of them must be given",
                 ));
             }
         };
@@ -141,26 +142,25 @@ fn target_of_url(url: &str) -> Result<CallbackConfig, Invalid> {
     }
     let parsed = boomerang_core::Callback::from_url(url).ok_or_else(|| {
         Invalid::new(
-            "callback.url: must begin with http://, https://, grpc://, tcp://, udp://, queue://, \
-             workflow:// or destination://",
+            "callback.url",
+            "must begin with http://, https://, grpc://, tcp://, udp://, queue://, workflow:// or \
+             destination://",
         )
     })?;
-    let parsed = parsed.map_err(|Invalid(error)| {
-        let reason = error.strip_prefix("callback.endpoint: ").unwrap_or(&error);
-        Invalid::new(format!("callback.url: {reason}"))
-    })?;
+    let parsed = parsed.map_err(|error| error.in_field("callback.url"))?;
     Ok(boomerang_wire::convert::callback_to(&parsed))
 }
 
 fn target_of_destination(name: String, path: String) -> Result<CallbackConfig, Invalid> {
     if name.is_empty() || name.contains('/') {
         return Err(Invalid::new(
-            "callback.destination: must be the name of a destination; put a path in 'path'",
+            "callback.destination",
+            "must be the name of a destination; put a path in 'path'",
         ));
     }
     // Otherwise the start of the path would become part of the name.
     if !path.is_empty() && !path.starts_with('/') {
-        return Err(Invalid::new("callback.path: must begin with '/'"));
+        return Err(Invalid::new("callback.path", "must begin with '/'"));
     }
     Ok(target(Protocol::Destination, format!("{name}{path}")))
 }
@@ -270,11 +270,11 @@ impl RetryPolicy {
 
     pub fn into_message(self) -> Result<proto::RetryPolicy, Invalid> {
         if self.attempts == 0 {
-            return Err(Invalid::new("retry.attempts: must be at least 1"));
+            return Err(Invalid::new("retry.attempts", "must be at least 1"));
         }
         let jitter_percent = self.jitter_percent.unwrap_or(0);
         if jitter_percent > 100 {
-            return Err(Invalid::new("retry.jitter_percent: must be at most 100"));
+            return Err(Invalid::new("retry.jitter_percent", "must be at most 100"));
         }
         Ok(proto::RetryPolicy {
             max_attempts: self.attempts,

@@ -31,10 +31,13 @@ impl Timetable {
     pub fn into_message(mut self) -> Result<proto::Timetable, Invalid> {
         let has_interval = self.every.is_some();
         if self.cron.is_none() && !has_interval && self.at.is_empty() {
-            return Err(Invalid::new("cron, every, at: at least one of them must be given"));
+            return Err(Invalid::among(
+                &["cron", "every", "at"],
+                "at least one of them must be given",
+            ));
         }
         if self.phase.is_some() && !has_interval {
-            return Err(Invalid::new("phase: requires 'every'"));
+            return Err(Invalid::new("phase", "requires 'every'"));
         }
         let cron = split_expressions(self.cron.take());
         let except_cron = split_expressions(self.except_cron.take());
@@ -78,7 +81,8 @@ impl NewSchedule {
     pub fn into_message(mut self, name: String) -> Result<proto::Task, Invalid> {
         if [".", ".."].contains(&name.as_str()) {
             return Err(Invalid::new(
-                "name: must not be '.' or '..', which cannot be used in a URL path",
+                "name",
+                "must not be '.' or '..', which cannot be used in a URL path",
             ));
         }
         let target = self.take_target()?;
@@ -124,12 +128,15 @@ impl NewSchedule {
             (None, Some(job), None, None) => job_task(job).map_err(|error| error.within("job")),
             (None, None, Some(workflow), None) => workflow_task(workflow),
             (None, Some(_), None, Some((field, _))) => {
-                Err(Invalid::new(format!("{field}: requires 'callback'; use job.{field}")))
+                Err(Invalid::new(field, format!("requires 'callback'; use job.{field}")))
             }
-            (None, None, Some(_), Some((field, _))) => Err(Invalid::new(format!(
-                "{field}: requires 'callback'; a run takes workflow.input"
-            ))),
-            _ => Err(Invalid::new("callback, job, workflow: exactly one of them must be given")),
+            (None, None, Some(_), Some((field, _))) => {
+                Err(Invalid::new(field, "requires 'callback'; a run takes workflow.input"))
+            }
+            _ => Err(Invalid::among(
+                &["callback", "job", "workflow"],
+                "exactly one of them must be given",
+            )),
         }
     }
 }

@@ -30,20 +30,24 @@ impl NewTask {
             || self.until.is_some();
         let is_recurring = self.every.is_some();
         if has_recurrence_options && !is_recurring {
-            return Err(Invalid::new("missed, missed_max, overlap, count, until: require 'every'"));
+            return Err(Invalid::among(
+                &["missed", "missed_max", "overlap", "count", "until"],
+                "require 'every'",
+            ));
         }
         if self.every.is_some_and(|every| every.0 == 0) {
-            return Err(Invalid::new("every: must be greater than zero"));
+            return Err(Invalid::new("every", "must be greater than zero"));
         }
         if self.idempotency_ttl.is_some() && self.idempotency_key.is_none() {
-            return Err(Invalid::new("idempotency_ttl: requires an idempotency key"));
+            return Err(Invalid::new("idempotency_ttl", "requires an idempotency key"));
         }
         let overlap = match self.overlap {
             None | Some(OverlapPolicy::BufferOne) => false,
             Some(OverlapPolicy::Allow) => true,
             Some(_) => {
                 return Err(Invalid::new(
-                    "overlap: must be 'buffer_one' or 'allow'; the other values require a schedule",
+                    "overlap",
+                    "must be 'buffer_one' or 'allow'; the other values require a schedule",
                 ));
             }
         };
@@ -99,7 +103,7 @@ impl TaskUpdate {
             &mut self.content_type,
         )?;
         if self.content_type.is_some() && !has_payload {
-            return Err(Invalid::new("content_type: requires a new payload"));
+            return Err(Invalid::new("content_type", "requires a new payload"));
         }
         check_delay_or_due(self.delay, self.due)?;
         RetryPolicy::add_callback_jitter(&mut self.retry, self.callback.as_ref());

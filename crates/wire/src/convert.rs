@@ -108,9 +108,7 @@ fn redacted_endpoint(callback: &Callback) -> String {
 /// A node would decrypt such credentials, and send the result to the caller's receiver.
 fn reject_sealed_credentials(field: &str, url: &str) -> Result<(), Invalid> {
     match UrlParts::new(url).sealed_credentials() {
-        Some(_) => {
-            Err(Invalid::new(format!("{field}: the user name 'boomerang-sealed' is reserved")))
-        }
+        Some(_) => Err(Invalid::new(field, "the user name 'boomerang-sealed' is reserved")),
         None => Ok(()),
     }
 }
@@ -265,11 +263,11 @@ pub fn dead_letter_from(message: &proto::DlqPolicy) -> Result<Option<String>, In
     // The original protocol allows any identifier, so a broker's URL is stored like other text.
     let is_broker = boomerang_core::BrokerUrl::protocol_of(&message.destination).is_some();
     let callback = Callback::from_url(&message.destination).filter(|_| !is_broker).transpose();
-    let callback = callback.map_err(|error| Invalid::new(format!("dlq.destination: {error}")))?;
+    let callback = callback.map_err(|error| Invalid::new("dlq.destination", error))?;
     if callback.is_some_and(|callback| {
         callback.protocol == Protocol::Udp && callback.endpoint.wants_envelope()
     }) {
-        return Err(Invalid::new("dlq.destination: #envelope is not supported with UDP"));
+        return Err(Invalid::new("dlq.destination", "#envelope is not supported with UDP"));
     }
     Ok((bytes > 0).then(|| message.destination.clone()))
 }
@@ -332,15 +330,15 @@ pub fn move_job_to_payload(task: &mut proto::Task) -> Result<(), Invalid> {
     let Some(job) = &task.job else { return Ok(()) };
     let queue = i32::from(callback_config::Protocol::Queue);
     if task.callback.as_ref().is_none_or(|callback| callback.protocol != queue) {
-        return Err(Invalid::new("job: requires a callback that names a queue"));
+        return Err(Invalid::new("job", "requires a callback that names a queue"));
     }
     if !task.payload.is_empty() {
-        return Err(Invalid::new("payload: cannot be given with job; use job.payload"));
+        return Err(Invalid::new("payload", "cannot be given with job; use job.payload"));
     }
     check_job_of_task(job)?;
     // Only the job of a workflow step has its own expiry.
     if job.expires_after_ms > 0 {
-        return Err(Invalid::new("job.expires_after_ms: not allowed; set it on the task"));
+        return Err(Invalid::new("job.expires_after_ms", "not allowed; set it on the task"));
     }
     let job = task.job.replace(Box::default()).unwrap_or_default();
     set_job_payload(task, *job);
@@ -365,10 +363,11 @@ fn check_job_of_task(job: &proto::NewJob) -> Result<(), Invalid> {
         ("on_conflict", job.on_conflict != 0),
     ] {
         if is_set {
-            return Err(Invalid::new(format!(
-                "job.{field}: not allowed; the schedule or task decides when its jobs are \
-                 submitted and how they are retried"
-            )));
+            return Err(Invalid::new(
+                format!("job.{field}"),
+                "not allowed; the schedule or task decides when its jobs are submitted and how \
+                 they are retried",
+            ));
         }
     }
     Ok(())
@@ -455,8 +454,8 @@ pub fn job_from_payload(
         return Ok(proto::NewJob { input, headers: headers.map(headers_to), ..Default::default() });
     };
     let mut job = proto::NewJob::decode(payload)
-        .map_err(|error| Invalid::new(format!("payload: is not a valid job: {error}")))?;
-    check_job_of_task(&job).map_err(|error| Invalid::new(format!("payload: {error}")))?;
+        .map_err(|error| Invalid::new("payload", format!("is not a valid job: {error}")))?;
+    check_job_of_task(&job).map_err(|error| Invalid::new("payload", error))?;
     let job_headers = job.headers.take().unwrap_or_default();
     job.headers = Some(proto::Headers {
         content_type: job_headers.content_type,

@@ -34,6 +34,9 @@ pub trait Request: Into<Payload> + Clone + Send + Sync + 'static {
     /// The response message.
     type Response: ResponseMessage + Into<Payload> + Default + Send + 'static;
 
+    /// The name of the message.
+    const MESSAGE: &str;
+
     /// The permission that the caller needs.
     const PERMISSION: Permission;
 
@@ -196,6 +199,7 @@ macro_rules! operations {
             impl Request for message!($($message)? $request) {
                 type Response = proto::$response;
 
+                const MESSAGE: &str = [$(stringify!($message),)? stringify!($request)][0];
                 const PERMISSION: Permission = Permission::$permission;
 
                 fn effect(&self) -> Effect {

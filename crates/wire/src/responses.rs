@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use crate::proto::{Detail, Status};
+use boomerang_core::Invalid;
+
+use crate::proto::{Detail, InvalidField, Status};
 
 /// The status fields of any response. See [`ResponseStatus::from_payload`].
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -76,6 +78,18 @@ impl ResponseStatus<'_> {
         self.status == Status::SessionExpired as i32
             || self.status == Status::Unauthorized as i32
                 && self.text.to_ascii_lowercase().contains("session")
+    }
+}
+
+impl From<Invalid> for InvalidField {
+    fn from(Invalid { fields, inner_path, reason }: Invalid) -> Self {
+        Self { fields, inner_path, reason }
+    }
+}
+
+impl From<InvalidField> for Invalid {
+    fn from(InvalidField { fields, inner_path, reason }: InvalidField) -> Self {
+        Self { fields, inner_path, reason }
     }
 }
 

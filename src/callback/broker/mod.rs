@@ -37,7 +37,7 @@ const KAFKA_PUBLISHER_BYTES: usize = 3 << 20;
 /// A connection can hold a large response, or the unsent part of a message.
 const CONNECTION_BYTES: usize = 1 << 20;
 
-const NOT_BUILT: &str = "url: this node was built without the broker clients; use a release package \
+const NOT_BUILT: &str = "this node was built without the broker clients; use a release package \
                          or image, or build with 'make run FEATURES=brokers'";
 
 /// Checks a destination's plaintext credentials and TLS settings. An error never contains a value.
@@ -46,10 +46,10 @@ pub fn validate(
     url: &BrokerUrl,
     options: &BrokerOptions,
 ) -> Result<(), Invalid> {
-    let clients = clients.ok_or_else(|| Invalid::new(NOT_BUILT))?;
+    let clients = clients.ok_or_else(|| Invalid::new("url", NOT_BUILT))?;
     options.validate(url)?;
     if url.uses_tls && url.token_url.as_ref().is_some_and(|url| !url.starts_with("https:")) {
-        return Err(Invalid::new("url: token_url must use https, because the broker uses TLS"));
+        return Err(Invalid::new("url", "token_url must use https, because the broker uses TLS"));
     }
     clients.validate(&options.credentials)?;
     tls::broker_config(&options.tls, &TrustStore::empty()).map(drop)
@@ -227,7 +227,8 @@ impl BrokerTransport {
         url: BrokerUrl,
         mut options: BrokerOptions,
     ) -> Result<Box<dyn Publisher>, Failure> {
-        let clients = self.clients.as_ref().ok_or_else(|| unusable(Invalid::new(NOT_BUILT)))?;
+        let clients =
+            self.clients.as_ref().ok_or_else(|| unusable(Invalid::new("url", NOT_BUILT)))?;
         let bytes = match url.protocol {
             Protocol::Kafka => KAFKA_PUBLISHER_BYTES,
             // The NATS client opens its socket itself.
@@ -272,7 +273,7 @@ pub(crate) fn addresses(servers: &[(String, u16)]) -> Vec<Address> {
 
 /// For settings that were valid when they were stored, but are not on this node.
 fn unusable(error: Invalid) -> Failure {
-    Failure::new(FailureClass::Unreachable, error.0)
+    Failure::new(FailureClass::Unreachable, error.to_string())
 }
 
 /// Only a rejected message leaves the circuit breaker closed, and only an attempt that could not

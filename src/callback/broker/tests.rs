@@ -64,7 +64,7 @@ async fn broker_is_used_only_while_it_is_allowed() {
 #[test]
 fn build_without_clients_says_how_to_get_them() {
     let error = validate(None, &"nats://h/s".parse().unwrap(), &BrokerOptions::default());
-    assert!(error.unwrap_err().0.contains("FEATURES=brokers"));
+    assert!(error.unwrap_err().to_string().contains("FEATURES=brokers"));
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn tls_settings_are_parsed() {
         let options = BrokerOptions { tls, ..Default::default() };
         validate(Some(&FakeClients), &"nats+tls://h/s".parse().unwrap(), &options)
             .err()
-            .map(|error| error.0)
+            .map(|error| error.to_string())
     };
     assert_eq!(error(&cert, &key), None);
     assert!(error(&key, &key).unwrap().starts_with("tls.ca: must be"));

@@ -39,11 +39,11 @@ fn trusting(
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Invalid> {
     let pinned = certificates("tls.ca", ca)?;
     for certificate in &pinned {
-        roots.add(certificate.clone()).map_err(|error| Invalid::new(format!("tls.ca: {error}")))?;
+        roots.add(certificate.clone()).map_err(|error| Invalid::new("tls.ca", error))?;
     }
     let issued = WebPkiServerVerifier::builder_with_provider(roots.into(), trust::provider())
         .build()
-        .map_err(|error| Invalid::new(format!("tls.ca: {error}")))?;
+        .map_err(|error| Invalid::new("tls.ca", error))?;
     let verifier = Arc::new(PinningVerifier { pinned, issued });
     Ok(trust::config_builder().dangerous().with_custom_certificate_verifier(verifier))
 }
@@ -68,11 +68,13 @@ fn client_identity(cert: &Secret, key: &Secret) -> Result<SingleCertAndKey, Inva
     let key = PrivateKeyDer::from_pem_slice(key.expose().as_bytes())
         .ok()
         .and_then(|key| trust::provider().key_provider.load_private_key(key).ok())
-        .ok_or_else(|| Invalid::new("tls.key: must be an unencrypted private key in PEM format"))?;
+        .ok_or_else(|| {
+            Invalid::new("tls.key", "must be an unencrypted private key in PEM format")
+        })?;
     let identity = CertifiedKey::new(chain, key);
     match identity.keys_match() {
         Err(Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
-            Err(Invalid::new("tls.key: does not belong to tls.cert"))
+            Err(Invalid::new("tls.key", "does not belong to tls.cert"))
         }
         // The broker decides about a certificate that rustls cannot parse, such as X.509 v1.
         _ => Ok(identity.into()),
@@ -83,9 +85,10 @@ fn certificates(field: &str, pem: &Secret) -> Result<Vec<CertificateDer<'static>
     let parsed: Result<Vec<CertificateDer<'static>>, _> =
         CertificateDer::pem_slice_iter(pem.expose().as_bytes()).collect();
     // The parser's error is omitted because it can quote the text.
-    parsed.ok().filter(|certificates| !certificates.is_empty()).ok_or_else(|| {
-        Invalid::new(format!("{field}: must be one or more certificates in PEM format"))
-    })
+    parsed
+        .ok()
+        .filter(|certificates| !certificates.is_empty())
+        .ok_or_else(|| Invalid::new(field, "must be one or more certificates in PEM format"))
 }
 
 /// Accepts a pinned certificate whatever its names, issuer and dates. The server must still prove

@@ -137,9 +137,10 @@ impl Calendar {
         }
         self.zones.get(name.to_owned(), version.zones_revision, || {
             let unknown = || {
-                Invalid::new(format!(
-                    "zone: '{name:.64}' not found; use an IANA name such as Europe/Berlin"
-                ))
+                Invalid::new(
+                    "zone",
+                    format!("'{name:.64}' not found; use an IANA name such as Europe/Berlin"),
+                )
             };
             let row = Key::zone(name).read(&self.store)?.ok_or_else(unknown)?;
             Ok(Zone::from_tzif(name, &row.tzif)?)

@@ -111,5 +111,5 @@ async fn within_timeout(
 }
 
 fn invalid(text: impl Into<String>) -> Status {
-    to_status(Failure::invalid(text), false)
+    to_status(Failure::malformed(text), false)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use axum::response::Response;
-use boomerang_core::Permission;
+use boomerang_core::{Invalid, Permission};
 use boomerang_model::{ClockAdvance, ClockTime, Instant, Span};
 use boomerang_openapi::endpoint;
 use boomerang_service::advance::AdvanceTarget;
@@ -79,11 +79,11 @@ async fn advance_clock(
     let target = match (request.by, request.to) {
         (Some(Span(ms)), None) => AdvanceTarget::By(ms),
         (None, Some(Instant(at_ms))) => AdvanceTarget::To(at_ms),
-        _ => return Err(Failure::invalid("by, to: set exactly one of them")),
+        _ => return Err(Invalid::among(&["by", "to"], "set exactly one of them").into()),
     };
     let timeout = match request.timeout.map_or(TIMEOUT_MS_DEFAULT, |timeout| timeout.0) {
         ms @ 1..=TIMEOUT_MS_MAX => Duration::from_millis(ms),
-        _ => return Err(Failure::invalid("timeout: must be from 1ms to 1h")),
+        _ => return Err(Failure::invalid("timeout", "must be from 1ms to 1h")),
     };
     let now_ms = tokio::select! {
         biased;

@@ -1,11 +1,14 @@
 //! Error responses in the `application/problem+json` format (RFC 9457).
 
+use std::fmt::Display;
+
 use axum::http::header::{CONTENT_TYPE, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use boomerang_base::budget::Exhausted;
 use boomerang_core::{Invalid, QuotaResource, truncate_utf8};
-use boomerang_model::error::{ProblemDetails, field_path};
+use boomerang_model::error::ProblemDetails;
+use boomerang_model::field_names::with_rest_names;
 use boomerang_service::problem::Problem;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::Detail;
@@ -17,92 +20,16 @@ pub(super) const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("rateli
 /// An error's text is truncated to this size, because it may quote the request.
 const TEXT_BYTES_MAX: usize = 8 * 1024;
 
-/// A [`Problem`] with its HTTP status.
+/// A [`Problem`] with its HTTP status, and with the REST names of its fields.
 #[derive(Debug)]
 pub(crate) struct Failure {
-    problem: Problem,
+    problem: Box<Problem>,
     status: StatusCode,
 }
 
-/// Maps the protobuf field names in error messages to their REST names. If one name contains
-/// another, the longer one must come first.
-const FIELD_NAMES: &[(&str, &str)] = &[
-    ("dead_letter_id", "id"),
-    ("task_id", "id"),
-    ("key_id", "id"),
-    ("client_id", "client"),
-    ("run_id", "id"),
-    ("run_name", "name"),
-    ("died_after_ms", "failed_after"),
-    ("died_before_ms", "failed_before"),
-    ("labels: '", "label: '"),
-    ("from_ms", "from"),
-    ("until_ms", "until"),
-    ("next_token", "cursor"),
-    ("idempotency_ttl_ms", "idempotency_ttl"),
-    ("repeat_interval_ms", "every"),
-    ("recurrence.interval_ms", "every"),
-    ("recurrence.until_ms", "until"),
-    ("recurrence.", ""),
-    ("timetable.at_ms", "timetable.at"),
-    ("timetable.every.phase_ms", "timetable.phase"),
-    ("timetable.every.interval_ms", "timetable.every"),
-    ("timetable.spread_ms", "timetable.spread"),
-    ("timetable.start_ms", "timetable.start"),
-    ("timetable.grace_ms", "timetable.grace"),
-    ("history_token", "cursor"),
-    ("callback.endpoint", "callback.url"),
-    ("callback.timeout_ms", "callback.timeout"),
-    ("dlq.destination", "dead_letters"),
-    ("retry.max_attempts", "retry.attempts"),
-    ("max_interval_ms", "interval_max"),
-    ("valid_for_ms", "valid_for"),
-    ("overlap_ms", "overlap"),
-    ("delay_ms", "delay"),
-    ("due_ms", "due"),
-    ("interval_ms", "interval"),
-    ("job_ids", "jobs"),
-    ("job_id", "id"),
-    ("lease_ms", "lease"),
-    ("timeout_ms", "timeout"),
-    ("rate_period_ms", "rate_period"),
-    ("keep_ms", "keep"),
-    ("bucket_ms", "bucket"),
-];
-
-/// Rewrites a message about a part of the protobuf API that REST does not have.
-fn rest_message(text: String) -> String {
-    if text.starts_with("callback: not set") {
-        return "callback: is missing; set it to the receiver's URL, or give the client a default \
-                callback"
-            .to_owned();
-    }
-    // A schedule's `workflow` is stored as a callback, so that field name could mislead.
-    if text.starts_with("callback: workflow '") {
-        return text["callback: ".len()..].to_owned();
-    }
-    // REST names have no unit, so a field needs no entry in `FIELD_NAMES` for that alone. An
-    // unknown field keeps the name that the request gave it.
-    if let Some(path) = field_path(&text).and_then(|path| path.strip_suffix("_ms"))
-        && !text.contains("unknown field")
-    {
-        return rest_message(text.replacen(&format!("{path}_ms"), path, 1));
-    }
-    if let Some(reason) = text.strip_prefix("timetable: ") {
-        return format!("cron, every, at: the timetable is invalid: {reason}");
-    }
-    text.strip_prefix("timetable.").map(str::to_owned).unwrap_or(text)
-}
-
 impl From<Problem> for Failure {
-    fn from(mut problem: Problem) -> Self {
-        if problem.code == Code::InvalidRequest {
-            problem.text =
-                FIELD_NAMES.iter().fold(problem.text, |text, (proto_name, rest_name)| {
-                    text.replace(proto_name, rest_name)
-                });
-        }
-        Self { status: http_status(problem.code), problem }
+    fn from(problem: Problem) -> Self {
+        Self::of_request("", problem)
     }
 }
 
@@ -133,6 +60,12 @@ impl From<Exhausted> for Failure {
 }
 
 impl Failure {
+    /// Converts the error of the protobuf request called `message`.
+    pub fn of_request(message: &str, problem: Problem) -> Self {
+        let problem = problem.map_invalid(|invalid| with_rest_names(invalid, message));
+        Self { status: http_status(problem.code), problem: Box::new(problem) }
+    }
+
     /// Converts an authentication error. Its status is 401 instead of 403.
     pub fn unauthenticated(problem: Problem) -> Self {
         let failure = Self::from(problem);
@@ -144,14 +77,12 @@ impl Failure {
         Self { status, ..failure }
     }
 
-    pub fn invalid(text: impl Into<String>) -> Self {
-        Problem::invalid(text).into()
+    pub fn invalid(field: impl Display, reason: impl Display) -> Self {
+        Problem::invalid(field, reason).into()
     }
 
-    /// Like [`Self::invalid`], but does not translate protobuf field names, because the text quotes
-    /// the request.
-    pub fn invalid_body(text: String) -> Self {
-        Self { problem: Problem::invalid(text), status: StatusCode::BAD_REQUEST }
+    pub fn malformed(text: impl Into<String>) -> Self {
+        Problem::malformed(text).into()
     }
 
     /// The service reported success, but its response lacks a required field.
@@ -168,7 +99,7 @@ impl Failure {
     pub fn redirect(problem: Problem, location: String) -> Self {
         let detail = Detail { leader_address: location, ..Detail::default() };
         Self {
-            problem: Problem { detail: Some(detail), ..problem },
+            problem: Box::new(Problem { detail: Some(detail), ..problem }),
             status: StatusCode::TEMPORARY_REDIRECT,
         }
     }
@@ -186,47 +117,38 @@ impl Failure {
     }
 
     pub fn into_problem(self) -> Problem {
-        self.problem
+        *self.problem
     }
 
-    /// Strips `path` from the field path in the message. Used when the HTTP body maps to only that
+    /// Strips `path` from the path of an invalid field. Used when the HTTP body maps to only that
     /// part of the protobuf request.
-    pub fn strip_path(mut self, path: &str) -> Self {
-        if let Some(rest) =
-            self.problem.text.strip_prefix(path).and_then(|rest| rest.strip_prefix(['.', ':']))
-        {
-            self.problem.text = rest.trim_start().to_owned();
-        }
-        self
+    pub fn strip_path(self, path: &str) -> Self {
+        self.rename(path, "")
     }
 
-    /// Prefixes the field path in the message with `path`, for an error in a nested value.
-    pub fn prefix_path(self, path: &str) -> Self {
-        Self {
-            problem: Problem { text: format!("{path}.{}", self.problem.text), ..self.problem },
-            ..self
-        }
+    /// See [`Invalid::rename`].
+    pub fn rename(mut self, from: &str, to: &str) -> Self {
+        *self.problem = self.problem.map_invalid(|invalid| invalid.rename(from, to));
+        self
     }
 }
 
 impl From<Failure> for ProblemDetails {
-    fn from(Failure { problem: Problem { code, text, detail }, status }: Failure) -> Self {
-        let text = truncate_utf8(text, TEXT_BYTES_MAX);
-        let text = if code == Code::InvalidRequest { rest_message(text) } else { text };
+    fn from(Failure { problem, status }: Failure) -> Self {
+        let field = problem.invalid_field().and_then(|invalid| invalid.path());
+        let Problem { code, text, detail } = *problem;
         let detail_if = |applies| detail.as_ref().filter(|_| applies);
         let is_retryable = matches!(code, Code::Overloaded | Code::NotLeader | Code::LimitReached);
         let quota = detail_if(code == Code::LimitReached).filter(|detail| detail.used_up != 0);
         Self {
-            field: (code == Code::InvalidRequest)
-                .then(|| field_path(&text).map(str::to_owned))
-                .flatten(),
+            field: field.map(|path| truncate_utf8(path, TEXT_BYTES_MAX)),
             retry_after_ms: detail_if(is_retryable || code == Code::MaybeDone)
                 .map(|detail| detail.retry_after_ms)
                 .filter(|ms| *ms > 0),
             r#type: format!("/docs/errors/{}", code.name()),
             title: code.name().replace('_', " "),
             status: status.as_u16(),
-            detail: text,
+            detail: truncate_utf8(text, TEXT_BYTES_MAX),
             code: code.name(),
             advice: code.advice(),
             version: detail_if(code == Code::Conflict).map(|detail| detail.version),
@@ -309,18 +231,5 @@ impl IntoResponse for Failure {
             response.headers_mut().insert(WWW_AUTHENTICATE, challenge);
         }
         response
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn error_names_the_field_as_the_request_did() {
-        let field = |failure: Failure| ProblemDetails::from(failure).field.unwrap();
-        assert_eq!(field(Failure::invalid("pause_ms: is too long")), "pause");
-        assert_eq!(field(Failure::invalid("retry.max_interval_ms: is 0")), "retry.interval_max");
-        assert_eq!(field(Failure::invalid_body("delay_ms: unknown field".into())), "delay_ms");
     }
 }

@@ -10,6 +10,7 @@ use axum::http::header::{CONTENT_TYPE, LOCATION};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
+use boomerang_core::Invalid;
 use boomerang_model::QueryParams;
 use boomerang_model::json::{Object, explain_error};
 use boomerang_wire::decoded_size;
@@ -69,8 +70,9 @@ fn check_content_type(headers: &HeaderMap) -> Result<(), Failure> {
         .next()
         .is_some_and(|media_type| media_type.trim().eq_ignore_ascii_case("application/json"));
     if !is_json {
-        let text = format!("Content-Type: must be 'application/json', got '{content_type}'");
-        return Err(Failure::invalid(text).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
+        let reason = format!("must be 'application/json', got '{content_type}'");
+        return Err(Failure::invalid("Content-Type", reason)
+            .with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
     }
     Ok(())
 }
@@ -80,10 +82,9 @@ fn parse_json<T: DeserializeOwned>(body: &[u8], memory: &RequestMemory) -> Resul
     let budget = Cell::new(decoded_size::budget(length));
     let mut body = serde_json::Deserializer::from_slice(body);
     let parsed = serde_path_to_error::deserialize(Metered::new(&mut body, &budget));
-    let Object(value) = parsed.map_err(|error| {
-        Failure::invalid_body(error_with_path(&error.path().to_string(), error.inner()))
-    })?;
-    body.end().map_err(|error| Failure::invalid(format!("invalid request body: {error}")))?;
+    let Object(value) =
+        parsed.map_err(|error| error_with_path(&error.path().to_string(), error.inner()))?;
+    body.end().map_err(|error| Failure::malformed(format!("invalid request body: {error}")))?;
     memory.set_decoded(length, decoded_size::budget(length) - budget.get());
     Ok(value)
 }
@@ -110,7 +111,7 @@ pub(crate) fn read_body(
     Box::pin(async move {
         let read = read_untimed(body, bytes_max, memory, BUDGET_WAIT);
         tokio::time::timeout(BODY_TIMEOUT, read).await.map_err(|_| {
-            Failure::invalid(format!("request body not received within {BODY_TIMEOUT:?}"))
+            Failure::malformed(format!("request body not received within {BODY_TIMEOUT:?}"))
         })?
     })
 }
@@ -127,11 +128,11 @@ pub(crate) async fn read_untimed(
     let mut chunks = body.into_data_stream();
     let mut bytes = Vec::new();
     while let Some(chunk) = chunks.next().await {
-        let chunk = chunk.map_err(|_| Failure::invalid("the request body is incomplete"))?;
+        let chunk = chunk.map_err(|_| Failure::malformed("the request body is incomplete"))?;
         let length = bytes.len() + chunk.len();
         if length > bytes_max {
             let text = format!("request body exceeds {bytes_max} bytes");
-            return Err(Failure::invalid(text).with_status(StatusCode::PAYLOAD_TOO_LARGE));
+            return Err(Failure::malformed(text).with_status(StatusCode::PAYLOAD_TOO_LARGE));
         }
         if length > bytes.capacity() {
             let assumed =
@@ -156,7 +157,7 @@ impl<T: DeserializeOwned + Send> FromRequestParts<Rest> for Path<T> {
         let parsed = axum::extract::Path::from_request_parts(parts, rest).await;
         parsed
             .map(|axum::extract::Path(value)| Self(value))
-            .map_err(|error| Failure::invalid(error.body_text()))
+            .map_err(|error| Failure::malformed(error.body_text()))
     }
 }
 
@@ -191,24 +192,24 @@ impl QueryString {
     /// Parses the parameters of `T`, and leaves the others.
     pub fn take<T: QueryParams>(&mut self) -> Result<T, Failure> {
         self.taken.extend(T::NAMES);
-        self.parse_where(|name| T::NAMES.contains(&name)).map_err(Failure::invalid_body)
+        Ok(self.parse_where(|name| T::NAMES.contains(&name))?)
     }
 
     /// Parses all remaining parameters.
     pub fn parse<T: DeserializeOwned>(self) -> Result<T, Failure> {
-        self.parse_where(|name| !self.taken.contains(&name)).map_err(|mut text| {
+        self.parse_where(|name| !self.taken.contains(&name)).map_err(|mut invalid| {
             // Complete the list of expected names.
-            if text.contains("unknown field") {
-                text = format!("{text}, `{}`", self.taken.join("`, `"));
+            if invalid.reason.starts_with("unknown field") {
+                invalid.reason += &format!(", `{}`", self.taken.join("`, `"));
             }
-            Failure::invalid_body(text)
+            invalid.into()
         })
     }
 
     fn parse_where<T: DeserializeOwned>(
         &self,
         has_name: impl Fn(&str) -> bool,
-    ) -> Result<T, String> {
+    ) -> Result<T, Invalid> {
         let pairs = self.uri.query().unwrap_or_default().split('&').filter(|pair| {
             form_urlencoded::parse(pair.as_bytes()).next().is_some_and(|(name, _)| has_name(&name))
         });
@@ -219,25 +220,19 @@ impl QueryString {
     }
 }
 
-fn error_with_path(path: &str, error: &impl ToString) -> String {
+fn error_with_path(path: &str, error: &impl ToString) -> Invalid {
     let text = error.to_string();
     let is_root = matches!(path, "." | "?");
-    if let Some((name, _)) =
-        text.strip_prefix("missing field `").and_then(|rest| rest.split_once('`'))
-    {
-        return if is_root {
-            format!("{name}: is missing")
-        } else {
-            format!("{path}.{name}: is missing")
-        };
-    }
-    match is_root {
-        true => text,
+    let missing = text.strip_prefix("missing field `").and_then(|rest| rest.split_once('`'));
+    match (missing, is_root) {
+        (Some((name, _)), true) => Invalid::verbatim(name, "is missing"),
+        (Some((name, _)), false) => Invalid::verbatim(format!("{path}.{name}"), "is missing"),
+        (None, true) => Invalid::without_field(text),
         // The path locates the error, so drop the line and column.
-        false => format!(
-            "{path}: {}",
-            explain_error(text.split_once(" at line ").map_or(&*text, |(message, _)| message))
-        ),
+        (None, false) => {
+            let reason = text.split_once(" at line ").map_or(&*text, |(reason, _)| reason);
+            Invalid::verbatim(path, explain_error(reason))
+        }
     }
 }
 

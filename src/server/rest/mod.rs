@@ -168,7 +168,7 @@ async fn method_not_allowed(method: Method, uri: Uri) -> Failure {
         true => format!("to cancel, send POST {path}/cancel"),
         false => "the Allow header lists the supported methods".to_owned(),
     };
-    Failure::invalid(format!("{path} does not support {method}; {fix}"))
+    Failure::malformed(format!("{path} does not support {method}; {fix}"))
         .with_status(StatusCode::METHOD_NOT_ALLOWED)
 }
 

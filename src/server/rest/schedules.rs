@@ -43,7 +43,10 @@ async fn put_schedule(
     Path(name): Path<String>,
     Json(schedule): Json<NewSchedule>,
 ) -> Result<Response, Failure> {
-    let result = ScheduleStored::from(caller.call(schedule.into_message(name)?).await?);
+    // The protobuf request has a schedule's workflow as its callback.
+    let target = if schedule.workflow.is_some() { "workflow.name" } else { "callback" };
+    let response = caller.call(schedule.into_message(name)?).await;
+    let result = ScheduleStored::from(response.map_err(|error| error.rename("callback", target))?);
     Ok(stored(result.change == ScheduleChange::Created, &result))
 }
 

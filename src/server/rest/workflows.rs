@@ -43,7 +43,7 @@ async fn put_workflow(
     let request = proto::PutWorkflowRequest {
         name: path.name,
         text: String::from_utf8(body.to_vec())
-            .map_err(|_| Failure::invalid("definition: must be valid UTF-8"))?,
+            .map_err(|_| Failure::invalid("definition", "must be valid UTF-8"))?,
         validate_only: query.validate_only,
         secret: header(&headers, "boomerang-secret")?.to_owned(),
     };

@@ -39,7 +39,7 @@ pub(super) fn decode(
             let outline = decoded_size::envelope_outline(frame).map_err(malformed)?;
             let response = match &outline.payload {
                 Some(request) => {
-                    Box::new(api::rejection(request, Problem::invalid(error.to_string())))
+                    Box::new(api::rejection(request, Problem::malformed(error.to_string())))
                 }
                 None => malformed_request(error.to_string()),
             };
@@ -75,7 +75,7 @@ pub(super) fn handle<'a>(
         respond(response);
     };
     let response = match payload {
-        None => api::malformed_request(Problem::invalid("the envelope holds no request")),
+        None => api::malformed_request(Problem::malformed("the envelope holds no request")),
         Some(Payload::AuthHandshake(handshake)) => {
             return Some(Box::pin(async move {
                 let options =

@@ -423,7 +423,7 @@ async fn read_loop(
 }
 
 fn malformed_request(text: impl Into<String>) -> Box<Payload> {
-    Box::new(api::malformed_request(Problem::invalid(text)))
+    Box::new(api::malformed_request(Problem::malformed(text)))
 }
 
 /// The error message for an oversized frame. `None` for I/O errors, where the client is gone.

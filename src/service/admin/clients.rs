@@ -62,7 +62,8 @@ pub(crate) async fn register(
         ([], false) => Grants::one(Role::Producer, session.caller.owner.namespace),
         (_, true) => {
             return Err(Problem::invalid(
-                "is_admin: cannot be combined with roles; add 'admin@*' to roles instead",
+                "is_admin",
+                "cannot be combined with roles; add 'admin@*' to roles instead",
             ));
         }
         (roles, false) => parse_grants(&service.node, session, roles)?,
@@ -177,7 +178,7 @@ pub(crate) async fn log_out(
 ) -> Result<LogOutResponse, Problem> {
     if request.began_ms == 0 || request.began_ms > service.node.clock.real_ms() + CLOCK_SKEW_MS_MAX
     {
-        return Err(Problem::invalid("began_ms: must be nonzero and not in the future"));
+        return Err(Problem::invalid("began_ms", "must be nonzero and not in the future"));
     }
     service.node.throttle.admit(&session.caller, "logouts", service.node.clock.real_ms())?;
     let request = Request::LogOut(session.caller.owner.client, request.began_ms, request.login_id);

@@ -83,7 +83,7 @@ fn parse_group(node: &Node, number: u32) -> Result<GroupId, Invalid> {
     group.ok_or_else(|| {
         // Group 0 is the system shard, which always exists, so `number` is at least 1.
         let shard = number - 1;
-        Invalid::new(format!("group: there is no group {number} (shard {shard})"))
+        Invalid::new("group", format!("there is no group {number} (shard {shard})"))
     })
 }
 
@@ -93,7 +93,7 @@ async fn handle(
     request: ClusterRequest,
 ) -> Result<Option<Body>, Problem> {
     match request.action {
-        None => Err(Invalid::new("action: is required").into()),
+        None => Err(Invalid::new("action", "is required").into()),
         Some(Action::Nodes(_)) => Ok(Some(Body::Nodes(nodes(service)))),
         Some(Action::Groups(_)) => Ok(Some(Body::Groups(groups(service)))),
         Some(Action::Settings(_)) => Ok(Some(Body::Settings(settings(service)))),
@@ -124,7 +124,7 @@ async fn handle(
             let shard =
                 shard.filter(|shard| group_exists(&service.node, GroupId::of_shard(*shard)));
             let shard = shard.ok_or_else(|| {
-                Invalid::new(format!("shard: there is no shard {}", params.shard))
+                Invalid::new("shard", format!("there is no shard {}", params.shard))
             })?;
             let group = GroupId::of_shard(shard);
             if !is_placement_applied(&service.node, group) {
@@ -204,7 +204,7 @@ async fn transfer_leaders(
     require_node(&service.node, node_id)?;
     let result = avoid_leadership(&service.node.cluster, node_id, !undo).await;
     result.map_err(|error| match error {
-        AvoidLeadershipError::Rejected(reason) => Problem::invalid(reason),
+        AvoidLeadershipError::Rejected(reason) => Problem::malformed(reason),
         AvoidLeadershipError::Unreachable(_) => Problem::maybe_done(error.to_string()),
     })?;
     let action = if undo { "node.undo_transfer_leaders" } else { "node.transfer_leaders" };
@@ -244,19 +244,20 @@ async fn rebalance(node: &Node, session: &Session, shards: u32) -> Result<(), Pr
     let current_shards = owners.slot_map().shards;
     let shards = u16::try_from(shards).ok().filter(|shards| (1..=SHARDS_MAX).contains(shards));
     let shards = shards
-        .ok_or_else(|| Invalid::new(format!("shards: must be between 1 and {SHARDS_MAX}")))?;
+        .ok_or_else(|| Invalid::new("shards", format!("must be between 1 and {SHARDS_MAX}")))?;
     if shards < current_shards {
-        return Err(Invalid::new(format!(
-            "shards: the cluster has {current_shards}, and the count cannot be reduced"
-        ))
+        return Err(Invalid::new(
+            "shards",
+            format!("the cluster has {current_shards}, and the count cannot be reduced"),
+        )
         .into());
     }
     if shards > current_shards.saturating_mul(GROWTH_FACTOR_MAX) {
-        let text = format!(
-            "shards: the cluster has {current_shards} and can grow by at most a factor of \
+        let reason = format!(
+            "the cluster has {current_shards} and can grow by at most a factor of \
              {GROWTH_FACTOR_MAX} at a time, because even idle shards use resources on every node"
         );
-        return Err(Invalid::new(text).into());
+        return Err(Invalid::new("shards", reason).into());
     }
     let change = AdminAction::SetShardCount(shards, owners.initial_shards());
     administer(

@@ -33,19 +33,22 @@ pub(crate) async fn create(
     let node = &service.node;
     let CreateApiKeyRequest { client_id, label, valid_for_ms, replaces, overlap_ms } = request;
     if label.len() > LABEL_BYTES_MAX {
-        return Err(Invalid::new(format!("label: must be at most {LABEL_BYTES_MAX} bytes")).into());
+        return Err(
+            Invalid::new("label", format!("must be at most {LABEL_BYTES_MAX} bytes")).into()
+        );
     }
     let now_ms = node.clock.real_ms();
     let new = new_key();
     let (client, label, replaces, note) = if replaces.is_empty() {
         if overlap_ms > 0 {
-            return Err(Invalid::new("overlap_ms: is only allowed with replaces").into());
+            return Err(Invalid::new("overlap_ms", "is only allowed with replaces").into());
         }
         (client_id.parse()?, label, None, new.key_id.clone())
     } else {
         if !client_id.is_empty() || !label.is_empty() {
             return Err(Invalid::new(
-                "replaces: omit client_id and label; the new key inherits them from the old one",
+                "replaces",
+                "omit the client and the label; the new key inherits them from the old one",
             )
             .into());
         }

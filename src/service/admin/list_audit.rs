@@ -37,7 +37,7 @@ fn read_page(
         "" => u64::MAX,
         token => token
             .parse()
-            .map_err(|_| Problem::invalid("next_token: must come from a previous page"))?,
+            .map_err(|_| Problem::invalid("next_token", "must come from a previous page"))?,
     };
     let mut entries = Vec::new();
     let mut scanned = 0;

@@ -38,7 +38,7 @@ pub(crate) async fn put(
         request;
     let name: NamespaceName = name.parse()?;
     if note.len() > NOTE_BYTES_MAX {
-        return Err(Invalid::new(format!("note: must be at most {NOTE_BYTES_MAX} bytes")).into());
+        return Err(Invalid::new("note", format!("must be at most {NOTE_BYTES_MAX} bytes")).into());
     }
     let existing = node.directory.namespaces()?;
     // A misspelled name must not look like a successful suspension.
@@ -97,7 +97,7 @@ pub(crate) async fn put(
 }
 
 fn valid_networks(networks: Vec<String>) -> Result<Vec<String>, Invalid> {
-    let invalid = |reason: String| Invalid::new(format!("callback_allow: {reason}"));
+    let invalid = |reason: String| Invalid::new("callback_allow", reason);
     let bytes: usize = networks.iter().map(String::len).sum();
     if networks.len() > NETWORKS_MAX || bytes > NETWORKS_BYTES_MAX {
         return Err(invalid(format!(

@@ -38,7 +38,7 @@ pub(crate) async fn put(
     let node = &service.node;
     let PutQuotaRequest { client_id, namespace, quota } = request;
     let quota = quota.ok_or_else(|| {
-        Invalid::new("quota: is required; send an empty quota to remove all limits")
+        Invalid::new("quota", "is required; send an empty quota to remove all limits")
     })?;
     let quota = quota_from_proto(quota);
     let namespace = match namespace.as_str() {
@@ -61,7 +61,7 @@ pub(crate) async fn put(
             Owner::whole_namespace(namespace)
         }
         _ if quota.clients.is_some() => {
-            return Err(Problem::invalid("clients: applies only to the quota of a namespace"));
+            return Err(Problem::invalid("clients", "applies only to the quota of a namespace"));
         }
         name => {
             let client: ClientId = name.parse()?;

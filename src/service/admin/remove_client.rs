@@ -79,16 +79,16 @@ pub(crate) async fn remove(
     let node = &service.node;
     let client: ClientId = request.client_id.parse()?;
     if client.as_str() == ClientId::ADMIN {
-        return Err(Problem::invalid("client_id: 'admin' cannot be removed"));
+        return Err(Problem::invalid("client_id", "'admin' cannot be removed"));
     }
     let tasks = Tasks::try_from(request.tasks)
-        .map_err(|_| Problem::invalid("tasks: must be REJECT, KEEP or CANCEL"))?;
+        .map_err(|_| Problem::invalid("tasks", "must be REJECT, KEEP or CANCEL"))?;
     let row = client_in_scope(node, session, &client)?;
     let number = row.number;
     if tasks == Tasks::Cancel && number == session.caller.owner.client {
-        let text = "tasks: a client that removes itself cannot cancel its tasks, because it first \
+        let reason = "a client that removes itself cannot cancel its tasks, because it first \
                     loses its roles; keep them, or ask another administrator";
-        return Err(Problem::invalid(text));
+        return Err(Problem::invalid("tasks", reason));
     }
     if tasks == Tasks::Cancel && row.grants != row.grants.without_roles() {
         revoke_roles(node, session, client.clone(), row).await?;

@@ -48,7 +48,7 @@ pub(super) async fn resume(
 ) -> Result<DeliveryResumed, Problem> {
     let (action, name) = match overdue {
         Overdue::Unspecified => {
-            return Err(Problem::invalid("overdue: must be FIRE, SKIP or DEAD_LETTER"));
+            return Err(Problem::invalid("overdue", "must be FIRE, SKIP or DEAD_LETTER"));
         }
         Overdue::Fire => (OverdueAction::Fire, "fire"),
         Overdue::Skip => (OverdueAction::Skip, "skip"),

@@ -87,7 +87,7 @@ impl BackupService {
                 Some(Step::Begin(_)) => response.snapshot = Some(self.begin(caller).await?),
                 Some(Step::Read(read)) => response.page = Some(self.read(read).await?),
                 Some(Step::End(end)) => self.end(caller, end).await,
-                None => return Err(Problem::invalid("step: set one of begin, read and end")),
+                None => return Err(Problem::invalid("step", "set one of begin, read and end")),
             }
             Ok(response)
         })
@@ -96,7 +96,7 @@ impl BackupService {
     async fn begin(&self, caller: Option<&Caller>) -> Result<BackupSnapshot, Problem> {
         // A restore would put the virtual timestamps into a node that runs on real time.
         if self.participant.node.virtual_time.is_some() {
-            return Err(Problem::invalid("a node with --virtual-clock cannot be backed up"));
+            return Err(Problem::malformed("a node with --virtual-clock cannot be backed up"));
         }
         let permit = self.backup_permits.clone().try_acquire_owned().map_err(|_| {
             let text = format!(

@@ -73,7 +73,7 @@ impl Participant {
     ) -> BoxFuture<'_, Result<BackupStepResponse, Problem>> {
         Box::pin(async move {
             let id = request.snapshot_id;
-            match request.step.ok_or_else(|| Problem::invalid("step: is missing"))? {
+            match request.step.ok_or_else(|| Problem::invalid("step", "is missing"))? {
                 Step::Probe(drain) => {
                     drain_all(&self.node, &drain.groups, deadline_of(&drain)).await?;
                 }
@@ -141,7 +141,7 @@ impl Participant {
         let (mut from, until) = Key::group_range(group);
         if !read.after.is_empty() {
             if !read.after.starts_with(from.as_ref()) {
-                return Err(Problem::invalid(format!("after: not a cursor of shard {group}")));
+                return Err(Problem::invalid("after", format!("not a cursor of shard {group}")));
             }
             from = Key::from_stored(read.after.to_vec()).join(&[0]);
         }
@@ -163,7 +163,7 @@ impl Participant {
 }
 
 pub(super) fn unknown_group(group: u32) -> Problem {
-    Problem::invalid(format!("group: {group} is not in the snapshot"))
+    Problem::invalid("group", format!("{group} is not in the snapshot"))
 }
 
 fn parse_group(group: u32) -> Result<GroupId, Problem> {

@@ -108,7 +108,7 @@ pub(crate) fn find_change(
     let hex = |digits| u64::from_str_radix(digits, 16).ok();
     let parts = id.split_once('-').and_then(|(client, number)| hex(client).zip(hex(number)));
     let (client, number) =
-        parts.ok_or_else(|| Problem::invalid("id: not a valid bulk change ID"))?;
+        parts.ok_or_else(|| Problem::invalid("id", "not a valid bulk change ID"))?;
     let owner = Owner { client: ClientNumber(client), ..session.caller.owner };
     if !session.caller.access_scope(permission).contains(owner) {
         return Err(not_found(owner, number));

@@ -70,7 +70,8 @@ fn build_spec(
         Action::Retry => BulkAction::Retry,
         Action::Unspecified => {
             return Err(Problem::invalid(
-                "action: must be CANCEL, PAUSE, RESUME, TRIGGER or RETRY",
+                "action",
+                "must be CANCEL, PAUSE, RESUME, TRIGGER or RETRY",
             ));
         }
     };
@@ -79,7 +80,7 @@ fn build_spec(
         None => (BulkResource::Tasks, builder.tasks(ListTasksRequest::default())?),
         Some(Filter::Tasks(filter)) => (BulkResource::Tasks, builder.tasks(filter)?),
         Some(_) if !matches!(action, BulkAction::Cancel | BulkAction::Retry) => {
-            return Err(Problem::invalid("action: must be CANCEL or RETRY for jobs and runs"));
+            return Err(Problem::invalid("action", "must be CANCEL or RETRY for jobs and runs"));
         }
         Some(Filter::Jobs(filter)) => (BulkResource::Jobs, builder.jobs(filter)?),
         Some(Filter::Runs(filter)) => (BulkResource::Runs, builder.runs(filter)?),
@@ -165,13 +166,15 @@ impl FilterBuilder<'_> {
 
     fn check_size(&self, bytes: usize, item: &str) -> Result<(), Problem> {
         match bytes {
-            0 if !self.all => {
-                Err(Problem::invalid(format!("filter: is empty; set 'all' to change every {item}")))
-            }
+            0 if !self.all => Err(Problem::invalid(
+                "filter",
+                format!("is empty; set 'all' to change every {item}"),
+            )),
             ..=FILTER_BYTES_MAX => Ok(()),
-            _ => Err(Problem::invalid(format!(
-                "filter: {bytes} bytes, the limit is {FILTER_BYTES_MAX}"
-            ))),
+            _ => Err(Problem::invalid(
+                "filter",
+                format!("{bytes} bytes, the limit is {FILTER_BYTES_MAX}"),
+            )),
         }
     }
 
@@ -185,10 +188,12 @@ impl FilterBuilder<'_> {
     fn check_finished(&self, finished: Option<bool>) -> Result<(), Problem> {
         match (self.action == BulkAction::Retry, finished) {
             (true, Some(false)) => Err(Problem::invalid(
-                "filter.finished: a retry without 'state' applies only to failed items; omit it",
+                "filter.finished",
+                "a retry without 'state' applies only to failed items; omit it",
             )),
             (false, Some(true)) => Err(Problem::invalid(
-                "filter.finished: this action applies only to unfinished items; omit it",
+                "filter.finished",
+                "this action applies only to unfinished items; omit it",
             )),
             _ => Ok(()),
         }
@@ -208,8 +213,5 @@ impl FilterBuilder<'_> {
 
 /// Prefixes the field name in a list request's validation error.
 fn in_filter(problem: Problem) -> Problem {
-    match problem.code {
-        Code::InvalidRequest => Problem::invalid(format!("filter.{}", problem.text)),
-        _ => problem,
-    }
+    problem.map_invalid(|invalid| invalid.within("filter"))
 }

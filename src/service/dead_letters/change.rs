@@ -146,7 +146,7 @@ pub(crate) fn validate(
 ) -> Result<(), Problem> {
     if let Some(payload) = &request.payload {
         if request.dead_letter_ids.len() != 1 {
-            return Err(Problem::invalid("payload: requires exactly one dead letter ID"));
+            return Err(Problem::invalid("payload", "requires exactly one dead letter ID"));
         }
         node.config.limits.for_client(session.limits).check_payload(payload.len())?;
     }
@@ -185,7 +185,8 @@ async fn reserve_quota_for_edit(
     }
     if has_job_payload(row.headers.as_deref()) {
         return Err(Problem::invalid(
-            "payload: the dead letter holds a job, which cannot be edited; submit a new job",
+            "payload",
+            "the dead letter holds a job, which cannot be edited; submit a new job",
         ));
     }
     let callback = Some(&row.policy.callback);

@@ -105,8 +105,8 @@ async fn select(
 ) -> Result<(Vec<DeadLetterId>, String), Problem> {
     let count = selector.dead_letter_ids.len();
     if count > IDS_MAX {
-        let text = format!("dead_letter_ids: {count} IDs given, the limit is {IDS_MAX}");
-        return Err(Problem::invalid(text));
+        let reason = format!("{count} IDs given, the limit is {IDS_MAX}");
+        return Err(Problem::invalid("dead_letter_ids", reason));
     }
     if count > 0 {
         let ids = selector.dead_letter_ids.iter().map(|id| id.parse());
@@ -115,7 +115,8 @@ async fn select(
     if !selector.all && selector.filter.as_ref().is_none_or(|filter| *filter == Default::default())
     {
         return Err(Problem::invalid(
-            "all: is required to select every dead letter; otherwise give IDs or a filter",
+            "all",
+            "is required to select every dead letter; otherwise give IDs or a filter",
         ));
     }
     if selector.next_token.is_empty() {

@@ -59,11 +59,11 @@ pub(crate) fn limits_from(settings: FeedSettings) -> Result<Option<FeedLimits>, 
         return Ok(None);
     }
     if !(RETENTION_MS_MIN..=RETENTION_MS_MAX).contains(&retention_ms) {
-        return Err(Invalid::new("history_feed.retention: must be from 1s to 365d"));
+        return Err(Invalid::new("history_feed.retention", "must be from 1s to 365d"));
     }
     if (1..SIZE_LIMIT_MIN).contains(&max_bytes) {
-        let text = format!("history_feed.max_bytes: must be at least {SIZE_LIMIT_MIN}");
-        return Err(Invalid::new(text));
+        let reason = format!("must be at least {SIZE_LIMIT_MIN}");
+        return Err(Invalid::new("history_feed.max_bytes", reason));
     }
     let bytes_max = if max_bytes == 0 { SIZE_LIMIT_DEFAULT } else { max_bytes };
     Ok(Some(FeedLimits { retention_ms, bytes_max }))
@@ -137,7 +137,7 @@ pub(crate) async fn read(
     let limit = match request.limit {
         0 => PAGE_RECORDS_MAX,
         1..=PAGE_RECORDS_MAX => request.limit,
-        _ => return Err(Problem::invalid(format!("limit: must be at most {PAGE_RECORDS_MAX}"))),
+        _ => return Err(Problem::invalid("limit", format!("must be at most {PAGE_RECORDS_MAX}"))),
     };
     // The cursor can have more shards than this node knows of yet. They are passed on unchanged.
     let mut cursors = decode_cursor(&request.cursor, namespace)?;
@@ -266,7 +266,8 @@ fn decode_cursor(text: &str, namespace: NamespaceId) -> Result<Vec<Cursor>, Prob
     match decoded {
         Some((id, shards)) if id == namespace && shards.len() <= shards_max => Ok(shards),
         _ => Err(Problem::invalid(
-            "cursor: must come from an earlier read of this namespace's history feed",
+            "cursor",
+            "must come from an earlier read of this namespace's history feed",
         )),
     }
 }

@@ -28,7 +28,7 @@ pub(crate) async fn handle(
     request: ShardFeedRequest,
 ) -> Result<ShardFeedResponse, Problem> {
     let group = u16::try_from(request.group).ok().filter(|group| (1..=SHARDS_MAX).contains(group));
-    let group = GroupId(group.ok_or_else(|| Problem::invalid("group: must be a data shard"))?);
+    let group = GroupId(group.ok_or_else(|| Problem::invalid("group", "must be a data shard"))?);
     if !request.settings.is_empty() {
         let configure = FeedRequest::Configure(codec::decode(&request.settings)?);
         let proposal = Proposal::Plain(Request::Feed(Box::new(configure)));

@@ -54,7 +54,7 @@ pub(crate) async fn put(
 ) -> Result<PutQueueKeyResponse, Problem> {
     let queue = find_queue(&service.node, session, &request.name, &request.key).await?;
     let number = partition_of_key(&request.key, queue.settings.partitions)
-        .ok_or_else(|| Problem::invalid("key: must not be empty"))?;
+        .ok_or_else(|| Problem::invalid("key", "must not be empty"))?;
     let key = queue.call(&service.node, session, number, Action::PutKey(request)).await?.keys.pop();
     Ok(PutQueueKeyResponse { key, ..Default::default() })
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use boomerang_core::{
-    AccessScope, Due, Headers, JobState, Owner, Permission, QuotaResource, TaskId,
+    AccessScope, Due, Headers, Invalid, JobState, Owner, Permission, QuotaResource, TaskId,
 };
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::job_steps::Suspension;
@@ -118,10 +118,10 @@ async fn validate_update(
         request;
     let id = job_id(&id)?;
     if delay_ms.is_some() && due_ms.is_some() {
-        return Err(Problem::invalid("due_ms: set either due_ms or delay_ms, not both"));
+        return Err(Invalid::among(&["delay_ms", "due_ms"], "only one of them can be given").into());
     }
     if payload.is_none() && !content_type.is_empty() {
-        return Err(Problem::invalid("content_type: is allowed only with a new payload"));
+        return Err(Problem::invalid("content_type", "is allowed only with a new payload"));
     }
     let payload_bytes = payload.as_ref().map_or(0, |payload| payload.len());
     node.config.limits.for_client(session.limits).check_payload(payload_bytes)?;
@@ -133,7 +133,11 @@ async fn validate_update(
         priority: None,
     };
     if change == JobChange::default() && priority.is_none() {
-        return Err(Problem::invalid("due_ms, delay_ms, payload, priority: set at least one"));
+        return Err(Invalid::among(
+            &["due_ms", "delay_ms", "payload", "priority"],
+            "set at least one",
+        )
+        .into());
     }
     let permission = session.caller.permission_to_change(change.payload.is_some())?;
     let access_scope = session.caller.access_scope(permission);

@@ -54,17 +54,17 @@ pub(crate) fn job_from_proto(
         check_field_size(field, value.len(), KEY_BYTES_MAX)?;
     }
     if key.chars().any(char::is_control) {
-        return Err(Problem::invalid("key: contains control characters"));
+        return Err(Problem::invalid("key", "contains control characters"));
     }
     if queue.partitions > 1
         && !key.is_empty()
         && !concurrency_key.is_empty()
         && key != concurrency_key
     {
-        let text = "key: must equal concurrency_key in a queue with several partitions, because \
+        let reason = "must equal concurrency_key in a queue with several partitions, because \
                     each of them selects the job's partition. Omit one of them, or use a queue \
                     with one partition.";
-        return Err(Problem::invalid(text));
+        return Err(Problem::invalid("key", reason));
     }
     let on_conflict = common::on_conflict(job.on_conflict, &key)?;
     let resources = resources_from_proto(job.resources)?;
@@ -73,15 +73,16 @@ pub(crate) fn job_from_proto(
     }
     if queue.ordered && queue.partitions > 1 && concurrency_key.is_empty() {
         return Err(Problem::invalid(
-            "concurrency_key: is required in an ordered queue with several partitions, because \
-             only the jobs of one partition have an order",
+            "concurrency_key",
+            "is required in an ordered queue with several partitions, because only the jobs of one \
+             partition have an order",
         ));
     }
     let lease_ms = if job.lease_ms == 0 { queue.lease_ms } else { job.lease_ms };
     QueueSettings::check_lease(lease_ms)?;
     for (field, value) in [("timeout_ms", timeout_ms), ("expires_after_ms", expires_after_ms)] {
         if value > TIMEOUT_MS_MAX {
-            return Err(Problem::invalid(format!("{field}: must be at most one year")));
+            return Err(Problem::invalid(field, "must be at most one year"));
         }
     }
     let is_command = input.command.is_some() || input.container.is_some();
@@ -136,14 +137,12 @@ pub(super) fn priority_from_proto(queue: &QueueSettings, priority: u32) -> Resul
     }
     u8::try_from(priority).ok().filter(|priority| *priority < queue.priorities).ok_or_else(|| {
         let highest = queue.priorities - 1;
-        Problem::invalid(format!("priority: must be from 0 to {highest} in this queue"))
+        Problem::invalid("priority", format!("must be from 0 to {highest} in this queue"))
     })
 }
 
 pub(super) fn ordered_conflict(field: &str) -> Problem {
-    Problem::invalid(format!(
-        "{field}: is not allowed in an ordered queue, because it would change the order"
-    ))
+    Problem::invalid(field, "is not allowed in an ordered queue, because it would change the order")
 }
 
 /// Converts a job for a response. Includes only the latest attempt, without its result, stack and
@@ -219,13 +218,13 @@ fn check_input(input: &proto::JobInput) -> Result<(), Invalid> {
     let programs = command.map_or(0, |command| {
         usize::from(!command.argv.is_empty()) + usize::from(!command.shell.is_empty())
     });
-    let reason = match &input.container {
+    let (field, reason) = match &input.container {
         _ if !input.handler.is_empty() && (command.is_some() || input.container.is_some()) => {
-            "handler: cannot be combined with command or container"
+            ("handler", "cannot be combined with command or container")
         }
-        _ if programs > 1 => "command: set either argv or shell, not both",
-        None if command.is_some() && programs == 0 => "command: requires argv or shell",
-        Some(container) if container.image.is_empty() => "container.image: must not be empty",
+        _ if programs > 1 => ("command", "set either argv or shell, not both"),
+        None if command.is_some() && programs == 0 => ("command", "requires argv or shell"),
+        Some(container) if container.image.is_empty() => ("container.image", "must not be empty"),
         _ => {
             return check_field_size(
                 "command",
@@ -234,7 +233,7 @@ fn check_input(input: &proto::JobInput) -> Result<(), Invalid> {
             );
         }
     };
-    Err(Invalid::new(reason))
+    Err(Invalid::new(field, reason))
 }
 
 /// The state that clients see. A job becomes due without a write, so the states of a waiting

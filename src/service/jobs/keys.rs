@@ -37,7 +37,7 @@ fn parse(text: &str) -> Result<(QueueName, &str), Problem> {
     let (name, key) = text
         .split_once('/')
         .filter(|(_, key)| !key.is_empty())
-        .ok_or_else(|| Problem::invalid("job_id: a key must have the form key:QUEUE/KEY"))?;
+        .ok_or_else(|| Problem::invalid("job_id", "a key must have the form key:QUEUE/KEY"))?;
     check_field_size("key", key.len(), KEY_BYTES_MAX)?;
     Ok((name.parse()?, key))
 }

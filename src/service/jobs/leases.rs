@@ -84,20 +84,20 @@ fn validate_finish(
         Outcome::Fail => Report::Fail,
         Outcome::Release => Report::Release,
         Outcome::Suspend if request.delay_ms.is_some() => {
-            return Err(Problem::invalid("delay_ms: is not allowed when suspending a job"));
+            return Err(Problem::invalid("delay_ms", "is not allowed when suspending a job"));
         }
         Outcome::Suspend => Report::Suspend,
         Outcome::Unspecified => {
-            return Err(Problem::invalid("outcome: must be COMPLETE, FAIL, RELEASE or SUSPEND"));
+            return Err(Problem::invalid("outcome", "must be COMPLETE, FAIL, RELEASE or SUSPEND"));
         }
     };
     if request.linger_ms > 0 && report != Report::Suspend {
-        return Err(Problem::invalid("linger_ms: is allowed only when suspending a job"));
+        return Err(Problem::invalid("linger_ms", "is allowed only when suspending a job"));
     }
     let linger_ms = request.linger_ms.min(JobSteps::LINGER_MS_MAX);
     let blocks_key = request.scope() == Scope::Key;
     if blocks_key && (report != Report::Release || request.delay_ms.is_none()) {
-        return Err(Problem::invalid("scope: 'key' is allowed only for a release with a delay"));
+        return Err(Problem::invalid("scope", "'key' is allowed only for a release with a delay"));
     }
     let FinishJobRequest {
         job_id, token, result, exit_code, error, log_tail, stack, delay_ms, ..

@@ -98,7 +98,7 @@ pub(super) fn scan(
     mut visit: impl FnMut(Found<'_>) -> Result<bool, Problem>,
 ) -> Result<Option<IndexPosition>, Problem> {
     job::State::try_from(request.state)
-        .map_err(|_| Problem::invalid("state: unknown enum value"))?;
+        .map_err(|_| Problem::invalid("state", "unknown enum value"))?;
     let labels = LabelFilter::parse_all(&request.labels)?;
     let now_ms = node.clock.now_ms();
     let client = (!request.client_id.is_empty())
@@ -210,7 +210,8 @@ fn candidates<'a>(
             }
             if found.len() >= SCANNED_JOBS_MAX {
                 return Err(Problem::invalid(
-                    "idempotency_key: too many jobs have this key; filter by key instead",
+                    "idempotency_key",
+                    "too many jobs have this key; filter by key instead",
                 ));
             }
         }

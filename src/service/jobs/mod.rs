@@ -193,7 +193,10 @@ impl Observer for JobTracker {
 /// Validates a request's `wait_ms` and converts it to a duration.
 pub(crate) fn wait_duration(wait_ms: u64) -> Result<Duration, Invalid> {
     if wait_ms > WAIT_MS_MAX {
-        return Err(Invalid::new(format!("wait_ms: {wait_ms} ms, the limit is {WAIT_MS_MAX} ms")));
+        return Err(Invalid::new(
+            "wait_ms",
+            format!("{wait_ms} ms, the limit is {WAIT_MS_MAX} ms"),
+        ));
     }
     Ok(Duration::from_millis(wait_ms))
 }

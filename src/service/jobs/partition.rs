@@ -103,7 +103,7 @@ pub(crate) async fn handle(
 ) -> Result<PartitionResponse, Problem> {
     let namespace = session.caller.owner.namespace;
     let mut response = PartitionResponse::default();
-    let action = request.action.take().ok_or_else(|| Problem::invalid("action: is required"))?;
+    let action = request.action.take().ok_or_else(|| Problem::invalid("action", "is required"))?;
     match action {
         Action::Put(put) => {
             queues::store(&service.node, namespace, &request.queue.parse()?, &put).await?;

@@ -184,13 +184,13 @@ pub(crate) async fn poll(
     request: PollQueuesRequest,
 ) -> Result<PollQueuesResponse, Problem> {
     if !(1..=QUEUES_MAX).contains(&request.queues.len()) {
-        return Err(Problem::invalid(format!("queues: must contain 1 to {QUEUES_MAX} queues")));
+        return Err(Problem::invalid("queues", format!("must contain 1 to {QUEUES_MAX} queues")));
     }
     if request.slots > SLOTS_MAX {
-        return Err(Problem::invalid(format!(
-            "slots: {}, the limit is {SLOTS_MAX}",
-            request.slots
-        )));
+        return Err(Problem::invalid(
+            "slots",
+            format!("{}, the limit is {SLOTS_MAX}", request.slots),
+        ));
     }
     let queues =
         request.queues.iter().map(|name| name.parse()).collect::<Result<Vec<QueueName>, _>>()?;
@@ -359,9 +359,10 @@ impl ActivePoll {
             }));
         }
         if targets.len() > PARTITIONS_MAX {
-            return Err(Problem::invalid(format!(
-                "queues: have more than {PARTITIONS_MAX} partitions in total; poll fewer queues"
-            )));
+            return Err(Problem::invalid(
+                "queues",
+                format!("have more than {PARTITIONS_MAX} partitions in total; poll fewer queues"),
+            ));
         }
         if let Some(partition) = self.reserved_by {
             match targets.iter().position(|target| target.partition == partition) {

@@ -26,8 +26,7 @@ use crate::routing::calls::read_from_leader;
 use crate::routing::pages::page_bytes;
 
 pub(crate) fn job_id(text: &str) -> Result<TaskId, Problem> {
-    text.parse()
-        .map_err(|Invalid(reason)| Problem::invalid(reason.replacen("task_id", "job_id", 1)))
+    text.parse().map_err(|error: Invalid| error.in_field("job_id").into())
 }
 
 pub(crate) fn lease(session: &Session, id: &str, token: &str) -> Result<Lease, Problem> {

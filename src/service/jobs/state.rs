@@ -77,13 +77,17 @@ pub(crate) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> P
             "the job is waiting for one of its steps; send the signal that it waits for, or change \
              its due time if it has one",
         ),
-        JobRejection::StepLimit(limit, resource) => Problem::invalid(format!(
-            "steps: a job may store at most {limit} {resource}; move some work to child jobs, or \
-             store references to large values"
-        )),
-        JobRejection::SignalLimit(limit, resource) => Problem::invalid(format!(
-            "signal: a job may store at most {limit} {resource}; send fewer or smaller signals"
-        )),
+        JobRejection::StepLimit(limit, resource) => Problem::invalid(
+            "steps",
+            format!(
+                "a job may store at most {limit} {resource}; move some work to child jobs, or \
+                 store references to large values"
+            ),
+        ),
+        JobRejection::SignalLimit(limit, resource) => Problem::invalid(
+            "signal",
+            format!("a job may store at most {limit} {resource}; send fewer or smaller signals"),
+        ),
         JobRejection::Closed => Problem::overloaded(
             "a queue deletion is in progress; nothing was stored, retry the request",
             BUSY_RETRY_AFTER,

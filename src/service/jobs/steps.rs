@@ -127,7 +127,7 @@ fn validate_steps(
     let node = &service.node;
     let lease = lease(session, &request.job_id, &request.token)?;
     if request.steps.is_empty() {
-        return Err(Problem::invalid("steps: must not be empty"));
+        return Err(Problem::invalid("steps", "must not be empty"));
     }
     check_limit("steps", request.steps.len(), JobSteps::COUNT_MAX, "entries")?;
     let has_calls = request.steps.iter().any(|step| step.kind() == job_step::Kind::Call);
@@ -189,7 +189,7 @@ fn check_quota(service: &Service, owner: Owner) -> Result<(), Problem> {
 
 fn check_name(field: &str, name: &str) -> Result<(), Invalid> {
     if name.is_empty() || name.chars().any(char::is_control) {
-        return Err(Invalid::new(format!("{field}: must not be empty or have control characters")));
+        return Err(Invalid::new(field, "must not be empty or have control characters"));
     }
     check_field_size(field, name.len(), NAME_BYTES_MAX)
 }
@@ -240,14 +240,14 @@ fn step_from_proto(
         ("job", job.is_some() || !queue.is_empty(), kind == Kind::Call),
     ] {
         if is_set && !is_allowed {
-            return Err(Problem::invalid(format!("{field}: is not allowed in this kind of step")));
+            return Err(Problem::invalid(field, "is not allowed in this kind of step"));
         }
     }
     if error.is_empty() && (retry.is_some() || !error_type.is_empty()) {
-        return Err(Problem::invalid("error: is required with error_type or retry"));
+        return Err(Problem::invalid("error", "is required with error_type or retry"));
     }
     if !error.is_empty() && !result.is_empty() {
-        return Err(Problem::invalid("result: is not allowed with an error"));
+        return Err(Problem::invalid("result", "is not allowed with an error"));
     }
     let due = node.due(session, delay_ms, due_ms)?;
     let action = match (kind, due, job.zip(parent)) {
@@ -269,10 +269,12 @@ fn step_from_proto(
                 .map_err(|problem| Problem { text: format!("job.{}", problem.text), ..problem })?;
             StepAction::Call(Box::new(call))
         }
-        (Kind::Sleep, ..) => return Err(Problem::invalid("delay_ms: a sleep needs it or due_ms")),
-        (Kind::Call, ..) => return Err(Problem::invalid("job: is required in a call")),
+        (Kind::Sleep, ..) => {
+            return Err(Invalid::among(&["delay_ms", "due_ms"], "a sleep needs one of them").into());
+        }
+        (Kind::Call, ..) => return Err(Problem::invalid("job", "is required in a call")),
         (Kind::Unspecified, ..) => {
-            return Err(Problem::invalid("kind: must be run, sleep, wait or call"));
+            return Err(Problem::invalid("kind", "must be run, sleep, wait or call"));
         }
     };
     Ok(NewStep { name, occurrence: occurrence.max(1), action })
@@ -291,10 +293,11 @@ fn call_from_proto(
         ("dlq", job.dlq.is_some()),
     ] {
         if is_set {
-            return Err(Problem::invalid(format!(
-                "{field}: is not allowed in a child job, which its step identifies and whose \
-                 failure goes to its parent"
-            )));
+            return Err(Problem::invalid(
+                field,
+                "is not allowed in a child job, which its step identifies and whose failure goes \
+                 to its parent",
+            ));
         }
     }
     for (key, value) in parent.spec.tags.labels() {
@@ -316,14 +319,17 @@ fn call_from_proto(
 
     let ancestors = parent.spec.parent.as_ref().map(|call| call.ancestors).unwrap_or_default();
     let ancestors = ancestors.with(parent.order != Order::None).ok_or_else(|| {
-        Problem::invalid(format!("handler: calls may be nested at most {CALL_DEPTH_MAX} deep"))
+        Problem::invalid("handler", format!("calls may be nested at most {CALL_DEPTH_MAX} deep"))
     })?;
     if settings.ordered && ancestors.is_ordered {
-        return Err(Problem::invalid(format!(
-            "queue: the child could wait forever in the ordered queue '{queue}', because an \
-             ancestor holds a place in an ordered queue too; use a queue that is not ordered, or \
-             create a separate job in a step"
-        )));
+        return Err(Problem::invalid(
+            "queue",
+            format!(
+                "the child could wait forever in the ordered queue '{queue}', because an ancestor \
+                 holds a place in an ordered queue too; use a queue that is not ordered, or create \
+                 a separate job in a step"
+            ),
+        ));
     }
     let place = (settings.ordered && child.due_ms == 0 && child.delay_ms == 0)
         .then(|| short_hash(&format!("{queue}/{}", child.spec.concurrency_key)));
@@ -383,7 +389,7 @@ pub(crate) async fn list(
     let first = match request.next_token.as_str() {
         "" => 0,
         token => {
-            token.parse().map_err(|_| Problem::invalid("next_token: is not from this list"))?
+            token.parse().map_err(|_| Problem::invalid("next_token", "is not from this list"))?
         }
     };
     let group = node.group_of(id);

@@ -150,14 +150,15 @@ pub(crate) async fn submit(
     let task = origin.map(|origin| origin.task);
     if task.is_none() && jobs.iter().any(|job| is_task_key(&job.idempotency_key)) {
         return Err(Problem::invalid(
-            "idempotency_key: the form UUID/NUMBER/NUMBER is reserved for tasks; add a prefix",
+            "idempotency_key",
+            "the form UUID/NUMBER/NUMBER is reserved for tasks; add a prefix",
         ));
     }
     if !(1..=BATCH_TASKS_MAX).contains(&jobs.len()) {
-        return Err(Problem::invalid(format!(
-            "jobs: must contain 1 to {BATCH_TASKS_MAX} jobs, got {}",
-            jobs.len()
-        )));
+        return Err(Problem::invalid(
+            "jobs",
+            format!("must contain 1 to {BATCH_TASKS_MAX} jobs, got {}", jobs.len()),
+        ));
     }
     // A cancellation task gives up if the queue is missing and cannot be created. This node's
     // replica may lag, so catch up before concluding that the queue is missing.

@@ -157,21 +157,21 @@ fn profile_from_proto(profile: proto::WorkerProfile) -> Result<WorkerProfile, Pr
     for (field, text) in [("version", &version), ("host", &host)] {
         check_field_size(field, text.len(), TEXT_BYTES_MAX)?;
         if text.contains(char::is_control) {
-            return Err(Problem::invalid(format!("{field}: contains control characters")));
+            return Err(Problem::invalid(field, "contains control characters"));
         }
     }
     if queues.len() > QUEUES_MAX {
-        return Err(Problem::invalid(format!(
-            "queues: {} entries, the limit is {QUEUES_MAX}",
-            queues.len()
-        )));
+        return Err(Problem::invalid(
+            "queues",
+            format!("{} entries, the limit is {QUEUES_MAX}", queues.len()),
+        ));
     }
     let handlers_bytes = handlers.iter().map(|name| name.len() + 8).sum();
     check_field_size("handlers", handlers_bytes, HANDLERS_BYTES_MAX)?;
     let heartbeat_interval_ms = match heartbeat_interval_ms {
         0 => 10_000,
         100..=600_000 => heartbeat_interval_ms,
-        _ => return Err(Problem::invalid("heartbeat_interval_ms: must be from 100 to 600000")),
+        _ => return Err(Problem::invalid("heartbeat_interval_ms", "must be from 100 to 600000")),
     };
     let queues = queues.iter().map(|name| name.parse()).collect::<Result<_, _>>()?;
     Ok(WorkerProfile {

@@ -273,7 +273,7 @@ impl Node {
                 limits.check_due(due_ms, self.clock.now_ms())?;
                 Ok(Some(Due::At(due_ms)))
             }
-            _ => Err(Invalid::new("due_ms: cannot be given together with delay_ms").into()),
+            _ => Err(Invalid::new("due_ms", "cannot be given together with a delay").into()),
         }
     }
 }

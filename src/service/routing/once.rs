@@ -61,7 +61,7 @@ pub fn with_request_id(
     };
     let Some((object, part)) = subject else { return Ok(session) };
     if id.is_empty() {
-        return Err(Problem::invalid("request ID: must not be empty"));
+        return Err(Problem::malformed("request ID: must not be empty"));
     }
     check_field_size("request ID", id.len(), ID_BYTES_MAX)?;
     let name = operation(request).map_or("", |operation| operation.message);
@@ -176,7 +176,7 @@ pub(crate) async fn record_outcome(
 ) -> Result<RecordOutcomeResponse, Problem> {
     let group = u16::try_from(request.group).ok().filter(|group| *group <= SHARDS_MAX);
     let (Some(group), Ok(id)) = (group, request.request_id[..].try_into()) else {
-        return Err(Problem::invalid("the request to record an outcome is malformed"));
+        return Err(Problem::malformed("the request to record an outcome is malformed"));
     };
     let end = Proposal::Plain(Request::EndRequest(IdempotencyHash(id), request.response));
     node.propose(session, GroupId(group), end).await.await?;

@@ -47,7 +47,7 @@ pub(crate) async fn put(
     let namespace = session.caller.owner.namespace;
     Dates::check_name(&name)?;
     if note.len() > NOTE_BYTES_MAX {
-        return Err(Problem::invalid(format!("note: must be at most {NOTE_BYTES_MAX} bytes")));
+        return Err(Problem::invalid("note", format!("must be at most {NOTE_BYTES_MAX} bytes")));
     }
     let row = DatesRow { dates: Dates::parse(&dates)?, note, updated_ms: node.clock.now_ms() };
     let lists =

@@ -38,7 +38,7 @@ pub(crate) async fn preview(
             }
             (stored, Some(progress), task.state() == TaskState::Paused)
         }
-        _ => return Err(Problem::invalid("specify exactly one of timetable and task_id")),
+        _ => return Err(Problem::malformed("specify exactly one of timetable and task_id")),
     };
     let after_ms = if from_ms == 0 { node.clock.now_ms() } else { from_ms };
     let namespace = session.caller.owner.namespace;

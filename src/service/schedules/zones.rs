@@ -65,14 +65,15 @@ pub(crate) fn get(
 
 fn validate_zones(version: &str, zones: &[ZoneData]) -> Result<(), Problem> {
     if !(1..=VERSION_BYTES_MAX).contains(&version.len()) {
-        return Err(Problem::invalid(format!("version: must be 1 to {VERSION_BYTES_MAX} bytes")));
+        return Err(Problem::invalid("version", format!("must be 1 to {VERSION_BYTES_MAX} bytes")));
     }
     for ZoneData { name, tzif } in zones {
         Zone::check_name(name)?;
         if tzif.len() > TZIF_BYTES_MAX {
-            return Err(Problem::invalid(format!(
-                "zones: '{name}' has more than {TZIF_BYTES_MAX} bytes"
-            )));
+            return Err(Problem::invalid(
+                "zones",
+                format!("'{name}' has more than {TZIF_BYTES_MAX} bytes"),
+            ));
         }
         Zone::from_tzif(name, tzif)?;
     }

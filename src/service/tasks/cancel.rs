@@ -110,8 +110,8 @@ pub(crate) async fn cancel_batch(
 ) {
     let count = request.task_ids.len();
     if count > CANCELLATIONS_MAX {
-        let text = format!("task_ids: {count} in one batch, the limit is {CANCELLATIONS_MAX}");
-        return respond(Err(Invalid::new(text).into()));
+        let reason = format!("{count} in one batch, the limit is {CANCELLATIONS_MAX}");
+        return respond(Err(Invalid::new("task_ids", reason).into()));
     }
     if count == 0 {
         return respond(Ok(CancelTasksResponse::default()));

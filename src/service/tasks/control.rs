@@ -37,7 +37,12 @@ pub(crate) async fn pause(
     let plan = match note.len() {
         _ if !paused => Box::pin(resume_plan(&node, &target)).await?,
         0..=NOTE_BYTES_MAX => None,
-        _ => return Err(Problem::invalid(format!("note: must be at most {NOTE_BYTES_MAX} bytes"))),
+        _ => {
+            return Err(Problem::invalid(
+                "note",
+                format!("must be at most {NOTE_BYTES_MAX} bytes"),
+            ));
+        }
     };
     let TargetTask { id, group, access_scope } = target;
     let event_type = if paused { EventType::Paused } else { EventType::Resumed };
@@ -221,7 +226,7 @@ async fn prepare_backfill(
     request: &BackfillTaskRequest,
 ) -> Result<(TargetTask, Option<QuotaReservation>, Option<(Box<NewTimetable>, u32)>), Problem> {
     if request.until_ms < request.from_ms {
-        return Err(Invalid::new("until_ms: must not be before from_ms").into());
+        return Err(Invalid::new("until_ms", "must not be before the start of the range").into());
     }
     let target = TargetTask::resolve(&service.node, session, &request.task_id).await?;
     if let Some(plan) =

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use boomerang_core::{GroupId, InstantMs};
+use boomerang_core::{GroupId, InstantMs, Invalid};
 use boomerang_schema::codec;
 use boomerang_schema::keys::ScanRows;
 use boomerang_schema::rows::{DueIndexRow, NEVER};
@@ -74,10 +74,13 @@ fn count(
     let buckets = request.buckets;
     let bucket_ms = request.bucket_ms;
     if !matches!((buckets, bucket_ms), (0, 0) | (1..=BUCKETS_MAX, 1..=BUCKET_MS_MAX)) {
-        return Err(Problem::invalid(format!(
-            "bucket_ms, buckets: specify both; bucket_ms must be from 1ms to 366d, and buckets \
-             from 1 to {BUCKETS_MAX}"
-        )));
+        return Err(Invalid::among(
+            &["bucket_ms", "buckets"],
+            format!(
+                "specify both; a bucket must span 1ms to 366d, and there may be 1 to {BUCKETS_MAX}"
+            ),
+        )
+        .into());
     }
     let from_ms = list.scheduled_after;
     let edge_ms = |number: u32| from_ms.saturating_add(bucket_ms * u64::from(number));
@@ -87,7 +90,10 @@ fn count(
     }
     let filter = Filter::new(node, session, &list)?;
     if !filter.includes_unfinished {
-        return Err(Problem::invalid("state: finished tasks cannot be counted; list them instead"));
+        return Err(Problem::invalid(
+            "state",
+            "finished tasks cannot be counted; list them instead",
+        ));
     }
     let mut shards = Vec::new();
     for group in groups {

@@ -169,26 +169,26 @@ impl TaskRoute {
     /// Validates `origin` and routes to the shard that owns its slot.
     pub fn from_origin(node: &Node, session: &Session, origin: &Origin) -> Result<Self, Problem> {
         let slot = slot_of_origin(origin).map_err(|Unroutable| {
-            Invalid::new(format!(
-                "origin.slot: {} is out of range, must be less than {SLOTS}",
-                origin.slot
-            ))
+            Invalid::new(
+                "origin.slot",
+                format!("{} is out of range, must be less than {SLOTS}", origin.slot),
+            )
         })?;
         let sender = match origin.sender.len() {
             1..=SENDER_BYTES_MAX => {
                 IdempotencyHash::for_sender(session.caller.owner, &origin.sender, slot)?
             }
             bytes => {
-                return Err(Invalid::new(format!(
-                    "origin.sender: {bytes} bytes, must be 1 to {SENDER_BYTES_MAX}"
-                ))
+                return Err(Invalid::new(
+                    "origin.sender",
+                    format!("{bytes} bytes, must be 1 to {SENDER_BYTES_MAX}"),
+                )
                 .into());
             }
         };
         if !(1..=NUMBER_MAX).contains(&origin.number) || origin.acknowledged_below > origin.number {
-            let text =
-                "origin.number: must be 1 to 2^62, and not less than origin.acknowledged_below";
-            return Err(Invalid::new(text).into());
+            let reason = "must be 1 to 2^62, and not less than origin.acknowledged_below";
+            return Err(Invalid::new("origin.number", reason).into());
         }
         let sequence = SenderSequence {
             sender,
@@ -360,7 +360,8 @@ pub(super) async fn propose_task(
                 Err(Problem::new(Code::Conflict, text))
             }
             Ok(Reply::StaleSequence) => Err(Problem::invalid(
-                "origin.number: already completed or abandoned by this sender; nothing was stored",
+                "origin.number",
+                "already completed or abandoned by this sender; nothing was stored",
             )),
             Ok(Reply::TooManyUnacknowledged { limit }) => Err(Problem::new(
                 Code::LimitReached,
@@ -423,7 +424,7 @@ async fn dry_run(
     proposal: &Proposal,
 ) -> Result<RegistrationResponse, Problem> {
     let Proposal::Create { schedule: Some(schedule), due, .. } = proposal else {
-        return Err(Problem::invalid("dry_run: requires a schedule"));
+        return Err(Problem::invalid("dry_run", "requires a schedule"));
     };
     node.require_readable(group).await?;
     let stored = node.read_record(owner.into(), || stored_schedule(node, owner, name)).await;
@@ -455,7 +456,7 @@ fn build_proposal(
     limits.check_payload(task.payload.len())?;
     limits.check_interval(task.repeat_interval_ms)?;
     if task.expires_after_ms > EXPIRES_AFTER_MS_MAX {
-        return Err(Problem::invalid("expires_after_ms: must be at most one year"));
+        return Err(Problem::invalid("expires_after_ms", "must be at most one year"));
     }
     let due = node.due(session, Some(task.delay_ms).filter(|delay| *delay > 0), task.due_ms)?;
     let due = planned.as_ref().map(|(_, timing, _)| Due::At(timing.start_ms())).or(due);
@@ -480,10 +481,7 @@ fn build_proposal(
         session.policy.clone()
     };
     let mut policy = policy.ok_or_else(|| {
-        Invalid::new(
-            "callback: not set on the task, the session or the client; set it on the task, in the \
-             handshake, or when registering the client",
-        )
+        Invalid::new("callback", "not set; set it, or give the client a default callback")
     })?;
     // The session's own addresses were checked when they were set.
     if task.callback.is_some() || task.dlq.is_some() {
@@ -505,12 +503,12 @@ fn build_proposal(
     let mut schedule = None;
     if task.schedule {
         if task.name.is_empty() {
-            return Err(Invalid::new("name: a schedule requires a name").into());
+            return Err(Invalid::new("name", "a schedule requires a name").into());
         }
         if !task.idempotency_key.is_empty() || task.origin.is_some() {
-            let text = "schedule: cannot be combined with idempotency_key or origin; its name already \
+            let reason = "cannot be combined with idempotency_key or origin; its name already \
                         makes it unique";
-            return Err(Invalid::new(text).into());
+            return Err(Invalid::new("schedule", reason).into());
         }
         sequence = None;
         let name = IdempotencyHash::for_schedule(session.caller.owner, &task.name)?;
@@ -533,7 +531,7 @@ fn build_proposal(
     if !task.idempotency_key.is_empty() {
         if task.origin.is_some() {
             return Err(
-                Invalid::new("origin: cannot be given together with idempotency_key").into()
+                Invalid::new("origin", "cannot be given together with idempotency_key").into()
             );
         }
         sequence = None;
@@ -545,9 +543,10 @@ fn build_proposal(
             task.idempotency_ttl_ms
         };
         if ttl_ms > IDEMPOTENCY_TTL_MS_MAX {
-            return Err(Invalid::new(format!(
-                "idempotency_ttl_ms: {ttl_ms}, the limit is {IDEMPOTENCY_TTL_MS_MAX} (366 days)"
-            ))
+            return Err(Invalid::new(
+                "idempotency_ttl_ms",
+                format!("{ttl_ms}, the limit is {IDEMPOTENCY_TTL_MS_MAX} (366 days)"),
+            )
             .into());
         }
         let request_hash = *definition_hash(task, &tags, policy.id())

@@ -155,8 +155,8 @@ fn first_route(
 ) -> Result<TaskRoute, Problem> {
     let count = batch.tasks.len();
     if count > BATCH_TASKS_MAX {
-        let text = format!("tasks: {count} in one batch, the limit is {BATCH_TASKS_MAX}");
-        return Err(Invalid::new(text).into());
+        let reason = format!("{count} in one batch, the limit is {BATCH_TASKS_MAX}");
+        return Err(Invalid::new("tasks", reason).into());
     }
     // A shard rewrites one row for each (sender, slot) pair in a log entry, so allowing many pairs
     // per batch would be expensive.
@@ -165,8 +165,8 @@ fn first_route(
     if let Some(origin) = origins.next()
         && origins.any(|next| (&next.sender, next.slot) != (&origin.sender, origin.slot))
     {
-        let text = "origin: all tasks in a batch must have the same sender and slot, or no origin";
-        return Err(Invalid::new(text).into());
+        let reason = "all tasks in a batch must have the same sender and slot, or no origin";
+        return Err(Invalid::new("origin", reason).into());
     }
     match &batch.origin {
         None => Ok(TaskRoute::any_shard(node, count)),

@@ -229,7 +229,8 @@ fn parse_token(token: &str) -> Result<Option<HistoryPosition>, Problem> {
         .and_then(|(number, ended)| Some((number.parse().ok()?, ended.parse().ok()?)));
     if position.is_none() && !token.is_empty() {
         return Err(Problem::invalid(
-            "history_token: invalid page token; use one from an earlier page",
+            "history_token",
+            "invalid page token; use one from an earlier page",
         ));
     }
     Ok(position)

@@ -22,14 +22,14 @@ pub(super) fn on_conflict(task: &Task) -> Result<OnKeyConflict, Problem> {
         OnConflict::Replace => OnKeyConflict::Replace(None),
         OnConflict::Reject => OnKeyConflict::Reject,
     };
-    let text = match task.key.is_empty() {
-        false if task.schedule => "key: not supported for schedules, which are unique by name",
+    let (field, reason) = match task.key.is_empty() {
+        false if task.schedule => ("key", "not supported for schedules, which are unique by name"),
         false if task.origin.is_some() => {
-            "origin: cannot be given together with key; use idempotency_key instead"
+            ("origin", "cannot be given together with key; use idempotency_key instead")
         }
         _ => return Ok(on_conflict),
     };
-    Err(Problem::invalid(text))
+    Err(Problem::invalid(field, reason))
 }
 
 pub(super) fn conflict(holder: TaskId) -> Problem {

@@ -246,7 +246,8 @@ impl Order {
         };
         if matches!(self, Order::Name(..) | Order::Key(..) | Order::LabelPrefix(..)) {
             return Err(Invalid::new(
-                "next_token: a list ordered by name, key or label cannot start at a due time",
+                "next_token",
+                "a list ordered by name, key or label cannot start at a due time",
             ));
         }
         let first = [&due_ms.to_be_bytes()[..], &[0; TaskId::LEN]].concat();
@@ -273,9 +274,10 @@ pub(crate) fn owners(
     access_scope: AccessScope,
 ) -> Result<Vec<Owner>, Problem> {
     store.owners(group, index, access_scope, CLIENTS_MAX)?.ok_or_else(|| {
-        Invalid::new(format!(
-            "client_id: {CLIENTS_MAX} or more clients have names or labels; specify one client"
-        ))
+        Invalid::new(
+            "client_id",
+            format!("{CLIENTS_MAX} or more clients have names or labels; specify one client"),
+        )
         .into()
     })
 }
@@ -335,7 +337,7 @@ impl Filter {
     ) -> Result<Self, Problem> {
         let access_scope = node.directory.scope(session, &request.client_id, Permission::Read)?;
         let state = TaskState::try_from(request.state)
-            .map_err(|_| Invalid::new(format!("state: {} is unknown", request.state)))?;
+            .map_err(|_| Invalid::new("state", format!("{} is unknown", request.state)))?;
         // A schedule that has ended no longer holds its name, so it is listed only on request.
         let finished = request.finished.or(request.is_schedule().then_some(false));
         let (includes_unfinished, includes_finished) = match state {

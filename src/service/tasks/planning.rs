@@ -71,9 +71,10 @@ pub(crate) async fn first_plan(
     limits.check_due(due_ms, now_ms)?;
     let gap_ms = compiled.interval_min_ms(now_ms);
     if let Some(apart_ms) = gap_ms.filter(|apart_ms| *apart_ms < min_interval_ms) {
-        return Err(Problem::invalid(format!(
-            "timetable: due times are {apart_ms} ms apart, the minimum is {min_interval_ms} ms"
-        )));
+        return Err(Problem::invalid(
+            "timetable",
+            format!("due times are {apart_ms} ms apart, the minimum is {min_interval_ms} ms"),
+        ));
     }
     let next = plan_occurrence(&stored.own.timetable, &compiled, due_ms, now_ms);
     let may_overlap = stored.own.timetable.overlap == Overlap::Allow;
@@ -110,14 +111,14 @@ pub(crate) async fn resolve(
 ) -> Result<StoredTimetable, Problem> {
     let owner = session.caller.owner;
     let reference_error = |field: &str, problem: Problem| match problem.code {
-        Code::NotFound => Problem::invalid(format!("timetable.{field}: {}", problem.text)),
+        Code::NotFound => Problem::invalid(format!("timetable.{field}"), problem.text),
         _ => unavailable(problem),
     };
     let internal_session = session_for(session.caller.clone());
     for list in &timetable.except_dates {
         let key = Key::dates(owner.namespace, list);
         let unknown =
-            || Problem::invalid(format!("timetable.except_dates: date list '{list}' not found"));
+            || Problem::invalid("timetable.except_dates", format!("date list '{list}' not found"));
         system_replica::confirm(node, || node.store.get_state(&key)?.ok_or_else(unknown)).await?;
     }
     let mut excluded = Vec::new();
@@ -264,7 +265,7 @@ pub(crate) async fn backfill_plan(
     let Some((input, is_paused)) = read_plan_input(node, target)? else { return Ok(None) };
     let PlanInput { namespace, stored_timetable: mut stored, cursor: timing, .. } = *input;
     if stored.backfills.is_some() {
-        return Err(Problem::invalid("task_id: the task is itself a backfill"));
+        return Err(Problem::invalid("task_id", "the task is itself a backfill"));
     }
     // Exclude occurrences that the task has yet to run.
     let past_end_ms =
@@ -289,10 +290,13 @@ pub(crate) async fn backfill_plan(
         .ok()
         .filter(|count| *count <= BACKFILL_OCCURRENCES_MAX && reached_ms >= until_ms);
     let count = count.ok_or_else(|| {
-        Problem::invalid(format!(
-            "until_ms: the range is too long; a backfill covers at most \
-             {BACKFILL_OCCURRENCES_MAX} occurrences"
-        ))
+        Problem::invalid(
+            "until_ms",
+            format!(
+                "the range is too long; a backfill covers at most {BACKFILL_OCCURRENCES_MAX} \
+                 occurrences"
+            ),
+        )
     })?;
     let timetable = &mut stored.own.timetable;
     timetable.end_ms = Some(until_ms);

@@ -99,7 +99,7 @@ pub(crate) async fn update(
         service.node.keyring.seal_url(url);
     }
     if due.is_none() && change == Change::default() {
-        return Err(Invalid::new(
+        return Err(Invalid::without_field(
             "nothing to change: specify a due time, a payload or a policy field",
         )
         .into());

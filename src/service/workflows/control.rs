@@ -144,7 +144,7 @@ pub(crate) async fn reschedule(
     let node = &service.node;
     let due_ms = node
         .due(session, request.delay_ms, request.due_ms.map_or(0, |due_ms| due_ms.max(1)))?
-        .ok_or_else(|| Problem::invalid("delay_ms: is missing; give a delay or a due time"))?
+        .ok_or_else(|| Problem::invalid("delay_ms", "is missing; give a delay or a due time"))?
         .at(node.clock.now_ms());
     let run = Run::open(node, session, &request.run_id, RunAccess::Reschedule)?;
     propose_action(&run, session, RunAction::Reschedule(due_ms)).await?;
@@ -178,8 +178,8 @@ pub(crate) async fn retry(
                 .contains(&StepState::Succeeded) =>
         {
             return Err(Problem::invalid(
-                "step: this child step can only be retried with its siblings; specify the parent \
-                 step",
+                "step",
+                "this child step can only be retried with its siblings; specify the parent step",
             ));
         }
         // No step was named, or a child step that did not succeed. Retrying the run's failed steps
@@ -280,7 +280,7 @@ pub(crate) async fn approve(
         return Err(RunRejection::NotFound.into());
     }
     if !work.is_approval() || step.fan_out.is_some() && step_ref.child.is_none() {
-        return Err(Problem::invalid("step: is not an approval step"));
+        return Err(Problem::invalid("step", "is not an approval step"));
     }
     if !may_decide {
         return Err(match work.approvers().is_empty() {

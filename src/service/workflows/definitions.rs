@@ -158,17 +158,17 @@ fn resolve_approvers(
 ) -> Result<BTreeMap<String, ClientNumber>, Problem> {
     let names = graph.approvers();
     if names.len() > APPROVERS_MAX {
-        return Err(Problem::invalid(format!(
-            "approvers: {} names, the limit is {APPROVERS_MAX}",
-            names.len()
-        )));
+        return Err(Problem::invalid(
+            "approvers",
+            format!("{} names, the limit is {APPROVERS_MAX}", names.len()),
+        ));
     }
     let resolve = |name: &str| -> Result<(String, ClientNumber), Problem> {
         let unknown = || {
-            Problem::invalid(format!(
-                "approvers: no client '{name:.128}' has a role in this namespace; register it \
-                 first"
-            ))
+            Problem::invalid(
+                "approvers",
+                format!("no client '{name:.128}' has a role in this namespace; register it first"),
+            )
         };
         let client: ClientId = name.parse().map_err(|_| unknown())?;
         let directory = &login.node.directory;

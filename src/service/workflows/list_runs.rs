@@ -110,7 +110,7 @@ impl<'a> Filter<'a> {
         Ok(Self {
             request,
             state: State::try_from(request.state)
-                .map_err(|_| Problem::invalid("state: unknown enum value"))?,
+                .map_err(|_| Problem::invalid("state", "unknown enum value"))?,
             labels: LabelFilter::parse_all(&request.labels)?,
             client: (!request.client_id.is_empty())
                 .then(|| node.directory.scope(session, &request.client_id, Permission::Read))

@@ -32,10 +32,10 @@ pub fn parse(text: &str) -> Result<Document, Invalid> {
     };
     let value: serde_json::Value =
         serde_saphyr::from_str_with_options(text, options).map_err(|error| {
-            Invalid::new(format!(
-                "definition: cannot be parsed as JSON or YAML: {:.300}",
-                error.to_string()
-            ))
+            Invalid::new(
+                "definition",
+                format!("cannot be parsed as JSON or YAML: {:.300}", error.to_string()),
+            )
         })?;
     Document::from_json(&value.to_string())
 }
@@ -82,7 +82,8 @@ mod tests {
             "a: .inf".to_owned(),
             "a: {{input.unquoted}}".to_owned(),
         ] {
-            let rejected = parse(&text).is_err_and(|error| error.0.contains("cannot be parsed"));
+            let rejected =
+                parse(&text).is_err_and(|error| error.reason.contains("cannot be parsed"));
             assert!(
                 rejected,
                 "{text:.60} should fail to parse: {:.200}",

@@ -326,7 +326,7 @@ fn read_steps(
     request: &proto::ListRunStepsRequest,
 ) -> Result<(proto::ListRunStepsResponse, bool), Problem> {
     let state_filter = step::State::try_from(request.state)
-        .map_err(|_| Problem::invalid("state: unknown enum value"))?;
+        .map_err(|_| Problem::invalid("state", "unknown enum value"))?;
     let (step, child) = parse_page_token(&request.next_token)?;
     let run = Run::open_if(node, resolve_run_id(node, session, &request.run_id)?, |spec| {
         spec.owner.namespace == session.caller.owner.namespace

@@ -82,15 +82,18 @@ fn validate_key(
     }
     check_field_size("key", text.len(), KEY_BYTES_MAX)?;
     if text.chars().any(char::is_control) {
-        return Err(Problem::invalid("key: contains control characters"));
+        return Err(Problem::invalid("key", "contains control characters"));
     }
     if let Some(ConcurrencyLimit { key: concurrency_key, .. }) = concurrency_limit
         && concurrency_key.as_str() != run_placement_text(text)
     {
-        return Err(Problem::invalid(format!(
-            "key: must equal the concurrency key that workflow '{workflow}' gives this run, or \
-             start with it in braces, as in '{{{concurrency_key}}}{text}'"
-        )));
+        return Err(Problem::invalid(
+            "key",
+            format!(
+                "must equal the concurrency key that workflow '{workflow}' gives this run, or \
+                 start with it in braces, as in '{{{concurrency_key}}}{text}'"
+            ),
+        ));
     }
     Ok(Some(AppKey {
         text: text.to_owned(),
@@ -105,9 +108,10 @@ async fn validate(
     request: &PlaceRunRequest,
 ) -> Result<ValidatedStart, Problem> {
     if request.depth > NESTING_MAX {
-        return Err(Problem::invalid(format!(
-            "workflow: sub-workflows are nested more than {NESTING_MAX} deep"
-        )));
+        return Err(Problem::invalid(
+            "workflow",
+            format!("sub-workflows are nested more than {NESTING_MAX} deep"),
+        ));
     }
     check_field_size("started_by", request.started_by.len(), KEY_BYTES_MAX)?;
     let namespace = session.caller.owner.namespace;
@@ -181,7 +185,7 @@ fn waiter_of(request: &PlaceRunRequest) -> Result<Option<Waiter>, Problem> {
 
 fn parse_slot(number: u32) -> Result<Slot, Problem> {
     let slot = u16::try_from(number).ok().filter(|number| *number < SLOTS);
-    slot.map(Slot).ok_or_else(|| Problem::invalid("slot: is out of range"))
+    slot.map(Slot).ok_or_else(|| Problem::invalid("slot", "is out of range"))
 }
 
 /// Waits until this node has applied every previously acknowledged change to the namespace's
@@ -345,9 +349,7 @@ pub(crate) async fn by_event(
     request: proto::PublishWorkflowEventRequest,
 ) -> Result<proto::PublishWorkflowEventResponse, Problem> {
     let proto::PublishWorkflowEventRequest { event, input, idempotency_key, traceparent } = request;
-    event
-        .parse::<WorkflowName>()
-        .map_err(|invalid| Problem::invalid(invalid.0.replacen("workflow", "event", 1)))?;
+    event.parse::<WorkflowName>().map_err(|invalid| invalid.in_field("event"))?;
     check_field_size("idempotency_key", idempotency_key.len(), KEY_BYTES_MAX)?;
     Json::value("input", input.as_bytes())?;
     Headers::new("", "", &traceparent)?;
@@ -432,7 +434,7 @@ pub(crate) async fn place_run(
         }
         Action::Find => {
             let key = idempotency_key(session, &request)
-                .ok_or_else(|| Problem::invalid("idempotency_key: is empty"))?;
+                .ok_or_else(|| Problem::invalid("idempotency_key", "is empty"))?;
             let owner = session.caller.owner;
             let reserve = request.reserve.map(parse_slot).transpose()?;
             let quota = match reserve {
@@ -493,7 +495,7 @@ fn rejoin_action(
         return Ok(RunAction::Recall { parent_retries, reason: reason.to_owned() });
     }
     // The parent's retry was checked against the same quota.
-    let waiter = waiter_of(request)?.ok_or_else(|| Problem::invalid("waiter: is empty"))?;
+    let waiter = waiter_of(request)?.ok_or_else(|| Problem::invalid("waiter", "is empty"))?;
     let quotas = quotas_of(service, session.caller.owner);
     Ok(RunAction::Resume { parent_retries, waiter, quotas })
 }

@@ -1,5 +1,4 @@
-//! Sends a value of the wrong type in every body field and query parameter listed in
-//! `/v1/openapi.json`.
+//! Validation errors have the path of the invalid field, as the request spelled it.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -66,6 +65,7 @@ fn invalid_query(spec: &Value, parameter: &Value) -> Option<(String, String)> {
     }
 }
 
+/// Tries every body field and query parameter listed in `/v1/openapi.json`.
 pub async fn wrong_type_in_any_field_is_rejected_with_path(nodes: &Nodes<'_>) {
     let spec = nodes.get("/v1/openapi.json").await;
     nodes
@@ -142,5 +142,36 @@ pub async fn wrong_type_in_any_field_is_rejected_with_path(nodes: &Nodes<'_>) {
             tried_fields.iter().any(|item| item == field),
             "the schema traversal missed {field}: {tried_fields:?}"
         );
+    }
+}
+
+/// The names are ones that REST spells differently where they are fields of the protobuf API.
+pub async fn errors_keep_the_callers_names(nodes: &Nodes<'_>) {
+    for name in ["client_id", "print_job_id", "next_token", "delay_ms", "endpoint", "labels"] {
+        let workflow = format!("/v1/workflows/needs-{name}");
+        let step = json!({"id": name, "sleep": "1s"});
+        let definition = json!({"input": {"required": [name]}, "steps": [step]});
+        nodes.call(Method::PUT, &workflow, definition, 201).await;
+
+        let run = json!({"workflow": format!("needs-{name}"), "input": {}});
+        let unknown_step = json!({"steps": [{"id": "a", "after": [name], "sleep": "1s"}]});
+        let bad_step = json!({"steps": [{"id": name, "sleep": "soon"}]});
+        let bad_zone = json!({"cron": "* * * * *", "zone": name});
+        let unknown_field = json!({"workflow": "w", format!("{name}_ms"): 1});
+        for (method, path, body, field) in [
+            (Method::POST, "/v1/runs", run, format!("input.{name}")),
+            (Method::POST, "/v1/runs", unknown_field, format!("{name}_ms")),
+            (Method::PUT, &workflow, unknown_step, "steps.a.after[0]".to_owned()),
+            (Method::PUT, &workflow, bad_step, format!("steps.{name}.sleep")),
+            (Method::POST, "/v1/schedules/preview", bad_zone, "zone".to_owned()),
+        ] {
+            let problem = nodes.call(method, path, body, 400).await;
+            let detail = text(&problem["detail"]);
+            assert_eq!(problem["field"], field, "{problem}");
+            assert!(
+                detail.starts_with(&format!("{field}: ")) && detail.contains(name),
+                "{problem}"
+            );
+        }
     }
 }

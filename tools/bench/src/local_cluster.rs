@@ -64,9 +64,8 @@ impl Nodes {
             ("node-nice", node_nice.is_some()),
         ];
         if let Some((flag, _)) = local_flags.iter().find(|(_, is_set)| *is_set) {
-            let message =
-                format!("--{flag}: applies only to nodes that the benchmark starts; add --nodes N");
-            return Err(Invalid::new(message).into());
+            let reason = format!("applies only to nodes that the benchmark starts; add --nodes N");
+            return Err(Invalid::new(format!("--{flag}"), reason).into());
         }
         Ok(Self::External(Box::new(global.options()?)))
     }

@@ -602,7 +602,8 @@ pub(super) async fn run(args: OverloadBench, global: &Global) -> Result<Report, 
     kinds.dedup();
     if !kinds.iter().any(|kind| kind.registers()) {
         return Err(Invalid::new(
-            "--kinds: must include at least one of single, batch, keyed or fire",
+            "--kinds",
+            "must include at least one of single, batch, keyed or fire",
         )
         .into());
     }
@@ -857,6 +858,7 @@ mod tests {
             code: Code::Failed,
             version: None,
             in_flight: None,
+            invalid: None,
         })
     }
 

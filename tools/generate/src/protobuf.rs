@@ -17,6 +17,7 @@ pub fn generate(root: &Path) -> io::Result<Vec<GeneratedFile>> {
         // Few tasks have a timetable or job, and storing it inline would make every request larger.
         .boxed(".boomerang.Task.timetable")
         .boxed(".boomerang.Task.job")
+        .boxed(".boomerang.Detail.invalid")
         .boxed(".boomerang.TaskDetails.timetable")
         .client_mod_attribute(".", "#[cfg(feature = \"grpc\")]")
         .server_mod_attribute(".", "#[cfg(feature = \"grpc\")]")

@@ -17,6 +17,8 @@ interface Props {
   submit: (values: FormValues) => Promise<ActionResult>;
   /** Called with the initial values, and after each change. */
   onChange?: (values: FormValues) => void;
+  /** The control that holds the whole request body, if there is one. */
+  bodyField?: string;
   danger?: boolean;
   disabled?: boolean;
   wide?: boolean;
@@ -26,8 +28,33 @@ interface Props {
 // Users would mistake a plain "Cancel" for the button that closes the dialog.
 const SUBMIT_LABELS = { [t.cancel]: t.confirmCancel, [t.edit]: t.save };
 
+/** The control for `path`, or else for the closest field that contains it. */
+function findControl(form: HTMLFormElement, path: string): HTMLElement | undefined {
+  const control = form.elements.namedItem(path);
+  if (control instanceof HTMLElement) return control;
+  const end = Math.max(path.lastIndexOf("."), path.lastIndexOf("["));
+  return end > 0 ? findControl(form, path.slice(0, end)) : undefined;
+}
+
+function markInvalid(control: HTMLElement | undefined) {
+  control?.setAttribute("aria-invalid", "true");
+  control?.closest("details")?.setAttribute("open", "");
+  control?.focus();
+}
+
 /** A dialog that stays open, keeping the user's input, until the server accepts the request. */
-export function FormDialog({ title, submitLabel, footer, submit, onChange, danger, disabled, wide, children }: Props) {
+export function FormDialog({
+  title,
+  submitLabel,
+  footer,
+  submit,
+  onChange,
+  bodyField,
+  danger,
+  disabled,
+  wide,
+  children,
+}: Props) {
   const ref = useRef<HTMLFormElement>(null);
   const values = () => new FormValues(new FormData(ref.current!));
   useEffect(() => onChange?.(values()), []);
@@ -40,8 +67,8 @@ export function FormDialog({ title, submitLabel, footer, submit, onChange, dange
     },
     onError(error) {
       if (!ref.current) return showToast(error);
-      const field = error instanceof ApiError && ref.current.elements.namedItem(error.problem.field ?? "");
-      if (field instanceof HTMLElement) field.focus();
+      const path = error instanceof ApiError && error.problem.field;
+      if (path) markInvalid(findControl(ref.current, path) ?? findControl(ref.current, bodyField ?? ""));
     },
     onSettled: refresh,
   });
@@ -52,7 +79,9 @@ export function FormDialog({ title, submitLabel, footer, submit, onChange, dange
         onChange={() => onChange?.(values())}
         onSubmit={(event) => {
           event.preventDefault();
-          if (!isPending) mutate(values());
+          if (isPending) return;
+          for (const control of ref.current!.elements) control.removeAttribute("aria-invalid");
+          mutate(values());
         }}
       >
         {children}

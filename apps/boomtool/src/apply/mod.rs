@@ -142,7 +142,7 @@ fn note_failure(id: &Id) {
 }
 
 fn invalid_file(errors: &[String]) -> Invalid {
-    Invalid::new(format!("nothing was changed:\n  {}", errors.join("\n  ")))
+    Invalid::without_field(format!("nothing was changed:\n  {}", errors.join("\n  ")))
 }
 
 /// Plans a step for each resource. Fails with a list of all resources that the server rejects.

@@ -113,9 +113,18 @@ impl CallbackArgs {
             return Ok(None);
         }
         if self.callback.is_none() && self.destination.is_none() {
-            return Err(Invalid::new(
-                "--path, --method, --header, --secret, --timeout, --acknowledge, --http2, \
-                 --follow-redirects: require --callback or --destination",
+            return Err(Invalid::among(
+                &[
+                    "--path",
+                    "--method",
+                    "--header",
+                    "--secret",
+                    "--timeout",
+                    "--acknowledge",
+                    "--http2",
+                    "--follow-redirects",
+                ],
+                "require --callback or --destination",
             ));
         }
         Ok(Some(Callback {
@@ -152,8 +161,9 @@ impl RetryArgs {
             // A retry policy must include the number of attempts, and only the server knows the
             // default.
             _ => Err(Invalid::new(
-                "--attempts: is required with other retry flags; add it, or omit them to use the \
-                 default policy",
+                "--attempts",
+                "is required with other retry flags; add it, or omit them to use the default \
+                 policy",
             )),
         }
     }
@@ -183,7 +193,7 @@ pub(super) fn header_map(flags: &[HeaderLines]) -> Result<BTreeMap<String, Strin
     let mut headers = BTreeMap::new();
     for (name, value) in flags.iter().flat_map(|lines| &lines.0) {
         if headers.insert(name.to_ascii_lowercase(), value.clone()).is_some() {
-            return Err(Invalid::new(format!("--header: '{name}' is given twice")));
+            return Err(Invalid::new("--header", format!("'{name}' is given twice")));
         }
     }
     Ok(headers)

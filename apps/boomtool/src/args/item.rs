@@ -150,11 +150,11 @@ impl BulkArgs {
     pub fn selects_by_filter(self, has_ids: bool, has_filter: bool) -> Result<bool, Invalid> {
         match (has_ids, has_filter || self.all) {
             (true, false) if !self.dry_run => Ok(false),
-            (true, _) => {
-                Err(Invalid::new("filters, --all and --dry-run cannot be combined with IDs"))
-            }
+            (true, _) => Err(Invalid::without_field(
+                "filters, --all and --dry-run cannot be combined with IDs",
+            )),
             (false, true) => Ok(true),
-            (false, false) => Err(Invalid::new("an ID, a filter or --all is required")),
+            (false, false) => Err(Invalid::without_field("an ID, a filter or --all is required")),
         }
     }
 }

@@ -420,7 +420,7 @@ impl Global {
             _ => return Ok(None),
         };
         tls.map(Some).map_err(|error| {
-            ToolError::Usage(Invalid::new(format!("--ca, --cert, --cert-key: {error}")))
+            ToolError::Usage(Invalid::among(&["--ca", "--cert", "--cert-key"], error))
         })
     }
 }

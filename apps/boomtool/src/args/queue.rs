@@ -196,7 +196,8 @@ impl QueueSet {
         let key_period = self.rate_limit_per_key.and_then(|(_, period)| period);
         if rate_period.zip(key_period).is_some_and(|(period, key_period)| period != key_period) {
             return Err(Invalid::new(
-                "--rate-limit-per-key: a queue has one rate period; use the same for both limits",
+                "--rate-limit-per-key",
+                "a queue has one rate period; use the same for both limits",
             ));
         }
         Ok(QueueSettings {
@@ -238,7 +239,7 @@ impl RateArgs {
     pub(super) fn fields(&self) -> Result<(Option<u32>, Option<Span>), Invalid> {
         let period = self.rate_limit.and_then(|(_, period)| period);
         if period.is_some() && self.rate_period.is_some() {
-            return Err(Invalid::new("--rate-period: --rate-limit already names a period"));
+            return Err(Invalid::new("--rate-period", "--rate-limit already names a period"));
         }
         Ok((self.rate_limit.map(|(limit, _)| limit), period.or(self.rate_period)))
     }

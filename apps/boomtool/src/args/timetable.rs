@@ -127,7 +127,7 @@ impl RepeatArgs {
     /// Rejects a `--missed-max` that the server would ignore.
     pub fn missed_max(self) -> Result<Option<u32>, Invalid> {
         if self.missed_max.is_some() && self.missed != Some(MissedPolicy::All) {
-            return Err(Invalid::new("--missed-max: requires '--missed all'"));
+            return Err(Invalid::new("--missed-max", "requires '--missed all'"));
         }
         Ok(self.missed_max)
     }

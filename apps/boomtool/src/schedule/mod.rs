@@ -67,7 +67,7 @@ pub(super) async fn run(command: ScheduleCommand, context: &Context) -> Result<(
 fn new_schedule(args: Create, context: &Context) -> Result<NewSchedule, ToolError> {
     let Create { body, job_input, mut policy, repeat, .. } = args;
     if args.buffer_max.is_some() && repeat.overlap != Some(OverlapPolicy::BufferAll) {
-        return Err(Invalid::new("--buffer-max: requires '--overlap buffer-all'").into());
+        return Err(Invalid::new("--buffer-max", "requires '--overlap buffer-all'").into());
     }
     let mut schedule = NewSchedule {
         labels: args.labels.into_iter().collect(),
@@ -99,7 +99,7 @@ fn new_schedule(args: Create, context: &Context) -> Result<NewSchedule, ToolErro
         schedule.correlation_id = payload.correlation_id;
     } else {
         let reason = "a job requires --handler, --shell, --image or a program after '--'";
-        return Err(Invalid::new(reason).into());
+        return Err(Invalid::without_field(reason).into());
     }
     schedule.callback = policy.callback.into_callback()?;
     Ok(schedule)

@@ -88,10 +88,10 @@ fn started_row(run: &WorkflowEventRun) -> Vec<String> {
 
 async fn apply(client: &Client, args: Apply, context: &Context) -> Result<(), ToolError> {
     let text = String::from_utf8(context.read_input(&args.file)?)
-        .map_err(|_| Invalid::new("the definition is not valid UTF-8"))?;
+        .map_err(|_| Invalid::without_field("the definition is not valid UTF-8"))?;
     let name = args.name.or_else(|| workflow_name(&text, &args.file));
     let name =
-        name.ok_or_else(|| Invalid::new("--name: required because the definition has no name"))?;
+        name.ok_or_else(|| Invalid::new("--name", "required because the definition has no name"))?;
     // `put_workflow` does not report whether the version is new.
     let request = PutWorkflowRequest {
         name,

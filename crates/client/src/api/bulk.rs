@@ -63,7 +63,7 @@ impl Client {
         mut request: StartBulkChangeRequest,
     ) -> Result<BulkChange> {
         self.add_idempotency_key(&mut request.idempotency_key);
-        required(self.call(request).await?.change)
+        required(self.call_converted(request).await?.change)
     }
 
     async fn run_bulk_change(&self, request: StartBulkChangeRequest) -> Result<BulkChange> {

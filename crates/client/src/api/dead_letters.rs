@@ -21,8 +21,9 @@ impl Client {
             async move {
                 let request = request?;
                 let limit = if limit == 0 { request.limit } else { limit };
-                let page =
-                    client.call(ListDeadLettersRequest { limit, next_token, ..request }).await?;
+                let page = client
+                    .call_converted(ListDeadLettersRequest { limit, next_token, ..request })
+                    .await?;
                 Ok((convert_all(page.dead_letters), non_empty(page.next_token)))
             }
         })
@@ -56,7 +57,7 @@ impl Client {
         let mut request = selection.into_message()?;
         let mut purged = 0;
         loop {
-            let page = self.call(request.clone()).await?;
+            let page = self.call_converted(request.clone()).await?;
             purged += page.purged;
             let Some(next_token) = non_empty(page.next_token) else { return Ok(purged) };
             request.next_token = next_token;

@@ -13,7 +13,7 @@ impl Client {
         destination: NewDestination,
     ) -> Result<Destination> {
         let request = PutDestinationRequest { name: name.to_owned(), ..destination.into_message() };
-        let stored = self.call(request).await;
+        let stored = self.call_converted(request).await;
         required(stored.map_err(|error| error.strip_path("settings"))?.destination)
     }
 }

@@ -9,7 +9,7 @@ use crate::Client;
 impl Client {
     /// Returns one page of events, after the filter's `cursor` or else from the oldest one.
     pub async fn list_events(&self, filter: EventFilter) -> Result<Events> {
-        Ok(self.call(filter.into_message()?).await?.into())
+        Ok(self.call_converted(filter.into_message()?).await?.into())
     }
 
     /// Returns a listing that waits for new events and never ends. It starts after the filter's
@@ -23,7 +23,7 @@ impl Client {
         let mut cursor = request.next_token.clone();
         if cursor.is_empty() && !include_past {
             cursor = self
-                .call(ListEventsRequest { from_now: true, ..request.clone() })
+                .call_converted(ListEventsRequest { from_now: true, ..request.clone() })
                 .await?
                 .next_token;
         }
@@ -33,7 +33,7 @@ impl Client {
             let client = client.clone();
             let request = ListEventsRequest { limit, next_token, ..request.clone() };
             async move {
-                let page = client.call(request).await?;
+                let page = client.call_converted(request).await?;
                 if page.events.is_empty() {
                     sleep(POLL_INTERVAL).await;
                 }

@@ -14,7 +14,7 @@ use super::{
     wait_until_finished,
 };
 use crate::batch::{check_count, checked};
-use crate::{Client, Code, Invalid};
+use crate::{Client, ClientError, Code, Invalid};
 
 /// A job that is ready to be sent.
 #[derive(Clone)]
@@ -92,10 +92,12 @@ impl Client {
     ) -> Result<Vec<Result<JobCreated>>> {
         let (jobs, unique): (Vec<_>, Vec<_>) =
             jobs.into_iter().map(|job| (job.message, job.is_unique)).unzip();
-        let stored = self.call(CreateJobsRequest { queue: queue.to_owned(), jobs }).await?.jobs;
+        let stored =
+            self.call_converted(CreateJobsRequest { queue: queue.to_owned(), jobs }).await?.jobs;
         check_count(stored.len(), unique.len())?;
         let results = stored.into_iter().zip(unique).map(|(job, is_unique)| {
-            Ok(JobCreated { duplicate: job.duplicate && !is_unique, ..checked(job)?.into() })
+            let job = checked(job).map_err(ClientError::with_api_names::<CreateJobsRequest>)?;
+            Ok(JobCreated { duplicate: job.duplicate && !is_unique, ..job.into() })
         });
         Ok(results.collect())
     }
@@ -121,14 +123,16 @@ impl Client {
         all_attempts: bool,
         wait_ms: u64,
     ) -> Result<proto::Job> {
-        required(self.call(proto::GetJobRequest { job_id, all_attempts, wait_ms }).await?.job)
+        required(
+            self.call_converted(proto::GetJobRequest { job_id, all_attempts, wait_ms }).await?.job,
+        )
     }
 
     /// Changes a job that waits for an attempt. To change only the due time, pass a `Duration` from
     /// now or a `SystemTime`.
     pub async fn update_job(&self, id: &str, change: impl Into<JobChange>) -> Result<Rescheduled> {
         let request = change.into().into_message(id.to_owned())?;
-        Ok(Rescheduled { due: Timestamp(self.call(request).await?.due_ms) })
+        Ok(Rescheduled { due: Timestamp(self.call_converted(request).await?.due_ms) })
     }
 
     /// Sends a signal to an unfinished job. It is stored until the job waits for it. In a cluster,
@@ -140,7 +144,7 @@ impl Client {
             ..signal.into_message()
         };
         self.add_idempotency_key(&mut request.idempotency_key);
-        self.call(request).await.map(drop)
+        self.call_converted(request).await.map(drop)
     }
 
     /// Reads the log of the attempt with this `claim` number, or else of the latest attempt. With
@@ -163,7 +167,9 @@ impl Client {
                 let (claim, offset) =
                     parse_log_cursor(&cursor).expect("the client wrote the cursor");
                 let request = ReadJobLogRequest { job_id, claim, offset, ..Default::default() };
-                let read = |wait_ms| client.call(ReadJobLogRequest { wait_ms, ..request.clone() });
+                let read = |wait_ms| {
+                    client.call_converted(ReadJobLogRequest { wait_ms, ..request.clone() })
+                };
                 let page = long_poll(wait, read).await?;
                 let next = if page.ended || (page.chunks.is_empty() && !follow) {
                     None

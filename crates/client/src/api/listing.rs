@@ -113,7 +113,7 @@ impl Client {
             let client = client.clone();
             let request = request(limit, token.clone());
             async move {
-                let (items, next) = page(client.call(request).await?);
+                let (items, next) = page(client.call_converted(request).await?);
                 match non_empty(next) {
                     // The caller would loop forever.
                     Some(next) if next == token => Err(unexpected("a page token was repeated")),

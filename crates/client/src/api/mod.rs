@@ -43,7 +43,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use boomerang_core::Slot;
-use boomerang_wire::operations::WAIT_MS_MAX;
+use boomerang_wire::operations::{Request, WAIT_MS_MAX};
 use boomerang_wire::proto;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -98,6 +98,11 @@ pub fn run_key(workflow: &str, key: &str) -> String {
 }
 
 impl Client {
+    /// Like [`Self::call`], for a request that was converted from the types of this module.
+    async fn call_converted<R: Request>(&self, request: R) -> Result<R::Response> {
+        self.call(request).await.map_err(ClientError::with_api_names::<R>)
+    }
+
     /// Returns a clone that attaches this W3C trace context to the tasks, jobs and runs that it
     /// creates with the methods of [`api`](crate::api).
     #[must_use]

@@ -12,7 +12,7 @@ impl Client {
         let mut purged = 0;
         loop {
             let request = proto::PurgeQueueRequest { name: name.to_owned(), everything };
-            let response = self.call(request).await?;
+            let response = self.call_converted(request).await?;
             purged += response.purged;
             if !response.more {
                 return Ok(purged);
@@ -23,6 +23,6 @@ impl Client {
     /// Lets a worker finish its jobs, and gives it no new ones. With `terminate`, it then exits.
     pub async fn drain_worker(&self, id: &str, terminate: bool) -> Result<()> {
         let request = DrainWorkerRequest { worker_id: id.to_owned(), resume: false, terminate };
-        self.call(request).await.map(drop)
+        self.call_converted(request).await.map(drop)
     }
 }

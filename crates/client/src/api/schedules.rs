@@ -17,13 +17,13 @@ impl Client {
     /// Creates a schedule, or replaces the one with this name. An identical one is left unchanged.
     pub async fn put_schedule(&self, name: &str, schedule: NewSchedule) -> Result<ScheduleStored> {
         let request = schedule.into_message(name.to_owned())?;
-        Ok(self.call(request).await?.into())
+        Ok(self.call_converted(request).await?.into())
     }
 
     /// Returns a schedule that has not ended.
     pub async fn get_schedule(&self, name: &str) -> Result<Schedule> {
         let request = GetTaskRequest { task_id: by_name(name), ..Default::default() };
-        required(self.call(request).await?.task)
+        required(self.call_converted(request).await?.task)
     }
 
     /// Like [`Client::pause_task`].

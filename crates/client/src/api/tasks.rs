@@ -19,7 +19,7 @@ impl Client {
     /// Creates a task. Returns once a quorum has it on disk.
     pub async fn create_task(&self, task: NewTask) -> Result<TaskCreated> {
         let task = self.prepare_task(task.into_message()?);
-        Ok(self.call(task).await?.into())
+        Ok(self.call_converted(task).await?.into())
     }
 
     /// Creates any number of tasks, in as few requests as possible. Each task is stored
@@ -37,7 +37,11 @@ impl Client {
             let count = batch.len();
             let stored = async { self.send_tasks(batch).await?.await }.await;
             let stored = stored.unwrap_or_else(|error| vec![Err(error); count]);
-            results.extend(stored.into_iter().map(|result| result.map(TaskCreated::from)));
+            results.extend(stored.into_iter().map(|result| {
+                result
+                    .map(TaskCreated::from)
+                    .map_err(crate::ClientError::with_api_names::<proto::Task>)
+            }));
         }
         Ok(results)
     }
@@ -54,7 +58,7 @@ impl Client {
     /// Returns a task. A finished task is returned until its retention ends.
     pub async fn get_task(&self, id: &str) -> Result<Task> {
         let request = GetTaskRequest { task_id: id.to_owned(), ..Default::default() };
-        required(self.call(request).await?.task)
+        required(self.call_converted(request).await?.task)
     }
 
     /// Changes a task. Fails with `too_late` if an attempt is in flight or the task has finished,
@@ -69,20 +73,20 @@ impl Client {
             return Err(crate::Invalid::new("expected_version: must be at least 1").into());
         }
         let request = update.into_message(id.to_owned(), expected_version.unwrap_or(0))?;
-        Ok(self.call(request).await?.into())
+        Ok(self.call_converted(request).await?.into())
     }
 
     /// Pauses a task. The `note`, which may be empty, is stored until the task is resumed.
     pub async fn pause_task(&self, id: &str, note: &str) -> Result<PauseResult> {
         let request =
             proto::PauseTaskRequest { task_id: id.to_owned(), paused: true, note: note.to_owned() };
-        Ok(self.call(request).await?.into())
+        Ok(self.call_converted(request).await?.into())
     }
 
     /// Delivers a task now. For a recurring task, this creates a one-time copy.
     pub async fn trigger_task(&self, id: &str) -> Result<TriggerResult> {
         let request = proto::TriggerTaskRequest { task_id: id.to_owned(), ..Default::default() };
-        Ok(self.call(request).await?.into())
+        Ok(self.call_converted(request).await?.into())
     }
 
     /// Delivers the occurrences of a recurring task that were due from `from` to `until`,
@@ -96,7 +100,7 @@ impl Client {
         let from_ms = Timestamp::from(from).0;
         let until_ms = Timestamp::from(until).0;
         let request = proto::BackfillTaskRequest { task_id: id.to_owned(), from_ms, until_ms };
-        Ok(self.call(request).await?.occurrences)
+        Ok(self.call_converted(request).await?.occurrences)
     }
 
     /// Returns a task's next due times. `limit` is from 1 to 1,000.
@@ -104,6 +108,6 @@ impl Client {
         let count = page_limit(Some(limit))?;
         let task_id = id.to_owned();
         let request = proto::PreviewScheduleRequest { task_id, count, ..Default::default() };
-        Ok(self.call(request).await?.into())
+        Ok(self.call_converted(request).await?.into())
     }
 }

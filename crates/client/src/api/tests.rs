@@ -74,7 +74,10 @@ async fn invalid_or_oversized_job_fails_alone() {
     else {
         panic!("{results:?}")
     };
-    assert_eq!((&*first.id, invalid.field(), &*last.id), ("first", Some("priority"), "last"));
+    assert_eq!(
+        (&*first.id, invalid.field().as_deref(), &*last.id),
+        ("first", Some("priority"), "last")
+    );
 }
 
 /// Stores the first task or job of a batch, with its key as its ID. Rejects the others as
@@ -196,8 +199,8 @@ async fn repeated_page_token_is_protocol_error() {
 #[tokio::test]
 async fn empty_name_does_not_select_another_object() {
     let (client, _) = connect(1 << 20, |request| panic!("unexpected {request:?}")).await;
-    assert_eq!(client.get_queue("").await.unwrap_err().field(), Some("name"));
-    assert_eq!(client.get_worker("").await.unwrap_err().field(), Some("id"));
+    assert_eq!(client.get_queue("").await.unwrap_err().field().as_deref(), Some("name"));
+    assert_eq!(client.get_worker("").await.unwrap_err().field().as_deref(), Some("id"));
 }
 
 #[test]

@@ -45,14 +45,17 @@ impl Client {
         let name = name.to_owned();
         let text = definition.to_owned();
         let secret = optional("secret", secret)?;
-        Ok(self.call(proto::PutWorkflowRequest { name, text, validate_only, secret }).await?.into())
+        Ok(self
+            .call_converted(proto::PutWorkflowRequest { name, text, validate_only, secret })
+            .await?
+            .into())
     }
 
     /// Returns a version of a workflow with its definition. `None` selects the latest version.
     pub async fn get_workflow(&self, name: &str, version: Option<u64>) -> Result<Workflow> {
         let request =
             proto::GetWorkflowRequest { name: name.to_owned(), version: version.unwrap_or(0) };
-        Ok(self.call(request).await?.into())
+        Ok(self.call_converted(request).await?.into())
     }
 
     /// Starts a run of a workflow. Returns once a quorum has the run on disk.
@@ -62,7 +65,7 @@ impl Client {
         // Whether only the client's own retry can be reported as a duplicate.
         let is_unique =
             self.add_idempotency_key(&mut request.idempotency_key) && request.key.is_empty();
-        let created = RunCreated::from(self.call(request).await?);
+        let created = RunCreated::from(self.call_converted(request).await?);
         Ok(RunCreated { duplicate: created.duplicate && !is_unique, ..created })
     }
 
@@ -78,7 +81,7 @@ impl Client {
             ..event.into_message()
         };
         let is_unique = self.add_idempotency_key(&mut request.idempotency_key);
-        let mut runs: Vec<WorkflowEventRun> = convert_all(self.call(request).await?.runs);
+        let mut runs: Vec<WorkflowEventRun> = convert_all(self.call_converted(request).await?.runs);
         runs.iter_mut().for_each(|run| run.duplicate &= !is_unique);
         Ok(runs)
     }
@@ -94,21 +97,21 @@ impl Client {
     }
 
     async fn fetch_run(&self, run_id: String, wait_ms: u64) -> Result<proto::Run> {
-        required(self.call(proto::GetRunRequest { run_id, wait_ms }).await?.run)
+        required(self.call_converted(proto::GetRunRequest { run_id, wait_ms }).await?.run)
     }
 
     /// Changes the due time of a run that has not started. `due` is a `Duration` from now, or a
     /// `SystemTime`.
     pub async fn update_run(&self, id: &str, due: impl Into<Reschedule>) -> Result<Rescheduled> {
         let request = due.into().into_run_message(id.to_owned())?;
-        Ok(Rescheduled { due: Timestamp(self.call(request).await?.due_ms) })
+        Ok(Rescheduled { due: Timestamp(self.call_converted(request).await?.due_ms) })
     }
 
     /// Retries a run. With `step`, also reruns that step and all steps that depend on it.
     pub async fn retry_run(&self, id: &str, step: Option<&str>) -> Result<RunRetried> {
         let request =
             proto::RetryRunRequest { run_id: id.to_owned(), step: optional("step", step)? };
-        Ok(self.call(request).await?.into())
+        Ok(self.call_converted(request).await?.into())
     }
 
     /// Sends a signal to a run. `payload` becomes the output of the step that waits for it.
@@ -116,7 +119,7 @@ impl Client {
         let run_id = id.to_owned();
         let signal = name.to_owned();
         let payload = json_text(payload);
-        self.call(proto::SignalRunRequest { run_id, signal, payload }).await.map(drop)
+        self.call_converted(proto::SignalRunRequest { run_id, signal, payload }).await.map(drop)
     }
 
     /// Approves a step that is waiting for a decision. `comment` may be empty.
@@ -133,6 +136,8 @@ impl Client {
         let run_id = id.to_owned();
         let step = step.to_owned();
         let comment = comment.to_owned();
-        self.call(proto::ApproveStepRequest { run_id, step, approved, comment }).await.map(drop)
+        self.call_converted(proto::ApproveStepRequest { run_id, step, approved, comment })
+            .await
+            .map(drop)
     }
 }

@@ -90,7 +90,7 @@ impl FromStr for KafkaCompression {
 }
 
 fn invalid_url(reason: impl fmt::Display) -> Invalid {
-    Invalid::new(format!("url: {reason}"))
+    Invalid::new("url", reason)
 }
 
 impl FromStr for BrokerUrl {
@@ -352,7 +352,7 @@ fn parse_server(text: &str, default_port: u16) -> Result<(String, u16), Invalid>
 /// Rejects the headers that tell a broker what to do. `Nats-Rollup` deletes a stream's messages,
 /// and `CC` sends a message to further queues. Also checks the headers that become AMQP properties,
 /// unless their values are sealed.
-pub(crate) fn check_headers(protocol: Protocol, headers: &HttpHeaders) -> Result<(), String> {
+pub(crate) fn check_headers(protocol: Protocol, headers: &HttpHeaders) -> Result<(), Invalid> {
     for (name, value) in headers.iter() {
         let text = value.expose();
         let reason = match name {
@@ -369,7 +369,7 @@ pub(crate) fn check_headers(protocol: Protocol, headers: &HttpHeaders) -> Result
             }
             _ => continue,
         };
-        return Err(format!("headers: '{name}' {reason}"));
+        return Err(Invalid::new("callback.headers", format!("'{name}' {reason}")));
     }
     Ok(())
 }
@@ -419,7 +419,7 @@ impl BrokerOptions {
             let is_tls = name.starts_with("tls.");
             let prefix = if is_tls { "" } else { "credentials." };
             let text = secret.expose();
-            let reject = |reason: &str| Err(Invalid::new(format!("{prefix}{name}: {reason}")));
+            let reject = |reason: &str| Err(Invalid::new(format!("{prefix}{name}"), reason));
             let is_file = is_tls || name == "nkey";
             let bytes_max = if is_file { FILE_BYTES_MAX } else { PASSWORD_BYTES_MAX };
             if text.len() > bytes_max {
@@ -437,27 +437,33 @@ impl BrokerOptions {
         let uses_oauth = *mechanism == SaslMechanism::OauthBearer;
         let uses_scram = !uses_oauth && *mechanism != SaslMechanism::Plain;
         let has_oauth_secret = password.is_some() || token.is_some();
-        let error = if username.is_some() != password.is_some() {
-            "credentials: username and password must be given together"
+        let (field, reason) = if username.is_some() != password.is_some() {
+            ("credentials", "username and password must be given together")
         } else if [password, token, nkey].into_iter().flatten().count() > 1 {
-            "credentials: give only one of password, token and nkey"
+            ("credentials", "give only one of password, token and nkey")
         } else if nkey.is_some() && url.protocol != Protocol::Nats {
-            "credentials.nkey: applies only to NATS; use username and password"
+            ("credentials.nkey", "applies only to NATS; use username and password")
         } else if uses_oauth && (url.protocol != Protocol::Kafka || !has_oauth_secret) {
-            "credentials.mechanism: oauthbearer applies only to Kafka, with a token or with a \
-             username and password"
+            (
+                "credentials.mechanism",
+                "oauthbearer applies only to Kafka, with a token or with a \
+             username and password",
+            )
         } else if token.is_some() && url.protocol != Protocol::Nats && !uses_oauth {
-            "credentials.token: applies only to NATS, and to Kafka with the mechanism oauthbearer"
+            (
+                "credentials.token",
+                "applies only to NATS, and to Kafka with the mechanism oauthbearer",
+            )
         } else if uses_scram && (url.protocol != Protocol::Kafka || password.is_none()) {
-            "credentials.mechanism: SCRAM applies only to Kafka, with a username and password"
+            ("credentials.mechanism", "SCRAM applies only to Kafka, with a username and password")
         } else if self.tls != BrokerTls::default() && !url.uses_tls {
-            "tls: applies only if url begins with nats+tls://, kafka+tls:// or amqps://"
+            ("tls", "applies only if url begins with nats+tls://, kafka+tls:// or amqps://")
         } else if self.tls.cert.is_some() != self.tls.key.is_some() {
-            "tls: cert and key must be given together"
+            ("tls", "cert and key must be given together")
         } else {
             return Ok(());
         };
-        Err(Invalid::new(error))
+        Err(Invalid::new(field, reason))
     }
 }
 
@@ -521,7 +527,8 @@ impl FromStr for SaslMechanism {
             "scram-sha-512" => Ok(Self::ScramSha512),
             "oauthbearer" => Ok(Self::OauthBearer),
             _ => Err(Invalid::new(
-                "credentials.mechanism: must be plain, scram-sha-256, scram-sha-512 or oauthbearer",
+                "credentials.mechanism",
+                "must be plain, scram-sha-256, scram-sha-512 or oauthbearer",
             )),
         }
     }
@@ -640,7 +647,7 @@ mod tests {
             ("amqp://h/?exchange=a%00", "control characters"),
             (many.as_str(), "at most 16 servers"),
         ] {
-            let error = text.parse::<BrokerUrl>().unwrap_err().0;
+            let error = text.parse::<BrokerUrl>().unwrap_err().to_string();
             assert!(error.contains(expected) && !error.contains("hunter2"), "{text}: {error}");
         }
     }
@@ -693,7 +700,7 @@ mod tests {
             Callback::from_url("kafka://h/t").unwrap(),
             Callback::new(Protocol::Tcp, "nats://h:4222"),
         ] {
-            let error = result.unwrap_err().0;
+            let error = result.unwrap_err().to_string();
             assert!(error.contains("create a destination"), "{error}");
         }
     }

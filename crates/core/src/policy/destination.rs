@@ -24,10 +24,13 @@ fn check_name(text: &str) -> Result<(), Invalid> {
     if text.len() <= NAME_BYTES_MAX && is_name(text, "-.") {
         return Ok(());
     }
-    Err(Invalid::new(format!(
-        "destination: the name must be 1 to {NAME_BYTES_MAX} letters, digits and '-_.', and begin \
-         with a letter, a digit or '_'"
-    )))
+    Err(Invalid::new(
+        "destination",
+        format!(
+            "the name must be 1 to {NAME_BYTES_MAX} letters, digits and '-_.', and begin with a \
+             letter, a digit or '_'"
+        ),
+    ))
 }
 
 /// Whose permission a callback needs to use its destination, if not that of the task's owner. Set
@@ -65,12 +68,16 @@ impl Callback {
         resolved.options.timeout_ms = timeout_ms;
         if base.protocol.is_broker() {
             let invalid = |reason: String| {
-                Invalid::new(format!("destination '{name}' uses {}: {reason}", base.protocol))
+                Invalid::without_field(format!(
+                    "destination '{name}' uses {}: {reason}",
+                    base.protocol
+                ))
             };
             if own.method.is_some() {
                 return Err(invalid("method cannot be set".to_owned()));
             }
-            check_headers(base.protocol, &own.headers).map_err(invalid)?;
+            check_headers(base.protocol, &own.headers)
+                .map_err(|error| invalid(format!("headers: {}", error.reason)))?;
             let key = base.endpoint.as_str().parse::<BrokerUrl>()?.key_of(suffix);
             resolved.options.broker.get_or_insert_default().key = key.map_err(invalid)?;
             resolved.options.headers = base.options.headers.with_additions(&own.headers);
@@ -78,7 +85,7 @@ impl Callback {
         }
         if base.protocol != Protocol::Http {
             if !suffix.is_empty() || own.method.is_some() || !own.headers.is_empty() {
-                return Err(Invalid::new(format!(
+                return Err(Invalid::without_field(format!(
                     "destination '{name}' uses {}, so path, method and headers cannot be set",
                     base.protocol
                 )));
@@ -89,7 +96,7 @@ impl Callback {
         let (path, query) = split_query(suffix);
         // Merging the queries would let a repeated parameter override the destination's.
         if !base_query.is_empty() && !query.is_empty() {
-            return Err(Invalid::new(format!(
+            return Err(Invalid::without_field(format!(
                 "the URL of destination '{name}' has a query, so path cannot have one"
             )));
         }
@@ -135,7 +142,7 @@ impl Callback {
 
 /// Checks a destination's name, and that the path after it cannot leave the destination's URL.
 pub(crate) fn check_endpoint(endpoint: &str) -> Result<(), Invalid> {
-    let reject = |reason: &str| Err(Invalid::new(format!("callback.path: {reason}")));
+    let reject = |reason: &str| Err(Invalid::new("callback.path", reason));
     let (name, suffix) = split_endpoint(endpoint);
     check_name(name)?;
     if !suffix.is_ascii() || suffix.contains(['#', '\\']) {

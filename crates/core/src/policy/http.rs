@@ -70,8 +70,9 @@ impl FromStr for HttpMethod {
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let found = Self::ALL.into_iter().find(|method| method.as_str().eq_ignore_ascii_case(text));
-        found
-            .ok_or_else(|| Invalid::new("callback.method: must be POST, PUT, PATCH, DELETE or GET"))
+        found.ok_or_else(|| {
+            Invalid::new("callback.method", "must be POST, PUT, PATCH, DELETE or GET")
+        })
     }
 }
 
@@ -91,7 +92,7 @@ impl HttpHeaders {
     pub fn new(
         headers: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>,
     ) -> Result<Self, Invalid> {
-        let reject = |reason: String| Err(Invalid::new(format!("callback.headers: {reason}")));
+        let reject = |reason: String| Err(Invalid::new("callback.headers", reason));
         let mut sorted = BTreeMap::new();
         let mut bytes = 0;
         for (name, value) in headers {
@@ -207,7 +208,7 @@ mod tests {
             ("X-Key", "boomerang-sealed:hunter2", "must not start"),
             ("X-Key", long.as_str(), "the limit is"),
         ] {
-            let error = HttpHeaders::new([(name, value)]).unwrap_err().0;
+            let error = HttpHeaders::new([(name, value)]).unwrap_err().to_string();
             assert!(error.contains(expected) && !error.contains("hunter2"), "{name}: {error}");
         }
         assert!(HttpHeaders::new([("A", "1"), ("a", "2")]).is_err());

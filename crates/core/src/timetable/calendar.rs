@@ -70,9 +70,10 @@ impl Dates {
         check_limit("dates", texts.len(), Self::MAX, "entries")?;
         let day = |text: &String| match parse_instant(&format!("{text}T00:00:00Z")) {
             Ok(at_ms) if at_ms < LAST_MS => Ok((at_ms as i64 / 1_000 / DAY) as i32),
-            _ => Err(Invalid::new(format!(
-                "dates: '{text:.32}' is not a date like 2030-12-25, from 1970 to 9998"
-            ))),
+            _ => Err(Invalid::new(
+                "dates",
+                format!("'{text:.32}' is not a date like 2030-12-25, from 1970 to 9998"),
+            )),
         };
         texts.iter().map(day).collect::<Result<Vec<_>, _>>().map(Self::from)
     }
@@ -90,7 +91,8 @@ impl Dates {
             return Ok(());
         }
         Err(Invalid::new(
-            "name: must be 1 to 64 letters, digits, '-', '_' and '.', and neither '.' nor '..'",
+            "name",
+            "must be 1 to 64 letters, digits, '-', '_' and '.', and neither '.' nor '..'",
         ))
     }
 

@@ -184,15 +184,18 @@ impl CompiledTimetable {
     pub fn first(&self, now_ms: InstantMs) -> Result<InstantMs, Invalid> {
         match self.search(LONG_STEPS).next(now_ms, LAST_MS) {
             Ok(Some(due_ms)) => Ok(due_ms),
-            Ok(None) => Err(Invalid::new(format!(
-                "timetable: is never due after {}",
-                format_instant(now_ms)
-            ))),
-            Err(BudgetExhausted { reached_ms }) => Err(Invalid::new(format!(
-                "timetable: is never due up to {}, where the search limit was reached; remove \
-                 exclusions or set a start time",
-                format_instant(reached_ms)
-            ))),
+            Ok(None) => Err(Invalid::new(
+                "timetable",
+                format!("the timetable is never due after {}", format_instant(now_ms)),
+            )),
+            Err(BudgetExhausted { reached_ms }) => Err(Invalid::new(
+                "timetable",
+                format!(
+                    "the timetable is never due up to {}, where the search limit was reached; \
+ remove exclusions                      or set a start time",
+                    format_instant(reached_ms)
+                ),
+            )),
         }
     }
 

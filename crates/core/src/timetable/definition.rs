@@ -141,7 +141,8 @@ impl Timetable {
     pub(super) fn check_bounds(&self) -> Result<(), Invalid> {
         if self.every.is_empty() && self.cron.is_empty() && self.at_ms.is_empty() {
             return Err(Invalid::new(
-                "timetable: requires a cron expression, an interval or an explicit time",
+                "timetable",
+                "requires a cron expression, an interval or an explicit time",
             ));
         }
         for (field, count, max) in [
@@ -165,7 +166,7 @@ impl Timetable {
         check_range("timetable.grace_ms", self.grace_ms, 0..=LAST_MS)?;
         check_range("timetable.count", self.count, 1..=u64::MAX)?;
         if self.end_ms.is_some() && self.end_ms < self.start_ms {
-            return Err(Invalid::new("timetable.until_ms: is before the start"));
+            return Err(Invalid::new("timetable.until_ms", "is before the start"));
         }
         if let Missed::All { max } = self.missed {
             check_range("timetable.missed_max", u64::from(max), 1..=Missed::MAX_LIMIT.into())?;
@@ -175,18 +176,22 @@ impl Timetable {
         }
         if self.except_schedules.iter().any(|name| !(1..=128).contains(&name.len())) {
             return Err(Invalid::new(
-                "timetable.except_schedules: each name must be 1 to 128 bytes",
+                "timetable.except_schedules",
+                "each name must be 1 to 128 bytes",
             ));
         }
         let names_checked = self.except_dates.iter().try_for_each(|name| Dates::check_name(name));
-        names_checked.map_err(|error| Invalid::new(format!("timetable.except_dates: {error}")))?;
+        names_checked.map_err(|error| Invalid::new("timetable.except_dates", error))?;
         let zone = self.zone_name();
         Zone::check_name(zone)?;
         match self.specified_zones().find(|other_zone| *other_zone != zone) {
-            Some(other_zone) => Err(Invalid::new(format!(
-                "zone: a timetable can use only one time zone, not both '{zone}' and \
-                 '{other_zone:.64}'"
-            ))),
+            Some(other_zone) => Err(Invalid::new(
+                "zone",
+                format!(
+                    "a timetable can use only one time zone, not both '{zone}' and \
+                     '{other_zone:.64}'"
+                ),
+            )),
             None => Ok(()),
         }
     }

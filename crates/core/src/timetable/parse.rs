@@ -45,7 +45,7 @@ pub(super) fn split_zone(line: &str) -> (Option<&str>, &str) {
 /// Parses an entry of a timetable's `cron` list.
 pub(super) fn expression(text: &str, seed: u64) -> Result<Expression, Invalid> {
     parse_expression(text, seed)
-        .map_err(|reason| Invalid::new(format!("cron: '{text:.80}': {reason}")))
+        .map_err(|reason| Invalid::new("cron", format!("'{text:.80}': {reason}")))
 }
 
 /// Parses an entry of a timetable's `except_cron` list. A five-field expression covers whole
@@ -57,7 +57,7 @@ pub(super) fn exclusion(text: &str, seed: u64) -> Result<Pattern, Invalid> {
         Ok(Expression::Every(_)) => "an @every interval cannot be used as an exclusion".to_owned(),
         Err(reason) => reason,
     };
-    Err(Invalid::new(format!("except_cron: '{text:.80}': {reason}")))
+    Err(Invalid::new("except_cron", format!("'{text:.80}': {reason}")))
 }
 
 fn parse_expression(text: &str, seed: u64) -> Result<Expression, String> {

@@ -6,6 +6,7 @@ mod access;
 mod cluster;
 mod common;
 mod jobs;
+pub(crate) mod renames;
 mod schedules;
 mod tasks;
 mod workflows;

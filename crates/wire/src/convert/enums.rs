@@ -63,7 +63,7 @@ impl Mirrored for Protocol {
 }
 
 fn unknown(field: &str, number: i32) -> Invalid {
-    Invalid::new(format!("{field}: {number} is unknown"))
+    Invalid::new(field, format!("{number} is unknown"))
 }
 
 /// Parses the number of a protobuf enum.

@@ -17,7 +17,8 @@ pub fn task_timetable(task: &proto::Task) -> Result<Option<Timetable>, Invalid> 
         || task.recurrence.is_some()
     {
         return Err(Invalid::new(
-            "timetable: cannot be given with delay_ms, due_ms, repeat_interval_ms or recurrence",
+            "timetable",
+            "cannot be given with delay_ms, due_ms, repeat_interval_ms or recurrence",
         ));
     }
     timetable_from(message).map(Some)
@@ -105,7 +106,7 @@ pub fn preview_count(count: u32) -> Result<usize, Invalid> {
     match count {
         0 => Ok(10),
         1..=1_000 => Ok(count as usize),
-        _ => Err(Invalid::new("count: must be from 1 to 1000")),
+        _ => Err(Invalid::new("count", "must be from 1 to 1000")),
     }
 }
 

@@ -1010,6 +1010,9 @@ pub struct Detail {
     /// ended.
     #[prost(bool, tag = "12")]
     pub stale_lease: bool,
+    /// With `INVALID_REQUEST`: the parts of the error message, if it names a field.
+    #[prost(message, optional, boxed, tag = "13")]
+    pub invalid: ::core::option::Option<::prost::alloc::boxed::Box<InvalidField>>,
 }
 /// Nested message and enum types in `Detail`.
 pub mod detail {
@@ -1060,6 +1063,19 @@ pub mod detail {
             }
         }
     }
+}
+/// The path of an invalid field, and the rule that it violates.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InvalidField {
+    /// Paths in the names of this file, such as `jobs\[2\].delay_ms`. Several if they conflict.
+    #[prost(string, repeated, tag = "1")]
+    pub fields: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Continues the path inside the field's value, in the caller's own names.
+    #[prost(string, tag = "2")]
+    pub inner_path: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
 }
 /// An error that has no operation-specific response message.
 #[allow(clippy::all)]

@@ -306,7 +306,7 @@ impl Client {
         self.session.caller.check(Permission::Work)?;
         let Report { jid, errtype, message, backtrace } = report;
         if jid.is_empty() {
-            return Err(Problem::invalid("jid: must not be empty"));
+            return Err(Problem::invalid("jid", "must not be empty"));
         }
         let request = proto::FinishJobRequest {
             outcome: outcome.into(),

@@ -70,16 +70,17 @@ pub(super) enum QueueAction {
 impl Hello {
     pub fn parse(line: &[u8]) -> Result<Self, Problem> {
         let ("HELLO", rest) = first_word(decode_line(line)?) else {
-            return Err(Problem::invalid(
+            return Err(Problem::malformed(
                 "this port serves the Faktory protocol; the first command must be HELLO",
             ));
         };
         let hello: Self = parse_json("HELLO", rest, &Cell::new(decoded_size::budget(0)))?;
         match hello.v {
             None | Some(1 | 2) => Ok(hello),
-            Some(version) => Err(Problem::invalid(format!(
-                "v: version {version} is not supported, only 1 and 2"
-            ))),
+            Some(version) => Err(Problem::invalid(
+                "v",
+                format!("version {version} is not supported, only 1 and 2"),
+            )),
         }
     }
 }
@@ -100,7 +101,7 @@ impl Command {
             "BEAT" => Self::Beat(parse_json(verb, rest, budget)?),
             // Reject arguments, so that `FLUSH mail` does not flush all queues.
             "INFO" | "FLUSH" | "END" if !rest.is_empty() => {
-                return Err(Problem::invalid(format!("{verb} takes no arguments")));
+                return Err(Problem::malformed(format!("{verb} takes no arguments")));
             }
             "INFO" => Self::Info,
             "FLUSH" => Self::Flush,
@@ -112,15 +113,17 @@ impl Command {
                 (action, _) => {
                     let text =
                         format!("QUEUE {action} is not supported, only PAUSE, RESUME and REMOVE");
-                    return Err(Problem::invalid(text));
+                    return Err(Problem::malformed(text));
                 }
             },
             "BATCH" | "TRACK" => return Err(enterprise_only(verb)),
             "MUTATE" => {
-                return Err(Problem::invalid("MUTATE is not supported: see 'boomtool job --help'"));
+                return Err(Problem::malformed(
+                    "MUTATE is not supported: see 'boomtool job --help'",
+                ));
             }
-            "HELLO" => return Err(Problem::invalid("HELLO was already sent")),
-            _ => return Err(Problem::invalid(format!("unknown command '{verb}'"))),
+            "HELLO" => return Err(Problem::malformed("HELLO was already sent")),
+            _ => return Err(Problem::malformed(format!("unknown command '{verb}'"))),
         };
         Ok((command, decoded_size::budget(line.len()) - budget.get()))
     }
@@ -128,7 +131,7 @@ impl Command {
 
 fn decode_line(line: &[u8]) -> Result<&str, Problem> {
     std::str::from_utf8(line.trim_ascii_end())
-        .map_err(|_| Problem::invalid("the line is not UTF-8"))
+        .map_err(|_| Problem::malformed("the line is not UTF-8"))
 }
 
 fn first_word(text: &str) -> (&str, &str) {
@@ -143,14 +146,14 @@ fn parse_json<T: DeserializeOwned>(
     let mut json = serde_json::Deserializer::from_str(text);
     let parsed = T::deserialize(Metered::new(&mut json, budget));
     let parsed = parsed.and_then(|value| json.end().map(|()| value));
-    parsed.map_err(|error| Problem::invalid(format!("{verb}: {error}")))
+    parsed.map_err(|error| Problem::invalid(verb, error))
 }
 
 /// Parses queue names, keeping only the first occurrence of each. Workers repeat a name to give
 /// that queue more weight.
 fn parse_queues(text: &str) -> Result<Vec<String>, Problem> {
     if !(1..=QUEUES_MAX).contains(&text.split_ascii_whitespace().count()) {
-        return Err(Problem::invalid(format!("expected 1 to {QUEUES_MAX} queue names")));
+        return Err(Problem::malformed(format!("expected 1 to {QUEUES_MAX} queue names")));
     }
     let mut seen = std::collections::HashSet::new();
     Ok(text.split_ascii_whitespace().filter(|name| seen.insert(*name)).map(str::to_owned).collect())

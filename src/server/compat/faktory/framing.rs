@@ -76,7 +76,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Lines<S> {
     /// error reply, closes the connection and returns an error.
     pub async fn read(&mut self, bytes_max: usize) -> io::Result<Vec<u8>> {
         let Some(length) = self.buffer_line(bytes_max).await? else {
-            let problem = Problem::invalid(format!("the line is longer than {bytes_max} bytes"));
+            let problem = Problem::malformed(format!("the line is longer than {bytes_max} bytes"));
             return Err(self.reject(problem).await);
         };
         // The returned line takes over the allocation, so an idle connection does not hold a large
@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn line_breaks_in_replies_are_replaced() {
         assert_eq!(
-            Reply::Error(Problem::invalid("a\r\n+OK")).encode(),
+            Reply::Error(Problem::malformed("a\r\n+OK")).encode(),
             "-ERR invalid_request: a  +OK\r\n"
         );
         assert_eq!(Reply::Json("[\r\n\"é\"]".into()).encode(), "$8\r\n[  \"é\"]\r\n");

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use boomerang_core::time_format::{format_instant, parse_instant};
-use boomerang_core::{Headers, InstantMs};
+use boomerang_core::{Headers, InstantMs, Invalid};
 use boomerang_service::DISCARD_LABEL;
 use boomerang_service::problem::Problem;
 use boomerang_wire::proto;
@@ -72,7 +72,7 @@ struct FetchedJob<'a> {
 
 /// The error for an unsupported Faktory Enterprise feature.
 pub(super) fn enterprise_only(feature: &str) -> Problem {
-    Problem::invalid(format!("{feature} is a Faktory Enterprise feature and is not supported"))
+    Problem::malformed(format!("{feature} is a Faktory Enterprise feature and is not supported"))
 }
 
 impl PushedJob {
@@ -84,12 +84,12 @@ impl PushedJob {
     pub fn translate(self, priorities: u8, now_ms: InstantMs) -> Result<proto::NewJob, Problem> {
         let jobtype = self.jobtype.unwrap_or_default();
         if self.jid.is_empty() || jobtype.is_empty() {
-            return Err(Problem::invalid("jid, jobtype: both are required"));
+            return Err(Invalid::among(&["jid", "jobtype"], "both are required").into());
         }
         let args = self
             .args
             .filter(|args| is_array(args))
-            .ok_or_else(|| Problem::invalid("args: must be an array"))?;
+            .ok_or_else(|| Problem::invalid("args", "must be an array"))?;
         let custom = self.custom.unwrap_or_default();
         if let Some(key) = ENTERPRISE_KEYS
             .iter()
@@ -98,7 +98,7 @@ impl PushedJob {
             return Err(enterprise_only(&format!("custom.{key}")));
         }
         let at = self.at.as_deref().filter(|at| !at.is_empty()).map(parse_instant).transpose();
-        let at_ms = at.map_err(|error| Problem::invalid(format!("at: {error}")))?;
+        let at_ms = at.map_err(|error| Problem::invalid("at", error))?;
         let reserve_for =
             self.reserve_for.filter(|seconds| *seconds > 0).unwrap_or(RESERVE_DEFAULT_SECONDS);
         let priority = self.priority.filter(|priority| *priority > 0).unwrap_or(PRIORITY_DEFAULT);

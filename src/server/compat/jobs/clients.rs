@@ -164,9 +164,10 @@ pub(super) async fn list(caller: Caller, uri: Uri) -> Result<Response, CompatErr
     let limit = query_number(&uri, "limit").filter(|limit| *limit > 0).unwrap_or(LIMIT_DEFAULT);
     let offset = query_number(&uri, "offset").unwrap_or(0);
     if offset > OFFSET_MAX {
-        return Err(Failure::invalid(format!(
-            "offset: must be at most {OFFSET_MAX}; use /v1/jobs to page further"
-        ))
+        return Err(Failure::invalid(
+            "offset",
+            format!("must be at most {OFFSET_MAX}; use /v1/jobs to page further"),
+        )
         .into());
     }
     let filter = ListJobsRequest { with_input: true, ..Default::default() };

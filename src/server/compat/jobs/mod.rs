@@ -28,7 +28,7 @@ use crate::rest::Rest;
 use crate::rest::error::Failure;
 
 async fn method_not_allowed() -> CompatError {
-    Failure::invalid("Method not allowed").with_status(StatusCode::METHOD_NOT_ALLOWED).into()
+    Failure::malformed("Method not allowed").with_status(StatusCode::METHOD_NOT_ALLOWED).into()
 }
 
 /// `timeout_ms` is the time limit of a job run.

@@ -69,7 +69,7 @@ impl<T: DeserializeOwned> FromRequest<Rest> for Body<T> {
 
 pub(super) fn parse_body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
     let parsed = serde_json::from_slice::<Object<T>>(bytes);
-    parsed.map(|Object(value)| value).map_err(|_| Failure::invalid("Invalid request body"))
+    parsed.map(|Object(value)| value).map_err(|_| Failure::malformed("Invalid request body"))
 }
 
 /// Extracts the job ID from the path.
@@ -80,13 +80,13 @@ impl FromRequestParts<Rest> for Id {
 
     async fn from_request_parts(parts: &mut Parts, rest: &Rest) -> Result<Self, CompatError> {
         let Path(text) = Path::<String>::from_request_parts(parts, rest).await?;
-        Ok(Self(text.parse().map_err(|_| Failure::invalid("Invalid job ID"))?))
+        Ok(Self(text.parse().map_err(|_| Failure::malformed("Invalid job ID"))?))
     }
 }
 
 /// Rejects a missing or blank field with `message`.
 pub(super) fn required(value: Option<String>, message: &str) -> Result<String, Failure> {
-    value.filter(|text| !text.trim().is_empty()).ok_or_else(|| Failure::invalid(message))
+    value.filter(|text| !text.trim().is_empty()).ok_or_else(|| Failure::malformed(message))
 }
 
 /// A client or worker, authenticated in the same way as under `/v1`.

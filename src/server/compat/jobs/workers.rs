@@ -285,7 +285,7 @@ async fn read_report(
     let (job_id, token) = verify_open_run(caller, id).await?;
     let failed = FinishJobRequest { permanent: true, ..fail_request(job_id, token, &message) };
     caller.retry_request(failed).await?;
-    Err(Failure::invalid(message).with_status(StatusCode::PAYLOAD_TOO_LARGE))
+    Err(Failure::malformed(message).with_status(StatusCode::PAYLOAD_TOO_LARGE))
 }
 
 /// Finds the open run that a report refers to, and its job.
@@ -336,7 +336,7 @@ pub(super) async fn report(
 ) -> Result<Response, CompatError> {
     let read = timeout(REPORT_TIMEOUT, Box::pin(read_report(&caller, &rest, id, body))).await;
     let report = read.map_err(|_| {
-        Failure::invalid(format!("the request body was not received within {REPORT_TIMEOUT:?}"))
+        Failure::malformed(format!("the request body was not received within {REPORT_TIMEOUT:?}"))
     })??;
     let missing_message = "Worker ID and status are required";
     let worker_id = worker_id(report.worker_id, missing_message)?;
@@ -346,9 +346,11 @@ pub(super) async fn report(
         (None, Some(0)) => (job_attempt::State::Succeeded, "success".to_owned()),
         (None, Some(_)) => (job_attempt::State::Failed, "failed".to_owned()),
         (None, None) => {
-            return Err(
-                Failure::invalid("status: must be running, success, failed or cancelled").into()
-            );
+            return Err(Failure::invalid(
+                "status",
+                "must be running, success, failed or cancelled",
+            )
+            .into());
         }
     };
     let logs = report.logs.unwrap_or_default();

@@ -32,7 +32,7 @@ use boomerang_service::login::handshake::{SessionOptions, authenticate};
 use boomerang_service::login::logins::Login;
 use boomerang_service::problem::Problem;
 use boomerang_wire::PROTOCOL;
-use boomerang_wire::operations::Request as Operation;
+use boomerang_wire::operations::{Request as Operation, operation};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::AuthHandshake;
 use boomerang_wire::proto::UniqueRequestId;
@@ -469,10 +469,11 @@ impl HttpCaller {
     pub async fn call_any(&self, mut request: Payload) -> Result<Box<Payload>, Failure> {
         let filter = FilterHash::unbind(&self.session, &mut request)?;
         let session = with_request_id(self.session.clone(), &request, self.request_id.as_ref())?;
+        let message = operation(&request).map_or("", |operation| operation.message);
         let result = self.memory.call(&self.rest.service, &session, request, self.trace).await;
         let mut response = result.map_err(|problem| match self.redirect_location(&problem) {
             Some(location) => Failure::redirect(problem, location),
-            None => problem.into(),
+            None => Failure::of_request(message, problem),
         })?;
         filter.bind(&mut response);
         Ok(response)
@@ -515,18 +516,18 @@ fn namespace(parts: &Parts) -> Result<String, Failure> {
         Some(value) => Some(
             value
                 .to_str()
-                .map_err(|_| Failure::invalid("Boomerang-Namespace: must be visible ASCII"))?
+                .map_err(|_| Failure::invalid("Boomerang-Namespace", "must be visible ASCII"))?
                 .to_owned(),
         ),
         None if parts.uri.path().starts_with(PUBLISH_PREFIX) => None,
         None => {
             let Query(NamespaceParam { namespace }) = Query::try_from_uri(&parts.uri)
-                .map_err(|_| Failure::invalid("namespace: must not be repeated"))?;
+                .map_err(|_| Failure::invalid("namespace", "must not be repeated"))?;
             namespace
         }
     };
     match requested.as_deref() {
-        Some("") => Err(Failure::invalid("namespace: must not be empty")),
+        Some("") => Err(Failure::invalid("namespace", "must not be empty")),
         _ => Ok(requested.unwrap_or_default()),
     }
 }

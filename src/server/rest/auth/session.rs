@@ -4,7 +4,7 @@ use axum::extract::{Extension, FromRequest, Request, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
-use boomerang_core::Permission;
+use boomerang_core::{Invalid, Permission};
 use boomerang_model::{
     Instant, LoginCredentials, LoginMethods, OidcCallbackQuery, OidcLoginQuery, Permissions,
     Session,
@@ -126,9 +126,11 @@ pub(super) async fn log_in(
             AuthHandshake { token, ..Default::default() }
         }
         _ => {
-            return Err(Failure::invalid(
-                "client, password, key: specify either client and password, or key",
-            ));
+            return Err(Invalid::among(
+                &["client", "password", "key"],
+                "specify either client and password, or key",
+            )
+            .into());
         }
     };
     let login = Login::from_handshake(rest.service.login(), &handshake, &connection.origin)

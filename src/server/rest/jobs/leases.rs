@@ -69,7 +69,10 @@ pub(super) async fn report_jobs(
     Json(WorkerReport { reports, claim }): Json<WorkerReport>,
 ) -> Result<Response, Failure> {
     if !(1..=REPORTS_MAX).contains(&reports.len()) {
-        return Err(Failure::invalid(format!("reports: must contain 1 to {REPORTS_MAX} reports")));
+        return Err(Failure::invalid(
+            "reports",
+            format!("must contain 1 to {REPORTS_MAX} reports"),
+        ));
     }
     let _operations = caller.memory().reserve_batch(reports.len()).await.map_err(Problem::from)?;
     let caller = &caller.without_redirect();
@@ -143,7 +146,10 @@ pub(super) async fn record_steps_of_jobs(
     Json(StepRequests { requests }): Json<StepRequests>,
 ) -> Result<Response, Failure> {
     if !(1..=REPORTS_MAX).contains(&requests.len()) {
-        return Err(Failure::invalid(format!("requests: must contain 1 to {REPORTS_MAX} entries")));
+        return Err(Failure::invalid(
+            "requests",
+            format!("must contain 1 to {REPORTS_MAX} entries"),
+        ));
     }
     let _operations = caller.memory().reserve_batch(requests.len()).await.map_err(Problem::from)?;
     let caller = &caller.without_redirect();

@@ -59,7 +59,7 @@ pub(super) async fn read_job_log(
     let last_event_id = header(&headers, LAST_EVENT_ID)?;
     if !last_event_id.is_empty() {
         (request.claim, request.offset) = parse_event_id(last_event_id)
-            .ok_or_else(|| Failure::invalid("Last-Event-ID: must be the ID of a log event"))?;
+            .ok_or_else(|| Failure::invalid("Last-Event-ID", "must be the ID of a log event"))?;
     }
     Ok(event_stream(follow(caller, request).await?.map(format_event)))
 }

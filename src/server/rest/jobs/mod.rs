@@ -14,6 +14,7 @@ use boomerang_model::{
 };
 use boomerang_openapi::endpoint;
 use boomerang_service::problem::Problem;
+use boomerang_wire::operations::Request as _;
 use boomerang_wire::proto::{self, CreateJobsRequest, GetJobRequest};
 
 use super::auth::caller::{HttpCaller, IdempotencyParam, TraceParam};
@@ -52,7 +53,12 @@ pub(crate) async fn submit_one(
 ) -> Result<proto::JobCreated, Failure> {
     let request = CreateJobsRequest { queue: queue.to_owned(), jobs: vec![job] };
     let mut stored = caller.call(request).await.map_err(|failure| failure.strip_path("jobs[0]"))?;
-    Ok(Problem::check_response(stored.jobs.pop().ok_or_else(Failure::incomplete)?)?)
+    check_created(stored.jobs.pop().ok_or_else(Failure::incomplete)?)
+}
+
+fn check_created(job: proto::JobCreated) -> Result<proto::JobCreated, Failure> {
+    Problem::check_response(job)
+        .map_err(|problem| Failure::of_request(CreateJobsRequest::MESSAGE, problem))
 }
 
 /// Create a job
@@ -95,23 +101,24 @@ async fn create_jobs(
 ) -> Result<Response, Failure> {
     if headers.contains_key(IDEMPOTENCY_KEY) {
         return Err(Failure::invalid(
-            "Idempotency-Key: not supported for batches; set idempotency_key on each job",
+            "Idempotency-Key",
+            "not supported for batches; set idempotency_key on each job",
         ));
     }
     let queue = queue_name(batch.queue.as_deref())?.to_string();
     let mut jobs = Vec::new();
     for (position, job) in batch.jobs.into_iter().enumerate() {
         let message = if job.queue.as_ref().is_some_and(|job_queue| *job_queue != queue) {
-            Err(Failure::invalid("queue: must match the queue of the batch"))
+            Err(Failure::invalid("queue", "must match the queue of the batch"))
         } else {
             header(&headers, CORRELATION_ID).and_then(|id| Ok(job.into_message(id)?))
         };
-        jobs.push(message.map_err(|failure| failure.prefix_path(&format!("jobs[{position}]")))?);
+        jobs.push(message.map_err(|failure| failure.rename("", &format!("jobs[{position}]")))?);
     }
     let responses = caller.without_redirect().call(CreateJobsRequest { queue, jobs }).await?.jobs;
-    let results = responses.into_iter().map(|response| match Problem::check_response(response) {
+    let results = responses.into_iter().map(|response| match check_created(response) {
         Ok(response) => JobBatchItem::Submitted(response.into()),
-        Err(problem) => JobBatchItem::Rejected { problem: Failure::from(problem).into() },
+        Err(failure) => JobBatchItem::Rejected { problem: failure.into() },
     });
     let results: Vec<_> = results.collect();
     let rejected =

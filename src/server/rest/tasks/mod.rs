@@ -13,6 +13,7 @@ use boomerang_model::{
 };
 use boomerang_openapi::endpoint;
 use boomerang_service::problem::Problem;
+use boomerang_wire::operations::Request as _;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{self, CreateTasksRequest, GetTaskRequest, TriggerTaskRequest};
 
@@ -29,7 +30,7 @@ pub(super) const ENDPOINTS: &[Endpoint] =
 /// Returns the value of a header, or an empty string if it is absent.
 pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Result<&'a str, Failure> {
     let value = headers.get(name).map_or(Ok(""), |value| value.to_str());
-    value.map_err(|_| Failure::invalid(format!("{name}: must be visible ASCII")))
+    value.map_err(|_| Failure::invalid(name, "must be visible ASCII"))
 }
 
 /// Copies the `Idempotency-Key` header into `field`, the body's `idempotency_key`. Fails if both
@@ -40,7 +41,7 @@ pub(super) fn take_idempotency_key(
 ) -> Result<(), Failure> {
     let key = header(headers, IDEMPOTENCY_KEY)?;
     if !key.is_empty() && field.replace(key.to_owned()).is_some_and(|body_key| body_key != key) {
-        return Err(Failure::invalid("idempotency_key: must match the Idempotency-Key header"));
+        return Err(Failure::invalid("idempotency_key", "must match the Idempotency-Key header"));
     }
     Ok(())
 }
@@ -88,11 +89,12 @@ async fn create_tasks(
 ) -> Result<Response, Failure> {
     if headers.contains_key(IDEMPOTENCY_KEY) {
         return Err(Failure::invalid(
-            "Idempotency-Key: not supported for batches; set idempotency_key on each task",
+            "Idempotency-Key",
+            "not supported for batches; set idempotency_key on each task",
         ));
     }
     if tasks.is_empty() {
-        return Err(Failure::invalid("tasks: must not be empty"));
+        return Err(Failure::invalid("tasks", "must not be empty"));
     }
     let message = |(position, task): (usize, NewTask)| {
         task.into_message().map_err(|failure| failure.within(&format!("tasks[{position}]")))
@@ -102,7 +104,9 @@ async fn create_tasks(
     let responses = caller.without_redirect().call(request).await?.responses;
     let results = responses.into_iter().map(|response| match Problem::check_response(response) {
         Ok(response) => TaskBatchItem::Created(response.into()),
-        Err(problem) => TaskBatchItem::Rejected { problem: Failure::from(problem).into() },
+        Err(problem) => TaskBatchItem::Rejected {
+            problem: Failure::of_request(CreateTasksRequest::MESSAGE, problem).into(),
+        },
     });
     let results: Vec<TaskBatchItem> = results.collect();
     let rejected =
@@ -162,7 +166,7 @@ async fn update_task(
                 .and_then(|tag| tag.strip_suffix('"'))
                 .and_then(|tag| tag.parse().ok());
             version.filter(|version| *version > 0).ok_or_else(|| {
-                Failure::invalid("If-Match: must be a task's ETag, such as \"v3\"")
+                Failure::invalid("If-Match", "must be a task's ETag, such as \"v3\"")
             })?
         }
     };

@@ -43,7 +43,7 @@ fn parse_header<T: for<'de> Deserialize<'de>>(
         return Ok(None);
     }
     let parsed = T::deserialize(IntoDeserializer::<Error>::into_deserializer(text));
-    parsed.map(Some).map_err(|error| Failure::invalid(format!("{name}: {error}")))
+    parsed.map(Some).map_err(|error| Failure::invalid(name, error))
 }
 
 /// Create a task by its receiver's URL
@@ -88,29 +88,30 @@ pub(super) async fn publish_task(
         .keys()
         .find(|name| name.as_str().starts_with("boomerang-") && !HEADERS.contains(&name.as_str()));
     if let Some(name) = unknown_header {
-        return Err(Failure::invalid(format!(
-            "{name}: unknown header; supported headers are {}",
-            HEADERS.join(", ")
-        )));
+        return Err(Failure::invalid(
+            name,
+            format!("unknown header; supported headers are {}", HEADERS.join(", ")),
+        ));
     }
     // A URL that contains `://` is literal, so any percent-escapes in it are preserved.
     let url = match path.contains("://") {
         true => raw_url.to_owned(),
         false if uri.query().is_some() => {
             return Err(Failure::invalid(
-                "receiver_url: if the URL is percent-encoded, its '?' and query must be encoded too",
+                "receiver_url",
+                "if the URL is percent-encoded, its '?' and query must be encoded too",
             ));
         }
         false => percent_encoding::percent_decode_str(path)
             .decode_utf8()
-            .map_err(|_| Failure::invalid("receiver_url: must be valid UTF-8"))?
+            .map_err(|_| Failure::invalid("receiver_url", "must be valid UTF-8"))?
             .into_owned(),
     };
     let attempts = header(&headers, "boomerang-attempts")?;
     let retry = match attempts.is_empty() {
         true => None,
         false => Some(RetryPolicy::exponential(attempts.parse().map_err(|_| {
-            Failure::invalid("boomerang-attempts: must be a number from 1 to 1000")
+            Failure::invalid("boomerang-attempts", "must be a number from 1 to 1000")
         })?)),
     };
     let text = |name: &str| parse_header::<String>(&headers, name);

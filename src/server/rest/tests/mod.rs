@@ -705,7 +705,7 @@ async fn validation_errors_name_the_field() {
         (json!({"every": "1h", "overlap": true}), "overlap: must be valid JSON; a choice is"),
         (json!({"delay": 3600}), "delay: '3600': 3600 has no unit; write 3600s"),
         (json!({"retry": 3}), "retry: invalid type: integer `3`, expected an object such as {"),
-        (json!({"callback": null}), "callback: is missing; set it to the receiver's URL"),
+        (json!({"callback": null}), "callback: not set; set it"),
         (json!({"callback": "workflow://nope"}), "workflow 'nope' does not exist"),
         (json!({"callback": {}}), "callback.url, callback.destination: "),
         (json!({"callback": {"url": "http://x", "path": "/a"}}), "callback.path: "),

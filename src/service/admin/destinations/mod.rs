@@ -133,15 +133,14 @@ fn validate(
     request: &PutDestinationRequest,
 ) -> Result<DestinationRow, Problem> {
     // A destination has a callback's fields at the top level.
-    let requested = parse(request).map_err(|Invalid(text)| {
-        Problem::invalid(text.replacen("callback.endpoint", "url", 1).replacen("callback.", "", 1))
-    })?;
+    let requested = parse(request)
+        .map_err(|error| error.rename("callback.endpoint", "url").rename("callback", ""))?;
     if let Some(url) = broker_url(&requested.callback) {
         let options = broker_options(&requested.callback);
         broker::validate(node.config.brokers.as_deref(), &url, &options)?;
         if let Some(guard) = &node.config.address_guard {
             let result = guard.check_broker(namespace, &url);
-            result.map_err(|blocked| Problem::invalid(format!("url: {blocked}")))?;
+            result.map_err(|blocked| Problem::invalid("url", blocked))?;
         }
     }
     check_address(node, namespace, "url", &requested.callback)?;
@@ -160,11 +159,10 @@ fn parse(request: &PutDestinationRequest) -> Result<DestinationRow, Invalid> {
     let callback = parse_url(&settings.url)?;
     let secrets = request.secrets.as_ref().map_or(&[][..], |secrets| &secrets.values[..]);
     if secrets.len() > SECRETS_MAX {
-        return Err(Invalid::new(format!("secrets: at most {SECRETS_MAX} are allowed")));
+        return Err(Invalid::new("secrets", format!("at most {SECRETS_MAX} are allowed")));
     }
-    let mut secrets = secrets.iter().map(|text| {
-        Secret::new(text).map_err(|error| Invalid(error.0.replacen("secret", "secrets", 1)))
-    });
+    let mut secrets =
+        secrets.iter().map(|text| Secret::new(text).map_err(|error| error.in_field("secrets")));
     let headers = request.headers.as_ref().map(|headers| HttpHeaders::new(&headers.values));
     let options = CallbackOptions {
         secret: secrets.next().transpose()?,
@@ -176,18 +174,20 @@ fn parse(request: &PutDestinationRequest) -> Result<DestinationRow, Invalid> {
         ..CallbackOptions::default()
     };
     if settings.rate_period_ms > RATE_PERIOD_MS_MAX {
-        return Err(Invalid::new("rate_period: must be at most 1 day"));
+        return Err(Invalid::new("rate_period", "must be at most 1 day"));
     }
     let mut allowed_clients = settings.allowed_clients;
     if allowed_clients.len() > ALLOWED_CLIENTS_MAX {
-        return Err(Invalid::new(format!(
-            "allowed_clients: at most {ALLOWED_CLIENTS_MAX} names are allowed; use '*' for all \
-             clients of the namespace"
-        )));
+        return Err(Invalid::new(
+            "allowed_clients",
+            format!(
+                "at most {ALLOWED_CLIENTS_MAX} names are allowed; use '*' for all clients of the \
+                 namespace"
+            ),
+        ));
     }
     for name in &allowed_clients {
-        name.parse::<ClientId>()
-            .map_err(|error| Invalid(error.0.replacen("client_id", "allowed_clients", 1)))?;
+        name.parse::<ClientId>().map_err(|error| error.in_field("allowed_clients"))?;
     }
     allowed_clients.sort();
     allowed_clients.dedup();
@@ -235,9 +235,9 @@ fn parse_broker_options(
     if callback.protocol.is_broker() {
         Ok(Some(Box::new(options)))
     } else if options.credentials != BrokerCredentials::default() {
-        Err(Invalid::new("credentials: applies only to brokers; for HTTP, use headers"))
+        Err(Invalid::new("credentials", "applies only to brokers; for HTTP, use headers"))
     } else if options.tls != BrokerTls::default() {
-        Err(Invalid::new("tls: applies only to brokers"))
+        Err(Invalid::new("tls", "applies only to brokers"))
     } else {
         Ok(None)
     }
@@ -252,23 +252,25 @@ fn parse_url(url: &str) -> Result<Callback, Invalid> {
     });
     let callback = callback.ok_or_else(|| {
         Invalid::new(
-            "url: must begin with http://, https://, grpc://, tcp://, udp://, nats://, \
-             nats+tls://, kafka://, kafka+tls://, amqp:// or amqps://",
+            "url",
+            "must begin with http://, https://, grpc://, tcp://, udp://, nats://, nats+tls://, \
+             kafka://, kafka+tls://, amqp:// or amqps://",
         )
     })?;
     // A fragment would swallow the path that a task appends.
     if url.contains(['#', '\\']) {
-        return Err(Invalid::new("url: must not contain '#' or '\\'"));
+        return Err(Invalid::new("url", "must not contain '#' or '\\'"));
     }
     let endpoint = callback.endpoint.as_str();
     let rest = endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest);
     if rest.split(['/', '?']).next().is_some_and(|authority| authority.contains('@')) {
         return Err(Invalid::new(
-            "url: must not contain credentials, because other clients can read it; use headers",
+            "url",
+            "must not contain credentials, because other clients can read it; use headers",
         ));
     }
     if callback.protocol == Protocol::Http {
-        Url::parse(endpoint).map_err(|error| Invalid::new(format!("url: {error}")))?;
+        Url::parse(endpoint).map_err(|error| Invalid::new("url", error))?;
     }
     Ok(callback)
 }
@@ -327,10 +329,11 @@ fn keep_credentials(
     let is_same_origin = origin(old) == origin(new);
     let check_origin = |field: &str| match is_same_origin {
         true => Ok(()),
-        false => Err(Problem::invalid(format!(
-            "{field}: must be given again, because the scheme, host or port of url changes, or a \
-             broker's server_name or token_url; give an empty value to remove them"
-        ))),
+        false => Err(Problem::invalid(
+            field,
+            "must be given again, because the scheme, host or port of url changes, or a broker's \
+             server_name or token_url; give an empty value to remove them",
+        )),
     };
     let BrokerOptions { credentials, tls, .. } = broker_options(old);
     let old = &old.options;

@@ -95,12 +95,13 @@ impl Logs {
 /// Rejects an append whose size or offset is out of range.
 pub(crate) fn check_append(offset: u64, chunks: &[LogChunk]) -> Result<(), Problem> {
     if length(chunks) > BYTES_MAX {
-        return Err(Problem::invalid(format!(
-            "chunks: total size must be at most {BYTES_MAX} bytes"
-        )));
+        return Err(Problem::invalid(
+            "chunks",
+            format!("total size must be at most {BYTES_MAX} bytes"),
+        ));
     }
     if offset > u64::MAX / 2 {
-        return Err(Problem::invalid("offset: must be below 2^63"));
+        return Err(Problem::invalid("offset", "must be below 2^63"));
     }
     Ok(())
 }

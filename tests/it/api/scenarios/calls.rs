@@ -67,7 +67,10 @@ impl Arguments {
                 parse::<T>(&self.without(&[except, &[name.as_str()]].concat())).is_ok()
             });
             let field = field.filter(|_| !error.to_string().starts_with("unknown field"));
-            Invalid(format!("{}: {error}", field.unwrap_or_else(|| panic!("{}: {error}", self.0))))
+            Invalid::without_field(format!(
+                "{}: {error}",
+                field.unwrap_or_else(|| panic!("{}: {error}", self.0))
+            ))
         })
     }
 

@@ -8,6 +8,7 @@ mod declarations;
 mod docs;
 mod fields;
 mod operations;
+mod renames;
 mod types;
 
 use std::path::Path;
@@ -29,6 +30,7 @@ pub fn generate(root: &Path) -> io::Result<Vec<GeneratedFile>> {
     let api = Api::new(compile(root)?);
     let mut sources = vec![
         ("crates/model/src/generated/mod.rs".to_owned(), types::root_module()),
+        ("crates/model/src/generated/renames.rs".to_owned(), renames::module(&api)),
         ("src/server/rest/generated/mod.rs".to_owned(), operations::handlers(&api)),
         ("crates/client/src/api/generated/mod.rs".to_owned(), operations::client_methods(&api)),
     ];

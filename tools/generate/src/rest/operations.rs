@@ -42,6 +42,13 @@ fn operations(api: &Api) -> Vec<Operation<'_>> {
     operations
 }
 
+/// Each parameter type and body type, with the protobuf request that it goes into.
+pub fn inputs(api: &Api) -> impl Iterator<Item = (MessageDescriptor, &RestType)> {
+    operations(api).into_iter().flat_map(|Operation { rpc, inputs, .. }| {
+        inputs.into_iter().map(move |input| (rpc.input(), input))
+    })
+}
+
 pub fn handlers(api: &Api) -> String {
     let operations = operations(api);
     let names: Vec<_> = operations.iter().map(|operation| &*operation.name).collect();
@@ -96,7 +103,7 @@ fn variable(input: &RestType) -> String {
 }
 
 /// The field of `message` that holds a message of the type `nested`.
-fn field_of_type(
+pub fn field_of_type(
     message: &MessageDescriptor,
     nested: &MessageDescriptor,
 ) -> Option<FieldDescriptor> {
@@ -230,7 +237,7 @@ impl Operation<'_> {
                 ) }}\n\n"
             );
         }
-        code += &self.call("self.call(request)");
+        code += &self.call("self.call_converted(request)");
         let (result, value) = match (self.output, items) {
             (None, _) => ("()".to_owned(), "Ok(())".to_owned()),
             (_, Some((item, items))) if output_fields.len() == 1 => {

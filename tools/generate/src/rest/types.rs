@@ -11,7 +11,9 @@ use super::{FEATURES, conversions};
 pub fn root_module() -> String {
     let modules = FEATURES.map(|feature| format!("mod {feature};\n")).concat();
     let exports = FEATURES.map(|feature| format!("pub use {feature}::*;\n")).concat();
-    format!("#![allow(unused_imports, clippy::all)]\n\n{modules}\n{exports}")
+    format!(
+        "#![allow(unused_imports, clippy::all)]\n\n{modules}pub(crate) mod renames;\n\n{exports}"
+    )
 }
 
 pub fn feature_module(api: &Api, feature: &str) -> String {

@@ -32,7 +32,7 @@ export function WorkflowForm({ workflow }: { workflow?: Api["Workflow"] }) {
     return t.workflows.savedAs(version);
   }
   return (
-    <FormDialog wide title={workflow ? t.edit : t.createWorkflow} submit={submit}>
+    <FormDialog wide title={workflow ? t.edit : t.createWorkflow} submit={submit} bodyField="definition">
       <div className="fields">
         <Field label={t.name} name="name" initial={workflow?.name} readOnly={Boolean(workflow)} required />
         <Field label={t.signingSecret} name="secret" hint={t.workflows.secretHint} />

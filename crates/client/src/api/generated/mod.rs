@@ -33,7 +33,7 @@ impl Client {
     pub async fn cancel_task(&self, id: &str) -> Result<TaskCancelled> {
         let mut request = proto::CancellationRequest::default();
         request.task_id = id.to_owned();
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         Ok(response.into())
     }
 
@@ -44,7 +44,7 @@ impl Client {
     pub async fn retry_task(&self, id: &str) -> Result<TaskRetried> {
         let mut request = proto::RetryTaskRequest::default();
         request.task_id = id.to_owned();
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         Ok(response.into())
     }
 
@@ -52,7 +52,7 @@ impl Client {
     pub async fn resume_task(&self, id: &str) -> Result<PauseResult> {
         let mut request = proto::PauseTaskRequest::default();
         request.task_id = id.to_owned();
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         Ok(response.into())
     }
 
@@ -61,7 +61,7 @@ impl Client {
         let mut request = proto::GetTaskRequest::default();
         request.task_id = id.to_owned();
         request.attempts = true;
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         Ok(convert_all(response.attempts))
     }
 
@@ -100,7 +100,7 @@ impl Client {
     pub async fn get_bulk_change(&self, id: &str) -> Result<BulkChange> {
         let mut request = proto::ListBulkChangesRequest::default();
         request.id = not_empty("id", id)?;
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         required(response.changes.into_iter().next())
     }
 
@@ -111,7 +111,7 @@ impl Client {
     pub async fn stop_bulk_change(&self, id: &str) -> Result<BulkChange> {
         let mut request = proto::StopBulkChangeRequest::default();
         request.id = id.to_owned();
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         required(response.change)
     }
 
@@ -119,7 +119,7 @@ impl Client {
     pub async fn get_dead_letter(&self, id: &str) -> Result<DeadLetter> {
         let mut request = proto::GetDeadLetterRequest::default();
         request.dead_letter_id = id.to_owned();
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         required(response.dead_letter)
     }
 
@@ -127,7 +127,7 @@ impl Client {
     pub async fn delete_dead_letter(&self, id: &str) -> Result<()> {
         let mut request = proto::DeleteDeadLetterRequest::default();
         request.dead_letter_id = id.to_owned();
-        self.call(request).await?;
+        self.call_converted(request).await?;
         Ok(())
     }
 
@@ -154,7 +154,7 @@ impl Client {
     pub async fn delete_schedule(&self, name: &str) -> Result<()> {
         let mut request = proto::CancellationRequest::default();
         request.task_id = convert::schedule_reference(name.to_owned());
-        self.call(request).await?;
+        self.call_converted(request).await?;
         Ok(())
     }
 
@@ -162,7 +162,7 @@ impl Client {
     pub async fn resume_schedule(&self, name: &str) -> Result<PauseResult> {
         let mut request = proto::PauseTaskRequest::default();
         request.task_id = convert::schedule_reference(name.to_owned());
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         Ok(response.into())
     }
 
@@ -188,7 +188,7 @@ impl Client {
     /// `/v1/schedules/%70review`.
     pub async fn preview_schedule(&self, preview_request: PreviewRequest) -> Result<NextTimes> {
         let request = preview_request.into_message()?;
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         Ok(response.into())
     }
 
@@ -207,7 +207,7 @@ impl Client {
     pub async fn put_date_list(&self, name: &str, new_date_list: NewDateList) -> Result<DateList> {
         let mut request = new_date_list.into_message();
         request.name = name.to_owned();
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         required(response.list)
     }
 
@@ -215,7 +215,7 @@ impl Client {
     pub async fn get_date_list(&self, name: &str) -> Result<DateList> {
         let mut request = proto::ListDateListsRequest::default();
         request.name = not_empty("name", name)?;
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         required(response.lists.into_iter().next())
     }
 
@@ -225,14 +225,14 @@ impl Client {
     pub async fn delete_date_list(&self, name: &str) -> Result<()> {
         let mut request = proto::DeleteDateListRequest::default();
         request.name = name.to_owned();
-        self.call(request).await?;
+        self.call_converted(request).await?;
         Ok(())
     }
 
     /// List destinations.
     pub async fn list_destinations(&self) -> Result<Vec<Destination>> {
         let request = proto::ListDestinationsRequest::default();
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         Ok(convert_all(response.destinations))
     }
 
@@ -240,7 +240,7 @@ impl Client {
     pub async fn get_destination(&self, name: &str) -> Result<Destination> {
         let mut request = proto::ListDestinationsRequest::default();
         request.name = not_empty("name", name)?;
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         required(response.destinations.into_iter().next())
     }
 
@@ -250,7 +250,7 @@ impl Client {
     pub async fn delete_destination(&self, name: &str) -> Result<()> {
         let mut request = proto::DeleteDestinationRequest::default();
         request.name = name.to_owned();
-        self.call(request).await?;
+        self.call_converted(request).await?;
         Ok(())
     }
 
@@ -261,7 +261,7 @@ impl Client {
         let mut request = proto::PauseDestinationRequest::default();
         request.name = name.to_owned();
         request.paused = true;
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         required(response.destination)
     }
 
@@ -269,7 +269,7 @@ impl Client {
     pub async fn resume_destination(&self, name: &str) -> Result<Destination> {
         let mut request = proto::PauseDestinationRequest::default();
         request.name = name.to_owned();
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         required(response.destination)
     }
 
@@ -297,7 +297,7 @@ impl Client {
     pub async fn group_job_failures(&self, job_filter: JobFilter) -> Result<JobFailureGroups> {
         let mut request = proto::GroupJobFailuresRequest::default();
         request.filter = Some(job_filter.into_message());
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         Ok(response.into())
     }
 
@@ -307,7 +307,7 @@ impl Client {
     pub async fn get_job(&self, id: &str) -> Result<Job> {
         let mut request = proto::GetJobRequest::default();
         request.job_id = id.to_owned();
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         required(response.job)
     }
 
@@ -319,7 +319,7 @@ impl Client {
     pub async fn cancel_job(&self, id: &str) -> Result<JobCancelled> {
         let mut request = proto::CancelJobRequest::default();
         request.job_id = id.to_owned();
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         Ok(response.into())
     }
 
@@ -330,7 +330,7 @@ impl Client {
     pub async fn retry_job(&self, id: &str) -> Result<JobRetried> {
         let mut request = proto::RetryJobRequest::default();
         request.job_id = id.to_owned();
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         Ok(response.into())
     }
 
@@ -354,7 +354,7 @@ impl Client {
     /// List queues.
     pub async fn list_queues(&self) -> Result<Vec<Queue>> {
         let request = proto::ListQueuesRequest::default();
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         Ok(convert_all(response.queues))
     }
 
@@ -363,7 +363,8 @@ impl Client {
         let mut request = proto::PutQueueRequest::default();
         request.name = name.to_owned();
         request.settings = Some(queue_settings.into_message()?);
-        let response = self.call(request).await.map_err(|error| error.strip_path("settings"))?;
+        let response =
+            self.call_converted(request).await.map_err(|error| error.strip_path("settings"))?;
         required(response.queue)
     }
 
@@ -371,7 +372,7 @@ impl Client {
     pub async fn get_queue(&self, name: &str) -> Result<Queue> {
         let mut request = proto::ListQueuesRequest::default();
         request.name = not_empty("name", name)?;
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         required(response.queues.into_iter().next())
     }
 
@@ -385,7 +386,7 @@ impl Client {
     ) -> Result<QueueHistory> {
         let mut request = queue_history_query.into_message();
         request.name = name.to_owned();
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         Ok(response.into())
     }
 
@@ -396,7 +397,7 @@ impl Client {
     pub async fn delete_queue(&self, name: &str) -> Result<()> {
         let mut request = proto::DeleteQueueRequest::default();
         request.name = name.to_owned();
-        self.call(request).await?;
+        self.call_converted(request).await?;
         Ok(())
     }
 
@@ -408,7 +409,7 @@ impl Client {
         let mut request = proto::PauseQueueRequest::default();
         request.name = name.to_owned();
         request.paused = true;
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         required(response.queue)
     }
 
@@ -416,7 +417,7 @@ impl Client {
     pub async fn resume_queue(&self, name: &str) -> Result<Queue> {
         let mut request = proto::PauseQueueRequest::default();
         request.name = name.to_owned();
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         required(response.queue)
     }
 
@@ -428,7 +429,7 @@ impl Client {
     ) -> Result<Vec<QueueKey>> {
         let mut request = queue_key_query.into_message()?;
         request.name = name.to_owned();
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         Ok(convert_all(response.keys))
     }
 
@@ -445,7 +446,8 @@ impl Client {
         request.name = name.to_owned();
         request.key = key.to_owned();
         request.overrides = Some(key_overrides.into_message());
-        let response = self.call(request).await.map_err(|error| error.strip_path("overrides"))?;
+        let response =
+            self.call_converted(request).await.map_err(|error| error.strip_path("overrides"))?;
         required(response.key)
     }
 
@@ -456,7 +458,7 @@ impl Client {
         let mut request = proto::PutQueueKeyRequest::default();
         request.name = name.to_owned();
         request.key = key.to_owned();
-        self.call(request).await?;
+        self.call_converted(request).await?;
         Ok(())
     }
 
@@ -477,7 +479,7 @@ impl Client {
     pub async fn get_worker(&self, id: &str) -> Result<Worker> {
         let mut request = proto::ListWorkersRequest::default();
         request.worker_id = not_empty("id", id)?;
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         required(response.workers.into_iter().next())
     }
 
@@ -486,7 +488,7 @@ impl Client {
         let mut request = proto::DrainWorkerRequest::default();
         request.worker_id = id.to_owned();
         request.resume = true;
-        self.call(request).await?;
+        self.call_converted(request).await?;
         Ok(())
     }
 
@@ -511,7 +513,7 @@ impl Client {
     pub async fn delete_workflow(&self, name: &str) -> Result<()> {
         let mut request = proto::DeleteWorkflowRequest::default();
         request.name = name.to_owned();
-        self.call(request).await?;
+        self.call_converted(request).await?;
         Ok(())
     }
 
@@ -534,7 +536,7 @@ impl Client {
     pub async fn get_run(&self, id: &str) -> Result<Run> {
         let mut request = proto::GetRunRequest::default();
         request.run_id = id.to_owned();
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         required(response.run)
     }
 
@@ -582,7 +584,7 @@ impl Client {
     ) -> Result<RunCancelled> {
         let mut request = run_cancellation.into_message()?;
         request.run_id = id.to_owned();
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         Ok(response.into())
     }
 
@@ -593,7 +595,7 @@ impl Client {
         let mut request = proto::PauseRunRequest::default();
         request.run_id = id.to_owned();
         request.paused = true;
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         required(response.run)
     }
 
@@ -601,7 +603,7 @@ impl Client {
     pub async fn resume_run(&self, id: &str) -> Result<Run> {
         let mut request = proto::PauseRunRequest::default();
         request.run_id = id.to_owned();
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         required(response.run)
     }
 
@@ -612,7 +614,7 @@ impl Client {
     /// step has ended.
     pub async fn complete_step(&self, step_completion: StepCompletion) -> Result<()> {
         let request = step_completion.into_message()?;
-        self.call(request).await?;
+        self.call_converted(request).await?;
         Ok(())
     }
 
@@ -623,7 +625,7 @@ impl Client {
     /// search still succeeds, and names the kind in `incomplete`.
     pub async fn search(&self, search_query: SearchQuery) -> Result<SearchResults> {
         let request = search_query.into_message()?;
-        let response = self.call(request).await?;
+        let response = self.call_converted(request).await?;
         Ok(response.into())
     }
 }

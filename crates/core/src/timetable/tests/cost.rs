@@ -66,7 +66,10 @@ fn hostile_timetables_stop_at_budget_and_are_rejected() {
         let reached_ms = search.next(NEW_YEAR_MS, u64::MAX).expect_err(name).reached_ms;
         assert!(reached_ms > NEW_YEAR_MS, "{name}: the search should make progress");
         assert!(search.steps_left > -1_000, "{name}: {} steps over the budget", -search.steps_left);
-        assert!(compiled.first(NEW_YEAR_MS).expect_err(name).0.contains("never due"), "{name}");
+        assert!(
+            compiled.first(NEW_YEAR_MS).expect_err(name).to_string().contains("never due"),
+            "{name}"
+        );
     }
 }
 

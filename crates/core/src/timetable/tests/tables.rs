@@ -134,10 +134,15 @@ fn invalid_timetable_error_gives_the_cause() {
         rows(lines).map(|[line, error]| (Timetable::cron(line), error)).chain(other_cases)
     {
         let error = timetable.validate().expect_err(expected);
-        assert!(error.0.contains(expected), "'{error}' should contain '{expected}'");
+        assert!(error.to_string().contains(expected), "'{error}' should contain '{expected}'");
         assert_eq!(timetable.compile(&context("UTC")).unwrap_err(), error);
     }
-    assert!(Zone::bundled("europe/berlin").unwrap_err().0.contains("did you mean 'Europe/Berlin'"));
+    assert!(
+        Zone::bundled("europe/berlin")
+            .unwrap_err()
+            .to_string()
+            .contains("did you mean 'Europe/Berlin'")
+    );
     assert!(Zone::from_tzif("Broken", b"TZif2").is_err());
     assert!(Dates::parse(&strings(&["2030-02-30"])).is_err());
 }
