@@ -20,8 +20,7 @@ use boomerang_store::Store;
 use openraft::entry::EntryPayload;
 
 use crate::failure::{Cause, FailureState};
-use crate::state_machine::to_row;
-use crate::types::{LogEntry, LogId, Membership, Replies};
+use crate::types::{LogEntry, LogId, Membership, Replies, to_row};
 
 /// No further entry is applied once the changes have this size. After a restart, all groups may
 /// hold this much at once, plus the changes of one entry.

@@ -20,9 +20,6 @@ use tower::ServiceExt;
 use crate::PeerNetwork;
 use crate::identity::{NODE_ID_IN_USE, PeerChannel};
 
-/// Holds the ID of the node to which the receiver should pass the request on.
-pub(crate) const PROXY_HEADER: &str = "boomerang-proxy-to";
-
 /// Timeout for a forwarded request. A leader takes at most ten seconds to commit an entry or to
 /// report an unknown outcome, so this must be longer.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);

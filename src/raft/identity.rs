@@ -6,16 +6,14 @@
 //! - The [`ClusterId`], which is created when a cluster is bootstrapped or restored.
 //! - The *process ID*, which a node creates each time it starts.
 //!
-//! [`PeerChannel`] sends both with every request, and [`CheckCaller`] checks them before any
-//! service sees the request. The request also names the process that it is meant for, so that a
+//! [`PeerChannel`] sends both with every request, and [`crate::check_caller`] checks them before
+//! any service sees the request. The request also names the process that it is meant for, so that a
 //! node's connections to a peer cannot end up at two copies of that peer.
 //!
 //! A node that has not joined a cluster yet has no cluster ID. It can exchange statuses with the
 //! members of any cluster, but no Raft messages.
 
 use std::collections::BTreeMap;
-use std::future::ready;
-use std::net::IpAddr;
 use std::num::ParseIntError;
 use std::str::FromStr;
 use std::sync::{Arc, OnceLock};
@@ -25,8 +23,6 @@ use std::time::Duration;
 use boomerang_base::random;
 use boomerang_core::locks::RwLock;
 use boomerang_faults::Fault;
-use futures::FutureExt;
-use futures::future::{BoxFuture, Either};
 use rand::RngExt;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -36,13 +32,12 @@ use tonic::codegen::{Service, http};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::PeerNetwork;
-use crate::forwarding::PROXY_HEADER;
-
 /// Holds `CLUSTER_NAME/CLUSTER_ID/NODE_ID/PROCESS_ID`. The cluster ID may be empty.
 const CALLER_HEADER: &str = "boomerang-caller";
 /// Holds the ID of the process that last responded to the caller as the called node, if any has.
 const CALLEE_HEADER: &str = "boomerang-callee";
+/// Holds the ID of the node to which the receiver should pass the request on.
+pub(crate) const PROXY_HEADER: &str = "boomerang-proxy-to";
 /// The methods that work while only one side has a cluster ID.
 const OPEN_METHODS: [&str; 2] =
     ["/boomerang.peer.Nodes/Status", "/boomerang.peer.Recovery/Execute"];
@@ -194,7 +189,11 @@ impl PeerIdentity {
     }
 
     /// Returns the caller's node ID and process ID.
-    fn check(&self, headers: &http::HeaderMap, method: &str) -> Result<(u64, u64), Status> {
+    pub(crate) fn check(
+        &self,
+        headers: &http::HeaderMap,
+        method: &str,
+    ) -> Result<(u64, u64), Status> {
         let caller = headers.get(CALLER_HEADER).and_then(Caller::parse).ok_or_else(|| {
             Status::failed_precondition(format!("{CALLER_HEADER}: is missing or malformed"))
         })?;
@@ -271,51 +270,6 @@ impl Service<http::Request<Body>> for PeerChannel {
         }
         self.identity.identify(self.to, request.headers_mut());
         self.channel.call(request)
-    }
-}
-
-/// Wraps all services of the peer listener in [`CheckCaller`].
-#[derive(Clone)]
-pub(crate) struct CheckCallerLayer(pub PeerNetwork);
-
-impl<S> tower::Layer<S> for CheckCallerLayer {
-    type Service = CheckCaller<S>;
-
-    fn layer(&self, services: S) -> CheckCaller<S> {
-        CheckCaller { services, network: self.0.clone() }
-    }
-}
-
-/// Rejects a request, passes it to `services`, or proxies it if it is meant for another node.
-#[derive(Clone)]
-pub(crate) struct CheckCaller<S> {
-    services: S,
-    network: PeerNetwork,
-}
-
-impl<S> Service<http::Request<Body>> for CheckCaller<S>
-where
-    S: Service<http::Request<Body>, Response = http::Response<Body>>,
-    S::Error: Send + 'static,
-{
-    type Response = S::Response;
-    type Error = S::Error;
-    type Future = Either<S::Future, BoxFuture<'static, Result<S::Response, S::Error>>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.services.poll_ready(context)
-    }
-
-    fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        let ip = request.extensions().get::<Option<IpAddr>>().copied().flatten();
-        match self.network.identity().check(request.headers(), request.uri().path()) {
-            Ok((node_id, process_id)) => self.network.record_caller(node_id, process_id, ip),
-            Err(status) => return Either::Right(ready(Ok(status.into_http())).boxed()),
-        }
-        match request.headers_mut().remove(PROXY_HEADER) {
-            Some(to) => Either::Right(self.network.clone().proxy(to, request).map(Ok).boxed()),
-            None => Either::Left(self.services.call(request)),
-        }
     }
 }
 

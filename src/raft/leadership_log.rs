@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use openraft::ServerState;
 
-use crate::groups::Group;
+use crate::group::Group;
 use crate::leadership_gate::MustNotLead;
 
 /// What one replica last observed.

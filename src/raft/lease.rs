@@ -55,6 +55,11 @@ use tokio::time::Instant;
 use crate::types::ReplicaId;
 use crate::{FailoverTimeout, LEASE_MIN};
 
+/// Interval between lease requests. Short enough for the shortest lease to survive three lost
+/// requests in a row. It must not grow with the failover timeout, because these requests keep a
+/// follower with a shorter timeout from campaigning between two heartbeats.
+pub(crate) const LEASE_RENEW_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The longest lease that an earlier run of this node may have granted.
 pub fn stored_lease(store: &Store) -> Result<Duration, StoreError> {
     Ok(store.read_log(&Key::log_lease())?.map_or(LEASE_MIN, Duration::from_millis))

@@ -23,17 +23,19 @@
 
 mod apply;
 pub mod callers;
+mod check_caller;
 pub mod consistency;
 pub mod dial;
 pub mod digest;
 mod disk_space;
+mod error;
 mod failover;
 pub mod failure;
 pub mod flags;
 pub mod forwarding;
 pub mod gate;
+mod group;
 pub mod groups;
-mod heartbeats;
 pub mod history;
 pub mod identity;
 mod leadership_gate;
@@ -65,9 +67,10 @@ pub use apply::is_applying;
 #[cfg(test)]
 use boomerang_rocksdb_build as _;
 pub use failover::{FailoverTimeout, LEASE_MIN};
-pub use groups::{Group, Groups, ReplicaInit};
+pub use group::Group;
+pub use groups::{Groups, ReplicaInit};
 pub use leadership_gate::StallResponse;
 pub use network::PeerNetwork;
 pub use peer_service::PeerService;
-pub use state_machine::Observer;
-pub use types::{Member, Raft, ReplicaId, TypeConfig};
+pub use state_machine::{Observer, Raft};
+pub use types::{Member, ReplicaId, TypeConfig};

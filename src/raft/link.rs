@@ -19,8 +19,7 @@ use tonic::Status;
 
 use crate::FailoverTimeout;
 use crate::forwarding::RESPONSE_TIMEOUT;
-use crate::network::connection_failed;
-use crate::ticker::LEASE_RENEW_INTERVAL;
+use crate::lease::LEASE_RENEW_INTERVAL;
 
 /// How long the connection for entries may owe a response. It tolerates two retransmissions in a
 /// row. [Extended](FailoverTimeout::extend).
@@ -40,6 +39,12 @@ const DOUBTFUL_AFTER: Duration = Duration::from_millis(300);
 const PROBE_BYTES: usize = 1_600;
 /// More than a jumbo frame holds. Only a probe of this size ends [`LinkFault::Blocked`].
 pub(crate) const LARGE_PROBE_BYTES: usize = 10_000;
+
+/// Whether the call failed in the transport, in which case the peer may or may not have received
+/// it. A status sent by the peer itself has no source error.
+pub(crate) fn connection_failed(status: &Status) -> bool {
+    std::error::Error::source(status).is_some()
+}
 
 /// Why a peer cannot work with this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -56,19 +56,21 @@ use tonic::{Request, Response, Status, Streaming};
 use tower::layer::util::{Identity, Stack};
 use tower::util::MapResponseLayer;
 
+use crate::check_caller::CheckCallerLayer;
 use crate::gate::trusts_old_state;
-use crate::groups::{Group, Groups};
+use crate::group::Group;
+use crate::groups::Groups;
 use crate::history::History;
-use crate::identity::CheckCallerLayer;
+use crate::lease::CampaignCount;
 use crate::link::LARGE_PROBE_BYTES;
 use crate::peer_credentials::{PeerCredentials, incoming};
 use crate::peer_messages::{
     MESSAGE_BYTES_MAX, Malformed, from_append, from_snapshot_header, from_transfer,
     from_vote_request, to_append_response, to_vote, to_vote_response,
 };
-use crate::state_machine::{SnapshotData, from_row, to_row};
+use crate::state_machine::{Raft, SnapshotData};
 use crate::ticker;
-use crate::types::{Raft, SnapshotMeta, TypeConfig, Vote};
+use crate::types::{SnapshotMeta, TypeConfig, Vote, from_row, to_row};
 
 /// HTTP/2 flow control window per stream. Larger than a typical append request.
 const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
@@ -228,6 +230,28 @@ impl PeerService {
         group.check_not_forked()?;
         Ok(group)
     }
+}
+
+/// What the requests of an append stream pass to its responses, around openraft.
+#[derive(Default)]
+struct AppendProgress {
+    /// For each request, `record_leader_contact` needs the campaign count as it was before openraft
+    /// processed that request. The counts are in request order, which is also response order.
+    campaign_counts: Mutex<VecDeque<CampaignCount>>,
+    /// openraft's input stream cannot carry errors. An invalid request ends the input, and its
+    /// error is sent after the last response.
+    request_error: OnceLock<Status>,
+}
+
+/// Returns the items that `produce` sends, and runs it while the stream is polled. Unlike a stream,
+/// the future can own both a Raft handle and the responses that borrow it.
+fn stream_from<T, F: Future<Output = ()>>(
+    produce: impl FnOnce(mpsc::Sender<T>) -> F,
+) -> impl Stream<Item = T> {
+    let (sender, mut receiver) = mpsc::channel(1);
+    let items = futures::stream::poll_fn(move |context| receiver.poll_recv(context));
+    let producer = futures::stream::once(produce(sender)).filter_map(|()| std::future::ready(None));
+    futures::stream::select(items, producer)
 }
 
 /// Whether the result shows that the request came from the current leader.
@@ -511,39 +535,16 @@ impl PeerService {
             Status::invalid_argument("the append stream ended before its first request")
         })?;
         let group = self.find(first.to.as_ref())?;
-
-        // openraft's input stream cannot carry errors. An invalid request ends the input, and its
-        // error is sent after the last response.
-        let request_error = Arc::new(OnceLock::new());
-        let error_slot = request_error.clone();
         let raft = group.raft.clone();
         let grant = group.grant.clone();
-        // For each request, `record_leader_contact` needs the campaign count as it was before
-        // openraft processed that request. The counts are queued in request order, which is also
-        // response order.
-        let campaign_counts = Arc::new(Mutex::new(VecDeque::new()));
-        let pending_counts = campaign_counts.clone();
-        let requests = futures::stream::once(async { Ok(first) }).chain(requests).scan(
-            (),
-            move |(), request| {
-                let checked = request.and_then(|request| {
-                    let request = self.read_append(&group, request)?;
-                    campaign_counts.lock().push_back(group.grant.campaign_count());
-                    Ok(request)
-                });
-                let checked = checked.map_err(|status| error_slot.set(status)).ok();
-                std::future::ready(checked)
-            },
-        );
-
-        // openraft's response stream borrows the Raft handle. The `forward` future therefore owns
-        // both the stream and the handle, and is polled as part of the returned stream.
-        let (sender, mut outgoing_responses) = mpsc::channel(1);
-        let forward = async move {
+        let progress = Arc::new(AppendProgress::default());
+        let requests = futures::stream::once(async { Ok(first) }).chain(requests);
+        let requests = self.check_appends(group, requests, progress.clone());
+        Ok(stream_from(move |sender| async move {
             let mut responses = pin!(raft.stream_append(requests));
             while let Some(response) = responses.next().await {
                 let response = response.map_err(not_running);
-                let before = pending_counts.lock().pop_front();
+                let before = progress.campaign_counts.lock().pop_front();
                 if let Some(before) = before.filter(|_| is_from_leader(&response)) {
                     grant.record_leader_contact(before);
                 }
@@ -552,14 +553,27 @@ impl PeerService {
                     return;
                 }
             }
-            if let Some(status) = request_error.get() {
+            if let Some(status) = progress.request_error.get() {
                 let _ = sender.send(Err(status.clone())).await;
             }
-        };
-        let outgoing_responses =
-            futures::stream::poll_fn(move |context| outgoing_responses.poll_recv(context));
-        let forward = futures::stream::once(forward).filter_map(|()| std::future::ready(None));
-        Ok(futures::stream::select(outgoing_responses, forward))
+        }))
+    }
+
+    /// Validates and decodes the requests of an append stream. Ends at the first invalid one.
+    fn check_appends(
+        self,
+        group: Group,
+        requests: impl Stream<Item = Result<peer::AppendRequest, Status>> + Send + 'static,
+        progress: Arc<AppendProgress>,
+    ) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static {
+        requests.scan((), move |(), request| {
+            let checked = request.and_then(|request| {
+                let request = self.read_append(&group, request)?;
+                progress.campaign_counts.lock().push_back(group.grant.campaign_count());
+                Ok(request)
+            });
+            std::future::ready(checked.map_err(|status| progress.request_error.set(status)).ok())
+        })
     }
 
     async fn receive_snapshot(

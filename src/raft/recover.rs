@@ -22,9 +22,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::groups::Groups;
 use crate::history::History;
-use crate::state_machine::{stored_history, stored_membership, to_row};
+use crate::state_machine::{stored_history, stored_membership};
 use crate::types::{
     Command, LogEntry, Member, Membership, ReplicaId, decode_entry, encode_entry, log_id, term_of,
+    to_row,
 };
 
 const ENTRIES_PER_READ: usize = 64;

@@ -16,8 +16,8 @@ use boomerang_schema::rows::raft::VoteRow;
 use boomerang_store::{LogWrite, Store};
 
 use crate::groups::FIRST_REPLICA;
-use crate::state_machine::{from_row, put_membership};
-use crate::types::{Member, Membership};
+use crate::state_machine::put_membership;
+use crate::types::{Member, Membership, from_row};
 
 /// The last applied entry given to a shard that had just been added and had applied nothing yet.
 const FIRST_APPLIED: Applied = Applied { term: 1, index: 1 };

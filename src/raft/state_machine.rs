@@ -40,14 +40,15 @@ use crate::failure::{ApplyFailure, FailureState, marker_in};
 use crate::history::History;
 use crate::log_store::{LogStore, READ_AHEAD_BYTES_MAX, payload_bytes};
 use crate::types::{
-    LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig, from_membership_row, log_id,
-    term_of, to_membership_row,
+    LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig, from_membership_row, from_row,
+    to_membership_row, to_row,
 };
 
 /// When many entries are applied at once, their changes are written at least each time this many
 /// entries, or [`READ_AHEAD_BYTES_MAX`] of commands, have accumulated.
 const ENTRIES_PER_WRITE: usize = 1024;
 
+pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 type Entries = VecDeque<EntryResponder<TypeConfig>>;
 
 /// Receives the effects of entries applied on this node, after the changes are stored and before
@@ -125,14 +126,6 @@ pub struct StateMachine {
     /// Allows applying non-consecutive entries, which only openraft's conformance suite does.
     #[cfg(test)]
     pub gaps_allowed: bool,
-}
-
-pub(crate) fn to_row(id: LogId) -> Applied {
-    Applied { term: term_of(&id), index: id.index }
-}
-
-pub(crate) fn from_row(row: Applied) -> LogId {
-    log_id(row.term, row.index)
 }
 
 pub(crate) fn put_membership(

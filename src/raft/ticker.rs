@@ -3,7 +3,7 @@
 //! openraft's own per-group timers are disabled. On each tick, this task triggers any heartbeats
 //! that are due in the groups that the node leads. It also triggers an election in every group
 //! whose leader has been silent for a full lease. All groups send their heartbeats at the same
-//! time, so the heartbeats for one node can share a message (see [`crate::heartbeats`]).
+//! time, so the heartbeats for one node can share a message (see [`crate::network`]).
 //!
 //! ```text
 //!   last heartbeat                lease expires          election
@@ -30,19 +30,16 @@ use rand::rngs::SmallRng;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::FailoverTimeout;
-use crate::groups::{Group, WeakGroups};
+use crate::group::Group;
+use crate::groups::WeakGroups;
 use crate::leadership_log::LeadershipLog;
-use crate::lease::QuorumLease;
+use crate::lease::{LEASE_RENEW_INTERVAL, QuorumLease};
 use crate::network::PeerNetwork;
 
 /// Interval between ticks.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A longer interval between two ticks counts as a pause.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// Interval between lease requests. Short enough for the shortest lease to survive three lost
-/// requests in a row. It must not grow with the failover timeout, because these requests keep a
-/// follower with a shorter timeout from campaigning between two heartbeats.
-pub(crate) const LEASE_RENEW_INTERVAL: Duration = Duration::from_millis(100);
 /// Upper bound of the extra delay before a follower's first campaign and before each retry. Like
 /// [`ELECTION_TIMEOUT`], it is [scaled](FailoverTimeout::scale).
 const JITTER: Duration = Duration::from_millis(140);

@@ -4,16 +4,14 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use boomerang_schema::format::Format;
-use boomerang_schema::rows::Redacted;
 pub use boomerang_schema::rows::raft::Member;
 use boomerang_schema::rows::raft::{EntryContent, EntryRow, MembershipRow};
+use boomerang_schema::rows::{Applied, Redacted};
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::Reply;
 use bytes::Bytes;
 use openraft::entry::{Entry, EntryPayload};
 use openraft::impls::leader_id_std;
-
-use crate::state_machine::StateMachine;
 
 /// Identifies a replica. IDs are never reused within a group.
 pub type ReplicaId = u64;
@@ -32,7 +30,6 @@ openraft::declare_raft_types!(
         AsyncRuntime = crate::runtime::SeedableRuntime
 );
 
-pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
 pub type LogEntry = openraft::alias::EntryOf<TypeConfig>;
@@ -78,6 +75,14 @@ pub fn log_id(term: u64, index: u64) -> LogId {
 
 pub fn term_of(id: &LogId) -> u64 {
     id.committed_leader_id().term
+}
+
+pub(crate) fn to_row(id: LogId) -> Applied {
+    Applied { term: term_of(&id), index: id.index }
+}
+
+pub(crate) fn from_row(row: Applied) -> LogId {
+    log_id(row.term, row.index)
 }
 
 pub fn vote(term: u64, voted_for: ReplicaId, committed: bool) -> Vote {

@@ -13,8 +13,7 @@ use super::dump;
 use super::fixture::{StoreFixture, append, apply};
 use super::model::{GroupModel, TERM};
 use crate::failure::{Cause, FailureState, marker_in};
-use crate::state_machine::to_row;
-use crate::types::{Command, LogEntry, log_id};
+use crate::types::{Command, LogEntry, log_id, to_row};
 
 const GROUP: GroupId = GroupId(1);
 

@@ -24,14 +24,14 @@ use super::fixture::{NoopObserver, StoreFixture, append};
 use super::model::{GroupModel, TERM};
 use crate::consistency::{self, Inconsistency, accept_loss_writes};
 use crate::digest::Digest;
-use crate::groups::{Group, GroupError, Groups, GroupsDeps};
+use crate::groups::{GroupError, Groups, GroupsDeps};
 use crate::lease::stored_lease;
 use crate::log_retention::LogRetention;
 use crate::log_store::LogStore;
 use crate::recover::{LogPosition, ReplicaSurvey, Revival, survey};
 use crate::test_util::digest;
 use crate::types::{Command, LogEntry, Replies, encode_entry, log_id};
-use crate::{FailoverTimeout, LEASE_MIN, PeerNetwork, ReplicaInit};
+use crate::{FailoverTimeout, Group, LEASE_MIN, PeerNetwork, ReplicaInit};
 
 /// Time limit for becoming leader. It is shorter than a leader lease, because a sole voter does not
 /// wait for an election timeout.

@@ -16,8 +16,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tonic::Status;
 
+use super::client;
 use crate::identity::PeerChannel;
-use crate::network::client;
 
 /// How long to collect the heartbeats of one tick. The leader lease starts when a heartbeat is
 /// triggered, so this delay uses up part of it.

@@ -1,0 +1,93 @@
+//! Purges the log entries that are durable in the state, and that need not be retained for other
+//! replicas. [`crate::log_retention`] has the limits.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::Groups;
+use crate::group::{Group, RESPONSIVE_WINDOW, has_responded};
+use crate::log_retention::{APPLIED_RETENTION, LogRetention};
+use crate::types::LogId;
+
+/// Minimum number of entries retained below the snapshot marker, however large the entries are.
+/// Applies only while another replica may lack them. The number is small because each entry may
+/// hold a thousand requests.
+const RETAINED_ENTRIES_MIN: u64 = 128;
+
+/// While a responsive member lags, the log may grow to this multiple of the retention size.
+const LAGGING_RETENTION_FACTOR: u64 = 4;
+
+impl Groups {
+    pub(super) async fn purge_logs(&self) {
+        let groups = self.all();
+        let now = Instant::now();
+        let retention = self.inner.deps.log_retention;
+        let segments: Vec<_> = groups
+            .iter()
+            .flat_map(|group| group.segments.lock().ages(now).collect::<Vec<_>>())
+            .collect();
+        let lagging_retention = LogRetention {
+            time: Duration::MAX,
+            bytes: retention.bytes.saturating_mul(LAGGING_RETENTION_FACTOR),
+        };
+        let age_max = retention.age_max(segments.clone());
+        let lagging_age_max = lagging_retention.age_max(segments);
+        for group in groups {
+            let expired = group.purge_index(age_max, lagging_age_max);
+            if let Some(up_to) = expired.max(group.unneeded_index())
+                && let Err(error) = group.raft.trigger().purge_log(up_to).await
+            {
+                tracing::debug!(shard = %group.id, %error, "failed to purge Raft log, will retry");
+            }
+        }
+    }
+}
+
+impl Group {
+    /// The last index of the entries that no member needs any more, if they are not purged yet.
+    fn unneeded_index(&self) -> Option<u64> {
+        let last_old =
+            self.segments.lock().last_index_older_than(APPLIED_RETENTION, Instant::now())?;
+        let metrics = self.metrics();
+        let reported = self.reported_applied.lock();
+        let members = metrics.membership_config.nodes();
+        let others = members.filter(|(replica, _)| **replica != self.replica);
+        let applied =
+            others.map(|(_, member)| reported.get(&member.node_id).map_or(0, |(index, _)| *index));
+        let up_to = applied.fold(last_old.min(metrics.snapshot?.index), u64::min);
+        (up_to > metrics.purged.map_or(0, |id| id.index)).then_some(up_to)
+    }
+
+    /// Returns the index up to which the log can be purged, or `None` if there is nothing new to
+    /// purge. Log segments (see [`crate::log_retention`]) expire at `age_max`, or at
+    /// `lagging_age_max` if a responsive member still needs them.
+    fn purge_index(&self, age_max: Duration, lagging_age_max: Duration) -> Option<u64> {
+        let metrics = self.metrics();
+        let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
+        let durable = index(metrics.snapshot);
+        let members = &metrics.membership_config;
+        let is_sole_replica = members.nodes().all(|(member, _)| *member == self.replica);
+        let up_to = if is_sole_replica {
+            // No other replica needs the entries. Purge whole segments, so that the supervisor does
+            // not write a range tombstone every second.
+            let last_closed = self.segments.lock().last_closed_index().unwrap_or(0);
+            last_closed.min(durable).max(durable.saturating_sub(RETAINED_ENTRIES_MIN))
+        } else {
+            let purge_limit = durable.checked_sub(RETAINED_ENTRIES_MIN)?;
+            let segments = self.segments.lock();
+            let now = Instant::now();
+            let last_expired = segments.last_index_older_than(age_max, now)?;
+            let last_expired_for_lagging =
+                segments.last_index_older_than(lagging_age_max, now).unwrap_or(0);
+            let matched = metrics.replication.iter().flatten();
+            let responsive_peers = matched.filter(|(member, _)| {
+                **member != self.replica && has_responded(&metrics, **member, RESPONSIVE_WINDOW)
+            });
+            let min_matched =
+                responsive_peers.map(|(_, matched)| index(*matched)).min().unwrap_or(u64::MAX);
+            last_expired.min(min_matched).max(last_expired_for_lagging).min(purge_limit)
+        };
+        (up_to > index(metrics.purged)).then_some(up_to)
+    }
+}
