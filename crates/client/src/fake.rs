@@ -315,14 +315,6 @@ impl ClusterMember {
         let needs_leader =
             !matches!(request, Payload::ListQueuesRequest(_) | Payload::PollQueuesRequest(_));
         let executes = !is_cut_off && (state.leader == self.index || forwards || !needs_leader);
-        let detail = Some(match is_cut_off {
-            true => proto::Detail { retry_after_ms: RETRY_AFTER_MS, ..Default::default() },
-            false => proto::Detail {
-                leader_address: self.address(state.leader, &state),
-                term: state.term,
-                ..Default::default()
-            },
-        });
         state.create_requests += usize::from(matches!(request, Payload::RegistrationRequest(_)));
         let is_registration =
             matches!(request, Payload::RegistrationRequest(_) | Payload::CreateTasksRequest(_));
@@ -332,26 +324,8 @@ impl ClusterMember {
             && state.registrations_to_reject > 0
         {
             state.registrations_to_reject -= 1;
-            let detail =
-                Some(proto::Detail { retry_after_ms: RETRY_AFTER_MS, ..Default::default() });
-            let status = Status::Overloaded.into();
-            return Some(match request {
-                Payload::RegistrationRequest(_) => {
-                    Payload::RegistrationResponse(proto::RegistrationResponse {
-                        status,
-                        detail,
-                        ..Default::default()
-                    })
-                }
-                _ => Payload::CreateTasksResponse(proto::CreateTasksResponse {
-                    status,
-                    detail,
-                    ..Default::default()
-                }),
-            });
+            return Some(overloaded(&request));
         }
-        let status = if executes { Status::Ok } else { Status::NotLeader }.into();
-        let detail = detail.filter(|_| !executes);
         let response = match request {
             Payload::AuthHandshake(_) => {
                 return Some(Payload::AuthResponse(proto::AuthResponse {
@@ -369,8 +343,31 @@ impl ClusterMember {
                 self.map_requested.notify_one();
                 return Some(self.map(&state));
             }
+            request => self.execute(&mut state, request, executes),
+        };
+        if executes && state.responses_to_drop > 0 {
+            state.responses_to_drop -= 1;
+            return None;
+        }
+        Some(response)
+    }
+
+    /// Executes the request, or redirects it unless `executes` is set.
+    fn execute(&self, state: &mut ClusterState, request: Payload, executes: bool) -> Payload {
+        let is_cut_off = state.cut_off == Some(self.index);
+        let detail = Some(match is_cut_off {
+            true => proto::Detail { retry_after_ms: RETRY_AFTER_MS, ..Default::default() },
+            false => proto::Detail {
+                leader_address: self.address(state.leader, state),
+                term: state.term,
+                ..Default::default()
+            },
+        });
+        let status = if executes { Status::Ok } else { Status::NotLeader }.into();
+        let detail = detail.filter(|_| !executes);
+        match request {
             Payload::RegistrationRequest(task) if executes => {
-                Payload::RegistrationResponse(self.store(&mut state, task))
+                Payload::RegistrationResponse(self.store(state, task))
             }
             Payload::RegistrationRequest(_) => {
                 Payload::RegistrationResponse(proto::RegistrationResponse {
@@ -388,7 +385,7 @@ impl ClusterMember {
                     task.origin = task.origin.take().or(batch.origin.clone().map(with_offset));
                 }
                 let entry = |task| match executes {
-                    true => self.store(&mut state, task),
+                    true => self.store(state, task),
                     false => proto::RegistrationResponse {
                         status,
                         detail: detail.clone(),
@@ -446,12 +443,7 @@ impl ClusterMember {
                 proto::FinishJobResponse { status, detail, ..Default::default() }.into()
             }
             other => panic!("the fake cluster does not support {other:?}"),
-        };
-        if executes && state.responses_to_drop > 0 {
-            state.responses_to_drop -= 1;
-            return None;
         }
-        Some(response)
     }
 
     /// The node's advertised address.
@@ -671,4 +663,24 @@ pub fn callback_request(random: u64) -> proto::CallbackRequest {
 /// on it.
 pub fn dead_address() -> SocketAddr {
     ReservedAddress::reserve().unwrap().leak()
+}
+
+/// Rejects a request that creates tasks.
+fn overloaded(request: &Payload) -> Payload {
+    let detail = Some(proto::Detail { retry_after_ms: RETRY_AFTER_MS, ..Default::default() });
+    let status = Status::Overloaded.into();
+    match request {
+        Payload::RegistrationRequest(_) => {
+            Payload::RegistrationResponse(proto::RegistrationResponse {
+                status,
+                detail,
+                ..Default::default()
+            })
+        }
+        _ => Payload::CreateTasksResponse(proto::CreateTasksResponse {
+            status,
+            detail,
+            ..Default::default()
+        }),
+    }
 }
