@@ -63,6 +63,45 @@ impl Batch {
 }
 
 /// One command in a [`Batch`]. Applying it produces one [`Reply`].
+///
+/// The variants are in their stored order. This table groups them by purpose, with their replies:
+///
+/// ```text
+/// A client's request for a task
+///   Create           Created, Replaced, KeyHeld, IdempotencyKeyConflict, OverQuota,
+///                    InvalidChange, StaleSequence, TooManyUnacknowledged
+///   Cancel           Cancelled, TooLate, NotFound
+///   Edit             Edited, Conflict, InvalidChange, TooLate, NotFound
+///   Pause            Paused, Resumed, NotFound
+///   Trigger          Triggered, AlreadyTriggered, InvalidChange, TooLate, NotFound
+///   Backfill         Backfilled, InvalidChange, NotFound
+///   Replay           Replayed, KeyHeld, NotFound
+///   Purge            Done, NotFound
+///   Bulk             Done, Exists, OverQuota, Stale
+/// Jobs and workflows, which have their own requests and replies
+///   Job              Job
+///   Run              Run
+/// Request IDs
+///   BeginRequest     Done, Answered, Exists
+///   EndRequest       Done, Exists
+/// The progress of a task
+///   Settle, SettleOverdue, Notify, Wake, CatchUp, Detach, Postpone, Parking     Settled, Stale
+///   Review, Replan                                                              Done, Stale
+/// Clients and settings, in the system shard
+///   Administer       Done, Exists, NotFound, Stale, OutOfScope, Revoked, TooManyClients
+///   AuditBatch, LogOut                                                          Done
+/// Slot migration
+///   Migration        Done, SlotsReleased, Exists
+///   SlotMapUpdate    Done, Exists
+/// Retention and history
+///   Prune, Expire, DueIndexProbe, HistoryFull, Feed                             Done
+/// Leader transfer, verification and recovery
+///   InFlightAttempts, DigestMarker, FailedEntry, RewindClock, RaiseFence        Done
+///   PauseDelivery, ResumeDelivery                                               Done, Exists
+/// ```
+///
+/// A request for a slot that the shard does not own gets [`Reply::WrongShard`], or
+/// [`Reply::Stale`] if the slot's new owner will dispatch the task again.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Request {
     Create(Create),
