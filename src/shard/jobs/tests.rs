@@ -399,6 +399,11 @@ impl TestShard {
             "only a follower may share its key with an unfinished job: {unfinished:?}"
         );
         assert!(key_row.last_finished.is_none_or(|id| jobs.contains_key(&id)));
+        self.check_idempotency_keys();
+    }
+
+    fn check_idempotency_keys(&self) {
+        let jobs = self.jobs();
         let mut keys: Vec<_> = jobs
             .values()
             .flat_map(|job| {

@@ -9,6 +9,7 @@
 mod dead_letter_copies;
 pub(crate) mod feed;
 mod golden;
+mod invariants;
 mod parking;
 mod payloads;
 pub(crate) mod pile_up;
@@ -152,330 +153,6 @@ impl TestShard {
 
     fn get<T: codec::Stored>(&self, key: &Key) -> Option<T> {
         self.rows.0.get(key).map(|bytes| codec::decode(bytes).expect("the row should decode"))
-    }
-
-    /// Checks all invariants between rows.
-    fn validate(&self) {
-        let mut tasks = 0;
-        let mut indexed_tasks = 0;
-        let mut due_index = 0;
-        let mut parked = 0;
-        let mut parked_index = 0;
-        let mut dead_letters = 0;
-        let mut client_dead_letters = 0;
-        let mut stored_dead_letter_labels = BTreeSet::new();
-        let mut expected_dead_letter_labels = BTreeSet::<Key>::new();
-        let mut copy_tasks = BTreeMap::new();
-        let mut pending_copies = BTreeMap::new();
-        let mut tags = 0;
-        let mut by_client = 0;
-        let mut by_tag = 0;
-        let mut labels = 0;
-        let mut by_label = 0;
-        let mut idempotency_rows = BTreeSet::new();
-        let mut idempotency_expiries = BTreeSet::new();
-        let mut policy_uses: BTreeMap<PolicyId, u64> = BTreeMap::new();
-        let mut payload_uses: BTreeMap<PayloadId, u64> = BTreeMap::new();
-        let mut use_payload = |payload: &Payload| {
-            if let Payload::Separate { id, bytes } = payload {
-                let row: PayloadRow =
-                    self.get(&Key::payload(GROUP, *id)).expect("a referenced payload should exist");
-                assert_eq!(row.0.len() as u64, *bytes, "size of {id:?} should match its reference");
-                *payload_uses.entry(*id).or_default() += 1;
-            }
-        };
-        let mut payloads = 0;
-        let mut expected_usage = BTreeMap::<Owner, UsageRow>::new();
-        let mut stored_usage = BTreeMap::new();
-        let mut stored_schedules = BTreeMap::new();
-        let mut expected_schedules = BTreeMap::new();
-        // Each task that has a key, with the key and whether the task is blocked.
-        let mut stored_keys = BTreeSet::new();
-        let mut expected_keys = BTreeSet::new();
-        for key in self.rows.0.keys() {
-            match StateKey::parse(key.as_ref()).expect("valid row key").1 {
-                StateKey::Task(table::Task { id }) => {
-                    tasks += 1;
-                    let (task, cursor) = read_task(&self.rows, GROUP, id).unwrap().unwrap();
-                    *policy_uses.entry(task.policy).or_default() += 1;
-                    let policy = read_policy(&self.rows, GROUP, &task).unwrap().unwrap();
-                    assert_eq!(task.policy_bytes, policy.bytes(), "policy size of {id}");
-                    for usage_owner in task.owner.usage_owners() {
-                        let usage = expected_usage.entry(usage_owner).or_default();
-                        usage.tasks += 1;
-                        usage.task_bytes += task.counted_bytes() as u64;
-                    }
-                    if let TaskKind::Copy(copy) = &task.kind {
-                        copy_tasks.insert(id, copy.dead_letter_id);
-                    }
-                    if let Some(schedule) = task.schedule {
-                        let same_name_task = expected_schedules.insert(schedule.name, id);
-                        assert_eq!(
-                            same_name_task, None,
-                            "the schedule name of {id} should be unique"
-                        );
-                    }
-                    if let Some(hash) =
-                        task.tags.as_ref().and_then(|tags| tags.key_hash(task.owner))
-                    {
-                        expected_keys.insert((id, hash, cursor.is_blocked));
-                    }
-                    use_payload(&task.payload);
-                    let row: DueIndexRow = self
-                        .get(&Key::due_index(GROUP, cursor.due_ms, id))
-                        .expect("the task should be in the due-time index");
-                    let index_entry = (row.occurrence, row.attempt, row.recurring);
-                    let expected = (cursor.occurrence, cursor.attempt, task.is_recurring());
-                    assert_eq!(
-                        index_entry, expected,
-                        "due-time index entry of {id} should match its cursor and task"
-                    );
-                    assert_eq!(row.is_parked, !cursor.has_timer(), "index entry of {id}");
-                    parked += u64::from(cursor.is_parked());
-                    let client_index_key = Key::by_client(GROUP, task.owner, cursor.due_ms, id);
-                    let client_entry = task.kind.is_indexed_by_client().then_some(row);
-                    assert_eq!(
-                        self.get::<DueIndexRow>(&client_index_key),
-                        client_entry,
-                        "the client index should match the due-time index"
-                    );
-                    indexed_tasks += u64::from(client_entry.is_some());
-                    for key in labels::tag_keys(GROUP, id, &task) {
-                        assert!(
-                            self.rows.0.contains_key(&key),
-                            "{id} should be in the tag index: {task:?}"
-                        );
-                        tags += 1;
-                    }
-                    let own_tags = task.tags.iter().filter(|_| !task.kind.is_internal());
-                    for (name, value) in own_tags.flat_map(Tags::labels) {
-                        let label = format!("{name}={value}");
-                        let label_key = Key::by_label(GROUP, task.owner, &label, cursor.due_ms, id);
-                        assert_eq!(
-                            self.get::<DueIndexRow>(&label_key),
-                            Some(row),
-                            "label index entry of {id} for {label}"
-                        );
-                        labels += 1;
-                    }
-                    let due_ms = timing_of(&task, &cursor).map_or(
-                        occurrence_due(&task, cursor.occurrence),
-                        TimetableCursor::start_ms,
-                    );
-                    assert!(
-                        cursor.due_ms >= due_ms,
-                        "cursor of {id} should not be before its due time {due_ms}: {cursor:?}"
-                    );
-                    if let TaskKind::ChildTask { due_ms, .. } = task.kind {
-                        assert!(
-                            task.first_due_ms >= due_ms,
-                            "the child task should not be due before {due_ms}: {task:?}"
-                        );
-                    }
-                    let (parent_id, _) = delivered_as(id, &task, cursor.occurrence);
-                    assert_eq!(
-                        id.slot(),
-                        parent_id.slot(),
-                        "{id} must be in the same slot as its parent {parent_id}"
-                    );
-                }
-                StateKey::Parked(table::Parked { destination, due_ms, id }) => {
-                    let (_, cursor) = read_task(&self.rows, GROUP, id).unwrap().unwrap();
-                    let expected = (Parking::Parked(destination.name), due_ms);
-                    assert_eq!((cursor.parking, cursor.due_ms), expected, "cursor of {id}");
-                    parked_index += 1;
-                }
-                StateKey::ParkedExpiry(table::ParkedExpiry { expires_ms, id }) => {
-                    let (_, cursor) = read_task(&self.rows, GROUP, id).unwrap().unwrap();
-                    assert!(cursor.is_parked() && cursor.expires_ms == Some(expires_ms), "{id}");
-                }
-                StateKey::ScheduleHistory(table::ScheduleHistory { name }) => {
-                    let has_schedule = self.rows.0.contains_key(&Key::schedule(GROUP, name));
-                    assert!(has_schedule, "a history should be deleted with its schedule");
-                    let row: rows::ScheduleHistoryRow = self.get(key).unwrap();
-                    for owner in row.owner.usage_owners() {
-                        expected_usage.entry(owner).or_default().task_bytes += row.counted_bytes();
-                    }
-                }
-                StateKey::ByClient(_) => by_client += 1,
-                StateKey::ByTag(_) => by_tag += 1,
-                StateKey::ByLabel(_) => by_label += 1,
-                StateKey::ChildTasks(table::ChildTasks { id: parent }) => {
-                    let ChildTasksRow(ids) = self.get(key).unwrap();
-                    assert!(!ids.is_empty(), "the child task list of {parent} should not be empty");
-                    for id in ids {
-                        let (task, _) = read_task(&self.rows, GROUP, id)
-                            .unwrap()
-                            .expect("the child should exist");
-                        let is_child = task.parent_task() == Some(parent);
-                        assert!(
-                            is_child,
-                            "{id} is listed under {parent}, so it should be its child: {task:?}"
-                        );
-                    }
-                }
-                StateKey::Idempotency(table::Idempotency { hash }) => {
-                    let row: IdempotencyRow = self.get(key).unwrap();
-                    idempotency_rows.insert((row.expires_ms, hash));
-                    for usage_owner in row.owner.usage_owners() {
-                        let usage = expected_usage.entry(usage_owner).or_default();
-                        usage.idempotency_key_bytes += COUNTED_ROW_BYTES as u64;
-                    }
-                }
-                // The row may list a key that has since been reused with a later expiry time.
-                StateKey::IdempotencyExpiry(table::IdempotencyExpiry {
-                    expires_ms,
-                    hash: first,
-                }) => {
-                    let hashes: Vec<IdempotencyHash> = self.get(key).unwrap();
-                    assert_eq!(hashes[0], first, "an expiry row should be keyed by its first hash");
-                    idempotency_expiries.extend(hashes.into_iter().map(|hash| (expires_ms, hash)));
-                }
-                StateKey::History(_)
-                | StateKey::HistoryByTag(_)
-                | StateKey::CalendarUser(_)
-                | StateKey::Review(_) => {}
-                StateKey::DueIndex(table::DueIndex { due_ms, id }) => {
-                    due_index += 1;
-                    assert!(
-                        due_ms >= self.meta.due_index_start.due_ms,
-                        "{id} should not be due before the start of the due-time index: {:?}",
-                        self.meta
-                    );
-                    assert!(
-                        self.rows.0.contains_key(&Key::task(GROUP, id)),
-                        "an indexed task should exist"
-                    );
-                }
-                StateKey::Cursor(table::Cursor { id }) => {
-                    let (task, cursor) =
-                        read_task(&self.rows, GROUP, id).unwrap().expect("the task should exist");
-                    assert_ne!(
-                        cursor,
-                        first_cursor(&task),
-                        "the initial cursor must not be stored"
-                    );
-                }
-                StateKey::Policy(table::Policy { id }) => {
-                    let row: PolicyRow = self.get(key).unwrap();
-                    assert_eq!(
-                        row.policy.id(),
-                        id,
-                        "a policy should be stored under its hash: {row:?}"
-                    );
-                }
-                StateKey::DeadLetter(table::DeadLetter { id: dead_letter_id }) => {
-                    let row: DeadLetterRow = self.get(key).unwrap();
-                    let client_key = Key::client_dead_letter(GROUP, row.owner, dead_letter_id);
-                    assert!(
-                        self.rows.0.contains_key(&client_key),
-                        "the dead letter should be in its client's index: {row:?}"
-                    );
-                    let row_tags = row.tags.clone().unwrap_or_default();
-                    let key_label = row_tags.key.clone().map(|key| (String::new(), key));
-                    for (name, value) in row_tags.labels().iter().chain(&key_label) {
-                        let label_key = Key::dead_letter_by_label(
-                            GROUP,
-                            row.owner.namespace,
-                            row.is_job,
-                            &format!("{name}={value}"),
-                            dead_letter_id,
-                        );
-                        expected_dead_letter_labels.insert(label_key.into());
-                    }
-                    use_payload(&row.payload);
-                    for usage_owner in row.owner.usage_owners() {
-                        let usage = expected_usage.entry(usage_owner).or_default();
-                        usage.dead_letters += 1;
-                        usage.dead_letter_bytes += row.counted_bytes;
-                        if row.has_pending_copy() {
-                            usage.pending_copies += 1;
-                            usage.pending_copy_bytes += row.counted_bytes;
-                        }
-                    }
-                    if let CopyState::InProgress(id) = row.copy {
-                        pending_copies.insert(id, dead_letter_id);
-                    }
-                    dead_letters += 1;
-                }
-                StateKey::ClientDeadLetter(_) => client_dead_letters += 1,
-                StateKey::DeadLetterByLabel(_) => {
-                    stored_dead_letter_labels.insert(key.clone());
-                }
-                StateKey::Schedule(table::Schedule { name }) => {
-                    let ScheduleRow { task: id, .. } = self.get(key).unwrap();
-                    stored_schedules.insert(name, id);
-                }
-                StateKey::TaskKey(table::TaskKey { key: hash }) => {
-                    let TaskKeyRow { holder, predecessor } = self.get(key).unwrap();
-                    stored_keys.insert((holder, hash, predecessor.is_some()));
-                    stored_keys.extend(predecessor.map(|id| (id, hash, false)));
-                }
-                StateKey::FinishedTaskKey(_) => {}
-                StateKey::Sender(_) => {
-                    let row: SenderRow = self.get(key).unwrap();
-                    let numbers: Vec<u64> = row.stored.iter().map(|entry| entry.number).collect();
-                    let are_unacknowledged =
-                        numbers.first().is_none_or(|first| *first >= row.acknowledged_below);
-                    assert!(
-                        numbers.is_sorted() && are_unacknowledged,
-                        "numbers must be sorted and unacknowledged: {row:?}"
-                    );
-                }
-                StateKey::Payload(_) => payloads += 1,
-                StateKey::Usage(table::Usage { owner }) => {
-                    let row: UsageRow = self.get(key).unwrap();
-                    let row = UsageRow { history_full_ms: None, postponed_until_ms: 0, ..row };
-                    stored_usage.insert(owner, row);
-                }
-                StateKey::HistoryUse(table::HistoryUse { owner, .. }) => {
-                    let HistoryUseRow { stored, .. } = self.get(key).unwrap();
-                    if stored > 0 {
-                        let usage = expected_usage.entry(owner).or_default();
-                        usage.history_bytes += stored * HISTORY_ENTRY_BYTES;
-                    }
-                }
-                StateKey::Owned(_) | StateKey::PayloadUses(_) => {}
-                other => panic!("unexpected row in a shard: {other:?}"),
-            }
-        }
-        for (id, tasks) in policy_uses {
-            let stored_count = self.get::<PolicyRow>(&Key::policy(GROUP, id)).map(|row| row.tasks);
-            assert_eq!(stored_count, Some(tasks), "reference count of policy {id:?}");
-        }
-        assert_eq!(stored_schedules, expected_schedules, "schedule rows should match task rows");
-        assert_eq!(copy_tasks, pending_copies, "each pending copy should have exactly one task");
-        assert_eq!(stored_keys, expected_keys, "task key rows should match task rows");
-        assert_eq!(stored_dead_letter_labels, expected_dead_letter_labels, "dead letter labels");
-        assert_eq!(stored_usage, expected_usage, "usage per client and namespace");
-        assert_eq!(payload_uses.len(), payloads, "every payload should be referenced");
-        for (id, rows) in payload_uses {
-            let stored_count =
-                self.get(&Key::payload_uses(GROUP, id)).map_or(1, |PayloadUsesRow(rows)| rows);
-            assert_eq!(stored_count, rows, "reference count of {id:?}");
-        }
-        let stored_counts = (self.meta.pending, self.meta.dead_letters);
-        assert_eq!(
-            stored_counts,
-            (tasks, dead_letters),
-            "task and dead letter counters should match the rows"
-        );
-        assert_eq!(
-            client_dead_letters, dead_letters,
-            "each dead letter should have one client index entry"
-        );
-        assert_eq!(
-            (due_index, by_client),
-            (tasks, indexed_tasks),
-            "each task should be indexed exactly once"
-        );
-        assert_eq!((parked_index, self.meta.parked), (parked, parked), "parked tasks");
-        assert_eq!(by_tag, tags, "every tag index entry should belong to a task");
-        assert_eq!(by_label, labels, "every label index entry should belong to a task");
-        assert!(
-            idempotency_rows.is_subset(&idempotency_expiries),
-            "every idempotency key must be in the expiry index, or it is never pruned"
-        );
     }
 }
 
@@ -1105,165 +782,8 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
         }
         for _ in 0..rng.random_range(0..8) {
             let id = TaskId::new(0, Slot(0), *names.choose(rng).unwrap());
-            let occurrence = rng.random_range(0..3);
-            let attempt = rng.random_range(1..3);
-            let dispatch_status = *[
-                DispatchStatus::NotDispatched,
-                DispatchStatus::MaybeInFlight { occurrence, attempt },
-            ]
-            .choose(rng)
-            .unwrap();
-            // Task IDs are never reused.
-            let mut unused_id = || unused_names.pop().map(|name| TaskId::new(0, Slot(0), name));
-            let dead_letter_id = DeadLetterId::first(id, now_ms - rng.random_range(0..40));
-            let request = match rng.random_range(0..21) {
-                0..5 => {
-                    let Some(id) = unused_id() else { continue };
-                    let mut recurrence = Recurrence::every(50);
-                    recurrence.missed =
-                        *[Missed::Once, Missed::Skip, Missed::All { max: 2 }].choose(rng).unwrap();
-                    recurrence.count = *[None, Some(4)].choose(rng).unwrap();
-                    let key = ["k", "l"].choose(rng).unwrap();
-                    let hash = IdempotencyHash::new(owner("me"), key).unwrap();
-                    let name = ["me", "you"].choose(rng).unwrap();
-                    Request::Create(Create {
-                        id,
-                        owner: owner(name),
-                        client: client(name),
-                        policy: rng.random_range(0..3),
-                        due_ms: now_ms + rng.random_range(0..200),
-                        recurrence: rng.random_ratio(1, 2).then_some(recurrence),
-                        tags: rng
-                            .random_ratio(1, 4)
-                            .then(|| Tags::new("n", [("k".into(), "v".into())]).unwrap()),
-                        idempotency: rng.random_ratio(1, 4).then_some(Idempotency {
-                            hash,
-                            expires_ms: now_ms + 300,
-                            request_hash: rng.random_ratio(1, 2).then_some([1; 8]),
-                        }),
-                        sequence: rng.random_ratio(1, 4).then(|| {
-                            let number = rng.random_range(1..20);
-                            SenderSequence {
-                                sender: hash,
-                                number,
-                                acknowledged_below: number.saturating_sub(5),
-                            }
-                        }),
-                        payload: vec![b'p'; *[1, 2_000].choose(rng).unwrap()].into(),
-                        headers: Headers::new(["", "text/plain"].choose(rng).unwrap(), "", "")
-                            .unwrap(),
-                        expires_after_ms: if id.as_bytes()[15].is_multiple_of(3) { 500 } else { 0 },
-                        over_quota: rng.random_ratio(1, 20),
-                        on_conflict: Default::default(),
-                        schedule: rng.random_ratio(1, 4).then(|| {
-                            let definition = [rng.random_range(1..4); 16];
-                            NewSchedule {
-                                identity: Schedule { name: hash, definition },
-                                keeps_phase: rng.random_bool(0.5),
-                            }
-                        }),
-                        timetable: None,
-                    })
-                }
-                5 => Request::Cancel(Cancel {
-                    id,
-                    access_scope: AccessScope::Namespace(NamespaceId::DEFAULT),
-                    dispatch_status,
-                    by: None,
-                }),
-                6 => {
-                    let due_ms = rng.random_ratio(1, 2).then(|| now_ms + rng.random_range(0..100));
-                    let payload = rng
-                        .random_ratio(1, 2)
-                        .then(|| vec![b'o'; *[5, 3_000].choose(rng).unwrap()].into());
-                    let retry = rng.random_ratio(1, 2).then(Retry::default);
-                    let change = Change { due_ms, payload, retry, ..Change::default() };
-                    Request::Edit(Edit {
-                        id,
-                        access_scope: AccessScope::Namespace(NamespaceId::DEFAULT),
-                        dispatch_status,
-                        version: None,
-                        change,
-                    })
-                }
-                7 => Request::Pause(Pause {
-                    id,
-                    access_scope: AccessScope::Namespace(NamespaceId::DEFAULT),
-                    dispatch_status,
-                    paused: rng.random_ratio(1, 2),
-                    note: None,
-                    plan: None,
-                }),
-                8 => Request::CatchUp(CatchUp { id, occurrence, plan: None }),
-                9 => {
-                    let Some(child_task) = unused_id().filter(|_| shard.may_be_due(id)) else {
-                        continue;
-                    };
-                    Request::Detach(Detach { id, occurrence, child_task, plan: None })
-                }
-                10 => {
-                    let Some(child_task) = unused_id() else { continue };
-                    Request::Replay(Replay {
-                        dead_letter_id,
-                        access_scope: AccessScope::Namespace(NamespaceId::DEFAULT),
-                        child_task,
-                        payload: None,
-                        is_retry: false,
-                    })
-                }
-                11 => Request::Purge(Purge {
-                    dead_letter_id,
-                    access_scope: AccessScope::Namespace(NamespaceId::DEFAULT),
-                }),
-                13 => {
-                    let Some(copy) = unused_id() else { continue };
-                    Request::Trigger(Trigger {
-                        id,
-                        access_scope: AccessScope::Namespace(NamespaceId::DEFAULT),
-                        dispatch_status,
-                        copy,
-                        idempotency: None,
-                    })
-                }
-                14 => {
-                    let child_tasks: Vec<TaskId> = (0..3).filter_map(|_| unused_id()).collect();
-                    let from_ms = now_ms.saturating_sub(rng.random_range(0..200));
-                    let until_ms = now_ms;
-                    let access_scope = AccessScope::Namespace(NamespaceId::DEFAULT);
-                    Request::Backfill(Backfill {
-                        id,
-                        access_scope,
-                        from_ms,
-                        until_ms,
-                        child_tasks,
-                        timetable: None,
-                    })
-                }
-                20 => Request::DueIndexProbe(probe),
-                12 => {
-                    let hash = IdempotencyHash::new(owner("me"), "k").unwrap();
-                    Request::Prune(Prune {
-                        idempotency: vec![(now_ms.saturating_sub(10), hash)],
-                        ..Prune::default()
-                    })
-                }
-                _ => {
-                    let outcome = if rng.random_bool(0.5) {
-                        Outcome::Acknowledged
-                    } else {
-                        Outcome::Failed(Failure::new(FailureClass::Refused, "no"))
-                    };
-                    Request::Settle(Settle {
-                        id,
-                        occurrence,
-                        attempt,
-                        outcome,
-                        job_retries: 0,
-                        dispatched_ms: now_ms,
-                        plan: None,
-                    })
-                }
-            };
+            let request = random_request(rng, &shard, id, &mut unused_names, now_ms, probe);
+            let Some(request) = request else { continue };
             shard.apply_unvalidated(vec![Batch {
                 requests: vec![request.clone()],
                 ..batch.clone()
@@ -1273,6 +793,158 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
         log.push(batch);
     }
     log
+}
+
+/// A request that refers to the task `id`, or creates one. `None` if the chosen kind of request is
+/// not possible now.
+fn random_request(
+    rng: &mut StdRng,
+    shard: &TestShard,
+    id: TaskId,
+    unused_names: &mut Vec<u64>,
+    now_ms: InstantMs,
+    probe: DueIndexProbe,
+) -> Option<Request> {
+    let occurrence = rng.random_range(0..3);
+    let attempt = rng.random_range(1..3);
+    let dispatch_status =
+        *[DispatchStatus::NotDispatched, DispatchStatus::MaybeInFlight { occurrence, attempt }]
+            .choose(rng)
+            .unwrap();
+    // Task IDs are never reused.
+    let mut unused_id = || unused_names.pop().map(|name| TaskId::new(0, Slot(0), name));
+    let dead_letter_id = DeadLetterId::first(id, now_ms - rng.random_range(0..40));
+    let access_scope = AccessScope::Namespace(NamespaceId::DEFAULT);
+    Some(match rng.random_range(0..21) {
+        0..5 => random_create(rng, unused_id()?, now_ms),
+        5 => Request::Cancel(Cancel { id, access_scope, dispatch_status, by: None }),
+        6 => random_edit(rng, id, dispatch_status, now_ms),
+        7 => Request::Pause(Pause {
+            id,
+            access_scope,
+            dispatch_status,
+            paused: rng.random_ratio(1, 2),
+            note: None,
+            plan: None,
+        }),
+        8 => Request::CatchUp(CatchUp { id, occurrence, plan: None }),
+        9 => {
+            let child_task = unused_id().filter(|_| shard.may_be_due(id))?;
+            Request::Detach(Detach { id, occurrence, child_task, plan: None })
+        }
+        10 => {
+            let child_task = unused_id()?;
+            Request::Replay(Replay {
+                dead_letter_id,
+                access_scope,
+                child_task,
+                payload: None,
+                is_retry: false,
+            })
+        }
+        11 => Request::Purge(Purge { dead_letter_id, access_scope }),
+        13 => {
+            let copy = unused_id()?;
+            Request::Trigger(Trigger { id, access_scope, dispatch_status, copy, idempotency: None })
+        }
+        14 => {
+            let child_tasks: Vec<TaskId> = (0..3).filter_map(|_| unused_id()).collect();
+            let from_ms = now_ms.saturating_sub(rng.random_range(0..200));
+            let until_ms = now_ms;
+            Request::Backfill(Backfill {
+                id,
+                access_scope,
+                from_ms,
+                until_ms,
+                child_tasks,
+                timetable: None,
+            })
+        }
+        20 => Request::DueIndexProbe(probe),
+        12 => {
+            let hash = IdempotencyHash::new(owner("me"), "k").unwrap();
+            Request::Prune(Prune {
+                idempotency: vec![(now_ms.saturating_sub(10), hash)],
+                ..Prune::default()
+            })
+        }
+        _ => {
+            let outcome = if rng.random_bool(0.5) {
+                Outcome::Acknowledged
+            } else {
+                Outcome::Failed(Failure::new(FailureClass::Refused, "no"))
+            };
+            Request::Settle(Settle {
+                id,
+                occurrence,
+                attempt,
+                outcome,
+                job_retries: 0,
+                dispatched_ms: now_ms,
+                plan: None,
+            })
+        }
+    })
+}
+
+fn random_create(rng: &mut StdRng, id: TaskId, now_ms: InstantMs) -> Request {
+    let mut recurrence = Recurrence::every(50);
+    recurrence.missed = *[Missed::Once, Missed::Skip, Missed::All { max: 2 }].choose(rng).unwrap();
+    recurrence.count = *[None, Some(4)].choose(rng).unwrap();
+    let key = ["k", "l"].choose(rng).unwrap();
+    let hash = IdempotencyHash::new(owner("me"), key).unwrap();
+    let name = ["me", "you"].choose(rng).unwrap();
+    Request::Create(Create {
+        id,
+        owner: owner(name),
+        client: client(name),
+        policy: rng.random_range(0..3),
+        due_ms: now_ms + rng.random_range(0..200),
+        recurrence: rng.random_ratio(1, 2).then_some(recurrence),
+        tags: rng.random_ratio(1, 4).then(|| Tags::new("n", [("k".into(), "v".into())]).unwrap()),
+        idempotency: rng.random_ratio(1, 4).then_some(Idempotency {
+            hash,
+            expires_ms: now_ms + 300,
+            request_hash: rng.random_ratio(1, 2).then_some([1; 8]),
+        }),
+        sequence: rng.random_ratio(1, 4).then(|| {
+            let number = rng.random_range(1..20);
+            SenderSequence { sender: hash, number, acknowledged_below: number.saturating_sub(5) }
+        }),
+        payload: vec![b'p'; *[1, 2_000].choose(rng).unwrap()].into(),
+        headers: Headers::new(["", "text/plain"].choose(rng).unwrap(), "", "").unwrap(),
+        expires_after_ms: if id.as_bytes()[15].is_multiple_of(3) { 500 } else { 0 },
+        over_quota: rng.random_ratio(1, 20),
+        on_conflict: Default::default(),
+        schedule: rng.random_ratio(1, 4).then(|| {
+            let definition = [rng.random_range(1..4); 16];
+            NewSchedule {
+                identity: Schedule { name: hash, definition },
+                keeps_phase: rng.random_bool(0.5),
+            }
+        }),
+        timetable: None,
+    })
+}
+
+fn random_edit(
+    rng: &mut StdRng,
+    id: TaskId,
+    dispatch_status: DispatchStatus,
+    now_ms: InstantMs,
+) -> Request {
+    let due_ms = rng.random_ratio(1, 2).then(|| now_ms + rng.random_range(0..100));
+    let payload =
+        rng.random_ratio(1, 2).then(|| vec![b'o'; *[5, 3_000].choose(rng).unwrap()].into());
+    let retry = rng.random_ratio(1, 2).then(Retry::default);
+    let change = Change { due_ms, payload, retry, ..Change::default() };
+    Request::Edit(Edit {
+        id,
+        access_scope: AccessScope::Namespace(NamespaceId::DEFAULT),
+        dispatch_status,
+        version: None,
+        change,
+    })
 }
 
 #[test]
