@@ -3,7 +3,7 @@
 //! Rows changed: task, payload, due-time index, policy, idempotency key, expiry index, sender,
 //! schedule, task key.
 
-use boomerang_core::{InstantMs, Owner, TaskId};
+use boomerang_core::{IdempotencyHash, InstantMs, Owner, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -11,10 +11,11 @@ use boomerang_schema::rows::{
     CursorRow, IdempotencyRow, NEVER, ScheduleRow, TaskKind, TaskRow, task_metadata_bytes,
 };
 
-use crate::{Create, Idempotency, NewTimetable, OnKeyConflict, Reply, Shard};
+use crate::task_keys::Replacement;
+use crate::{Create, ExistingTask, Idempotency, NewTimetable, OnKeyConflict, Reply, Shard};
 
 impl Shard<'_, '_> {
-    pub(crate) fn create(&mut self, create: Create) -> Result<Reply, StoreError> {
+    pub(crate) fn create(&mut self, mut create: Create) -> Result<Reply, StoreError> {
         let schedule = create.schedule;
         let previous = schedule
             .map(|schedule| self.find_schedule(schedule.identity.name))
@@ -37,20 +38,8 @@ impl Shard<'_, '_> {
         {
             return Ok(Reply::InvalidChange(error));
         }
-        let Create {
-            id,
-            owner,
-            client,
-            policy,
-            recurrence,
-            tags,
-            idempotency,
-            sequence,
-            payload,
-            headers,
-            on_conflict,
-            ..
-        } = create;
+        let Create { owner, idempotency, sequence, .. } = create;
+        let on_conflict = std::mem::take(&mut create.on_conflict);
         if let Some(sequence) = sequence
             && let Some(reply) = self.check_sequence(sequence)?
         {
@@ -61,7 +50,7 @@ impl Shard<'_, '_> {
         {
             return Ok(reply);
         }
-        let replacement = match (self.find_key_holder(owner, tags.as_ref())?, on_conflict) {
+        let replacement = match (self.find_key_holder(owner, create.tags.as_ref())?, on_conflict) {
             (None, _) => None,
             (Some((_, holder)), OnKeyConflict::Keep) => {
                 let id = holder.id;
@@ -79,6 +68,20 @@ impl Shard<'_, '_> {
                 Some(self.plan_replacement(key, holder, held.map(|held| *held))?)
             }
         };
+        self.add_created_task(create, start_ms, previous, replacement)
+    }
+
+    /// Stores a task that is not a duplicate, if the quota allows it. `previous` is the schedule of
+    /// the same name, and `replacement` has the task that holds the key.
+    fn add_created_task(
+        &mut self,
+        create: Create,
+        start_ms: InstantMs,
+        previous: Option<ExistingTask>,
+        replacement: Option<Replacement>,
+    ) -> Result<Reply, StoreError> {
+        let Create { id, owner, policy, tags, idempotency, sequence, payload, headers, .. } =
+            create;
         let replaced =
             previous.as_ref().or(replacement.as_ref().map(|replacement| &replacement.holder));
         let (policy, content) = self.policies.get(usize::from(policy)).ok_or_else(|| {
@@ -119,19 +122,19 @@ impl Shard<'_, '_> {
         };
         let task = TaskRow {
             owner,
-            client,
+            client: create.client,
             policy,
             url_path,
             policy_bytes,
             first_due_ms: start_ms,
             first_occurrence: 0,
-            recurrence,
+            recurrence: create.recurrence,
             version,
             tags,
             kind,
             payload,
             headers,
-            schedule: schedule.map(|schedule| schedule.identity),
+            schedule: create.schedule.map(|schedule| schedule.identity),
             expires_after_ms: create.expires_after_ms,
         };
         // The new task takes over the pause of the schedule or key holder that it replaces.
@@ -144,16 +147,8 @@ impl Shard<'_, '_> {
             Some(_) => Reply::Replaced { id, due_ms },
             None => Reply::Created { id, due_ms, duplicate: false },
         };
-        let mut replaced = Vec::new();
-        if let Some((previous, schedule)) = previous.zip(task.schedule) {
-            // Removing the previous task would delete the history.
-            let history = self.replace_schedule_history(schedule.name, None)?;
-            replaced = self.retire_schedule(previous)?;
-            self.replace_schedule_history(schedule.name, history.as_ref())?;
-        }
         if let Some(schedule) = task.schedule {
-            self.rows
-                .put(Key::schedule(self.group, schedule.name), &ScheduleRow { task: id, replaced });
+            self.assign_schedule_name(schedule.name, id, previous)?;
         }
         if let Some(replacement) = replacement {
             self.finish_replacement(replacement, id, task, cursor)?;
@@ -168,6 +163,24 @@ impl Shard<'_, '_> {
             self.record_sequence(sequence, id, due_ms);
         }
         Ok(reply)
+    }
+
+    /// Points the schedule's name at the task `id`, and retires the task that had the name.
+    fn assign_schedule_name(
+        &mut self,
+        name: IdempotencyHash,
+        id: TaskId,
+        previous: Option<ExistingTask>,
+    ) -> Result<(), StoreError> {
+        let mut replaced = Vec::new();
+        if let Some(previous) = previous {
+            // Removing the previous task would delete the history.
+            let history = self.replace_schedule_history(name, None)?;
+            replaced = self.retire_schedule(previous)?;
+            self.replace_schedule_history(name, history.as_ref())?;
+        }
+        self.rows.put(Key::schedule(self.group, name), &ScheduleRow { task: id, replaced });
+        Ok(())
     }
 
     /// The reply to a create request whose idempotency key is already in use, or `None` if the key

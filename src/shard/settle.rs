@@ -7,7 +7,7 @@
 //! Rows changed: task, due-time index, cursor, policy, dead letter, child tasks, history.
 
 use boomerang_core::timetable::split_mix;
-use boomerang_core::{FailureClass, Outcome, Protocol, TaskId};
+use boomerang_core::{Failure, FailureClass, Outcome, Policy, Protocol, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -80,35 +80,7 @@ impl Shard<'_, '_> {
             }
             Outcome::Failed(failure) => {
                 let policy = self.policy(&task)?;
-                let random = deterministic_random(id, occurrence, attempt.into());
-                // A workflow has no outages to wait for. Its run may be rejected for a quota that
-                // the copies themselves fill, and unlimited retries would then never free it.
-                let is_unlimited = matches!(task.kind, TaskKind::Copy(_))
-                    && !policy.callback.is_long_running()
-                    && !Fault::AbandonCopy.is_on();
-                let next = policy.retry.next_due(
-                    if is_unlimited { attempt.min(policy.retry.attempts_max - 1) } else { attempt },
-                    self.meta.now_ms,
-                    failure.retry_after_ms,
-                    random,
-                );
-                if let Some(due_ms) = next.filter(|_| !failure.is_final) {
-                    // The dispatcher fails a retry that is due at or after the expiry.
-                    let expires_ms = cursor.expires_ms.filter(|_| !Fault::IgnoreExpiry.is_on());
-                    let due_ms = due_ms.min(expires_ms.unwrap_or(NEVER));
-                    // A retry is due strictly later than the failed attempt, so it never reuses a
-                    // due time that was already dispatched.
-                    let due_ms = if cursor.is_paused() {
-                        NEVER
-                    } else {
-                        due_ms.max(cursor.due_ms.saturating_add(1)).min(NEVER - 1)
-                    };
-                    let mut to = CursorRow {
-                        due_ms,
-                        attempt: attempt + 1,
-                        in_flight_due_ms: None,
-                        ..cursor.clone()
-                    };
+                if let Some(mut to) = self.retry_cursor(id, &task, &cursor, &policy, &failure) {
                     let ended_ms = self.meta.now_ms;
                     to.add_failed_attempt(FailedAttempt {
                         attempt,
@@ -130,22 +102,7 @@ impl Shard<'_, '_> {
                         dispatched_ms,
                         Some(failure.clone()),
                     );
-                    // A failed job is itself a dead letter. The failed run of a schedule is retained
-                    // and can be retried, so it needs a dead letter only to send a copy. Other
-                    // failure classes mean that there is no job or run, for example because it was
-                    // rejected.
-                    let is_retained = policy.callback.is_long_running()
-                        && match failure.class {
-                            FailureClass::Expired => policy.callback.is_queue(),
-                            class => {
-                                matches!(class, FailureClass::BadStatus | FailureClass::Timeout)
-                            }
-                        };
-                    let needs_dead_letter = !is_retained
-                        || !policy.callback.is_queue()
-                            && (policy.dead_letter.is_some()
-                                || !self.belongs_to_schedule(&task)?);
-                    if needs_dead_letter {
+                    if self.needs_dead_letter(&task, &policy, failure.class)? {
                         self.add_dead_letter(id, &task, &reported_cursor, failure)?;
                     }
                 }
@@ -153,6 +110,61 @@ impl Shard<'_, '_> {
         }
         self.finish_occurrence(id, &task, &cursor, plan)?;
         Ok(Reply::Settled)
+    }
+
+    /// The cursor of the next attempt, or `None` if the failed one is not retried.
+    fn retry_cursor(
+        &self,
+        id: TaskId,
+        task: &TaskRow,
+        cursor: &CursorRow,
+        policy: &Policy,
+        failure: &Failure,
+    ) -> Option<CursorRow> {
+        let attempt = cursor.attempt;
+        let random = deterministic_random(id, cursor.occurrence, attempt.into());
+        // A workflow has no outages to wait for. Its run may be rejected for a quota that
+        // the copies themselves fill, and unlimited retries would then never free it.
+        let is_unlimited = matches!(task.kind, TaskKind::Copy(_))
+            && !policy.callback.is_long_running()
+            && !Fault::AbandonCopy.is_on();
+        let next = policy.retry.next_due(
+            if is_unlimited { attempt.min(policy.retry.attempts_max - 1) } else { attempt },
+            self.meta.now_ms,
+            failure.retry_after_ms,
+            random,
+        );
+        let due_ms = next.filter(|_| !failure.is_final)?;
+        // The dispatcher fails a retry that is due at or after the expiry.
+        let expires_ms = cursor.expires_ms.filter(|_| !Fault::IgnoreExpiry.is_on());
+        let due_ms = due_ms.min(expires_ms.unwrap_or(NEVER));
+        // A retry is due strictly later than the failed attempt, so it never reuses a
+        // due time that was already dispatched.
+        let due_ms = if cursor.is_paused() {
+            NEVER
+        } else {
+            due_ms.max(cursor.due_ms.saturating_add(1)).min(NEVER - 1)
+        };
+        Some(CursorRow { due_ms, attempt: attempt + 1, in_flight_due_ms: None, ..cursor.clone() })
+    }
+
+    /// A failed job is itself a dead letter. The failed run of a schedule is retained and can be
+    /// retried, so it needs a dead letter only to send a copy. Other failure classes mean that
+    /// there is no job or run, for example because it was rejected.
+    fn needs_dead_letter(
+        &self,
+        task: &TaskRow,
+        policy: &Policy,
+        class: FailureClass,
+    ) -> Result<bool, StoreError> {
+        let is_retained = policy.callback.is_long_running()
+            && match class {
+                FailureClass::Expired => policy.callback.is_queue(),
+                _ => matches!(class, FailureClass::BadStatus | FailureClass::Timeout),
+            };
+        Ok(!is_retained
+            || !policy.callback.is_queue()
+                && (policy.dead_letter.is_some() || !self.belongs_to_schedule(task)?))
     }
 
     /// Whether the task is a schedule, or delivers an occurrence of one.

@@ -1,6 +1,7 @@
 //! The source form of a workflow definition, and its compilation to a [`Graph`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use boomerang_core::{Invalid, Secret, WorkflowName};
 use serde::de::IgnoredAny;
@@ -75,6 +76,8 @@ impl Document {
 
     /// Compiles the definition of workflow `name`, or returns the first error. `secret` is copied
     /// into each callback that sets `signed`.
+    ///
+    /// Steps are numbered in this order: the declared steps, their compensations, and `finally`.
     pub fn compile(&self, name: &WorkflowName, secret: Option<&Secret>) -> Result<Graph, Invalid> {
         let top = Reader::new("", self.0.node()).object(&KEYS)?;
         if top
@@ -99,15 +102,7 @@ impl Document {
         let resolver = || Resolver::new(&input, &declarations);
 
         let finally = top.read(FINALLY, |step| Ok((FINALLY.to_owned(), step.fields()?)))?;
-        let mut compensations = Vec::new();
-        let mut targets = Vec::new();
-        for (number, (id, step)) in step_fields.iter().enumerate().rev() {
-            if let Some(fields) = step.read("compensate", Reader::fields)? {
-                let include_failed = fields.or_default("include_failed", Reader::boolean)?;
-                targets.push(Compensates { step: number as StepNumber, include_failed });
-                compensations.push((format!("{id}{COMPENSATION_SUFFIX}"), fields));
-            }
-        }
+        let Compensations { fields: compensations, targets } = Compensations::read(&step_fields)?;
         let mut steps = Vec::new();
         let mut referenced_outputs = Vec::new();
         let all_fields = step_fields.iter().chain(&compensations).chain(&finally);
@@ -122,12 +117,7 @@ impl Document {
             )?);
             referenced_outputs.extend(resolver.outputs());
         }
-        let first_compensation = step_fields.len() as StepNumber;
-        let compensations = first_compensation..first_compensation + targets.len() as StepNumber;
-        for (number, target) in compensations.clone().zip(targets) {
-            steps[target.step as usize].compensation = Some(number);
-            steps[number as usize].compensates = Some(target);
-        }
+        let compensations = link_compensations(&mut steps, step_fields.len(), targets);
         check_across_steps(&steps, &after)?;
 
         let mut output_resolver = resolver();
@@ -135,12 +125,8 @@ impl Document {
         if !output_resolver.tokens().is_empty() {
             return Err(Invalid::new("output", "cannot contain a token"));
         }
-        for step_number in referenced_outputs.into_iter().chain(output_resolver.outputs()) {
-            steps[step_number as usize]
-                .fan_out
-                .iter_mut()
-                .for_each(|fan_out| fan_out.collects_outputs = true);
-        }
+        referenced_outputs.extend(output_resolver.outputs());
+        collect_outputs(&mut steps, &referenced_outputs);
         let events: BTreeSet<_> =
             top.or_default("events", |all| all.each(EVENTS_MAX, Reader::name))?;
         let head = Head {
@@ -161,14 +147,65 @@ impl Document {
         };
         check_size("description", head.description.len(), NOTE_BYTES_MAX)?;
 
-        let numbers = |nodes: &[usize]| nodes.iter().map(|node| *node as StepNumber).collect();
-        let neighbors = after.iter().zip(order::successors(&after));
-        let mut edges: Vec<_> = neighbors
-            .map(|(after, next)| Edges { after: numbers(after), next: numbers(&next) })
-            .collect();
-        edges.resize(steps.len(), Edges::default());
+        let edges = edges(&after, steps.len());
         Ok(Graph { head, steps, edges })
     }
+}
+
+/// The `compensate` objects, in the reverse order of their steps.
+struct Compensations<'a> {
+    fields: Vec<(String, Fields<'a>)>,
+    targets: Vec<Compensates>,
+}
+
+impl<'a> Compensations<'a> {
+    fn read(step_fields: &[(String, Fields<'a>)]) -> Result<Self, Invalid> {
+        let mut compensations = Vec::new();
+        let mut targets = Vec::new();
+        for (number, (id, step)) in step_fields.iter().enumerate().rev() {
+            if let Some(fields) = step.read("compensate", Reader::fields)? {
+                let include_failed = fields.or_default("include_failed", Reader::boolean)?;
+                targets.push(Compensates { step: number as StepNumber, include_failed });
+                compensations.push((format!("{id}{COMPENSATION_SUFFIX}"), fields));
+            }
+        }
+        Ok(Self { fields: compensations, targets })
+    }
+}
+
+/// Makes each compensation and its target refer to each other. The compensations start at `first`
+/// in `steps`. Returns their numbers.
+fn link_compensations(
+    steps: &mut [Step],
+    first: usize,
+    targets: Vec<Compensates>,
+) -> Range<StepNumber> {
+    let numbers = first as StepNumber..(first + targets.len()) as StepNumber;
+    for (number, target) in numbers.clone().zip(targets) {
+        steps[target.step as usize].compensation = Some(number);
+        steps[number as usize].compensates = Some(target);
+    }
+    numbers
+}
+
+/// A fan-out step collects the outputs of its children only if its own output is `referenced`.
+fn collect_outputs(steps: &mut [Step], referenced: &[StepNumber]) {
+    for number in referenced {
+        if let Some(fan_out) = &mut steps[*number as usize].fan_out {
+            fan_out.collects_outputs = true;
+        }
+    }
+}
+
+/// The edges of each step. Compensations and `finally` have none.
+fn edges(after: &[Vec<usize>], step_count: usize) -> Vec<Edges> {
+    let numbers = |nodes: &[usize]| nodes.iter().map(|node| *node as StepNumber).collect();
+    let neighbors = after.iter().zip(order::successors(after));
+    let mut edges: Vec<_> = neighbors
+        .map(|(after, next)| Edges { after: numbers(after), next: numbers(&next) })
+        .collect();
+    edges.resize(step_count, Edges::default());
+    edges
 }
 
 /// A document's steps in topological order, with only `id` and `after` parsed.

@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_core::{AccessScope, ClientId, Due, JobState, Partition, TaskId};
+use boomerang_core::{AccessScope, ClientId, Due, JobState, Owner, Partition, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::Hash;
 use boomerang_schema::rows::job_steps::{FailureStage, Suspension};
 use boomerang_schema::rows::jobs::{
-    EndedRow, JobInputRow, JobRow, KeyHolderRow, KeyKind, Order, Parent,
+    EndedRow, JobInputRow, JobRow, JobSpec, KeyHolderRow, KeyKind, Order, Parent,
 };
 use boomerang_wire::convert::job_input_with_payload;
 use bytes::Bytes;
@@ -140,20 +140,7 @@ impl Shard<'_, '_> {
         if let Some(holder) = &holder
             && let Some(KeyHolderRow(id)) = self.rows.get(holder)?
         {
-            let mut job = self.rows.require(&Key::job(self.group, id))?;
-            if job.owner != submit.owner {
-                return Ok(Err(JobRejection::InUse));
-            }
-            let mut outcome = SubmitOutcome::Duplicate;
-            if !self.rejoin_parent(id, &mut job, &spec, (!is_precancelled).then_some(&input))? {
-                return Ok(Ok(Submitted { id, job, outcome }));
-            }
-            if let Some(waiter) = spec.waiter {
-                self.attach_job_waiter(id, &mut job, waiter)?;
-            } else if is_precancelled && self.stop_job(id, &mut job, None)? {
-                outcome = SubmitOutcome::Cancelled;
-            }
-            return Ok(Ok(Submitted { id, job, outcome }));
+            return self.resubmit(id, submit.owner, &spec, &input, is_precancelled);
         }
         // The outcome, and the job whose content is replaced.
         let (outcome, replaced) = match self.job_key_holder(partition, submit.owner, &spec.key)? {
@@ -197,32 +184,10 @@ impl Shard<'_, '_> {
             None => self.next_id(partition)?,
         };
         let mut job = JobRow {
-            owner: submit.owner,
-            client: submit.client.clone(),
-            partition,
-            spec,
-            lane: Hash::default(),
             state: if is_precancelled { JobState::Cancelled } else { JobState::Waiting },
-            due_ms: 0,
-            number,
-            attempt: 1,
-            ended_ms: 0,
-            cancelling: false,
-            is_resumed: false,
             is_follower: outcome == SubmitOutcome::Follower,
-            other_idempotency_keys: Vec::new(),
-            progress: Bytes::new(),
-            last_attempt: None,
-            input_bytes,
-            attempt_bytes: 0,
-            is_delayed: false,
             order: if is_ordered { Order::Queued } else { Order::None },
-            expires_ms: None,
-            is_expired: false,
-            dead_letter_id: None,
-            cancelled_by: None,
-            pending_notifications: 0,
-            steps: None,
+            ..new_job_row(submit, partition, spec, number, input_bytes)
         };
         let now_ms = self.meta.now_ms;
         job.set_first_due(if due_ms > 0 { due_ms } else { now_ms.saturating_add(delay_ms) });
@@ -240,6 +205,31 @@ impl Shard<'_, '_> {
             self.rows.put(holder, &KeyHolderRow(id));
         }
         self.store_job(id, &mut job)?;
+        Ok(Ok(Submitted { id, job, outcome }))
+    }
+
+    /// Handles a submission whose idempotency key the job `id` already holds.
+    fn resubmit(
+        &mut self,
+        id: TaskId,
+        owner: Owner,
+        spec: &JobSpec,
+        input: &Bytes,
+        is_precancelled: bool,
+    ) -> Result<Result<Submitted, JobRejection>, StoreError> {
+        let mut job = self.rows.require(&Key::job(self.group, id))?;
+        if job.owner != owner {
+            return Ok(Err(JobRejection::InUse));
+        }
+        let mut outcome = SubmitOutcome::Duplicate;
+        if !self.rejoin_parent(id, &mut job, spec, (!is_precancelled).then_some(input))? {
+            return Ok(Ok(Submitted { id, job, outcome }));
+        }
+        if let Some(waiter) = spec.waiter {
+            self.attach_job_waiter(id, &mut job, waiter)?;
+        } else if is_precancelled && self.stop_job(id, &mut job, None)? {
+            outcome = SubmitOutcome::Cancelled;
+        }
         Ok(Ok(Submitted { id, job, outcome }))
     }
 
@@ -557,5 +547,43 @@ impl Shard<'_, '_> {
         self.rows.delete(Key::job_input(self.group, id));
         self.rows.delete(Key::job(self.group, id));
         Ok(())
+    }
+}
+
+/// The row of a waiting job that has no due time yet.
+fn new_job_row(
+    submit: &Submit,
+    partition: Partition,
+    spec: JobSpec,
+    number: u64,
+    input_bytes: u64,
+) -> JobRow {
+    JobRow {
+        owner: submit.owner,
+        client: submit.client.clone(),
+        partition,
+        spec,
+        lane: Hash::default(),
+        state: JobState::Waiting,
+        due_ms: 0,
+        number,
+        attempt: 1,
+        ended_ms: 0,
+        cancelling: false,
+        is_resumed: false,
+        is_follower: false,
+        other_idempotency_keys: Vec::new(),
+        progress: Bytes::new(),
+        last_attempt: None,
+        input_bytes,
+        attempt_bytes: 0,
+        is_delayed: false,
+        order: Order::None,
+        expires_ms: None,
+        is_expired: false,
+        dead_letter_id: None,
+        cancelled_by: None,
+        pending_notifications: 0,
+        steps: None,
     }
 }

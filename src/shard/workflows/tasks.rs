@@ -12,7 +12,7 @@ use boomerang_schema::rows::workflows::{
     Delegation, StepRow, StepTask, ValueRow, Wait, WorkflowTaskKind,
 };
 use boomerang_schema::rows::{CursorRow, Payload, TaskKind, TaskRow};
-use boomerang_workflow::{Budget, ResolvedWork, Scope, Step, StepState};
+use boomerang_workflow::{Budget, ResolvedWork, Scope, Step, StepState, Work};
 use bytes::Bytes;
 
 use super::TIMED_OUT;
@@ -168,19 +168,7 @@ impl Driver<'_, '_, '_> {
             ResolvedWork::Approval { .. } => Some(Wait::Approval),
             _ => None,
         };
-        let mut budget = Budget::default();
-        if work.is_workflow() {
-            // Each attempt of each child step starts a separate child run, so the step's budget is
-            // divided among all those child runs.
-            let children =
-                if step_ref.child.is_some() { self.step(step_ref.step)?.children() } else { 1 };
-            budget = self
-                .spec
-                .step_budget
-                .share(u64::from(children) * u64::from(work.retry.attempts_max));
-        }
-        let delegation =
-            Delegation { author: self.spec.author.client, may_sign: self.spec.may_sign, budget };
+        let delegation = self.delegation(step_ref, work)?;
         let is_job = matches!(resolved, ResolvedWork::Job { .. });
         let mut deliver =
             |callback: Callback, payload: Bytes, version| -> Result<String, StepError> {
@@ -245,6 +233,22 @@ impl Driver<'_, '_, '_> {
         }
         self.run.active_steps += u32::from(row.has_created_task());
         Ok(())
+    }
+
+    /// What the step's task may do on behalf of the run.
+    fn delegation(&self, step_ref: StepRef, work: &Work) -> Result<Delegation, StoreError> {
+        let mut budget = Budget::default();
+        if work.is_workflow() {
+            // Each attempt of each child step starts a separate child run, so the step's budget is
+            // divided among all those child runs.
+            let children =
+                if step_ref.child.is_some() { self.step(step_ref.step)?.children() } else { 1 };
+            budget = self
+                .spec
+                .step_budget
+                .share(u64::from(children) * u64::from(work.retry.attempts_max));
+        }
+        Ok(Delegation { author: self.spec.author.client, may_sign: self.spec.may_sign, budget })
     }
 
     /// Removes a step's remaining tasks. If one of them may already have started a job or child
