@@ -134,15 +134,7 @@ pub(crate) async fn handle(
         }
         Action::FindKey(key) => {
             let (queue, group, number) = find(service, session, &request).await?;
-            let partition = queue.partition(number);
-            let client = session.caller.owner.client;
-            let hash = KeyKind::Application.hash_key(&key).unwrap_or_default();
-            let row = Key::job_key(group, partition, hash, client).read(&service.node.store)?;
-            service.node.check_still_owned(group, partition.slot)?;
-            let row = row.unwrap_or_default();
-            response.job_id = row.latest().map(|id| id.to_string()).unwrap_or_default();
-            response.first_job_id =
-                row.unfinished.first().map(ToString::to_string).unwrap_or_default();
+            response = find_key(&service.node, session, group, queue.partition(number), &key)?;
         }
         Action::PutKey(put) => {
             let (queue, group, number) = find_open(service, session, &request).await?;
@@ -192,16 +184,45 @@ pub(crate) async fn handle(
         }
         Action::Close(_) => {
             let (queue, group, number) = find(service, session, &request).await?;
-            concurrency_keys::remove_overrides(&service.node, &queue, (group, number)).await?;
-            let close = JobRequest::Close(queue.partition(number), request.version);
-            let JobReply::Counts(counts) = propose_and_wait(&service.node, group, close).await?
-            else {
-                unreachable!("unexpected reply to closing a partition")
-            };
-            response.counts = Some(counts_to_proto(counts));
+            response.counts =
+                Some(close(&service.node, &queue, (group, number), request.version).await?);
         }
     }
     Ok(response)
+}
+
+/// Finds the caller's latest job with this key, and the first one that is unfinished.
+fn find_key(
+    node: &Node,
+    session: &Session,
+    group: GroupId,
+    partition: Partition,
+    key: &str,
+) -> Result<PartitionResponse, Problem> {
+    let client = session.caller.owner.client;
+    let hash = KeyKind::Application.hash_key(key).unwrap_or_default();
+    let row = Key::job_key(group, partition, hash, client).read(&node.store)?;
+    node.check_still_owned(group, partition.slot)?;
+    let row = row.unwrap_or_default();
+    Ok(PartitionResponse {
+        job_id: row.latest().map(|id| id.to_string()).unwrap_or_default(),
+        first_job_id: row.unfinished.first().map(ToString::to_string).unwrap_or_default(),
+        ..Default::default()
+    })
+}
+
+async fn close(
+    node: &Node,
+    queue: &Queue,
+    (group, number): (GroupId, u8),
+    version: u64,
+) -> Result<QueueCounts, Problem> {
+    concurrency_keys::remove_overrides(node, queue, (group, number)).await?;
+    let close = JobRequest::Close(queue.partition(number), version);
+    let JobReply::Counts(counts) = propose_and_wait(node, group, close).await? else {
+        unreachable!("unexpected reply to closing a partition")
+    };
+    Ok(counts_to_proto(counts))
 }
 
 fn counts_to_proto([pending, running, succeeded, failed, cancelled]: [u64; 5]) -> QueueCounts {

@@ -273,6 +273,26 @@ fn validation_settings(settings: QueueSettings, task: Option<TaskId>) -> QueueSe
     QueueSettings { priorities: if task.is_some() { 100 } else { settings.priorities }, ..settings }
 }
 
+/// Links a job to the task that submits it. `is_ordered` and `has_retry` describe the queue.
+fn set_origin(job: &mut NewJob, origin: TaskOrigin, is_ordered: bool, has_retry: bool) {
+    job.spec.task = origin.call.is_none().then_some(origin.task);
+    job.spec.parent = origin.call.map(Box::new);
+    job.spec.run = origin.run;
+    job.spec.run_retries = origin.run_retries;
+    job.spec.author = origin.author;
+    job.spec.waiter = origin.waiter;
+    job.spec.scheduled_for_ms = origin.call.map_or(origin.scheduled_for_ms, |_| 0);
+    job.spec.retry_until_ms = origin.next_occurrence_ms.filter(|_| !has_retry);
+    job.is_precancelled = origin.waiter.is_none();
+    job.is_ordered =
+        is_ordered && job.spec.priority == 0 && job.spec.resources == Resources::default();
+    // Tasks that are overdue together submit their jobs in any order.
+    let is_own = origin.call.is_none() && origin.run.is_none();
+    if job.is_ordered && is_own && job.due_ms == 0 && job.delay_ms == 0 {
+        job.due_ms = origin.scheduled_for_ms;
+    }
+}
+
 /// Stores jobs in a partition that this node leads.
 pub(crate) async fn store(
     service: &Service,
@@ -312,23 +332,7 @@ pub(crate) async fn store(
     for job in &mut jobs {
         let reservation = quota.take_task(|| job.bytes());
         if let Some(origin) = origin {
-            job.spec.task = task.filter(|_| origin.call.is_none());
-            job.spec.parent = origin.call.map(Box::new);
-            job.spec.run = run;
-            job.spec.run_retries = origin.run_retries;
-            job.spec.author = origin.author;
-            job.spec.waiter = origin.waiter;
-            job.spec.scheduled_for_ms = origin.call.map_or(origin.scheduled_for_ms, |_| 0);
-            job.spec.retry_until_ms =
-                origin.next_occurrence_ms.filter(|_| settings.retry.is_none());
-            job.is_precancelled = origin.waiter.is_none();
-            job.is_ordered =
-                is_ordered && job.spec.priority == 0 && job.spec.resources == Resources::default();
-            // Tasks that are overdue together submit their jobs in any order.
-            let is_own = origin.call.is_none() && run.is_none();
-            if job.is_ordered && is_own && job.due_ms == 0 && job.delay_ms == 0 {
-                job.due_ms = origin.scheduled_for_ms;
-            }
+            set_origin(job, origin, is_ordered, settings.retry.is_some());
         }
         // This accepts a duplicate, but no new job.
         job.over_quota = reservation.is_err() || order_conflict.is_some();

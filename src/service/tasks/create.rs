@@ -8,10 +8,12 @@ use boomerang_core::{
     AccessScope, Due, GroupId, IdempotencyHash, InstantMs, Invalid, Owner, Policy, PolicyId,
     QuotaResource, Retry, SLOTS, Tags, TaskId,
 };
-use boomerang_dispatch::propose::{Admission, PROPOSAL_BYTES, Proposal, ProposeError};
+use boomerang_dispatch::propose::{
+    Admission, PROPOSAL_BYTES, Proposal, ProposeError, ReplyCallback,
+};
 use boomerang_schema::codec::write_fields;
 use boomerang_schema::rows::schedules::{StoredTimetable, TimetableCursor};
-use boomerang_schema::rows::{COUNTED_ROW_BYTES, Schedule};
+use boomerang_schema::rows::{COUNTED_ROW_BYTES, RequestHash, Schedule};
 use boomerang_shard::{
     CHILD_TASKS_MAX, NewSchedule, NewTimetable, OnKeyConflict, Reply, SenderSequence,
 };
@@ -28,7 +30,8 @@ use super::{current_state, due_or_zero, keys, targets};
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::quotas::QuotaReservation;
+use crate::quotas::messages::QuotaShortfall;
+use crate::quotas::{QuotaReservation, TaskReservation};
 use crate::response::{Respond, response_channel};
 use crate::routing::leader::{
     reroute_permit, respond_in_background, respond_within_budget, send_to_leader,
@@ -298,9 +301,34 @@ pub(super) async fn propose_task(
     if is_dry_run {
         return respond(dry_run(&service.node, owner, &task.name, group, &proposal).boxed().await);
     }
-    let event_subject = match &proposal {
+    let quota = TaskQuota { task_reservation, timetable_reservation, shortfall, lacks_key_quota };
+    let reply = reply_handler(&service.node, owner, now_ms, &proposal, quota, respond);
+    admission.put_new(group, proposal, reply);
+}
+
+/// The quota of a proposed task.
+struct TaskQuota {
+    task_reservation: Option<TaskReservation>,
+    timetable_reservation: Option<Box<QuotaReservation>>,
+    /// Set if the task is proposed although the client is over quota.
+    shortfall: Option<QuotaShortfall>,
+    /// Whether even the row of the idempotency key exceeds the quota.
+    lacks_key_quota: bool,
+}
+
+/// Returns the callback that turns the shard's reply into a response, and reports a new task.
+fn reply_handler(
+    node: &Node,
+    owner: Owner,
+    now_ms: InstantMs,
+    proposal: &Proposal,
+    quota: TaskQuota,
+    respond: impl FnOnce(Result<RegistrationResponse, Problem>) + Send + 'static,
+) -> ReplyCallback {
+    let TaskQuota { task_reservation, timetable_reservation, shortfall, lacks_key_quota } = quota;
+    let event_subject = match proposal {
         Proposal::Create { client, tags, .. }
-            if service.node.metrics.events.has_capacity(now_ms, owner) =>
+            if node.metrics.events.has_capacity(now_ms, owner) =>
         {
             Some((client.clone(), tags.clone()))
         }
@@ -316,8 +344,8 @@ pub(super) async fn propose_task(
             Details { due_ms, ..Details::default() },
         );
     };
-    let clock = service.node.clock.clone();
-    let metrics = service.node.metrics.clone();
+    let clock = node.clock.clone();
+    let metrics = node.metrics.clone();
     let reply = move |result: Result<Reply, ProposeError>| {
         // Release the reservations: the shard now counts the task in its usage.
         drop((task_reservation, timetable_reservation));
@@ -374,7 +402,7 @@ pub(super) async fn propose_task(
             Err(error) => Err(error.into()),
         });
     };
-    admission.put_new(group, proposal, Box::new(reply));
+    Box::new(reply)
 }
 
 /// Wraps `respond` to fill in the task's state. A new task is queued if it is due by
@@ -448,7 +476,7 @@ fn build_proposal(
     node: &Node,
     session: &Session,
     task: &mut Task,
-    route: TaskRoute,
+    mut route: TaskRoute,
     over_quota: bool,
     planned: Option<(Box<StoredTimetable>, TimetableCursor, Option<u64>)>,
 ) -> Result<(GroupId, Proposal), Problem> {
@@ -473,87 +501,19 @@ fn build_proposal(
     let tags = Tags::new(&task.name, std::mem::take(&mut task.labels))?.with_key(&task.key)?;
     let on_conflict = keys::on_conflict(task)?;
     let headers = task_headers(task)?;
-    let policy = if task.callback.is_some() || task.retry.is_some() || task.dlq.is_some() {
-        let overrides = (task.callback.as_ref(), task.retry.as_ref(), task.dlq.as_ref());
-        node.merge_policy(session.policy.as_deref(), overrides.0, overrides.1, overrides.2)?
-            .map(Arc::new)
-    } else {
-        session.policy.clone()
-    };
-    let mut policy = policy.ok_or_else(|| {
-        Invalid::new("callback", "not set; set it, or give the client a default callback")
-    })?;
-    // The session's own addresses were checked when they were set.
-    if task.callback.is_some() || task.dlq.is_some() {
-        references::check_addresses(node, session.caller.owner.namespace, &policy)?;
-    }
-    references::mark_administrator(&session.caller, &mut policy);
-    policy.check_payload(task.payload.len())?;
-    if policy.callback.is_long_running() {
-        targets::check(
-            node,
-            session,
-            &policy.callback,
-            task.payload.clone(),
-            headers.as_deref(),
-            &tags,
-        )?;
-    }
-    let TaskRoute { mut group, mut sequence } = route;
+    let mut policy = checked_policy(node, session, task, headers.as_deref(), &tags)?;
     let mut schedule = None;
     if task.schedule {
-        if task.name.is_empty() {
-            return Err(Invalid::new("name", "a schedule requires a name").into());
-        }
-        if !task.idempotency_key.is_empty() || task.origin.is_some() {
-            let reason = "cannot be combined with idempotency_key or origin; its name already \
-                        makes it unique";
-            return Err(Invalid::new("schedule", reason).into());
-        }
-        sequence = None;
-        let name = IdempotencyHash::for_schedule(session.caller.owner, &task.name)?;
-        group = node.slots().group_of(name.slot());
-        let mut definition = definition_hash(task, &tags, policy.id());
-        if let Some((stored, ..)) = &planned {
-            // The definition also changes when an excluded schedule changes.
-            let mut hash_input = definition.to_vec();
-            write_fields(&stored.excluded, &mut hash_input);
-            definition.copy_from_slice(&Sha256::digest(hash_input)[..16]);
-        }
-        schedule = Some(NewSchedule { identity: Schedule { name, definition }, keeps_phase });
+        let timetable = planned.as_ref().map(|(stored, ..)| &**stored);
+        let identity = route.use_schedule(node, session, task, &tags, &policy, timetable)?;
+        schedule = Some(NewSchedule { identity, keeps_phase });
     }
-    let key = tags.key_hash(session.caller.owner);
-    if let Some(key) = key {
-        sequence = None;
-        group = node.slots().group_of(key.slot());
+    if let Some(key) = tags.key_hash(session.caller.owner) {
+        route = TaskRoute::by_hash(node, key);
     }
     let mut idempotency = None;
     if !task.idempotency_key.is_empty() {
-        if task.origin.is_some() {
-            return Err(
-                Invalid::new("origin", "cannot be given together with idempotency_key").into()
-            );
-        }
-        sequence = None;
-        let hash = IdempotencyHash::new(session.caller.owner, &task.idempotency_key)?;
-        let hash = key.map_or(hash, |key| hash.scoped_to(key));
-        let ttl_ms = if task.idempotency_ttl_ms == 0 {
-            IDEMPOTENCY_TTL_MS_DEFAULT
-        } else {
-            task.idempotency_ttl_ms
-        };
-        if ttl_ms > IDEMPOTENCY_TTL_MS_MAX {
-            return Err(Invalid::new(
-                "idempotency_ttl_ms",
-                format!("{ttl_ms}, the limit is {IDEMPOTENCY_TTL_MS_MAX} (366 days)"),
-            )
-            .into());
-        }
-        let request_hash = *definition_hash(task, &tags, policy.id())
-            .first_chunk()
-            .expect("the hash is longer than the prefix");
-        idempotency = Some((hash, ttl_ms, request_hash));
-        group = node.slots().group_of(hash.slot());
+        idempotency = Some(route.use_idempotency_key(node, session, task, &tags, &policy)?);
     }
     // Apply the node's default retry settings only after computing the hashes above, so that a
     // repeated request has the same hash on a node with a different --callback-retry-window.
@@ -578,7 +538,7 @@ fn build_proposal(
         recurrence,
         tags,
         idempotency,
-        sequence,
+        sequence: route.sequence,
         payload,
         headers,
         schedule,
@@ -588,7 +548,109 @@ fn build_proposal(
         over_quota,
         on_conflict,
     };
-    Ok((group, proposal))
+    Ok((route.group, proposal))
+}
+
+/// Merges the task's own settings into the session's policy, and checks the task against it.
+fn checked_policy(
+    node: &Node,
+    session: &Session,
+    task: &Task,
+    headers: Option<&boomerang_core::Headers>,
+    tags: &Tags,
+) -> Result<Arc<Policy>, Problem> {
+    let policy = if task.callback.is_some() || task.retry.is_some() || task.dlq.is_some() {
+        let overrides = (task.callback.as_ref(), task.retry.as_ref(), task.dlq.as_ref());
+        node.merge_policy(session.policy.as_deref(), overrides.0, overrides.1, overrides.2)?
+            .map(Arc::new)
+    } else {
+        session.policy.clone()
+    };
+    let mut policy = policy.ok_or_else(|| {
+        Invalid::new("callback", "not set; set it, or give the client a default callback")
+    })?;
+    // The session's own addresses were checked when they were set.
+    if task.callback.is_some() || task.dlq.is_some() {
+        references::check_addresses(node, session.caller.owner.namespace, &policy)?;
+    }
+    references::mark_administrator(&session.caller, &mut policy);
+    policy.check_payload(task.payload.len())?;
+    if policy.callback.is_long_running() {
+        targets::check(node, session, &policy.callback, task.payload.clone(), headers, tags)?;
+    }
+    Ok(policy)
+}
+
+impl TaskRoute {
+    /// Routes by a name or key, which also deduplicates the task in place of a sequence number.
+    fn by_hash(node: &Node, hash: IdempotencyHash) -> Self {
+        Self { group: node.slots().group_of(hash.slot()), sequence: None }
+    }
+
+    /// Routes by the schedule's name, and returns the hashes that identify the schedule.
+    fn use_schedule(
+        &mut self,
+        node: &Node,
+        session: &Session,
+        task: &mut Task,
+        tags: &Tags,
+        policy: &Policy,
+        timetable: Option<&StoredTimetable>,
+    ) -> Result<Schedule, Problem> {
+        if task.name.is_empty() {
+            return Err(Invalid::new("name", "a schedule requires a name").into());
+        }
+        if !task.idempotency_key.is_empty() || task.origin.is_some() {
+            let reason = "cannot be combined with idempotency_key or origin; its name already \
+                        makes it unique";
+            return Err(Invalid::new("schedule", reason).into());
+        }
+        let name = IdempotencyHash::for_schedule(session.caller.owner, &task.name)?;
+        *self = Self::by_hash(node, name);
+        let mut definition = definition_hash(task, tags, policy.id());
+        if let Some(stored) = timetable {
+            // The definition also changes when an excluded schedule changes.
+            let mut hash_input = definition.to_vec();
+            write_fields(&stored.excluded, &mut hash_input);
+            definition.copy_from_slice(&Sha256::digest(hash_input)[..16]);
+        }
+        Ok(Schedule { name, definition })
+    }
+
+    /// Routes by the task's idempotency key, and returns its hash, its TTL and the request's hash.
+    fn use_idempotency_key(
+        &mut self,
+        node: &Node,
+        session: &Session,
+        task: &mut Task,
+        tags: &Tags,
+        policy: &Policy,
+    ) -> Result<(IdempotencyHash, u64, RequestHash), Problem> {
+        if task.origin.is_some() {
+            return Err(
+                Invalid::new("origin", "cannot be given together with idempotency_key").into()
+            );
+        }
+        let hash = IdempotencyHash::new(session.caller.owner, &task.idempotency_key)?;
+        let hash = tags.key_hash(session.caller.owner).map_or(hash, |key| hash.scoped_to(key));
+        let ttl_ms = if task.idempotency_ttl_ms == 0 {
+            IDEMPOTENCY_TTL_MS_DEFAULT
+        } else {
+            task.idempotency_ttl_ms
+        };
+        if ttl_ms > IDEMPOTENCY_TTL_MS_MAX {
+            return Err(Invalid::new(
+                "idempotency_ttl_ms",
+                format!("{ttl_ms}, the limit is {IDEMPOTENCY_TTL_MS_MAX} (366 days)"),
+            )
+            .into());
+        }
+        let request_hash = *definition_hash(task, tags, policy.id())
+            .first_chunk()
+            .expect("the hash is longer than the prefix");
+        *self = Self::by_hash(node, hash);
+        Ok((hash, ttl_ms, request_hash))
+    }
 }
 
 /// How long an occurrence can be retried before it blocks a later one.

@@ -512,39 +512,70 @@ async fn store(
     let validated = validate(service, session, &request).await.ok();
     let validated = validated
         .filter(|validated| validated.required_slot.is_none_or(|required| required == slot));
+    let mut start = validated.ok_or(RunRejection::Busy)?;
+    let owner = session.caller.owner;
+    let bytes = start.definition.bytes + start.input.as_str().len() + start.tags.bytes();
+    let mut quota = service.quotas.reserve_capacity(&service.node, owner, 1, bytes).await;
+    let reservation = quota.take_task(|| bytes);
+    if reservation.is_err() && request.precancelled {
+        start.definition = Arc::new(ChunkedDefinition::from(
+            Document::from_json(PLACEHOLDER)?.compile(&start.workflow, None)?,
+        ));
+        start.input = start.definition.head.head.input(b"")?;
+    }
+    let lacks_key_quota = reservation.is_err()
+        && !request.idempotency_key.is_empty()
+        && Box::pin(service.quotas.probe_idempotency_key(&service.node, owner)).await.is_err();
+    if lacks_key_quota && let Some(key) = &mut start.key {
+        // Only a repeated request can succeed now.
+        key.on_conflict = OnConflict::Reject;
+    }
+    let definition = start.definition.clone();
+    let new_run = new_run(service, session, request, start, reservation.is_err())?;
+    let group = service.node.slots().group_of(slot);
+    let id = TaskId::new(service.node.clock.now_ms(), slot, random::new_rng().random());
+    let holder = session.caller.holder();
+    let mut reply =
+        propose(&service.node, holder, group, RunRequest::Start(id, Box::new(new_run))).await?;
+    for chunk in &definition.chunks[1..] {
+        if reply == RunReply::Done {
+            reply =
+                propose(&service.node, holder, group, RunRequest::Load(id, chunk.clone())).await?;
+        }
+    }
+    match (reply, reservation) {
+        (RunReply::Rejected(RunRejection::OverQuota), Err(shortfall)) => Err(shortfall.into()),
+        (RunReply::Rejected(RunRejection::KeyInUse(_)), Err(shortfall)) if lacks_key_quota => {
+            Err(shortfall.into())
+        }
+        (reply, _) => Ok(reply),
+    }
+}
+
+/// Builds the run to propose. If it `lacks_quota` and is precancelled, it is a [`PLACEHOLDER`].
+fn new_run(
+    service: &Service,
+    session: &Session,
+    request: PlaceRunRequest,
+    start: ValidatedStart,
+    lacks_quota: bool,
+) -> Result<NewRun, Problem> {
     let ValidatedStart {
         workflow,
         version,
         serial,
-        mut definition,
-        mut input,
+        definition,
+        input,
         tags,
         due,
-        mut key,
+        key,
         concurrency_limit,
         author,
         may_sign,
         budgets,
         ..
-    } = validated.ok_or(RunRejection::Busy)?;
+    } = start;
     let owner = session.caller.owner;
-    let bytes = definition.bytes + input.as_str().len() + tags.bytes();
-    let mut quota = service.quotas.reserve_capacity(&service.node, owner, 1, bytes).await;
-    let reservation = quota.take_task(|| bytes);
-    let is_placeholder = reservation.is_err() && request.precancelled;
-    if is_placeholder {
-        definition = Arc::new(ChunkedDefinition::from(
-            Document::from_json(PLACEHOLDER)?.compile(&workflow, None)?,
-        ));
-        input = definition.head.head.input(b"")?;
-    }
-    let lacks_key_quota = reservation.is_err()
-        && !request.idempotency_key.is_empty()
-        && Box::pin(service.quotas.probe_idempotency_key(&service.node, owner)).await.is_err();
-    if lacks_key_quota && let Some(key) = &mut key {
-        // Only a repeated request can succeed now.
-        key.on_conflict = OnConflict::Reject;
-    }
     let mut ordered_queues = Vec::new();
     for queue in &definition.fan_out_queues {
         if queues::settings(&service.node, owner.namespace, queue)?.is_some_and(|it| it.ordered) {
@@ -587,35 +618,17 @@ async fn store(
             .filter(|text| !text.is_empty() && !request.precancelled),
         scheduled_for_ms: request.scheduled_for_ms,
         ordered_queues,
-        is_placeholder,
+        is_placeholder: lacks_quota && request.precancelled,
     };
-    let new_run = NewRun {
+    Ok(NewRun {
         spec,
         head,
         input: input.as_str().to_owned().into(),
         due,
         step_definitions: definition.chunks[0].clone(),
         quotas: quotas_of(service, owner),
-        over_quota: reservation.is_err() && !request.precancelled,
+        over_quota: lacks_quota && !request.precancelled,
         is_precancelled: request.precancelled,
         waiter,
-    };
-    let group = service.node.slots().group_of(slot);
-    let id = TaskId::new(service.node.clock.now_ms(), slot, random::new_rng().random());
-    let holder = session.caller.holder();
-    let mut reply =
-        propose(&service.node, holder, group, RunRequest::Start(id, Box::new(new_run))).await?;
-    for chunk in &definition.chunks[1..] {
-        if reply == RunReply::Done {
-            reply =
-                propose(&service.node, holder, group, RunRequest::Load(id, chunk.clone())).await?;
-        }
-    }
-    match (reply, reservation) {
-        (RunReply::Rejected(RunRejection::OverQuota), Err(shortfall)) => Err(shortfall.into()),
-        (RunReply::Rejected(RunRejection::KeyInUse(_)), Err(shortfall)) if lacks_key_quota => {
-            Err(shortfall.into())
-        }
-        (reply, _) => Ok(reply),
-    }
+    })
 }

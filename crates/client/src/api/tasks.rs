@@ -70,7 +70,7 @@ impl Client {
         expected_version: Option<u64>,
     ) -> Result<TaskUpdated> {
         if expected_version == Some(0) {
-            return Err(crate::Invalid::new("expected_version: must be at least 1").into());
+            return Err(crate::Invalid::new("expected_version", "must be at least 1").into());
         }
         let request = update.into_message(id.to_owned(), expected_version.unwrap_or(0))?;
         Ok(self.call_converted(request).await?.into())
