@@ -8,6 +8,7 @@ use std::io::{BufWriter, Write};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use boomerang_base::budget::{Budgets, Resource};
 use boomerang_base::certs::generate as certs;
@@ -210,18 +211,7 @@ fn run_command(panel: EmbeddedFiles) -> Result<ExitCode, CommandError> {
         return Err(run_postgres().into());
     }
     let (cli, matches) = parse_with_config()?;
-    cli.log.log_format.select();
-    // openraft logs errors during every normal shutdown, and the node reports its real failures.
-    // The verifier would log each attempt to reach an HTTPS server with an untrusted certificate.
-    // The filter overrides these defaults.
-    let defaults = "info,openraft=off,rustls_platform_verifier=off,async_nats=off,lapin=off";
-    let filter = EnvFilter::try_new(format!("{defaults},{}", cli.log.log))
-        .map_err(|error| invalid_flag("--log", error))?;
-    let cannot_log = |error| format!("cannot start the log thread: {error}");
-    let log = LogWriter::start(std::io::stderr()).map_err(cannot_log)?;
-    let writer = log.clone();
-    let logger = Logger::install(filter, tracing::Level::INFO, move |line| writer.write(line))
-        .map_err(cannot_log)?;
+    let (logger, log) = start_logging(&cli.log)?;
     let run_node =
         |flags: NodeFlags, dev_mode, clock_start, testing| -> Result<ExitCode, CommandError> {
             boomerang_log::set_identity("node_id", flags.node_id);
@@ -237,26 +227,7 @@ fn run_command(panel: EmbeddedFiles) -> Result<ExitCode, CommandError> {
             if let Some(start_ms) = clock_start {
                 virtual_clock::enable(&mut settings, start_ms)?;
             }
-            let runtime = main_runtime()?;
-            let result = runtime.block_on(run(settings));
-            logger.end_window();
-            log.finish();
-            // Report an error before the runtime is dropped, which blocks if the disk is hung.
-            let exit_code = match result {
-                Ok(Stopped::Exit) => ExitCode::SUCCESS,
-                Ok(Stopped::Restart) => {
-                    let error = restart_process();
-                    let text = format!(
-                        "cannot restart to repair the store: {error}; start the node again"
-                    );
-                    fail(text.into())
-                }
-                Err(error) => fail(error.into()),
-            };
-            if boomerang_raft::is_applying() {
-                runtime.shutdown_timeout(std::time::Duration::from_secs(2));
-            }
-            Ok(exit_code)
+            run_until_stopped(settings, &logger, &log)
         };
     // The data directory holds secrets, and RocksDB has no option for the mode of its files.
     if matches!(cli.command, Command::Dev { .. } | Command::Serve(_) | Command::Restore(_)) {
@@ -304,6 +275,48 @@ fn run_command(panel: EmbeddedFiles) -> Result<ExitCode, CommandError> {
         Command::HelpFiles(files) => files.write(Cli::command())?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn start_logging(flags: &LogFlags) -> Result<(Logger, Arc<LogWriter>), CommandError> {
+    flags.log_format.select();
+    // openraft logs errors during every normal shutdown, and the node reports its real failures.
+    // The verifier would log each attempt to reach an HTTPS server with an untrusted certificate.
+    // The filter overrides these defaults.
+    let defaults = "info,openraft=off,rustls_platform_verifier=off,async_nats=off,lapin=off";
+    let filter = EnvFilter::try_new(format!("{defaults},{}", flags.log))
+        .map_err(|error| invalid_flag("--log", error))?;
+    let cannot_log = |error| format!("cannot start the log thread: {error}");
+    let log = LogWriter::start(std::io::stderr()).map_err(cannot_log)?;
+    let writer = log.clone();
+    let logger = Logger::install(filter, tracing::Level::INFO, move |line| writer.write(line))
+        .map_err(cannot_log)?;
+    Ok((logger, log))
+}
+
+/// Runs the node, and flushes the log once it has stopped.
+fn run_until_stopped(
+    settings: Settings,
+    logger: &Logger,
+    log: &LogWriter,
+) -> Result<ExitCode, CommandError> {
+    let runtime = main_runtime()?;
+    let result = runtime.block_on(run(settings));
+    logger.end_window();
+    log.finish();
+    // Report an error before the runtime is dropped, which blocks if the disk is hung.
+    let exit_code = match result {
+        Ok(Stopped::Exit) => ExitCode::SUCCESS,
+        Ok(Stopped::Restart) => {
+            let error = restart_process();
+            let text = format!("cannot restart to repair the store: {error}; start the node again");
+            fail(text.into())
+        }
+        Err(error) => fail(error.into()),
+    };
+    if boomerang_raft::is_applying() {
+        runtime.shutdown_timeout(std::time::Duration::from_secs(2));
+    }
+    Ok(exit_code)
 }
 
 /// Each row has one capacity for each size in `memory_bytes`.

@@ -234,6 +234,27 @@ fn head_bytes(request: &Request) -> usize {
     REQUEST_BYTES + target + headers.sum::<usize>()
 }
 
+/// Sets the limits and timeouts of HTTP/1 and HTTP/2.
+fn connection_builder(executor: StreamExecutor) -> auto::Builder<StreamExecutor> {
+    let mut builder = auto::Builder::new(executor);
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(HEADER_BYTES_MAX);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .initial_connection_window_size(WINDOW_BYTES)
+        .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
+        .max_header_list_size(
+            u32::try_from(HEADER_BYTES_MAX).expect("the header limit fits in u32"),
+        )
+        .keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_INTERVAL);
+    builder
+}
+
 async fn serve_connection(
     stream: TcpStream,
     peer: SocketAddr,
@@ -258,23 +279,7 @@ async fn serve_connection(
         Err(_) => return,
     };
     let account = permit.account().clone();
-    let mut builder =
-        auto::Builder::new(StreamExecutor { write_timeout, account: account.clone() });
-    builder
-        .http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_TIMEOUT)
-        .max_buf_size(HEADER_BYTES_MAX);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .initial_connection_window_size(WINDOW_BYTES)
-        .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
-        .max_header_list_size(
-            u32::try_from(HEADER_BYTES_MAX).expect("the header limit fits in u32"),
-        )
-        .keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(KEEPALIVE_INTERVAL);
+    let builder = connection_builder(StreamExecutor { write_timeout, account: account.clone() });
     let first_request = CancellationToken::new();
     let first_request_signal = first_request.clone();
     let scheme = if is_encrypted(&stream) { "https" } else { "http" };

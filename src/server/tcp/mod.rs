@@ -24,6 +24,7 @@
 mod envelopes;
 mod frame_reader;
 mod quick_ack;
+mod requests;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -34,26 +35,21 @@ use boomerang_service::auth::Origin;
 use boomerang_service::problem::Problem;
 use boomerang_service::{Service, api};
 use boomerang_wire::encode_parts;
-use boomerang_wire::frames::{FrameDecoder, TooLarge};
-use boomerang_wire::operations::{operation, wait_ms};
-use boomerang_wire::problems::Code;
-use boomerang_wire::proto::Status;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use bytes::BytesMut;
-use envelopes::{decode, handle};
-use frame_reader::FrameReader;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use quick_ack::QuickAckReader;
+use requests::read_loop;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::connection_limiter::{ConnectionAccount, ConnectionLimiter, ConnectionPermit};
-use crate::memory::{BUDGET_WAIT, Charge, RequestMemory, is_poll};
+use crate::memory::{Charge, RequestMemory};
 use crate::proxy;
 use crate::tls::{AlpnProtocol, Stream, Tls, client_identity};
 
@@ -65,13 +61,7 @@ const IDLE_PERMITS: usize = 16;
 /// Responses are batched into one write until the buffer reaches this size.
 const WRITE_BYTES: usize = 64 * 1024;
 
-/// How often to check that the session that authenticated a connection still exists.
-const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum in-flight requests per connection.
-const REQUESTS_MAX: usize = 4_096;
-/// Maximum unwritten bytes of large responses per connection.
-const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// A connection is closed if it does not authenticate within this time.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -108,9 +98,6 @@ pub async fn serve(
     connections.close();
     connections.wait().await;
 }
-
-/// Maximum concurrent long polls and other waiting requests per connection.
-const LONG_POLLS_MAX: usize = 16;
 
 /// Determines when a response may be written, relative to the others.
 enum ResponseOrder {
@@ -237,198 +224,8 @@ async fn serve_frames(
     }
 }
 
-async fn read_loop(
-    reader: impl AsyncRead + Unpin,
-    connection: &Connection<'_>,
-    responses: mpsc::UnboundedSender<PendingResponse>,
-) {
-    let Connection { service, settings, ref origin, ref permit, handshake_deadline } = *connection;
-    let peer = origin.address;
-    let account = permit.account();
-    let reject = |order, payload, memory, request_permit| {
-        let _ = responses.send(PendingResponse::new(order, payload, memory, request_permit, None));
-    };
-    let session = |id: &str| service.sessions().get(id, service.real_ms()).ok();
-    let is_session = |id: &str| session(id).is_some();
-    // A large first frame is charged to the session that it starts with.
-    let authenticate = |id: &str| {
-        session(id).map(|session| account.set_holder(Some(session.caller.holder()))).is_some()
-    };
-    let decoder = FrameDecoder::new(settings.frame_bytes_max, authenticate);
-    let mut frames = FrameReader::new(reader, decoder, account.clone(), peer.ip());
-    let in_flight = Arc::new(Semaphore::new(REQUESTS_MAX));
-    let response_bytes = Arc::new(Semaphore::new(RESPONSE_BYTES_MAX));
-    let long_polls = Arc::new(Semaphore::new(LONG_POLLS_MAX));
-    // Cancels pending long polls when the read loop exits.
-    let closed = CancellationToken::new();
-    let _cancel_on_exit = closed.drop_guard_ref();
-    let mut sequential_count = 0;
-    // ID of the session that currently authenticates this connection.
-    let mut auth_session: Option<String> = None;
-    let mut ever_authenticated = false;
-    let mut budget_wait = BUDGET_WAIT;
-    let mut session_checks = tokio::time::interval(SESSION_CHECK_INTERVAL);
-    loop {
-        let request_permit =
-            in_flight.clone().acquire_owned().await.expect("the semaphore is never closed");
-        let frame = if let Some(session_id) = &auth_session {
-            let frame = loop {
-                tokio::select! {
-                    // Check the session first. Otherwise a client that sends constantly would stay
-                    // authenticated after its session ended.
-                    biased;
-                    _ = session_checks.tick() => if !is_session(session_id) { break None },
-                    frame = frames.next() => break Some(frame),
-                }
-            };
-            let Some(frame) = frame else {
-                // The session has ended. Keep the connection open, because many clients stay idle
-                // for longer than their session lasts and never reconnect. The connection is
-                // evictable until the client authenticates again.
-                auth_session = None;
-                account.set_holder(None);
-                frames.decoder.set_authenticated(false);
-                continue;
-            };
-            frame
-        } else if ever_authenticated {
-            frames.next().await
-        } else if Instant::now() < handshake_deadline
-            && let Ok(frame) = tokio::time::timeout_at(handshake_deadline, frames.next()).await
-        {
-            frame
-        } else {
-            tracing::debug!(%peer, "connection closed: authentication timed out");
-            return;
-        };
-        let mut order = |request_id: u64| match request_id {
-            0 => {
-                sequential_count += 1;
-                ResponseOrder::Sequential(sequential_count - 1)
-            }
-            request_id => ResponseOrder::ById(request_id),
-        };
-        match frame {
-            Ok(None) => return,
-            Err(error) => {
-                // After a framing error the next frame cannot be located, so send one last response
-                // and close the connection.
-                if let Some(text) = frame_error_message(&error) {
-                    reject(order(0), malformed_request(text), frames.new_request(), request_permit);
-                }
-                tracing::debug!(%peer, %error, "connection closed");
-                return;
-            }
-            Ok(Some((frame, memory))) => match decode(frame, &memory) {
-                Err((request_id, payload)) => {
-                    reject(order(request_id), payload, memory, request_permit)
-                }
-                Ok(mut envelope) => {
-                    let was_authenticated = auth_session.is_some();
-                    if !was_authenticated && is_session(&envelope.session_id) {
-                        auth_session = Some(envelope.session_id.clone());
-                    }
-                    let order = order(envelope.request_id);
-                    // Reserve the largest possible response size before executing the request.
-                    let reserve_bytes = envelope.payload.as_ref().map_or(0, |payload| {
-                        api::response_bytes_max(payload, settings.frame_bytes_max)
-                            .min(RESPONSE_BYTES_MAX)
-                    });
-                    let long_poll =
-                        envelope.payload.as_ref().filter(|payload| wait_ms(payload) > 0);
-                    let extra_permit =
-                        match (u32::try_from(reserve_bytes).unwrap_or(u32::MAX), long_poll) {
-                            (0, _) => None,
-                            // Long polls have their own limit. At the limit, reject instead of
-                            // waiting for a permit: waiting would stop the read loop and delay
-                            // heartbeats on this connection.
-                            (_, Some(payload)) => {
-                                let Ok(permit) = long_polls.clone().try_acquire_owned() else {
-                                    let text = format!(
-                                        "this connection already has {LONG_POLLS_MAX} waiting \
-                                         requests; open another connection"
-                                    );
-                                    let problem = Problem::new(Code::LimitReached, text);
-                                    reject(
-                                        order,
-                                        Box::new(api::rejection(payload, problem)),
-                                        memory,
-                                        request_permit,
-                                    );
-                                    continue;
-                                };
-                                Some(permit)
-                            }
-                            (reserve_bytes, None) => {
-                                let permit =
-                                    response_bytes.clone().acquire_many_owned(reserve_bytes).await;
-                                Some(permit.expect("the semaphore is never closed"))
-                            }
-                        };
-                    let admitted = match &envelope.payload {
-                        Some(payload) => memory.admit(payload, budget_wait).await,
-                        None => Ok(()),
-                    };
-                    // Waiting for each of many pipelined requests would delay the heartbeats behind
-                    // them.
-                    budget_wait = if admitted.is_ok() { BUDGET_WAIT } else { Duration::ZERO };
-                    let poll = envelope.payload.as_ref().filter(|payload| is_poll(payload));
-                    let poll = poll.and_then(|payload| {
-                        Some((service.clone(), session(&envelope.session_id)?, operation(payload)?))
-                    });
-                    let response_tx = responses.clone();
-                    let (login_tx, login_rx) =
-                        auth_session.is_none().then(oneshot::channel).unzip();
-                    let respond = move |mut payload: Box<Payload>| {
-                        if let Some((service, session, operation)) = poll
-                            && let Err(error) =
-                                memory.reserve_poll_response(&service, &session, &payload)
-                        {
-                            *payload = (operation.reject)(Problem::from(error).into());
-                        }
-                        if let Some(login_tx) = login_tx
-                            && let Payload::AuthResponse(response) = &*payload
-                            && response.status == Status::Ok as i32
-                        {
-                            let _ = login_tx.send(response.session_id.clone());
-                        }
-                        let _ = response_tx.send(PendingResponse::new(
-                            order,
-                            payload,
-                            memory,
-                            request_permit,
-                            extra_permit,
-                        ));
-                    };
-                    if let Some(work) =
-                        handle(service, &mut envelope, admitted, origin, &closed, respond)
-                    {
-                        work.await;
-                    }
-                    // An unauthenticated connection handles one request at a time.
-                    if !was_authenticated {
-                        if let Some(login_rx) = login_rx {
-                            auth_session = login_rx.await.ok();
-                        }
-                        if let Some(session) = auth_session.as_ref().and_then(|id| session(id)) {
-                            frames.decoder.set_authenticated(true);
-                            ever_authenticated = true;
-                            account.set_holder(Some(session.caller.holder()));
-                        }
-                    }
-                }
-            },
-        }
-    }
-}
-
 fn malformed_request(text: impl Into<String>) -> Box<Payload> {
     Box::new(api::malformed_request(Problem::malformed(text)))
-}
-
-/// The error message for an oversized frame. `None` for I/O errors, where the client is gone.
-fn frame_error_message(error: &std::io::Error) -> Option<String> {
-    error.get_ref()?.downcast_ref::<TooLarge>().map(ToString::to_string)
 }
 
 async fn write_loop(
