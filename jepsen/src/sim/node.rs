@@ -232,13 +232,7 @@ impl Machine {
         let node = self.node;
         let shards = self.shards;
         let mut tasks = JoinSet::new();
-        let Release { supported, written } = *self.release.lock();
-        let store = self.disk.open().with_formats(Formats::new(supported, written, None));
-        let inconsistency = consistency::check(&store).expect("the simulated store is readable");
-        assert!(
-            inconsistency.is_none() || trusts_old_state(),
-            "node {node} would refuse to start: {inconsistency:?}"
-        );
+        let store = self.open_store();
         let (writer, syncer) = Writer::manual(store.clone());
         tasks.spawn(sync(syncer, self.disk_latency.clone()));
         let clock = Arc::new(clock);
@@ -269,29 +263,8 @@ impl Machine {
         (1..=self.nodes).for_each(|node| {
             cluster.set_node(NodeInfo::with_peer_address(node, &Net::address(node)))
         });
-        let connections = self.net.listen(node, id);
-        self.net.reset_half_open(node);
-        let connections = stream::unfold(connections, async |mut connections| {
-            connections.recv().await.map(|connection| (connection, connections))
-        });
-        let service = PeerService::new(node_core.groups.clone());
-        let migrations = MigrationService::new();
-        let mut routes = NodesService::new(
-            cluster.clone(),
-            clock.clone(),
-            // Never started. The simulation computes digests directly from the stores.
-            DigestRegistry::new(store.clone()),
-            node_core.outcomes.clone(),
-        )
-        .routes()
-        .add_service(migrations.server());
-        if let Some(builder) = &builder {
-            routes = routes.add_service(builder.forwarding.server());
-        }
-        tasks.spawn(async move {
-            // Serves until this task is aborted.
-            let _ = serve_connections(connections, service, routes).await;
-        });
+        let migrations =
+            self.serve_peers(id, &node_core, &store, &clock, builder.as_ref(), &mut tasks);
         let dyn_clock: Arc<dyn Clock> = clock.clone();
         lost::start(&cluster, &dyn_clock, OnLoss::Rejoin, &mut tasks).await?;
         tasks.spawn(nodes::poll_peers(cluster.clone(), dyn_clock.clone()));
@@ -314,21 +287,13 @@ impl Machine {
                 tasks.spawn(task);
             }
         }
-        let Assembled {
-            groups,
-            cluster,
-            leader_state,
-            proposer,
-            dispatch,
-            background_tasks: helpers,
-            ..
-        } = components;
+        let Assembled { groups, cluster, leader_state, proposer, .. } = components;
         let router = Router::new(cluster.clone(), proposer.slots().clone());
         tasks.spawn(watch_placement(cluster.clone(), self.stored_table.clone(), self.etcd.clone()));
         cluster.set_started();
         let running = Mutex::new(Some(Running {
-            _dispatch: dispatch,
-            _helpers: helpers,
+            _dispatch: components.dispatch,
+            _helpers: components.background_tasks,
             _tasks: tasks,
             _disk: disk_sender,
         }));
@@ -346,6 +311,53 @@ impl Machine {
             stopped,
             running,
         })
+    }
+
+    fn open_store(&self) -> Store {
+        let Release { supported, written } = *self.release.lock();
+        let store = self.disk.open().with_formats(Formats::new(supported, written, None));
+        let inconsistency = consistency::check(&store).expect("the simulated store is readable");
+        assert!(
+            inconsistency.is_none() || trusts_old_state(),
+            "node {} would refuse to start: {inconsistency:?}",
+            self.node
+        );
+        store
+    }
+
+    /// Serves the other nodes on the simulated network, until `tasks` is dropped.
+    fn serve_peers(
+        &self,
+        id: IncarnationId,
+        node_core: &NodeCore,
+        store: &Store,
+        clock: &Arc<NodeClock>,
+        builder: Option<&ServiceBuilder>,
+        tasks: &mut JoinSet<()>,
+    ) -> MigrationService {
+        let connections = self.net.listen(self.node, id);
+        self.net.reset_half_open(self.node);
+        let connections = stream::unfold(connections, async |mut connections| {
+            connections.recv().await.map(|connection| (connection, connections))
+        });
+        let service = PeerService::new(node_core.groups.clone());
+        let migrations = MigrationService::new();
+        let mut routes = NodesService::new(
+            node_core.cluster.clone(),
+            clock.clone(),
+            // Never started. The simulation computes digests directly from the stores.
+            DigestRegistry::new(store.clone()),
+            node_core.outcomes.clone(),
+        )
+        .routes()
+        .add_service(migrations.server());
+        if let Some(builder) = builder {
+            routes = routes.add_service(builder.forwarding.server());
+        }
+        tasks.spawn(async move {
+            let _ = serve_connections(connections, service, routes).await;
+        });
+        migrations
     }
 }
 

@@ -9,7 +9,7 @@ use serde_json::{Map, json};
 use tokio::time::{sleep, timeout};
 
 use super::args::{BackupBench, OpenLoopArgs};
-use super::deliveries::{DueTimes, rounded};
+use super::deliveries::{DeliveryStats, DueTimes, rounded};
 use super::load::now_ms;
 use super::local_cluster::LocalCluster;
 use super::report::Report;
@@ -45,6 +45,8 @@ struct Backups {
 
 pub(super) async fn run(args: BackupBench, global: &Global) -> Result<Report, ToolError> {
     let BackupBench { tasks, rate, time, payload, wait, quiet, .. } = args;
+    let BackupBench { ratio_max, lateness_max, memory_growth_max, .. } = args;
+    let limits = Limits { ratio_max, lateness_max, memory_growth_max };
     let load = OpenLoopArgs { connections: 2, inflight_max: 2, payload, quiet }.load();
     let mut cluster = LocalCluster::start(1, args.server, global, quiet).await?;
     let params = json!({ "tasks": tasks, "rate": rate, "time_ms": millis(time) });
@@ -103,31 +105,8 @@ pub(super) async fn run(args: BackupBench, global: &Global) -> Result<Report, To
             last.tasks
         ));
     }
-    for (name, ratio) in [("backup", backup_ratio), ("restore", restore_ratio)] {
-        if ratio > args.ratio_max {
-            violations.push(format!(
-                "the {name} took {ratio} times as long as the registration, more than --ratio-max \
-                 ({})",
-                args.ratio_max
-            ));
-        }
-    }
-    if during_backup.fired == 0 {
-        violations.push("no task was due during a backup; increase --rate".to_owned());
-    }
-    let p99 = Duration::from_micros(during_backup.lateness_us.p99);
-    if p99 >= args.lateness_max {
-        violations.push(format!(
-            "p99 lateness during backups was {p99:?}, not under --lateness-max ({:?})",
-            args.lateness_max
-        ));
-    }
-    if growth_mb >= f64::from(args.memory_growth_max) {
-        violations.push(format!(
-            "memory grew by {growth_mb} MB, not under --memory-growth-max ({} MB)",
-            args.memory_growth_max
-        ));
-    }
+    let ratios = [("backup", backup_ratio), ("restore", restore_ratio)];
+    violations.extend(limits.violations(ratios, &during_backup, growth_mb));
     let extra = Map::from_iter([
         ("bulk_registration_ms".to_owned(), json!(bulk_ms)),
         (
@@ -152,6 +131,50 @@ pub(super) async fn run(args: BackupBench, global: &Global) -> Result<Report, To
     let report =
         Report::from_deliveries("backup", configuration, registrations, stats, false, extra);
     Ok(Report { violations, ..report })
+}
+
+/// The flags that limit the cost of a backup.
+struct Limits {
+    ratio_max: f64,
+    lateness_max: Duration,
+    memory_growth_max: u32,
+}
+
+impl Limits {
+    fn violations(
+        &self,
+        ratios: [(&str, f64); 2],
+        during_backup: &DeliveryStats,
+        growth_mb: f64,
+    ) -> Vec<String> {
+        let mut violations = Vec::new();
+        for (name, ratio) in ratios {
+            if ratio > self.ratio_max {
+                violations.push(format!(
+                    "the {name} took {ratio} times as long as the registration, more than \
+                     --ratio-max ({})",
+                    self.ratio_max
+                ));
+            }
+        }
+        if during_backup.fired == 0 {
+            violations.push("no task was due during a backup; increase --rate".to_owned());
+        }
+        let p99 = Duration::from_micros(during_backup.lateness_us.p99);
+        if p99 >= self.lateness_max {
+            violations.push(format!(
+                "p99 lateness during backups was {p99:?}, not under --lateness-max ({:?})",
+                self.lateness_max
+            ));
+        }
+        if growth_mb >= f64::from(self.memory_growth_max) {
+            violations.push(format!(
+                "memory grew by {growth_mb} MB, not under --memory-growth-max ({} MB)",
+                self.memory_growth_max
+            ));
+        }
+        violations
+    }
 }
 
 /// Takes one backup after another, until one ends after `until_ms`.

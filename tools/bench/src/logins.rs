@@ -63,10 +63,7 @@ pub(super) async fn run(args: LoginsBench, global: &Global) -> Result<Report, To
     let configuration = configuration(&load, cluster.configuration(), params);
     // No deliveries are expected.
     let bench = Bench::connect(&load, cluster.options(), Protocol::Tcp, 0).await?;
-    for number in 0..NAMES {
-        let password = format!("{:032x}", rand::random::<u128>());
-        put_client(&bench.clients[0], &client_name(number), &password, Vec::new()).await?;
-    }
+    add_clients(&bench).await?;
     let generator = LoadGenerator::new(bench, vec![RequestKind::Single], 1);
     let offered_rates = BTreeMap::from([(RequestKind::Single, per_second as f64)]);
     let node = cluster.addresses()[0].parse().expect("a local node has a valid address");
@@ -119,14 +116,7 @@ pub(super) async fn run(args: LoginsBench, global: &Global) -> Result<Report, To
     let results = attempts.results.lock().clone();
     let attempted: u64 = results.values().sum();
     let logins_per_second = rate(attempted, micros(attack_time));
-    let rate_min = logins * ATTEMPTED_PERCENT_MIN / 100;
-    let attack_rate = Timing {
-        name: "logins, rate of the attack".to_owned(),
-        measured: format!("{logins_per_second}/s"),
-        goal: format!("{rate_min}/s"),
-        is_met: logins_per_second >= rate_min as f64,
-    };
-    let timings = [slowdown(&baseline, &under_attack), attack_rate];
+    let timings = [slowdown(&baseline, &under_attack), attack_rate(logins, logins_per_second)];
     if let Some(accepted_logins) = results.get(Status::Ok.as_str_name()) {
         violations.push(format!("{accepted_logins} logins with a wrong password were accepted"));
     }
@@ -136,11 +126,6 @@ pub(super) async fn run(args: LoginsBench, global: &Global) -> Result<Report, To
     if median_p99_us(&baseline).is_some() && median_p99_us(&under_attack).is_none() {
         violations.push("the attack kept over 1% of registrations from being stored".to_owned());
     }
-    let sum = |rounds: &[RequestStats]| {
-        let mut total = RequestStats::new();
-        rounds.iter().for_each(|round| total.add(round));
-        total
-    };
     let baseline = sum(&baseline);
     let under_attack = sum(&under_attack);
     let latency_us = Percentiles::from_histogram(&under_attack.accepted_us);
@@ -167,6 +152,32 @@ pub(super) async fn run(args: LoginsBench, global: &Global) -> Result<Report, To
         extra,
         failures: total.failures,
     })
+}
+
+/// Registers the clients whose passwords the attack guesses.
+async fn add_clients(bench: &Bench) -> Result<(), ToolError> {
+    for number in 0..NAMES {
+        let password = format!("{:032x}", rand::random::<u128>());
+        put_client(&bench.clients[0], &client_name(number), &password, Vec::new()).await?;
+    }
+    Ok(())
+}
+
+/// Compares the rate that the attack reached with `--logins`.
+fn attack_rate(logins: u64, logins_per_second: f64) -> Timing {
+    let rate_min = logins * ATTEMPTED_PERCENT_MIN / 100;
+    Timing {
+        name: "logins, rate of the attack".to_owned(),
+        measured: format!("{logins_per_second}/s"),
+        goal: format!("{rate_min}/s"),
+        is_met: logins_per_second >= rate_min as f64,
+    }
+}
+
+fn sum(rounds: &[RequestStats]) -> RequestStats {
+    let mut total = RequestStats::new();
+    rounds.iter().for_each(|round| total.add(round));
+    total
 }
 
 /// The p99 latency over all offered registrations, treating those not accepted as infinitely slow.

@@ -29,7 +29,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::args::{OverloadBench, RequestKind};
 use super::cores::{self, Cores};
-use super::deliveries::{histogram, rate};
+use super::deliveries::{DeliveryStats, histogram, rate};
 use super::load::{
     Created, Payloads, back_off_if_overloaded, batch_results, count_failure, created, is_gone,
     merge_failures, micros, new_task, now_ms,
@@ -585,19 +585,8 @@ impl LoadGenerator {
 }
 
 pub(super) async fn run(args: OverloadBench, global: &Global) -> Result<Report, ToolError> {
-    let OverloadBench {
-        factor,
-        capacity: fixed_capacity,
-        mut kinds,
-        time,
-        calibrate,
-        batch,
-        open_loop,
-        memory_max,
-        wait,
-        nodes,
-        server,
-    } = args;
+    let OverloadBench { factor, time, calibrate, batch, memory_max, wait, .. } = args;
+    let OverloadBench { capacity: fixed_capacity, mut kinds, open_loop, nodes, server, .. } = args;
     kinds.sort();
     kinds.dedup();
     if !kinds.iter().any(|kind| kind.registers()) {
@@ -667,10 +656,7 @@ pub(super) async fn run(args: OverloadBench, global: &Global) -> Result<Report, 
 
     let tracker = std::mem::take(&mut *generator.tracker());
     let delivery_stats = generator.bench.wait_for_deliveries(&tracker.expected, wait).await;
-    let (lower_bound, upper_bound) = tracker.pending_bounds();
-    let pending = wait_for_pending(&cluster, lower_bound).await;
-    let missing =
-        pending.map_or(0, |pending| lower_bound.saturating_sub(pending)).max(tracker.not_found);
+    let pending = wait_for_pending(&cluster, tracker.pending_bounds().0).await;
 
     let stats_by_kind: Vec<_> = generator
         .kinds
@@ -678,6 +664,161 @@ pub(super) async fn run(args: OverloadBench, global: &Global) -> Result<Report, 
         .map(|kind| (*kind, std::mem::replace(&mut *generator.stats(*kind), RequestStats::new())))
         .collect();
     let memory = cluster.memory_peaks();
+    violations.extend(leadership_violations(&extra, elapsed));
+    let results = Results {
+        elapsed,
+        accepted,
+        capacity,
+        late_us,
+        stats_by_kind,
+        delivery_stats,
+        tracker,
+        pending,
+        memory,
+    };
+    violations.extend(results.violations(memory_max));
+    extra.extend(results.fields(&cluster));
+    Ok(results.into_report(configuration, violations, extra))
+}
+
+/// What the overload phase has measured.
+struct Results {
+    elapsed: Duration,
+    /// The number of new tasks.
+    accepted: u64,
+    capacity: Capacity,
+    late_us: Histogram<u64>,
+    stats_by_kind: Vec<(RequestKind, RequestStats)>,
+    delivery_stats: DeliveryStats,
+    tracker: TaskTracker,
+    pending: Option<u64>,
+    /// The peak memory of each node, in bytes.
+    memory: Vec<(u64, u64)>,
+}
+
+impl Results {
+    fn total(&self) -> RequestStats {
+        let mut total = RequestStats::new();
+        self.stats_by_kind.iter().for_each(|(_, stats)| total.add(stats));
+        total
+    }
+
+    fn violations(&self, memory_max: u64) -> Vec<String> {
+        let mut violations = Vec::new();
+        if handled_all_load(&self.stats_by_kind) {
+            violations.push(
+                "the cluster handled the whole load, so it was not overloaded; increase --factor"
+                    .to_owned(),
+            );
+        }
+        for (node, bytes) in &self.memory {
+            if *bytes > memory_max {
+                violations.push(format!(
+                    "node {node} used {} MiB of memory, more than --memory-max ({} MiB)",
+                    bytes >> 20,
+                    memory_max >> 20
+                ));
+            }
+        }
+        if self.tracker.too_late > 0 {
+            violations.push(format!(
+                "{} cancellations or edits were rejected as too late, an hour before the due time",
+                self.tracker.too_late
+            ));
+        }
+        violations
+    }
+
+    /// The report's fields that are specific to this benchmark.
+    fn fields(&self, cluster: &LocalCluster) -> Vec<(String, Value)> {
+        let Self { capacity, late_us, stats_by_kind, delivery_stats, tracker, memory, .. } = self;
+        let Self { elapsed, pending, .. } = *self;
+        let (lower_bound, upper_bound) = tracker.pending_bounds();
+        let mut capacity_per_second: Map<String, Value> = capacity
+            .per_second
+            .iter()
+            .map(|(kind, rate)| (kind.name().to_owned(), json!(rate)))
+            .collect();
+        capacity_per_second.insert("in_flight".to_owned(), json!(capacity.in_flight));
+        vec![
+            ("took_ms".to_owned(), json!(millis(elapsed))),
+            ("capacity_per_second".to_owned(), Value::Object(capacity_per_second)),
+            (
+                "kinds".to_owned(),
+                stats_by_kind.iter().map(|(kind, stats)| stats.to_json(*kind, elapsed)).collect(),
+            ),
+            ("sent_late_us".to_owned(), json!(Percentiles::from_histogram(late_us))),
+            (
+                "far".to_owned(),
+                json!({
+                    "acknowledged": tracker.far,
+                    "cancelled": tracker.cancelled,
+                    "pending": pending,
+                    "pending_lower_bound": lower_bound,
+                    "pending_upper_bound": upper_bound,
+                    "not_found": tracker.not_found,
+                }),
+            ),
+            (
+                "memory".to_owned(),
+                memory
+                    .iter()
+                    .map(|(node, bytes)| json!({ "node": node, "memory_mib_max": bytes >> 20 }))
+                    .collect(),
+            ),
+            (FAILED_BY_KIND.to_owned(), json!(self.total().failed)),
+            ("early_us_max".to_owned(), json!(delivery_stats.early_us_max)),
+            ("unexpected".to_owned(), json!(delivery_stats.unexpected)),
+            ("top_warnings".to_owned(), top_warnings(cluster)),
+            Timing::field(&latency_goals(stats_by_kind)),
+        ]
+    }
+
+    fn into_report(
+        self,
+        configuration: Value,
+        violations: Vec<String>,
+        extra: Map<String, Value>,
+    ) -> Report {
+        let total = self.total();
+        let Self { elapsed, accepted, stats_by_kind, delivery_stats, tracker, pending, .. } = self;
+        let lower_bound = tracker.pending_bounds().0;
+        let missing =
+            pending.map_or(0, |pending| lower_bound.saturating_sub(pending)).max(tracker.not_found);
+        let mut latency_us = histogram();
+        let mut counts = Counts {
+            fired: delivery_stats.fired,
+            lost: delivery_stats.lost.len() as u64 + missing,
+            early: delivery_stats.early,
+            duplicates: delivery_stats.duplicates,
+            ..Counts::default()
+        };
+        for (kind, stats) in &stats_by_kind {
+            counts.sent += stats.offered() - stats.not_sent;
+            counts.acknowledged += stats.accepted;
+            counts.rejected += stats.rejected;
+            if kind.registers() {
+                latency_us.add(&stats.accepted_us).expect("histograms have the same bounds");
+            }
+        }
+        Report {
+            bench: "overload",
+            configuration,
+            counts,
+            per_second: rate(accepted, micros(elapsed)),
+            latency_us: Percentiles::from_histogram(&latency_us),
+            lateness_us: Some(delivery_stats.lateness_us),
+            expect_faults: false,
+            violations,
+            extra,
+            failures: total.failures,
+        }
+    }
+}
+
+/// Overload must not cost a node its leadership. `extra` has the nodes' counters.
+fn leadership_violations(extra: &Map<String, Value>, elapsed: Duration) -> Vec<String> {
+    let mut violations = Vec::new();
     if let Some(changes) =
         extra.get("leader_changes").and_then(Value::as_u64).filter(|changes| *changes > 0)
     {
@@ -693,96 +834,7 @@ pub(super) async fn run(args: OverloadBench, global: &Global) -> Result<Report, 
             leases_lost_max(elapsed)
         ));
     }
-    if handled_all_load(&stats_by_kind) {
-        violations.push(
-            "the cluster handled the whole load, so it was not overloaded; increase --factor"
-                .to_owned(),
-        );
-    }
-    for (node, bytes) in &memory {
-        if *bytes > memory_max {
-            violations.push(format!(
-                "node {node} used {} MiB of memory, more than --memory-max ({} MiB)",
-                bytes >> 20,
-                memory_max >> 20
-            ));
-        }
-    }
-    if tracker.too_late > 0 {
-        violations.push(format!(
-            "{} cancellations or edits were rejected as too late, an hour before the due time",
-            tracker.too_late
-        ));
-    }
-
-    let mut latency_us = histogram();
-    let mut total = RequestStats::new();
-    let mut counts = Counts {
-        fired: delivery_stats.fired,
-        lost: delivery_stats.lost.len() as u64 + missing,
-        early: delivery_stats.early,
-        duplicates: delivery_stats.duplicates,
-        ..Counts::default()
-    };
-    for (kind, stats) in &stats_by_kind {
-        total.add(stats);
-        counts.sent += stats.offered() - stats.not_sent;
-        counts.acknowledged += stats.accepted;
-        counts.rejected += stats.rejected;
-        if kind.registers() {
-            latency_us.add(&stats.accepted_us).expect("histograms have the same bounds");
-        }
-    }
-    let mut capacity_per_second: Map<String, Value> = capacity
-        .per_second
-        .iter()
-        .map(|(kind, rate)| (kind.name().to_owned(), json!(rate)))
-        .collect();
-    capacity_per_second.insert("in_flight".to_owned(), json!(capacity.in_flight));
-    extra.extend([
-        ("took_ms".to_owned(), json!(millis(elapsed))),
-        ("capacity_per_second".to_owned(), Value::Object(capacity_per_second)),
-        (
-            "kinds".to_owned(),
-            stats_by_kind.iter().map(|(kind, stats)| stats.to_json(*kind, elapsed)).collect(),
-        ),
-        ("sent_late_us".to_owned(), json!(Percentiles::from_histogram(&late_us))),
-        (
-            "far".to_owned(),
-            json!({
-                "acknowledged": tracker.far,
-                "cancelled": tracker.cancelled,
-                "pending": pending,
-                "pending_lower_bound": lower_bound,
-                "pending_upper_bound": upper_bound,
-                "not_found": tracker.not_found,
-            }),
-        ),
-        (
-            "memory".to_owned(),
-            memory
-                .iter()
-                .map(|(node, bytes)| json!({ "node": node, "memory_mib_max": bytes >> 20 }))
-                .collect(),
-        ),
-        (FAILED_BY_KIND.to_owned(), json!(total.failed)),
-        ("early_us_max".to_owned(), json!(delivery_stats.early_us_max)),
-        ("unexpected".to_owned(), json!(delivery_stats.unexpected)),
-        ("top_warnings".to_owned(), top_warnings(&cluster)),
-        Timing::field(&latency_goals(&stats_by_kind)),
-    ]);
-    Ok(Report {
-        bench: "overload",
-        configuration,
-        counts,
-        per_second: rate(accepted, micros(elapsed)),
-        latency_us: Percentiles::from_histogram(&latency_us),
-        lateness_us: Some(delivery_stats.lateness_us),
-        expect_faults: false,
-        violations,
-        extra,
-        failures: total.failures,
-    })
+    violations
 }
 
 fn leases_lost_max(elapsed: Duration) -> u64 {

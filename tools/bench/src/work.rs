@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::args::WorkBench;
-use super::deliveries::{Arrival, Arrivals, DueTimes, rate};
+use super::deliveries::{Arrival, Arrivals, DeliveryStats, DueTimes, rate};
 use super::load::{
     Created, Payloads, RETRY_TIMEOUT, RegistrationStats, back_off_if_overloaded, count_failure,
     lead_for, merge_failures, micros, now_ms,
@@ -116,17 +116,7 @@ pub(super) async fn run(args: WorkBench, global: &Global) -> Result<Report, Tool
         ("cleaned_up".to_owned(), cleaned_up),
     ]);
     let claim_stats = pool.claims.compare(&submissions.acknowledged);
-    let mut violations = Vec::new();
-    if completed < claim_stats.fired {
-        violations
-            .push(format!("{} jobs were claimed but not completed", claim_stats.fired - completed));
-    }
-    if claim_stats.unexpected > 0 {
-        violations.push(format!(
-            "{} claimed jobs were not yet due, paused or never acknowledged",
-            claim_stats.unexpected
-        ));
-    }
+    let violations = violations(completed, &claim_stats);
     merge_failures(&mut submissions.failures, failures);
     let is_paced = args.rate.is_some();
     // Without `--rate`, jobs are due on submission by design, so none counts as registered late.
@@ -143,6 +133,21 @@ pub(super) async fn run(args: WorkBench, global: &Global) -> Result<Report, Tool
         violations,
         ..report
     })
+}
+
+fn violations(completed: u64, claim_stats: &DeliveryStats) -> Vec<String> {
+    let mut violations = Vec::new();
+    if completed < claim_stats.fired {
+        violations
+            .push(format!("{} jobs were claimed but not completed", claim_stats.fired - completed));
+    }
+    if claim_stats.unexpected > 0 {
+        violations.push(format!(
+            "{} claimed jobs were not yet due, paused or never acknowledged",
+            claim_stats.unexpected
+        ));
+    }
+    violations
 }
 
 /// Submits the jobs.

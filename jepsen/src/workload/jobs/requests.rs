@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::{REGISTERED_WORKER, SILENT_QUEUE, STEPS_QUEUE, queues, steps};
 use crate::history::work::{
-    JobCall, JobCallResult, JobRun, JobView, Key, Lease, Origin, Outcome, State, TaskView,
+    JobCall, JobCallResult, JobRun, JobView, Key, Lease, Origin, Outcome, Queue, State, TaskView,
 };
 use crate::history::{Call, CallResult, Due, Token};
 use crate::workload::RETRY_INTERVAL_MS;
@@ -74,34 +74,7 @@ pub(super) async fn call_and_drop_response<D: Transport>(
 
 async fn send(client: &impl Transport, job_call: JobCall) -> Result<JobCallResult, ClientError> {
     Ok(match job_call {
-        JobCall::PutQueue(queue) => {
-            let retry = proto::RetryPolicy {
-                max_attempts: ATTEMPTS,
-                interval_ms: RETRY_INTERVAL_MS,
-                max_interval_ms: RETRY_INTERVAL_MS,
-                ..Default::default()
-            };
-            let settings = proto::QueueSettings {
-                partitions: Some(queue.partitions),
-                lease_ms: Some(queue.lease_ms),
-                ordered: Some(queue.ordered),
-                concurrency: Some(queue.concurrency),
-                concurrency_per_key: Some(queue.concurrency_per_key),
-                rate_limit_per_key: Some(queue.rate_limit_per_key),
-                rate_period_ms: Some(queue.rate_period_ms),
-                retry: Some(retry),
-                keep_ms: Some(RETENTION_MS),
-                ..Default::default()
-            };
-            client
-                .send(proto::PutQueueRequest {
-                    name: queue.name,
-                    settings: Some(settings),
-                    ..Default::default()
-                })
-                .await?;
-            JobCallResult::Done
-        }
+        JobCall::PutQueue(queue) => put_queue(client, queue).await?,
         JobCall::PutWorkflows { queue } => {
             let token = "{{input.token}}";
             let job_step = json!({"id": "job", "queue": queue, "payload": token});
@@ -155,42 +128,8 @@ async fn send(client: &impl Transport, job_call: JobCall) -> Result<JobCallResul
                 response => JobCallResult::Task(task_view(response?)),
             }
         }
-        JobCall::WorkerHeartbeat { worker } => {
-            let profile = Some(proto::WorkerProfile {
-                slots: POLL_SLOTS,
-                heartbeat_interval_ms: HEARTBEAT_INTERVAL_MS,
-                ..Default::default()
-            });
-            client
-                .send(proto::HeartbeatWorkerRequest {
-                    worker_id: worker,
-                    profile,
-                    ..Default::default()
-                })
-                .await?;
-            JobCallResult::Done
-        }
-        JobCall::Poll { worker } => {
-            let mut queues = queues().map(|queue| queue.name).to_vec();
-            queues.retain(|queue| queue != STEPS_QUEUE);
-            queues.retain(|queue| queue != SILENT_QUEUE || worker == REGISTERED_WORKER);
-            let request = proto::PollQueuesRequest {
-                queues,
-                worker_id: worker,
-                slots: POLL_SLOTS,
-                wait_ms: POLL_WAIT_MS,
-                free: None,
-            };
-            let mut leases = Vec::new();
-            for lease in client.send(request).await?.leases {
-                leases.push(Lease {
-                    job: view(lease.job)?,
-                    lease: fence(&lease.token)?,
-                    valid_for_ms: lease.valid_for_ms,
-                });
-            }
-            JobCallResult::Claimed { leases }
-        }
+        JobCall::WorkerHeartbeat { worker } => heartbeat_worker(client, worker).await?,
+        JobCall::Poll { worker } => poll(client, worker).await?,
         JobCall::Heartbeat { job, lease } => {
             let request = proto::HeartbeatJobRequest {
                 job_id: job,
@@ -199,24 +138,7 @@ async fn send(client: &impl Transport, job_call: JobCall) -> Result<JobCallResul
             };
             JobCallResult::Extended { valid_for_ms: client.send(request).await?.valid_for_ms }
         }
-        JobCall::Finish { job, lease, outcome } => {
-            let response = client
-                .send(proto::FinishJobRequest {
-                    job_id: job,
-                    token: lease.to_string(),
-                    ..finish(outcome)
-                })
-                .await?;
-            // The response to a duplicate request may carry the due time set by a later attempt.
-            let has_own_due_time = matches!(
-                response.state(),
-                job::State::Scheduled
-                    | job::State::Queued
-                    | job::State::Retrying
-                    | job::State::Waiting
-            ) && !response.duplicate;
-            JobCallResult::Finished { due_ms: if has_own_due_time { response.due_ms } else { 0 } }
-        }
+        JobCall::Finish { job, lease, outcome } => finish_job(client, job, lease, outcome).await?,
         JobCall::GetJob { job } => {
             match client
                 .send(proto::GetJobRequest { job_id: job, all_attempts: true, wait_ms: 0 })
@@ -231,26 +153,111 @@ async fn send(client: &impl Transport, job_call: JobCall) -> Result<JobCallResul
             jobs.retain(|job| job.queue != STEPS_QUEUE);
             JobCallResult::Listed { jobs: jobs.into_iter().map(|job| job.job_id).collect() }
         }
-        JobCall::ListDeadLetters => {
-            let mut ids = Vec::new();
-            let mut next_token = String::new();
-            loop {
-                let request =
-                    proto::ListDeadLettersRequest { filter: None, limit: PAGE_SIZE, next_token };
-                let page = client.send(request).await?;
-                for dead_letter in page.dead_letters {
-                    ids.push(dead_letter.dead_letter_id.parse::<DeadLetterId>()?.task.to_string());
-                }
-                next_token = page.next_token;
-                if next_token.is_empty() {
-                    break JobCallResult::DeadLetters { ids };
-                }
-            }
-        }
+        JobCall::ListDeadLetters => list_dead_letters(client).await?,
         JobCall::Steps(call) => {
             JobCallResult::Steps(Box::pin(steps::requests::send(client, call)).await?)
         }
     })
+}
+
+async fn put_queue(client: &impl Transport, queue: Queue) -> Result<JobCallResult, ClientError> {
+    let retry = proto::RetryPolicy {
+        max_attempts: ATTEMPTS,
+        interval_ms: RETRY_INTERVAL_MS,
+        max_interval_ms: RETRY_INTERVAL_MS,
+        ..Default::default()
+    };
+    let settings = proto::QueueSettings {
+        partitions: Some(queue.partitions),
+        lease_ms: Some(queue.lease_ms),
+        ordered: Some(queue.ordered),
+        concurrency: Some(queue.concurrency),
+        concurrency_per_key: Some(queue.concurrency_per_key),
+        rate_limit_per_key: Some(queue.rate_limit_per_key),
+        rate_period_ms: Some(queue.rate_period_ms),
+        retry: Some(retry),
+        keep_ms: Some(RETENTION_MS),
+        ..Default::default()
+    };
+    client
+        .send(proto::PutQueueRequest {
+            name: queue.name,
+            settings: Some(settings),
+            ..Default::default()
+        })
+        .await?;
+    Ok(JobCallResult::Done)
+}
+
+async fn heartbeat_worker(
+    client: &impl Transport,
+    worker: String,
+) -> Result<JobCallResult, ClientError> {
+    let profile = Some(proto::WorkerProfile {
+        slots: POLL_SLOTS,
+        heartbeat_interval_ms: HEARTBEAT_INTERVAL_MS,
+        ..Default::default()
+    });
+    client
+        .send(proto::HeartbeatWorkerRequest { worker_id: worker, profile, ..Default::default() })
+        .await?;
+    Ok(JobCallResult::Done)
+}
+
+async fn poll(client: &impl Transport, worker: String) -> Result<JobCallResult, ClientError> {
+    let mut queues = queues().map(|queue| queue.name).to_vec();
+    queues.retain(|queue| queue != STEPS_QUEUE);
+    queues.retain(|queue| queue != SILENT_QUEUE || worker == REGISTERED_WORKER);
+    let request = proto::PollQueuesRequest {
+        queues,
+        worker_id: worker,
+        slots: POLL_SLOTS,
+        wait_ms: POLL_WAIT_MS,
+        free: None,
+    };
+    let mut leases = Vec::new();
+    for lease in client.send(request).await?.leases {
+        leases.push(Lease {
+            job: view(lease.job)?,
+            lease: fence(&lease.token)?,
+            valid_for_ms: lease.valid_for_ms,
+        });
+    }
+    Ok(JobCallResult::Claimed { leases })
+}
+
+async fn finish_job(
+    client: &impl Transport,
+    job: String,
+    lease: Fence,
+    outcome: Outcome,
+) -> Result<JobCallResult, ClientError> {
+    let response = client
+        .send(proto::FinishJobRequest { job_id: job, token: lease.to_string(), ..finish(outcome) })
+        .await?;
+    // The response to a duplicate request may carry the due time set by a later attempt.
+    let has_own_due_time = matches!(
+        response.state(),
+        job::State::Scheduled | job::State::Queued | job::State::Retrying | job::State::Waiting
+    ) && !response.duplicate;
+    Ok(JobCallResult::Finished { due_ms: if has_own_due_time { response.due_ms } else { 0 } })
+}
+
+async fn list_dead_letters(client: &impl Transport) -> Result<JobCallResult, ClientError> {
+    let mut ids = Vec::new();
+    let mut next_token = String::new();
+    loop {
+        let request = proto::ListDeadLettersRequest { filter: None, limit: PAGE_SIZE, next_token };
+        let page = client.send(request).await?;
+        for dead_letter in page.dead_letters {
+            ids.push(dead_letter.dead_letter_id.parse::<DeadLetterId>()?.task.to_string());
+        }
+        next_token = page.next_token;
+        if next_token.is_empty() {
+            break;
+        }
+    }
+    Ok(JobCallResult::DeadLetters { ids })
 }
 
 /// Lists the jobs of `queue`, or of all queues if it is empty.
