@@ -126,19 +126,30 @@ async fn register_with_retry(client: &Client, delay_ms: u64) -> TaskId {
     }
 }
 
-async fn wait_for_deliveries(
-    deliveries: &mut mpsc::Receiver<Received>,
-    mut expected: HashSet<TaskId>,
-) {
-    while !expected.is_empty() {
-        let received = tokio::time::timeout(TIMEOUT, deliveries.recv()).await;
-        let received =
-            received.unwrap_or_else(|_| panic!("{} tasks did not fire", expected.len())).unwrap();
-        assert!(
-            received.lateness_us().unwrap() >= 0,
-            "delivered before its due time: {received:?}"
-        );
-        expected.remove(&received.task_id);
+/// Remembers every delivery, because a task can fire while the test waits for another one.
+struct Deliveries {
+    channel: mpsc::Receiver<Received>,
+    seen: HashSet<TaskId>,
+}
+
+impl Deliveries {
+    async fn listen() -> (Receiver, Self) {
+        let (receiver, channel) = Receiver::channel("127.0.0.1:0", 1_000).await.unwrap();
+        (receiver, Self { channel, seen: HashSet::new() })
+    }
+
+    async fn wait_for(&mut self, expected: HashSet<TaskId>) {
+        while !expected.is_subset(&self.seen) {
+            let Ok(received) = tokio::time::timeout(TIMEOUT, self.channel.recv()).await else {
+                panic!("{} tasks did not fire", expected.difference(&self.seen).count());
+            };
+            let received = received.unwrap();
+            assert!(
+                received.lateness_us().unwrap() >= 0,
+                "delivered before its due time: {received:?}"
+            );
+            self.seen.insert(received.task_id);
+        }
     }
 }
 
@@ -156,7 +167,7 @@ fn start(disk: &Path) -> NodeProcess {
 async fn node_survives_and_recovers_from_full_disk() {
     let disk = SmallDisk::mount();
     let mut node = start(&disk.path);
-    let (receiver, mut deliveries) = Receiver::channel("127.0.0.1:0", 1_000).await.unwrap();
+    let (receiver, mut deliveries) = Deliveries::listen().await;
     let client = connect(&node, &receiver).await;
     assert_eq!(
         http_get(node.started.http, "/readyz").0,
@@ -172,7 +183,7 @@ async fn node_survives_and_recovers_from_full_disk() {
     // Nearly full: new tasks are rejected, and accepted tasks still fire.
     let filler = disk.fill("filler", (LOW_MIB / 2) * MIB);
     wait_until_rejected(&client, &node, "nearly full").await;
-    wait_for_deliveries(&mut deliveries, due_soon).await;
+    deliveries.wait_for(due_soon).await;
 
     // Fill the disk completely, twice, so that the reserve is used up too. Tasks that become due
     // then have to wait.
@@ -219,9 +230,9 @@ async fn node_survives_and_recovers_from_full_disk() {
     // Once space is freed, the node recovers without intervention and loses nothing.
     std::fs::remove_file(&second_filler).unwrap();
     std::fs::remove_file(&filler).unwrap();
-    wait_for_deliveries(&mut deliveries, due_while_full).await;
+    deliveries.wait_for(due_while_full).await;
     let new_task = register_with_retry(&client, 100).await;
-    wait_for_deliveries(&mut deliveries, HashSet::from([new_task])).await;
+    deliveries.wait_for(HashSet::from([new_task])).await;
     assert_eq!(node.exit_code(), None, "a full disk must not stop the node");
     node.kill();
     tokio::task::block_in_place(|| node.restart());
@@ -287,7 +298,7 @@ async fn quorum_with_full_disks_rejects_tasks_and_recovers() {
     let low = LOW_MIB.to_string();
     let reserve = RESERVE_MIB.to_string();
     let cluster = start_cluster(&data_dirs, &["--disk-free-min", &low, "--disk-reserve", &reserve]);
-    let (receiver, mut deliveries) = Receiver::channel("127.0.0.1:0", 1_000).await.unwrap();
+    let (receiver, mut deliveries) = Deliveries::listen().await;
     let client = connect(&cluster.nodes[0], &receiver).await;
     let mut due_while_full = HashSet::new();
     for _ in 0..50 {
@@ -297,7 +308,7 @@ async fn quorum_with_full_disks_rejects_tasks_and_recovers() {
     let mut fillers = vec![second.fill("filler", (LOW_MIB / 2) * MIB)];
     // The other two nodes form a quorum, so the shards that they lead still accept tasks.
     let new_task = register_with_retry(&client, 100).await;
-    wait_for_deliveries(&mut deliveries, HashSet::from([new_task])).await;
+    deliveries.wait_for(HashSet::from([new_task])).await;
     fillers.push(third.fill("filler", (LOW_MIB / 2) * MIB));
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -326,13 +337,13 @@ async fn quorum_with_full_disks_rejects_tasks_and_recovers() {
         }
     });
     fillers.push(third.fill("third", 0));
-    wait_for_deliveries(&mut deliveries, due_while_full).await;
+    deliveries.wait_for(due_while_full).await;
     let exit_codes: Vec<_> = cluster.nodes.iter().map(NodeProcess::exit_code).collect();
     assert_eq!(exit_codes, [None, None, None], "a full disk must not stop a node");
 
     fillers.into_iter().for_each(|filler| std::fs::remove_file(filler).unwrap());
     let new_task = register_with_retry(&client, 100).await;
-    wait_for_deliveries(&mut deliveries, HashSet::from([new_task])).await;
+    deliveries.wait_for(HashSet::from([new_task])).await;
     tokio::task::block_in_place(|| cluster.assert_replicas_agree());
 }
 
