@@ -107,6 +107,40 @@ impl Entry {
     }
 }
 
+/// An entry that is being built.
+struct Draft {
+    batch: Batch,
+    entry: Entry,
+    /// The shard's slots. `None` after a storage error.
+    owned: Option<Arc<SlotSet>>,
+    /// The position of each policy in `batch`.
+    policies: BTreeMap<PolicyId, u16>,
+    last_policy: Option<(Arc<Policy>, u16)>,
+    requested_watermark_ms: InstantMs,
+    /// The clock that the first clock repair in the entry sets.
+    rewound_clock: Option<ShardClock>,
+    /// Estimated size of the encoded batch, in bytes.
+    size: usize,
+}
+
+impl Draft {
+    /// Returns the policy's position in the batch, which stores each policy once.
+    fn add_policy(&mut self, policy: Arc<Policy>) -> u16 {
+        // Consecutive create requests usually share a policy, and comparing with the previous
+        // policy is much cheaper than computing the policy's ID.
+        let position = match &self.last_policy {
+            Some((last, position)) if *last == policy => *position,
+            _ => *self.policies.entry(policy.id()).or_insert_with(|| {
+                self.batch.policies.push((*policy).clone());
+                u16::try_from(self.batch.policies.len() - 1)
+                    .expect("no more policies than requests")
+            }),
+        };
+        self.last_policy = Some((policy, position));
+        position
+    }
+}
+
 /// Builds log entries. This is the only place where the leader's time, new IDs and dispatch
 /// statuses are written into commands.
 pub(crate) struct BatchBuilder {
@@ -214,6 +248,15 @@ impl BatchBuilder {
         format: Format,
         submissions: impl IntoIterator<Item = Submission>,
     ) -> Option<Entry> {
+        let submissions = submissions.into_iter();
+        let mut draft = self.new_draft(format, submissions.size_hint().0);
+        for submission in submissions {
+            self.add(&mut draft, submission);
+        }
+        self.finish(draft)
+    }
+
+    fn new_draft(&self, format: Format, capacity: usize) -> Draft {
         let now_ms = self.clock.now_ms().max(self.last_timestamp_ms);
         // `owned` is empty if the shard has lost its last slot since a task was routed here. The
         // task then gets slot 0, and `apply` rejects it. A storage error can be ignored here,
@@ -223,198 +266,226 @@ impl BatchBuilder {
             owned.as_ref().map_or(self.history_per_namespace_max, |owned| {
                 shard_share(self.history_per_namespace_max, owned)
             });
-        let mut batch = Batch { format, now_ms, history_per_namespace_max, ..Batch::default() };
-        let mut policies: BTreeMap<PolicyId, u16> = BTreeMap::new();
-        let mut last_policy: Option<(Arc<Policy>, u16)> = None;
-        let mut entry = Entry {
-            bytes: Bytes::new(),
-            waiters: Vec::new(),
-            watermark_callbacks: Vec::new(),
-            watermark_ms: 0,
-            group: self.group,
-            term: self.term,
-        };
-        let submissions = submissions.into_iter();
-        batch.requests.reserve(submissions.size_hint().0);
-        entry.waiters.reserve(submissions.size_hint().0);
-        let mut requested_watermark_ms = 0;
-        let mut rewound_clock = None;
-        let mut size = 0;
+        let requests = Vec::with_capacity(capacity);
+        Draft {
+            batch: Batch {
+                format,
+                now_ms,
+                history_per_namespace_max,
+                requests,
+                ..Batch::default()
+            },
+            entry: Entry {
+                bytes: Bytes::new(),
+                waiters: Vec::with_capacity(capacity),
+                watermark_callbacks: Vec::new(),
+                watermark_ms: 0,
+                group: self.group,
+                term: self.term,
+            },
+            owned,
+            policies: BTreeMap::new(),
+            last_policy: None,
+            requested_watermark_ms: 0,
+            rewound_clock: None,
+            size: 0,
+        }
+    }
+
+    /// Adds a submission to the draft, or rejects it if it needs a newer format.
+    fn add(&mut self, draft: &mut Draft, Submission { proposal, on_reply }: Submission) {
+        draft.size += proposal.payload_bytes() + REQUEST_BYTES;
+        let format = draft.batch.format;
         // The `can_encode` checks are costly, because they encode each request a second time. They
         // are needed only during a rolling upgrade, while `format` is older than this release's.
         let is_upgrading = format < self.known_format;
-        for Submission { proposal, on_reply } in submissions {
-            size += proposal.payload_bytes() + REQUEST_BYTES;
-            let mut held_task = None;
-            let mut hold = |id: TaskId| {
-                held_task = Some(id);
-                self.tracker.hold(self.group, self.term, id)
-            };
-            let request = match proposal {
-                // Policies are stored in the batch rather than in the request, so the `can_encode`
-                // check after this `match` does not cover them.
-                Proposal::Create { policy, .. }
-                    if is_upgrading && !can_encode(format, &*policy) =>
-                {
-                    on_reply(Err(ProposeError::UpgradeRequired(format.0)));
-                    continue;
-                }
-                Proposal::Create {
-                    owner,
-                    client,
-                    policy,
-                    due,
-                    recurrence,
-                    tags,
-                    idempotency,
-                    sequence,
-                    payload,
-                    headers,
-                    schedule,
-                    timetable,
-                    expires_after_ms,
-                    over_quota,
-                    mut on_conflict,
-                } => {
-                    // Consecutive create requests usually share a policy, and comparing with the
-                    // previous policy is much cheaper than computing the policy's ID.
-                    let position = match &last_policy {
-                        Some((last, position)) if *last == policy => *position,
-                        _ => *policies.entry(policy.id()).or_insert_with(|| {
-                            batch.policies.push((*policy).clone());
-                            u16::try_from(batch.policies.len() - 1)
-                                .expect("no more policies than requests")
-                        }),
-                    };
-                    last_policy = Some((policy, position));
-                    let random_slot = self.random_slot(owned.as_ref()).unwrap_or(Slot(0));
-                    let key = tags.as_ref().and_then(|tags| tags.key_hash(owner));
-                    let slot = schedule
-                        .map(|schedule| schedule.identity.name)
-                        .or(key)
-                        .map_or(random_slot, IdempotencyHash::slot);
-                    if let (Some(key), OnKeyConflict::Replace(held)) = (key, &mut on_conflict) {
-                        held_task = self.key_holder(key);
-                        *held = held_task
-                            .map(|id| Box::new((id, self.tracker.hold(self.group, self.term, id))));
-                    }
-                    let id = self.new_id(now_ms, slot);
-                    let due_ms = due.at(now_ms);
-                    let idempotency = idempotency.map(|(hash, ttl_ms, request_hash)| Idempotency {
-                        hash,
-                        expires_ms: now_ms.saturating_add(ttl_ms),
-                        request_hash: Some(request_hash),
-                    });
-                    let policy = position;
-                    Request::Create(Create {
-                        id,
-                        owner,
-                        client,
-                        policy,
-                        due_ms,
-                        recurrence,
-                        tags,
-                        idempotency,
-                        sequence,
-                        payload,
-                        headers,
-                        schedule,
-                        timetable,
-                        expires_after_ms,
-                        over_quota,
-                        on_conflict,
-                    })
-                }
-                Proposal::Cancel { id, access_scope, by } => {
-                    let dispatch_status = hold(id);
-                    Request::Cancel(Cancel { id, access_scope, dispatch_status, by })
-                }
-                Proposal::Edit { id, access_scope, version, due, change } => {
-                    let dispatch_status = hold(id);
-                    let change = Change { due_ms: due.map(|due| due.at(now_ms)), ..change };
-                    Request::Edit(Edit { id, access_scope, dispatch_status, version, change })
-                }
-                Proposal::Pause { id, access_scope, paused, note, plan } => {
-                    let dispatch_status = hold(id);
-                    Request::Pause(Pause { id, access_scope, paused, dispatch_status, note, plan })
-                }
-                Proposal::Trigger { id, access_scope, idempotency } => {
-                    let dispatch_status = hold(id);
-                    let idempotency = idempotency.map(|(hash, ttl_ms)| Idempotency {
-                        hash,
-                        expires_ms: now_ms + ttl_ms,
-                        request_hash: None,
-                    });
-                    Request::Trigger(Trigger {
-                        id,
-                        access_scope,
-                        dispatch_status,
-                        copy: self.new_id(now_ms, id.slot()),
-                        idempotency,
-                    })
-                }
-                Proposal::Backfill { id, access_scope, from_ms, until_ms, timetable } => {
-                    let child_tasks =
-                        (0..CHILD_TASKS_MAX).map(|_| self.new_id(now_ms, id.slot())).collect();
-                    Request::Backfill(Backfill {
-                        id,
-                        access_scope,
-                        from_ms,
-                        until_ms,
-                        child_tasks,
-                        timetable,
-                    })
-                }
-                Proposal::Detach { id, occurrence, plan } => Request::Detach(Detach {
+        // Policies are stored in the batch, so the check of the request does not cover them.
+        if is_upgrading
+            && let Proposal::Create { policy, .. } = &proposal
+            && !can_encode(format, &**policy)
+        {
+            return on_reply(Err(ProposeError::UpgradeRequired(format.0)));
+        }
+        let mut held_task = None;
+        let Some(request) = self.make_request(draft, proposal, &mut held_task) else {
+            return draft.entry.watermark_callbacks.push(on_reply);
+        };
+        if is_upgrading && !can_encode(format, &request) {
+            if let Some(id) = held_task {
+                self.tracker.release(self.group, self.term, id);
+            }
+            return on_reply(Err(ProposeError::UpgradeRequired(format.0)));
+        }
+        draft.batch.requests.push(request);
+        draft.entry.waiters.push(Waiter { on_reply, held_task });
+    }
+
+    /// Adds the time, new IDs and the dispatch status to a proposal. Sets `held_task` if it puts a
+    /// task on hold. Returns `None` for a proposal that only raises the watermark.
+    fn make_request(
+        &mut self,
+        draft: &mut Draft,
+        proposal: Proposal,
+        held_task: &mut Option<TaskId>,
+    ) -> Option<Request> {
+        let now_ms = draft.batch.now_ms;
+        let mut hold = |id: TaskId| {
+            *held_task = Some(id);
+            self.tracker.hold(self.group, self.term, id)
+        };
+        Some(match proposal {
+            create @ Proposal::Create { .. } => self.make_create(draft, create, held_task),
+            Proposal::Cancel { id, access_scope, by } => {
+                let dispatch_status = hold(id);
+                Request::Cancel(Cancel { id, access_scope, dispatch_status, by })
+            }
+            Proposal::Edit { id, access_scope, version, due, change } => {
+                let dispatch_status = hold(id);
+                let change = Change { due_ms: due.map(|due| due.at(now_ms)), ..change };
+                Request::Edit(Edit { id, access_scope, dispatch_status, version, change })
+            }
+            Proposal::Pause { id, access_scope, paused, note, plan } => {
+                let dispatch_status = hold(id);
+                Request::Pause(Pause { id, access_scope, paused, dispatch_status, note, plan })
+            }
+            Proposal::Trigger { id, access_scope, idempotency } => {
+                let dispatch_status = hold(id);
+                let idempotency = idempotency.map(|(hash, ttl_ms)| Idempotency {
+                    hash,
+                    expires_ms: now_ms + ttl_ms,
+                    request_hash: None,
+                });
+                Request::Trigger(Trigger {
                     id,
-                    occurrence,
-                    child_task: self.new_id(now_ms, id.slot()),
-                    plan,
-                }),
-                Proposal::Replay {
+                    access_scope,
+                    dispatch_status,
+                    copy: self.new_id(now_ms, id.slot()),
+                    idempotency,
+                })
+            }
+            Proposal::Backfill { id, access_scope, from_ms, until_ms, timetable } => {
+                let child_tasks =
+                    (0..CHILD_TASKS_MAX).map(|_| self.new_id(now_ms, id.slot())).collect();
+                Request::Backfill(Backfill {
+                    id,
+                    access_scope,
+                    from_ms,
+                    until_ms,
+                    child_tasks,
+                    timetable,
+                })
+            }
+            Proposal::Detach { id, occurrence, plan } => Request::Detach(Detach {
+                id,
+                occurrence,
+                child_task: self.new_id(now_ms, id.slot()),
+                plan,
+            }),
+            Proposal::Replay {
+                dead_letter_id,
+                access_scope,
+                payload_bytes: _,
+                edited_payload,
+                is_retry,
+            } => {
+                let child_task = self.new_id(now_ms, dead_letter_id.task.slot());
+                Request::Replay(Replay {
                     dead_letter_id,
                     access_scope,
-                    payload_bytes: _,
-                    edited_payload,
+                    child_task,
+                    payload: edited_payload,
                     is_retry,
-                } => {
-                    let child_task = self.new_id(now_ms, dead_letter_id.task.slot());
-                    Request::Replay(Replay {
-                        dead_letter_id,
-                        access_scope,
-                        child_task,
-                        payload: edited_payload,
-                        is_retry,
-                    })
-                }
-                Proposal::Settle(settle) => Request::Settle(settle),
-                Proposal::Plain(mut request) => {
-                    if let Request::Migration(migration) = &mut request
-                        && let MigrationStep::Release { term, .. } = &mut migration.step
-                    {
-                        *term = self.term;
-                    }
-                    if let Request::RewindClock(RewindClock { to, .. }) = &request {
-                        rewound_clock = rewound_clock.or(*to);
-                    }
-                    request
-                }
-                Proposal::RaiseWatermark(up_to) => {
-                    requested_watermark_ms = requested_watermark_ms.max(up_to);
-                    entry.watermark_callbacks.push(on_reply);
-                    continue;
-                }
-            };
-            if is_upgrading && !can_encode(format, &request) {
-                if let Some(id) = held_task {
-                    self.tracker.release(self.group, self.term, id);
-                }
-                on_reply(Err(ProposeError::UpgradeRequired(format.0)));
-                continue;
+                })
             }
-            batch.requests.push(request);
-            entry.waiters.push(Waiter { on_reply, held_task });
+            Proposal::Settle(settle) => Request::Settle(settle),
+            Proposal::Plain(mut request) => {
+                if let Request::Migration(migration) = &mut request
+                    && let MigrationStep::Release { term, .. } = &mut migration.step
+                {
+                    *term = self.term;
+                }
+                if let Request::RewindClock(RewindClock { to, .. }) = &request {
+                    draft.rewound_clock = draft.rewound_clock.or(*to);
+                }
+                request
+            }
+            Proposal::RaiseWatermark(up_to) => {
+                draft.requested_watermark_ms = draft.requested_watermark_ms.max(up_to);
+                return None;
+            }
+        })
+    }
+
+    /// Like [`Self::make_request`], for a [`Proposal::Create`].
+    fn make_create(
+        &mut self,
+        draft: &mut Draft,
+        proposal: Proposal,
+        held_task: &mut Option<TaskId>,
+    ) -> Request {
+        let Proposal::Create {
+            owner,
+            client,
+            policy,
+            due,
+            recurrence,
+            tags,
+            idempotency,
+            sequence,
+            payload,
+            headers,
+            schedule,
+            timetable,
+            expires_after_ms,
+            over_quota,
+            mut on_conflict,
+        } = proposal
+        else {
+            unreachable!("the caller has matched the proposal")
+        };
+        let now_ms = draft.batch.now_ms;
+        let policy = draft.add_policy(policy);
+        let random_slot = self.random_slot(draft.owned.as_ref()).unwrap_or(Slot(0));
+        let key = tags.as_ref().and_then(|tags| tags.key_hash(owner));
+        let slot = schedule
+            .map(|schedule| schedule.identity.name)
+            .or(key)
+            .map_or(random_slot, IdempotencyHash::slot);
+        if let (Some(key), OnKeyConflict::Replace(held)) = (key, &mut on_conflict) {
+            *held_task = self.key_holder(key);
+            *held =
+                held_task.map(|id| Box::new((id, self.tracker.hold(self.group, self.term, id))));
         }
+        let id = self.new_id(now_ms, slot);
+        let due_ms = due.at(now_ms);
+        let idempotency = idempotency.map(|(hash, ttl_ms, request_hash)| Idempotency {
+            hash,
+            expires_ms: now_ms.saturating_add(ttl_ms),
+            request_hash: Some(request_hash),
+        });
+        Request::Create(Create {
+            id,
+            owner,
+            client,
+            policy,
+            due_ms,
+            recurrence,
+            tags,
+            idempotency,
+            sequence,
+            payload,
+            headers,
+            schedule,
+            timetable,
+            expires_after_ms,
+            over_quota,
+            on_conflict,
+        })
+    }
+
+    /// Sets the watermark and encodes the entry. `None` if there is nothing to write.
+    fn finish(&self, draft: Draft) -> Option<Entry> {
+        let Draft { mut batch, mut entry, requested_watermark_ms, rewound_clock, size, .. } = draft;
         if batch.requests.is_empty() && requested_watermark_ms <= self.watermark_ms {
             for on_reply in entry.watermark_callbacks {
                 on_reply(Ok(Reply::Done));
@@ -422,8 +493,10 @@ impl BatchBuilder {
             return None;
         }
         if self.group.shard().is_some() {
-            batch.watermark_ms =
-                self.watermark_ms.max(now_ms + WATERMARK_AHEAD_MS).max(requested_watermark_ms);
+            batch.watermark_ms = self
+                .watermark_ms
+                .max(batch.now_ms + WATERMARK_AHEAD_MS)
+                .max(requested_watermark_ms);
         }
         entry.watermark_ms = batch.watermark_ms;
         if let Some(ShardClock { watermark_ms, .. }) = rewound_clock {
