@@ -15,30 +15,30 @@ pub struct CallbackSettings {
     #[arg(long = "callback-timeout", value_name = "DURATION", env = "BOOMERANG_CALLBACK_TIMEOUT")]
     #[arg(default_value = "10s", value_parser = duration("10ms", "1h"))]
     pub response_timeout: Duration,
-    /// Maximum open connections per TCP destination.
+    /// Maximum open connections per TCP origin.
     #[arg(skip = 64_usize)]
     pub connections_max: usize,
     /// Maximum requests in flight on one TCP connection, if the receiver echoes request IDs.
     #[arg(skip = 1_024_usize)]
     pub pipeline_max: usize,
-    /// Connections and destination state are dropped after being unused for this long.
+    /// Connections and origin state are dropped after being unused for this long.
     #[arg(skip = Duration::from_secs(60))]
     pub idle_timeout: Duration,
-    // Further attempts join the destination's wait queue.
+    // Further attempts join the origin's wait queue.
     /// Maximum callbacks in flight per origin (protocol, host and port); at most 256 if each needs
     /// its own connection
     #[arg(id = "destination-in-flight-max", long = "destination-in-flight-max", value_name = "N")]
     #[arg(env = "BOOMERANG_DESTINATION_IN_FLIGHT_MAX")]
     #[arg(default_value_t = 2_048, value_parser = range::<usize>(1, 1 << 20))]
     pub in_flight_max: usize,
-    /// Maximum attempts in flight across all destinations. Each attempt costs at least this
+    /// Maximum attempts in flight across all origins. Each attempt costs at least this
     /// fraction of the `attempts` budget.
     #[arg(skip = 16_384_usize)]
     pub total_in_flight_max: usize,
-    /// A further per-destination limit for transports that may need one socket per attempt.
+    /// A further per-origin limit for transports that may need one socket per attempt.
     #[arg(skip = 256_usize)]
     pub unmultiplexed_in_flight_max: usize,
-    /// Maximum open sockets across all destinations, including idle pooled connections.
+    /// Maximum open sockets across all origins, including idle pooled connections.
     #[arg(skip = 32_768_usize)]
     pub sockets_max: usize,
     /// How long a circuit breaker initially stays open. Each failed probe (a single trial attempt)

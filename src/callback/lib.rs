@@ -1,24 +1,23 @@
 //! Outbound callbacks over [`tcp`], [`grpc`], [`http`] and [`udp`], and to a [`broker`].
 //!
 //! This crate makes one delivery attempt and reports its outcome. It neither retries nor changes
-//! stored state. Each destination (protocol, host and port) has its own connections, concurrency
+//! stored state. Each origin (protocol, host and port) has its own connections, concurrency
 //! limit, wait queue and circuit breaker ([`limiter`]). Attempts and connections are charged to
 //! the node's [`Budgets`].
 //!
 //! ```text
-//!   dispatcher -- admit --> [destination: limit, queue, breaker] -- permit --> deliver
-//!       ^                      |    ^                                            |
-//!       +- admitted or failed -+    +------------ permit dropped ----------------+
+//!   dispatcher -- admit --> [origin: limit, queue, breaker] -- permit --> deliver
+//!       ^                      |    ^                                       |
+//!       +- admitted or failed -+    +---------- permit dropped -------------+
 //! ```
 //!
 //! Every connection goes through [`connect`], which checks resolved addresses against [`guard`].
 //! The service crate implements [`JobRunner`] for tasks whose target is a queue or a workflow.
-//! The cluster crate implements [`Relay`] for destinations that only other nodes can connect to.
+//! The cluster crate implements [`Relay`] for origins that only other nodes can connect to.
 
 mod address;
 pub mod broker;
 mod connect;
-mod destinations;
 mod dns;
 mod envelope;
 mod failures;
@@ -27,6 +26,7 @@ mod grpc;
 pub mod guard;
 mod http;
 mod limiter;
+mod origins;
 mod pool;
 mod ramp;
 pub mod relay;
@@ -66,8 +66,6 @@ use broker::BrokerTransport;
 use broker::client::Clients;
 use bytes::Bytes;
 use connect::{ConnectTimeout, Connector};
-use destinations::Destinations;
-pub use destinations::{CallbackCounts, Name as DestinationName, Permit};
 use dns::Resolver;
 use failures::SendError;
 pub use flags::CallbackSettings;
@@ -76,10 +74,13 @@ use futures::future::{BoxFuture, select_ok};
 use grpc::GrpcTransport;
 use guard::AddressGuard;
 use http::HttpTransport;
+use origins::Origins;
+pub use origins::{CallbackCounts, OriginName, Permit};
 use pool::Pool;
 use relay::router::Router;
 use relay::{ProbeTarget, Relay};
 use socket::{RECLAIM_INTERVAL, SocketLimiter};
+use tcp::TcpPool;
 pub use tester::DestinationTester;
 use tokio::sync::SetOnce;
 use trust::{TlsSessions, TrustStore};
@@ -89,7 +90,7 @@ use udp::UdpTransport;
 pub const USER_AGENT_TEXT: &str = concat!("boomerang/", env!("CARGO_PKG_VERSION"));
 /// Idle time before an HTTP/2 connection is pinged, and also the timeout of that ping.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// Interval between sweeps for unused destinations and connections, unless sockets are scarce. It
+/// Interval between sweeps for unused origins and connections, unless sockets are scarce. It
 /// is short because a client can name thousands of new hosts per second.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The memory of an attempt's futures, delivery and standard headers.
@@ -137,23 +138,18 @@ pub fn attempt_bytes(policy: &Policy, task_bytes: usize, wants_output: bool) -> 
 /// block.
 pub trait AdmissionListener: Send + Sync + 'static {
     /// The attempts were admitted. Until each of these permits is started ([`Permit::start`]) or
-    /// dropped, new attempts of the same client and shard to the same destination have to queue.
+    /// dropped, new attempts of the same client and shard to the same origin have to queue.
     fn on_admitted(&self, admitted: Vec<(WaitingAttempt, Permit)>);
-    /// The circuit breaker's probe found the destination still down. Each attempt fails with
-    /// `failure` without being sent, unless its task was edited to target another destination while
+    /// The circuit breaker's probe found the origin still down. Each attempt fails with
+    /// `failure` without being sent, unless its task was edited to target another origin while
     /// it waited.
-    fn on_destination_down(
-        &self,
-        attempts: Vec<WaitingAttempt>,
-        failure: &Failure,
-        destination: &DestinationName,
-    );
+    fn on_origin_down(&self, attempts: Vec<WaitingAttempt>, failure: &Failure, origin: &OriginName);
     /// The number of tasks that wait for a permit.
     fn waiting(&self) -> usize {
         usize::MAX / 2
     }
     /// False if the attempt's task no longer waits, so that it can be removed from its queue.
-    /// Called under the destination's lock.
+    /// Called under the origin's lock.
     fn is_waiting(&self, _attempt: &WaitingAttempt) -> bool {
         true
     }
@@ -197,7 +193,7 @@ pub struct Callbacks {
 
 struct CallbacksInner {
     settings: CallbackSettings,
-    destinations: Destinations,
+    origins: Origins,
     transports: Arc<Transports>,
     /// Unset on a single node.
     router: OnceLock<Arc<Router>>,
@@ -271,7 +267,7 @@ pub trait CallbackTransport: Send + Sync + 'static {
     }
 }
 
-type TcpPools = HashMap<Endpoint, Arc<tcp::Destination>>;
+type TcpPools = HashMap<Endpoint, Arc<TcpPool>>;
 
 struct SocketTransport {
     settings: CallbackSettings,
@@ -358,10 +354,10 @@ impl Callbacks {
         transports: Transports,
     ) -> Self {
         let socket_capacity = budgets.callback_connections.capacity();
-        let destinations = Destinations::new(settings, budgets.attempts.clone(), socket_capacity);
+        let origins = Origins::new(settings, budgets.attempts.clone(), socket_capacity);
         let inner = Arc::new(Opaque::new(CallbacksInner {
             settings,
-            destinations,
+            origins,
             transports: Arc::new(transports),
             router: OnceLock::new(),
             relay_budget: budgets.relayed_attempts.clone(),
@@ -384,7 +380,7 @@ impl Callbacks {
     /// queued. This handle keeps the listener alive, so the listener must hold only weak references
     /// to the handle's owner, or they would form a reference cycle.
     pub fn set_listener(&self, listener: Arc<dyn AdmissionListener>) {
-        self.inner.destinations.set_listener(listener);
+        self.inner.origins.set_listener(listener);
     }
 
     /// Sets the job runner. Must be called exactly once. Attempts that run as jobs wait until it is
@@ -405,16 +401,16 @@ impl Callbacks {
         assert!(inner.router.set(Arc::new(router)).is_ok(), "the relay must be set only once");
     }
 
-    /// Acquires a permit from the destination and the `attempts` budget. Returns `None` if the
+    /// Acquires a permit from the origin and the `attempts` budget. Returns `None` if the
     /// attempt was queued instead; [`AdmissionListener`] is notified when its wait ends.
     pub fn admit(&self, callback: &Callback, attempt: WaitingAttempt) -> Option<Permit> {
-        self.inner.destinations.admit(callback, attempt)
+        self.inner.origins.admit(callback, attempt)
     }
 
     /// Like [`Self::admit`], for an attempt that the [`JobRunner`] executes. Each client has a limit
     /// and a wait queue for each `name`.
     pub fn admit_to_queue(&self, name: &str, attempt: WaitingAttempt) -> Option<Permit> {
-        self.inner.destinations.admit_to_queue(name, attempt)
+        self.inner.origins.admit_to_queue(name, attempt)
     }
 
     /// The longest time that an attempt to `callback` can take, including connecting.
@@ -428,7 +424,7 @@ impl Callbacks {
     }
 
     pub fn counts(&self) -> CallbackCounts {
-        self.inner.destinations.counts()
+        self.inner.origins.counts()
     }
 
     /// Passes an attempt to the [`JobRunner`]. The outcome does not affect the circuit breaker.
@@ -465,10 +461,10 @@ impl Callbacks {
             .router
             .get()
             .filter(|_| !Fault::SkipRelay.is_on())
-            .and_then(|router| Some((router, permit.destination_of(callback)?)));
+            .and_then(|router| Some((router, permit.origin_of(callback)?)));
         let SendReport { outcome, pipelined, .. } = match routed {
-            Some((router, destination)) => {
-                router.send(destination, permit.group, permit.term, &attempt).await
+            Some((router, origin)) => {
+                router.send(origin, permit.group, permit.term, &attempt).await
             }
             None => inner.transports.send(&attempt).await,
         };
@@ -526,12 +522,12 @@ impl Transports {
 }
 
 impl CallbacksInner {
-    /// Evicts unused destinations, and closes connections that have reached the idle timeout. The
+    /// Evicts unused origins, and closes connections that have reached the idle timeout. The
     /// `crowded` namespaces lose all of their idle connections.
     fn close_idle(&self, crowded: &BTreeSet<NamespaceId>) {
         let idle_timeout = self.settings.idle_timeout;
-        self.destinations.remove_obsolete();
-        self.destinations.evict_idle(idle_timeout);
+        self.origins.remove_obsolete();
+        self.origins.evict_idle(idle_timeout);
         if let Transports::Sockets(sockets) = &*self.transports {
             sockets.close_idle(|namespace| {
                 if crowded.contains(&namespace) { Duration::ZERO } else { idle_timeout }
@@ -551,9 +547,9 @@ impl SocketTransport {
         let callback = &delivery.policy.callback;
         let result = match callback.protocol {
             Protocol::Tcp => {
-                let destination = self.tcp_destination(namespace, &callback.endpoint);
-                let result = destination.deliver(delivery, time_limit, lateness).await;
-                return (result, destination.is_pipelined());
+                let pool = self.tcp_pool(namespace, &callback.endpoint);
+                let result = pool.deliver(delivery, time_limit, lateness).await;
+                return (result, pool.is_pipelined());
             }
             // Boxed because these futures are large and would inflate the future of every TCP
             // attempt.
@@ -599,23 +595,19 @@ impl SocketTransport {
         result.map_err(|error| failures::connect_error(address, &*error))
     }
 
-    fn tcp_destination(
-        &self,
-        namespace: NamespaceId,
-        endpoint: &Endpoint,
-    ) -> Arc<tcp::Destination> {
+    fn tcp_pool(&self, namespace: NamespaceId, endpoint: &Endpoint) -> Arc<TcpPool> {
         let mut namespaces = self.tcp.lock();
-        let destinations = namespaces.entry(namespace).or_default();
-        if let Some(destination) = destinations.get(endpoint) {
-            return destination.clone();
+        let pools = namespaces.entry(namespace).or_default();
+        if let Some(pool) = pools.get(endpoint) {
+            return pool.clone();
         }
-        let destination = Arc::new(tcp::Destination::new(
+        let pool = Arc::new(TcpPool::new(
             endpoint.clone(),
             self.settings,
             self.connector.for_namespace(namespace),
         ));
-        destinations.insert(endpoint.clone(), destination.clone());
-        destination
+        pools.insert(endpoint.clone(), pool.clone());
+        pool
     }
 
     /// `idle_for` does not apply to HTTP connections, which are closed one at a time when a socket
@@ -624,11 +616,11 @@ impl SocketTransport {
         self.http.pool.close_expired();
         self.grpc.close_idle(idle_for);
         self.broker.close_idle(idle_for);
-        self.tcp.lock().retain(|namespace, destinations| {
-            destinations.retain(|_, destination| {
-                destination.close_idle(idle_for(*namespace)) || Arc::strong_count(destination) > 1
+        self.tcp.lock().retain(|namespace, pools| {
+            pools.retain(|_, pool| {
+                pool.close_idle(idle_for(*namespace)) || Arc::strong_count(pool) > 1
             });
-            !destinations.is_empty()
+            !pools.is_empty()
         });
     }
 }

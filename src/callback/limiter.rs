@@ -1,5 +1,5 @@
-//! Admission control for one destination: a concurrency limit, a wait queue and a circuit breaker.
-//! This is a pure state machine; [`crate::destinations`] supplies the lock, clock and timers.
+//! Admission control for one origin: a concurrency limit, a wait queue and a circuit breaker.
+//! This is a pure state machine; [`crate::origins`] supplies the lock, clock and timers.
 //!
 //! ```text
 //!            FAILURES_MAX consecutive failures                 next attempt after T
@@ -17,11 +17,11 @@
 //! - The breaker counts failures to reach the receiver, not error responses. While it is open,
 //!   nothing is sent. After a cool-down period, one attempt is sent as a probe. If the probe fails,
 //!   all queued attempts fail with the probe's error and the cool-down doubles. An unreachable
-//!   destination therefore costs only one connection per cool-down. Because queued attempts fail
+//!   origin therefore costs only one connection per cool-down. Because queued attempts fail
 //!   instead of waiting indefinitely, their tasks still use up attempts as their retry policies
 //!   specify.
 //! - Failures of attempts sent before the breaker last closed are ignored, so a long-hanging
-//!   attempt does not count against a destination that has recovered. A response always counts,
+//!   attempt does not count against an origin that has recovered. A response always counts,
 //!   because it proves that the receiver is up.
 
 use std::collections::hash_map::Entry;
@@ -39,7 +39,7 @@ use crate::WaitingAttempt;
 /// connections.
 pub const FAILURES_MAX: u32 = 5;
 
-pub struct DestinationLimiter {
+pub struct OriginLimiter {
     limit: usize,
     cool_downs: CoolDowns,
     /// Admitted attempts that have not finished.
@@ -56,7 +56,7 @@ pub struct DestinationLimiter {
     /// Attempts that were admitted from a queue but have not started.
     unstarted: HashMap<(ClientNumber, GroupId), usize>,
     /// Batches of attempts that failed without being sent, each with the error of the probe that
-    /// failed them. Drained by [`DestinationLimiter::take_failed`].
+    /// failed them. Drained by [`OriginLimiter::take_failed`].
     failed_batches: Vec<(Vec<WaitingAttempt>, Failure)>,
     breaker: Breaker,
     /// Incremented each time the breaker closes. Each [`Admission`] records it, so that failures of
@@ -81,7 +81,7 @@ enum Breaker {
     Probing { cool_down: Duration },
 }
 
-/// Permission to make one attempt. Must be returned through [`DestinationLimiter::finish`].
+/// Permission to make one attempt. Must be returned through [`OriginLimiter::finish`].
 #[derive(Debug, Clone, Copy)]
 pub struct Admission {
     /// The memory to charge for the attempt.
@@ -100,7 +100,7 @@ impl Admission {
     }
 }
 
-/// What an attempt revealed about the health of its destination.
+/// What an attempt revealed about the health of its origin.
 #[derive(Debug, Clone, Default)]
 pub enum HealthSignal {
     /// The attempt was never sent.
@@ -112,9 +112,9 @@ pub enum HealthSignal {
     Failed(Failure),
 }
 
-impl DestinationLimiter {
+impl OriginLimiter {
     pub fn new(limit: usize, cool_downs: CoolDowns) -> Self {
-        assert!(limit > 0, "the destination limit must be at least 1");
+        assert!(limit > 0, "the origin limit must be at least 1");
         Self {
             limit,
             cool_downs,
@@ -221,7 +221,7 @@ impl DestinationLimiter {
     }
 
     /// Records a finished attempt. This may unblock queued attempts or fail them, so call
-    /// [`DestinationLimiter::take_failed`] and [`DestinationLimiter::admit_next`] next.
+    /// [`OriginLimiter::take_failed`] and [`OriginLimiter::admit_next`] next.
     pub fn finish(&mut self, mut admission: Admission, signal: HealthSignal, now: Instant) {
         assert!(self.in_flight > 0, "an admission must be finished only once");
         self.in_flight -= 1;
@@ -328,7 +328,7 @@ mod tests {
     const COOL_DOWN_MAX: Duration = Duration::from_secs(30);
 
     /// Admission with unlimited memory.
-    impl DestinationLimiter {
+    impl OriginLimiter {
         pub fn admit(&mut self, attempt: WaitingAttempt, now: Instant) -> Option<Admission> {
             self.admit_or_queue(attempt, now, |_, _| Some(0))
         }
@@ -338,8 +338,8 @@ mod tests {
         }
     }
 
-    fn closed_limiter(limit: usize) -> DestinationLimiter {
-        DestinationLimiter::new(limit, CoolDowns { min: COOL_DOWN_MIN, max: COOL_DOWN_MAX })
+    fn closed_limiter(limit: usize) -> OriginLimiter {
+        OriginLimiter::new(limit, CoolDowns { min: COOL_DOWN_MIN, max: COOL_DOWN_MAX })
     }
 
     fn failed() -> HealthSignal {
@@ -351,7 +351,7 @@ mod tests {
     }
 
     /// Returns a limiter whose breaker has just opened, and the time at which it opened.
-    fn open_limiter(limit: usize) -> (DestinationLimiter, Instant) {
+    fn open_limiter(limit: usize) -> (OriginLimiter, Instant) {
         let mut limiter = closed_limiter(limit);
         let now = Instant::now();
         for n in 0..u64::from(FAILURES_MAX) {

@@ -285,13 +285,13 @@ pub struct IdleConnections(Mutex<IdleState>);
 
 #[derive(Default)]
 struct IdleState {
-    origins: HashMap<Key, Origin>,
+    origins: HashMap<Key, OriginPool>,
     /// One entry per connection, by namespace and [`IdleConnection::sequence`].
     by_age: BTreeMap<(NamespaceId, u64), Key>,
     next_sequence: u64,
 }
 
-struct Origin {
+struct OriginPool {
     /// Least recently used first.
     connections: VecDeque<IdleConnection>,
     /// Held while connecting. `None` if the origin's last connection was HTTP/1.1.
@@ -377,9 +377,9 @@ impl IdleConnections {
 }
 
 impl IdleState {
-    fn origin(&mut self, key: &Key) -> &mut Origin {
+    fn origin(&mut self, key: &Key) -> &mut OriginPool {
         let now = Instant::now();
-        let origin = self.origins.entry(key.clone()).or_insert_with(|| Origin {
+        let origin = self.origins.entry(key.clone()).or_insert_with(|| OriginPool {
             connections: VecDeque::new(),
             negotiation: Some(Arc::default()),
             last_used: now,

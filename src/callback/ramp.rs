@@ -1,12 +1,12 @@
-//! Limits how fast the concurrency of HTTP destinations grows, because each additional concurrent
+//! Limits how fast the concurrency of HTTP origins grows, because each additional concurrent
 //! attempt may cost a new connection and a TLS handshake.
 //!
-//! A destination's ramp limit starts at [`INITIAL_LIMIT`] and never falls. Attempts over the limit
-//! stay in the destination's wait queue, where they use no capacity of the client or the node. The
+//! An origin's ramp limit starts at [`INITIAL_LIMIT`] and never falls. Attempts over the limit
+//! stay in the origin's wait queue, where they use no capacity of the client or the node. The
 //! limit rises if any of these holds:
 //!
 //! - Each connection has more than [`ATTEMPTS_PER_CONNECTION`] attempts to carry.
-//! - The namespace has a token. Tokens run out only during a burst to many destinations, so at
+//! - The namespace has a token. Tokens run out only during a burst to many origins, so at
 //!   other times no attempt waits.
 //! - Attempts have waited for [`STALL_TIMEOUT`] without any response. The limit then doubles.
 
@@ -77,7 +77,7 @@ impl Ramp {
     }
 }
 
-/// Each token raises one destination's ramp limit by one.
+/// Each token raises one origin's ramp limit by one.
 #[derive(Default)]
 pub struct RampTokens(Mutex<BTreeMap<NamespaceId, TokenBucket<Instant>>>);
 

@@ -1,8 +1,8 @@
 //! TCP callbacks: framed envelopes on pooled connections.
 //!
 //! Receivers written for the original Boomerang protocol do not echo the request ID. A connection
-//! therefore starts with one request at a time, and a destination opens more connections as needed.
-//! Once a response echoes its request ID, the destination switches to pipelining: one connection
+//! therefore starts with one request at a time, and a pool opens more connections as needed.
+//! Once a response echoes its request ID, the pool switches to pipelining: one connection
 //! carries all requests, and responses may arrive in any order.
 //!
 //! A simple receiver may not accept another connection until its current one closes. Keeping an
@@ -60,7 +60,7 @@ const FRAMES_PER_WRITE: usize = 256;
 const UNPROVEN_IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// The connection pool for one receiver.
-pub struct Destination {
+pub struct TcpPool {
     endpoint: Endpoint,
     connector: NamespaceConnector,
     next_request_id: AtomicU64,
@@ -110,7 +110,7 @@ struct PipelinedConnection {
     reader: OnceLock<AbortOnDropHandle<()>>,
 }
 
-impl Destination {
+impl TcpPool {
     pub fn new(
         endpoint: Endpoint,
         settings: CallbackSettings,
@@ -220,13 +220,13 @@ impl Destination {
             idle.push((connection, Instant::now()));
             return;
         }
-        let destination = self.clone();
+        let pool = self.clone();
         if self.in_flight.load(Ordering::SeqCst) == 0 {
             idle.push((connection, Instant::now()));
             tokio::spawn(async move {
                 tokio::time::sleep(UNPROVEN_IDLE_TIMEOUT).await;
-                if !destination.serves_concurrently.load(Ordering::Relaxed) {
-                    let mut idle = destination.idle.lock();
+                if !pool.serves_concurrently.load(Ordering::Relaxed) {
+                    let mut idle = pool.idle.lock();
                     idle.retain(|(_, since)| since.elapsed() < UNPROVEN_IDLE_TIMEOUT);
                 }
             });
@@ -240,8 +240,8 @@ impl Destination {
             if timeout(UNPROVEN_IDLE_TIMEOUT, response_count.changed()).await.is_ok()
                 && connection.is_alive()
             {
-                destination.serves_concurrently.store(true, Ordering::Relaxed);
-                destination.idle.lock().push((connection, Instant::now()));
+                pool.serves_concurrently.store(true, Ordering::Relaxed);
+                pool.idle.lock().push((connection, Instant::now()));
             }
         });
     }

@@ -56,14 +56,14 @@ pub fn waiting_attempt(number: u64) -> WaitingAttempt {
     }
 }
 
-/// Returns a permit from an unlimited destination whose listener does nothing.
+/// Returns a permit from an unlimited origin whose listener does nothing.
 pub fn dummy_permit() -> Permit {
     struct NoopListener;
     impl AdmissionListener for NoopListener {
         fn on_admitted(&self, _: Vec<(WaitingAttempt, Permit)>) {}
-        fn on_destination_down(&self, _: Vec<WaitingAttempt>, _: &Failure, _: &DestinationName) {}
+        fn on_origin_down(&self, _: Vec<WaitingAttempt>, _: &Failure, _: &OriginName) {}
     }
-    static FIXTURE: std::sync::LazyLock<(tokio::runtime::Runtime, Destinations)> =
+    static FIXTURE: std::sync::LazyLock<(tokio::runtime::Runtime, Origins)> =
         std::sync::LazyLock::new(|| {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
@@ -74,18 +74,18 @@ pub fn dummy_permit() -> Permit {
                 total_in_flight_max: unbounded,
                 ..CallbackSettings::default()
             };
-            let destinations = Destinations::new(settings, Budgets::default().attempts, unbounded);
-            destinations.set_listener(Arc::new(NoopListener));
+            let origins = Origins::new(settings, Budgets::default().attempts, unbounded);
+            origins.set_listener(Arc::new(NoopListener));
             drop(_entered);
-            (runtime, destinations)
+            (runtime, origins)
         });
     let callback = Callback::new(Protocol::Udp, "h:1").unwrap();
-    FIXTURE.1.admit(&callback, waiting_attempt(0)).expect("the destination is unlimited")
+    FIXTURE.1.admit(&callback, waiting_attempt(0)).expect("the origin is unlimited")
 }
 
-/// The destination of [`dummy_permit`].
-pub fn dummy_destination() -> DestinationName {
-    DestinationName::new(&Callback::new(Protocol::Udp, "h:1").unwrap())
+/// The origin of [`dummy_permit`].
+pub fn dummy_origin() -> OriginName {
+    OriginName::new(&Callback::new(Protocol::Udp, "h:1").unwrap())
 }
 
 /// A listener that terminates TLS.

@@ -11,7 +11,7 @@ use boomerang_base::progress::Operations;
 pub struct DispatchActivity {
     /// Iterations of the timer driver.
     pub driver: Operations,
-    /// Batches that the dispatchers are processing. Each step of a batch counts as progress.
+    /// Batches that the dispatchers are processing. Each action of a batch counts as progress.
     pub batches: Operations,
     /// Number of due tasks that were passed to the dispatchers and not yet processed.
     pub(crate) backlog: AtomicUsize,

@@ -39,7 +39,7 @@ const SHIFT_MS_MAX: u64 = 3 * 3_600_000;
 pub(crate) async fn run(group: GroupId, deps: &DispatchDeps) -> Result<Infallible, StoreError> {
     let interval = deps.clock.as_virtual().map_or(POLL_INTERVAL, |_| VIRTUAL_POLL_INTERVAL);
     loop {
-        let progressed = match next_step(group, deps)? {
+        let progressed = match pending_review(group, deps)? {
             Some(review) => {
                 deps.proposer
                     .submit_and_wait(group, Proposal::Plain(Request::Review(Box::new(review))))
@@ -54,7 +54,7 @@ pub(crate) async fn run(group: GroupId, deps: &DispatchDeps) -> Result<Infallibl
     }
 }
 
-fn next_step(group: GroupId, deps: &DispatchDeps) -> Result<Option<Review>, StoreError> {
+fn pending_review(group: GroupId, deps: &DispatchDeps) -> Result<Option<Review>, StoreError> {
     let revision = deps.proposer.calendar().version()?.revision;
     if revision == 0 {
         return Ok(None);

@@ -9,15 +9,15 @@
 //! Outcomes that cannot be stored wait until the shard resumes. The end of the Raft term is
 //! detected by the `window` module, not by this one.
 //!
-//! If a task's destination has no capacity, its ID joins that destination's wait queue, and the
-//! task is looked up again when the destination admits it.
+//! If a task's origin has no capacity, its ID joins that origin's wait queue, and the task is
+//! looked up again when the origin admits it.
 //!
 //! A recurring task is not delivered right away if it has missed too many occurrences, or if its
 //! occurrences may overlap. The dispatcher first proposes a change that advances the task, and
 //! applying that change schedules the task again.
 //!
-//! The synchronous logic is in [`steps`](crate::steps). This module runs those steps and does the
-//! asynchronous work that they produce.
+//! The synchronous logic is in [`pipeline`](crate::pipeline). This module runs its actions and does
+//! the asynchronous work that they produce.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -42,12 +42,12 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::leader_state::{DispatchMessage, LedShard};
+use crate::pipeline::{
+    Dispatcher, DispatcherContext, DownOrigin, FollowUp, OutgoingAttempt, Transition,
+};
 use crate::propose::limiter::WorkKind;
 use crate::propose::planner::PlanInput;
 use crate::propose::{Proposal, ProposeError};
-use crate::steps::{
-    Dispatcher, DownDestination, OutgoingAttempt, StepContext, StepOutput, Transition,
-};
 use crate::{DispatchDeps, settle_replies};
 
 /// Minimum remaining leader lease required to dispatch a batch.
@@ -135,9 +135,9 @@ async fn dispatch(
             for (waiters, down) in dispatcher.accept(&mut messages) {
                 deps.deliveries.spawn(fail_unsent(waiters, down, group.id, term, deps.clone()));
             }
-            // The attempts that fail here belong to tasks without a callback. Attempts for a
-            // destination that is down are settled in batches by `fail_unsent`.
-            run_steps(&mut dispatcher, deps)
+            // The attempts that fail here belong to tasks without a callback. Attempts for an
+            // origin that is down are settled in batches by `fail_unsent`.
+            run_actions(&mut dispatcher, deps)
                 .map(|failed| spawn_settling(deps, group.id, term, failed))
         } else if Fault::LoseInFlight.is_on() {
             return;
@@ -177,7 +177,7 @@ async fn suspend_until_lease(
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         dispatcher.requeue_all(messages);
-        while dispatcher.step()?.is_some() {}
+        while dispatcher.run_next()?.is_some() {}
         tokio::select! {
             biased;
             _ = ticker.tick() => {
@@ -199,7 +199,7 @@ async fn suspend_until_lease(
 }
 
 fn dispatcher(group: GroupId, term: u64, deps: &DispatchDeps) -> Dispatcher {
-    let context = StepContext {
+    let context = DispatcherContext {
         leader_state: deps.leader_state.clone(),
         clock: deps.clock.clone(),
         store: deps.store.clone(),
@@ -209,9 +209,9 @@ fn dispatcher(group: GroupId, term: u64, deps: &DispatchDeps) -> Dispatcher {
     Dispatcher::new(group, term, context)
 }
 
-/// Runs all pending steps and spawns the work that they produce. Returns the attempts that failed
+/// Runs all pending actions and spawns the work that they produce. Returns the attempts that failed
 /// without being sent, which the caller must settle.
-fn run_steps(
+fn run_actions(
     dispatcher: &mut Dispatcher,
     deps: &Arc<DispatchDeps>,
 ) -> Result<Vec<CompletedAttempt>, StoreError> {
@@ -221,18 +221,18 @@ fn run_steps(
     // Shutdown must also wait for attempts that have started but are not spawned yet.
     let _tracked = deps.deliveries.token();
     let running = deps.leader_state.activity().batches.begin();
-    while let Some(output) = dispatcher.step()? {
+    while let Some(follow_up) = dispatcher.run_next()? {
         running.advance();
-        match output {
-            StepOutput::Nothing => {}
-            StepOutput::Deliver(outgoing) if outgoing.job.is_some() => {
+        match follow_up {
+            FollowUp::Nothing => {}
+            FollowUp::Deliver(outgoing) if outgoing.job.is_some() => {
                 let delivered = deliver(group, term, [outgoing], deps.clone());
                 deps.deliveries.spawn_on(delivered, &deps.work_runtime);
             }
-            StepOutput::Deliver(outgoing) if outgoing.step_namespace.is_some() => {
+            FollowUp::Deliver(outgoing) if outgoing.step_namespace.is_some() => {
                 deps.deliveries.spawn(deliver_step(group, term, outgoing, deps.clone()));
             }
-            StepOutput::Deliver(outgoing) => {
+            FollowUp::Deliver(outgoing) => {
                 let is_large = outgoing.delivery.payload.len() > BATCHED_PAYLOAD_BYTES_MAX;
                 batch.push(outgoing);
                 if is_large || batch.len() == DELIVERY_BATCH_MAX {
@@ -244,12 +244,12 @@ fn run_steps(
                     ));
                 }
             }
-            StepOutput::Failed(settle) => failed.push((settle, None)),
-            StepOutput::Park(namespace, request) => {
+            FollowUp::Failed(settle) => failed.push((settle, None)),
+            FollowUp::Park(namespace, request) => {
                 let parked = park(group, namespace, *request, deps.clone());
                 deps.deliveries.spawn_on(parked, &deps.work_runtime);
             }
-            StepOutput::AdvanceWithPlan(id, transition, mut plan_input) => {
+            FollowUp::AdvanceWithPlan(id, transition, mut plan_input) => {
                 if matches!(transition, Transition::Detach { .. }) {
                     plan_input.advance(deps.clock.now_ms());
                 }
@@ -257,13 +257,13 @@ fn run_steps(
                     advance_task(group, term, id, transition, Some(plan_input), deps.clone());
                 deps.deliveries.spawn_on(advance, &deps.work_runtime);
             }
-            StepOutput::Advance(id, transition @ Transition::Wake(_, namespace, kind)) => {
+            FollowUp::Advance(id, transition @ Transition::Wake(_, namespace, kind)) => {
                 let proposer = deps.proposer.clone();
                 let wake = Box::pin(advance_task(group, term, id, transition, None, deps.clone()));
                 deps.deliveries
                     .spawn(async move { proposer.limiter().run(namespace, kind, wake).await });
             }
-            StepOutput::Advance(id, transition) => {
+            FollowUp::Advance(id, transition) => {
                 deps.deliveries.spawn(advance_task(
                     group,
                     term,
@@ -343,15 +343,15 @@ async fn park(group: GroupId, namespace: NamespaceId, request: Park, deps: Arc<D
     }
 }
 
-/// Fails attempts without sending them, because their destination is down.
+/// Fails attempts without sending them, because their origin is down.
 ///
 /// Thousands may be waiting, and each costs the node as much as a delivery. They are therefore
-/// settled in small batches, one batch at a time across all shards and destinations. Each batch is
+/// settled in small batches, one batch at a time across all shards and origins. Each batch is
 /// followed by a pause that lasts as long as the batch took. The pauses also spread out the retries
 /// of these attempts.
 async fn fail_unsent(
     waiters: Vec<WaitingAttempt>,
-    down: Arc<DownDestination>,
+    down: Arc<DownOrigin>,
     group: GroupId,
     term: u64,
     deps: Arc<DispatchDeps>,
@@ -366,7 +366,7 @@ async fn fail_unsent(
         }
         let started = Instant::now();
         dispatcher.fail_unsent(waiters, down.clone());
-        let failed = match run_steps(&mut dispatcher, &deps) {
+        let failed = match run_actions(&mut dispatcher, &deps) {
             Ok(failed) => failed,
             Err(error) => return deps.groups.fail(&error),
         };

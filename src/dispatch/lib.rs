@@ -22,7 +22,8 @@
 //! which attempts are in flight, so no attempt is sent twice in one term.
 //!
 //! To *settle* an attempt is to replicate its outcome. While a request that changes a task is being
-//! replicated, the task is on hold and is not dispatched.
+//! replicated, the task is on hold and is not dispatched. `pipeline/waiting.rs` has a diagram of a
+//! task's states, with every reason for which it can wait.
 //!
 //! A panic in any of this crate's background tasks or threads stops the node
 //! ([`PanicGuard`](boomerang_raft::groups::PanicGuard)), because the node would otherwise remain
@@ -46,13 +47,12 @@ pub mod leader_transfer;
 pub mod limits;
 pub mod notifications;
 pub mod occurrences;
+mod pipeline;
 pub mod propose;
-mod resolve;
 mod retention;
 mod row_cache;
 mod settle_replies;
 mod spans;
-mod steps;
 pub mod suspensions;
 #[cfg(test)]
 mod tests;

@@ -8,8 +8,8 @@ use boomerang_shard::{Reply, Request};
 use boomerang_store::Store;
 use bytes::Bytes;
 
+use crate::pipeline::AttemptEvents;
 use crate::propose::{Proposal, ProposeError, Proposer};
-use crate::steps::AttemptEvents;
 
 /// Proposes the notification, and reports the attempt's outcome to the metrics and the event stream
 /// unless it was settled before. Succeeds only if `group` owns the waiter's slot.

@@ -126,7 +126,7 @@ pub(crate) fn probe_index_start(
     }))
 }
 
-/// The due time of the first task at or after `from_ms` that is not parked, or [`InstantMs::MAX`].
+/// The due time of the first task at or after `from_ms` that has a timer, or [`InstantMs::MAX`].
 fn first_unparked_ms(
     group: GroupId,
     store: &Store,

@@ -1,4 +1,4 @@
-//! Caches the rows of due tasks that wait for capacity at their destination, so that the dispatcher
+//! Caches the rows of due tasks that wait for capacity at their origin, so that the dispatcher
 //! need not read them again when they get a permit.
 //!
 //! Before the dispatcher reads a batch of tasks, it marks them as *watched*. A row is cached only

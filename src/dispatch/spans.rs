@@ -1,13 +1,13 @@
 //! The spans of task attempts, workflow steps and workflow runs.
 
 use boomerang_base::trace::{Position, Sampler, Span, SpanKey, SpanKind, TraceContext, Tracer};
-use boomerang_callback::DestinationName;
+use boomerang_callback::OriginName;
 use boomerang_core::{BrokerUrl, Fence, Headers, InstantMs, NamespaceId, Outcome, TaskId};
 use boomerang_schema::rows::{CursorRow, TaskKind};
 use boomerang_shard::workflows::RunUpdate;
 use boomerang_workflow::StepState;
 
-use crate::steps::ReadyTask;
+use crate::pipeline::ReadyTask;
 
 /// The spans of a sampled attempt. Both are recorded when the attempt ends, so that a leader that
 /// repeats an unfinished attempt records no duplicates.
@@ -68,7 +68,7 @@ impl AttemptSpans {
                 .with_text("messaging.destination.name", url.topic)
         } else {
             let span = Span::new(position, key, name, SpanKind::Client, now_us);
-            with_server(span, DestinationName::new(callback).address())
+            with_server(span, OriginName::new(callback).address())
         };
         let attempt = attempt.with_text("boomerang.fencing_token", fence);
         let namespace = task.owner.namespace;

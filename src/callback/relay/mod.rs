@@ -1,5 +1,5 @@
 //! Sends attempts through another node (the relay node) if only this node cannot connect to their
-//! destination.
+//! origin.
 //!
 //! ```text
 //!   leader                                              relay node
@@ -78,7 +78,7 @@ pub trait Relay: Send + Sync + 'static {
     /// Calls [`Callbacks::send_for_peer`] on `node`, with a deadline [`START_TIMEOUT`] from now.
     fn send<'a>(&'a self, node: u64, attempt: &'a Attempt) -> BoxFuture<'a, RelayResult>;
 
-    /// Reports that one destination has started or stopped being relayed. Must not block.
+    /// Reports that one origin has started or stopped being relayed. Must not block.
     fn on_route_changed(&self, namespace: NamespaceId, is_relayed: bool);
 }
 

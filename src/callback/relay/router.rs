@@ -1,4 +1,4 @@
-//! Decides whether a destination's attempts are sent directly or through a relay node.
+//! Decides whether an origin's attempts are sent directly or through a relay node.
 //!
 //! ```text
 //!              cannot connect                         a peer can connect
@@ -9,13 +9,13 @@
 //! ```
 //!
 //! A search asks a few peers to open a connection without sending an attempt. A peer that hangs
-//! therefore costs no task an attempt. Each destination has one search at a time, and a failed
+//! therefore costs no task an attempt. Each origin has one search at a time, and a failed
 //! search is not repeated for [`SEARCH_BACKOFF`], so a receiver that is down for every node gets
 //! little extra traffic.
 //!
 //! If packets are dropped silently, attempts on pooled connections time out without ever failing to
-//! connect. Each destination in use therefore has a monitor, a Tokio task that makes a connection
-//! probe when the destination stops responding. The monitor also probes a relayed destination, to
+//! connect. Each origin in use therefore has a monitor, a Tokio task that makes a connection
+//! probe when the origin stops responding. The monitor also probes a relayed origin, to
 //! find out when this node can connect again.
 
 use std::sync::Arc;
@@ -31,11 +31,11 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{PROBE_BYTES, ProbeTarget, Relay, RelayResult, Role, START_TIMEOUT};
-use crate::destinations::Destination;
 use crate::failures::{self, SendError};
+use crate::origins::Origin;
 use crate::{Attempt, CallbackSettings, SendReport, Transports};
 
-/// The monitor probes a destination that has attempts in flight but sent no response for this long.
+/// The monitor probes an origin that has attempts in flight but sent no response for this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum pause between two of the monitor's probes. Together with [`SILENCE_TIMEOUT`] and the
 /// connect timeout, it is less than the default response timeout. The retry of an attempt that was
@@ -51,13 +51,13 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 const BUSY_DELAY: Duration = Duration::from_millis(200);
 /// Time allowed for a relay node's response to arrive, beyond the relay node's own timeouts.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
-/// In-flight limit of a relayed destination. Its other attempts stay in the wait queue, where they
+/// In-flight limit of a relayed origin. Its other attempts stay in the wait queue, where they
 /// cannot time out, instead of waiting for the budget.
 const RELAYED_IN_FLIGHT_MAX: usize = 256;
-/// Limits the log messages of all destinations together.
+/// Limits the log messages of all origins together.
 const LOG_RATE: Rate = Rate::new(10, Duration::from_secs(10));
 
-/// How one destination is reached.
+/// How one origin is reached.
 #[derive(Default)]
 pub(crate) struct Route {
     state: Mutex<RouteState>,
@@ -71,7 +71,7 @@ pub(crate) struct Route {
 struct RouteState {
     /// The node that gets the attempts.
     relay: Option<u64>,
-    /// The last relay node that got a response from the receiver. Only then does the destination
+    /// The last relay node that got a response from the receiver. Only then does the origin
     /// count as relayed in logs and metrics. It stays set while a replacement relay node is
     /// searched for.
     reported: Option<u64>,
@@ -98,7 +98,7 @@ impl RouteState {
 }
 
 impl Route {
-    /// The destination's in-flight limit, given its limit for direct delivery.
+    /// The origin's in-flight limit, given its limit for direct delivery.
     pub fn in_flight_max(&self, direct_max: usize) -> usize {
         if !self.is_reported.load(Ordering::Relaxed) {
             return direct_max;
@@ -178,13 +178,13 @@ impl Router {
     /// Sends an attempt of the shard `group`, which this node leads in `term`.
     pub async fn send(
         self: &Arc<Self>,
-        destination: &Arc<Destination>,
+        origin: &Arc<Origin>,
         group: GroupId,
         term: u64,
         attempt: &Attempt,
     ) -> SendReport {
         let mut direct_report = None;
-        if let Some(direct) = self.start_direct(destination, &attempt.delivery.policy) {
+        if let Some(direct) = self.start_direct(origin, &attempt.delivery.policy) {
             let report = self.transports.send(attempt).await;
             direct.finish(&report);
             if !report.not_connected {
@@ -193,30 +193,30 @@ impl Router {
             direct_report = Some(report);
         }
         // Boxed so that this large future does not inflate the future of every attempt.
-        Box::pin(self.send_relayed(destination, group, term, attempt, direct_report)).await
+        Box::pin(self.send_relayed(origin, group, term, attempt, direct_report)).await
     }
 
     /// Returns `None` if the attempt must go through a relay node.
     fn start_direct<'a>(
         self: &Arc<Self>,
-        destination: &'a Arc<Destination>,
+        origin: &'a Arc<Origin>,
         policy: &Arc<Policy>,
     ) -> Option<DirectAttempt<'a>> {
-        let route = &destination.route;
+        let route = &origin.route;
         let mut state = route.state.lock();
         if state.is_relayed() {
             state.relay_used_at = Some(Instant::now());
             return None;
         }
         state.direct_in_flight += 1;
-        self.ensure_monitored(&mut state, destination, policy);
+        self.ensure_monitored(&mut state, origin, policy);
         Some(DirectAttempt { route, responded: false, timed_out: false })
     }
 
     /// `direct_report` is set if this node has already failed to connect for this attempt.
     async fn send_relayed(
         self: &Arc<Self>,
-        destination: &Arc<Destination>,
+        origin: &Arc<Origin>,
         group: GroupId,
         term: u64,
         attempt: &Attempt,
@@ -224,15 +224,14 @@ impl Router {
     ) -> SendReport {
         let report = |outcome| SendReport { outcome, not_connected: false, pipelined: false };
         let failed = |class: FailureClass, reason: &str| {
-            report(Outcome::Failed(Failure::new(class, format!("{destination}: {reason}"))))
+            report(Outcome::Failed(Failure::new(class, format!("{origin}: {reason}"))))
         };
         // `CircuitOpen` does not count against the receiver's circuit breaker.
         let busy = || failed(FailureClass::CircuitOpen, "not sent: the relay node is busy");
         let no_lease = || failed(FailureClass::CircuitOpen, "not sent: the leader lost its lease");
         let policy = &attempt.delivery.policy;
         let deadline = Instant::now() + WAIT_MAX;
-        while let Ok(Some(node)) = timeout_at(deadline, self.find_relay(destination, policy)).await
-        {
+        while let Ok(Some(node)) = timeout_at(deadline, self.find_relay(origin, policy)).await {
             let reserve =
                 Role::Leader.reserve(&self.budget, attempt.namespace, attempt.bytes(), deadline);
             let Some(reservation) = reserve.await else { return busy() };
@@ -248,17 +247,17 @@ impl Router {
                 RelayResult::Finished(outcome) => {
                     attempt.lateness.record_earlier(sent_at.elapsed());
                     if is_response(&outcome) {
-                        self.report_relayed(destination, node);
+                        self.report_relayed(origin, node);
                     }
                     return report(outcome);
                 }
                 RelayResult::Unknown(reason) => {
                     // The relay node may be stalled, although it still reports its status.
-                    destination.route.drop_relay(node);
+                    origin.route.drop_relay(node);
                     let reason = format!("no response from relay node {node}: {reason}");
                     return failed(FailureClass::Broken, &reason);
                 }
-                RelayResult::Unavailable => destination.route.drop_relay(node),
+                RelayResult::Unavailable => origin.route.drop_relay(node),
                 RelayResult::Busy => sleep(BUSY_DELAY).await,
             }
         }
@@ -275,13 +274,13 @@ impl Router {
         START_TIMEOUT + self.settings.connect_timeout + RESPONSE_MARGIN
     }
 
-    /// Returns the destination's relay node, and searches for one if necessary.
+    /// Returns the origin's relay node, and searches for one if necessary.
     async fn find_relay(
         self: &Arc<Self>,
-        destination: &Arc<Destination>,
+        origin: &Arc<Origin>,
         policy: &Arc<Policy>,
     ) -> Option<u64> {
-        let route = &destination.route;
+        let route = &origin.route;
         let _search = route.search.lock().await;
         let failed_relays = {
             let state = route.state.lock();
@@ -294,36 +293,31 @@ impl Router {
         let mut candidates = self.relay.candidates();
         candidates.retain(|node| !failed_relays.contains(node));
         candidates.truncate(CANDIDATES_MAX.saturating_sub(failed_relays.len()));
-        let found = self.probe_peers(destination, policy, candidates).await;
+        let found = self.probe_peers(origin, policy, candidates).await;
         let mut state = route.state.lock();
         if found.is_some() {
             state.relay = found;
             state.relay_used_at = Some(Instant::now());
-            self.ensure_monitored(&mut state, destination, policy);
+            self.ensure_monitored(&mut state, origin, policy);
         } else {
             state.search_failed_at = Some(Instant::now());
-            self.stop_relaying(&mut state, destination, "no other node can connect");
+            self.stop_relaying(&mut state, origin, "no other node can connect");
         }
         found
     }
 
-    async fn reserve_probe(&self, destination: &Destination) -> Option<Permit> {
+    async fn reserve_probe(&self, origin: &Origin) -> Option<Permit> {
         let deadline = Instant::now() + WAIT_MAX;
-        Role::Leader.reserve(&self.budget, destination.namespace, PROBE_BYTES, deadline).await
+        Role::Leader.reserve(&self.budget, origin.namespace, PROBE_BYTES, deadline).await
     }
 
-    /// Returns the first of `nodes` that connects to the destination.
-    async fn probe_peers(
-        &self,
-        destination: &Destination,
-        policy: &Policy,
-        nodes: Vec<u64>,
-    ) -> Option<u64> {
+    /// Returns the first of `nodes` that connects to the origin.
+    async fn probe_peers(&self, origin: &Origin, policy: &Policy, nodes: Vec<u64>) -> Option<u64> {
         let target = ProbeTarget::new(&policy.callback);
-        let _reservation = self.reserve_probe(destination).await?;
+        let _reservation = self.reserve_probe(origin).await?;
         let mut probes = FuturesUnordered::new();
         for node in nodes {
-            let probe = self.relay.probe(node, destination.namespace, &target);
+            let probe = self.relay.probe(node, origin.namespace, &target);
             let probe = timeout(self.relay_timeout(), probe);
             probes.push(async move { probe.await.unwrap_or(false).then_some(node) });
         }
@@ -336,20 +330,20 @@ impl Router {
     }
 
     /// Records that the receiver responded to an attempt that `node` relayed.
-    fn report_relayed(&self, destination: &Destination, node: u64) {
-        let mut state = destination.route.state.lock();
+    fn report_relayed(&self, origin: &Origin, node: u64) {
+        let mut state = origin.route.state.lock();
         if state.relay != Some(node) || state.reported == Some(node) {
             return;
         }
         state.failed_relays.clear();
         if state.reported.replace(node).is_none() {
-            destination.route.is_reported.store(true, Ordering::Relaxed);
-            self.relay.on_route_changed(destination.namespace, true);
+            origin.route.is_reported.store(true, Ordering::Relaxed);
+            self.relay.on_route_changed(origin.namespace, true);
         }
         if self.may_log() {
             tracing::warn!(
-                namespace_number = destination.namespace.0,
-                origin = %destination,
+                namespace_number = origin.namespace.0,
+                %origin,
                 error = state.connect_error.as_str(),
                 relay_node = node,
                 "cannot connect to origin, relaying through another node"
@@ -357,17 +351,17 @@ impl Router {
         }
     }
 
-    fn stop_relaying(&self, state: &mut RouteState, destination: &Destination, reason: &str) {
+    fn stop_relaying(&self, state: &mut RouteState, origin: &Origin, reason: &str) {
         state.relay = None;
         state.failed_relays.clear();
         if state.reported.take().is_none() {
             return;
         }
-        destination.route.is_reported.store(false, Ordering::Relaxed);
-        self.relay.on_route_changed(destination.namespace, false);
+        origin.route.is_reported.store(false, Ordering::Relaxed);
+        self.relay.on_route_changed(origin.namespace, false);
         if self.may_log() {
-            let namespace_number = destination.namespace.0;
-            tracing::info!(namespace_number, origin = %destination, reason, "stopped relaying");
+            let namespace_number = origin.namespace.0;
+            tracing::info!(namespace_number, %origin, reason, "stopped relaying");
         }
     }
 
@@ -375,42 +369,42 @@ impl Router {
         self.log_limiter.lock().try_take(LOG_RATE, Instant::now())
     }
 
-    /// `policy` is that of any task with this destination.
+    /// `policy` is that of any task with this origin.
     fn ensure_monitored(
         self: &Arc<Self>,
         state: &mut RouteState,
-        destination: &Arc<Destination>,
+        origin: &Arc<Origin>,
         policy: &Arc<Policy>,
     ) {
         if !state.is_monitored {
             state.is_monitored = true;
-            tokio::spawn(self.clone().monitor(destination.clone(), policy.clone()));
+            tokio::spawn(self.clone().monitor(origin.clone(), policy.clone()));
         }
     }
 
-    /// Runs until the destination is neither relayed nor in use.
-    async fn monitor(self: Arc<Self>, destination: Arc<Destination>, policy: Arc<Policy>) {
+    /// Runs until the origin is neither relayed nor in use.
+    async fn monitor(self: Arc<Self>, origin: Arc<Origin>, policy: Arc<Policy>) {
         let mut pause = SILENCE_TIMEOUT;
         loop {
             sleep(pause).await;
-            pause = match self.check_activity(&destination) {
+            pause = match self.check_activity(&origin) {
                 Activity::Unused => return,
                 Activity::Responding => SILENCE_TIMEOUT,
                 Activity::Silent if self.relay.candidates().is_empty() => SILENCE_TIMEOUT,
                 Activity::Silent | Activity::Relayed => {
                     // Boxed because most monitors never probe.
-                    Box::pin(self.probe_directly(&destination, &policy)).await;
+                    Box::pin(self.probe_directly(&origin, &policy)).await;
                     PROBE_INTERVAL
                 }
             };
         }
     }
 
-    fn check_activity(&self, destination: &Destination) -> Activity {
-        let mut state = destination.route.state.lock();
+    fn check_activity(&self, origin: &Origin) -> Activity {
+        let mut state = origin.route.state.lock();
         let idle_timeout = self.settings.idle_timeout;
         if state.relay_used_at.take_if(|at| at.elapsed() >= idle_timeout).is_some() {
-            self.stop_relaying(&mut state, destination, "no recent attempts");
+            self.stop_relaying(&mut state, origin, "no recent attempts");
         }
         let responded = std::mem::take(&mut state.responded);
         let timed_out = std::mem::take(&mut state.timed_out);
@@ -428,14 +422,10 @@ impl Router {
 
     /// Returns to direct delivery if this node can connect, and otherwise searches for a relay
     /// node.
-    async fn probe_directly(
-        self: &Arc<Self>,
-        destination: &Arc<Destination>,
-        policy: &Arc<Policy>,
-    ) {
-        let Some(reservation) = self.reserve_probe(destination).await else { return };
+    async fn probe_directly(self: &Arc<Self>, origin: &Arc<Origin>, policy: &Arc<Policy>) {
+        let Some(reservation) = self.reserve_probe(origin).await else { return };
         let target = ProbeTarget::new(&policy.callback);
-        let result = self.transports.probe(destination.namespace, &target).await;
+        let result = self.transports.probe(origin.namespace, &target).await;
         drop(reservation);
         let reason = match result {
             Ok(()) => "this node can connect again",
@@ -446,12 +436,12 @@ impl Router {
             // No socket was available, so the probe proves nothing.
             Err(SendError::Other(_)) => return,
             Err(SendError::NotConnected(failure)) => {
-                destination.route.set_connect_error(&failure);
-                let _ = timeout(WAIT_MAX, self.find_relay(destination, policy)).await;
+                origin.route.set_connect_error(&failure);
+                let _ = timeout(WAIT_MAX, self.find_relay(origin, policy)).await;
                 return;
             }
         };
-        self.stop_relaying(&mut destination.route.state.lock(), destination, reason);
+        self.stop_relaying(&mut origin.route.state.lock(), origin, reason);
     }
 }
 

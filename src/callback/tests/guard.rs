@@ -93,7 +93,7 @@ async fn loopback_is_blocked_for_every_protocol_and_notation() {
 }
 
 /// If blocked attempts opened the circuit breaker, one client could stop other clients' callbacks
-/// to the same destination.
+/// to the same origin.
 #[tokio::test]
 async fn blocked_attempts_do_not_open_breaker() {
     let callbacks = public_only_callbacks();

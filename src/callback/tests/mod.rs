@@ -170,7 +170,7 @@ async fn silent_server() -> SocketAddr {
 #[derive(Debug)]
 enum Notification {
     Admitted(Vec<(WaitingAttempt, Permit)>),
-    DestinationDown(Vec<WaitingAttempt>, Failure),
+    OriginDown(Vec<WaitingAttempt>, Failure),
 }
 
 struct ChannelListener(mpsc::UnboundedSender<Notification>);
@@ -180,13 +180,8 @@ impl AdmissionListener for ChannelListener {
         let _ = self.0.send(Notification::Admitted(admitted));
     }
 
-    fn on_destination_down(
-        &self,
-        attempts: Vec<WaitingAttempt>,
-        failure: &Failure,
-        _: &DestinationName,
-    ) {
-        let _ = self.0.send(Notification::DestinationDown(attempts, failure.clone()));
+    fn on_origin_down(&self, attempts: Vec<WaitingAttempt>, failure: &Failure, _: &OriginName) {
+        let _ = self.0.send(Notification::OriginDown(attempts, failure.clone()));
     }
 }
 

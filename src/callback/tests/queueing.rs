@@ -1,5 +1,5 @@
 //! Tests of limits, wait queues and circuit breakers: a randomized simulation of
-//! [`DestinationLimiter`] on a virtual clock, and tests of the whole crate with real receivers.
+//! [`OriginLimiter`] on a virtual clock, and tests of the whole crate with real receivers.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, timeout};
 
 use super::*;
-use crate::limiter::{Admission, CoolDowns, DestinationLimiter, HealthSignal};
+use crate::limiter::{Admission, CoolDowns, HealthSignal, OriginLimiter};
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -18,11 +18,11 @@ fn failed(class: FailureClass) -> Result<(), Failure> {
     Err(Failure::new(class, "somewhere: it failed"))
 }
 
-/// Drives a limiter against a destination that randomly fails and recovers, and tracks the expected
+/// Drives a limiter against an origin that randomly fails and recovers, and tracks the expected
 /// state.
 struct Simulation {
     rng: StdRng,
-    limiter: DestinationLimiter,
+    limiter: OriginLimiter,
     limit: usize,
     now: Instant,
     /// Attempts in flight, keyed by completion time.
@@ -35,7 +35,7 @@ struct Simulation {
     notified: HashSet<u128>,
     /// When the limiter has asked to be polled next.
     timer: Option<Instant>,
-    destination_is_up: bool,
+    origin_is_up: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -90,13 +90,13 @@ impl Simulation {
         let (_, admission) = self.in_flight.pop_first().unwrap();
         let signal = match self.rng.random_range(0..10) {
             0 => HealthSignal::NotSent,
-            _ if self.destination_is_up => HealthSignal::Responded,
+            _ if self.origin_is_up => HealthSignal::Responded,
             _ => HealthSignal::Failed(Failure::new(FailureClass::Refused, "")),
         };
         self.limiter.finish(admission, signal, self.now);
     }
 
-    /// Mirrors what `Destination` does after each change to its limiter.
+    /// Mirrors what `Origin` does after each change to its limiter.
     fn drain_queue(&mut self) {
         for (attempts, _) in self.limiter.take_failed() {
             for waiting in attempts {
@@ -137,7 +137,7 @@ fn random_events_never_lose_reorder_or_duplicate_attempts() {
         let mut rng = seed.rng();
         let limit = rng.random_range(1..20);
         let cool_downs = CoolDowns { min: 50 * MS, max: 400 * MS };
-        let limiter = DestinationLimiter::new(limit, cool_downs);
+        let limiter = OriginLimiter::new(limit, cool_downs);
         let now = Instant::now();
         let in_flight = BTreeMap::new();
         let wait_queue = VecDeque::new();
@@ -153,7 +153,7 @@ fn random_events_never_lose_reorder_or_duplicate_attempts() {
             unstarted,
             notified,
             timer: None,
-            destination_is_up: true,
+            origin_is_up: true,
         };
         let attempt_count = 400;
         let mut arrivals: VecDeque<(Instant, u64)> = VecDeque::new();
@@ -179,7 +179,7 @@ fn random_events_never_lose_reorder_or_duplicate_attempts() {
             next.retain(|next| next.0 == now);
             sim.now = now.max(sim.now);
             if sim.rng.random_ratio(1, 40) {
-                sim.destination_is_up = !sim.destination_is_up;
+                sim.origin_is_up = !sim.origin_is_up;
             }
             match next[sim.rng.random_range(0..next.len())].1 {
                 Event::Arrival => sim.arrive(arrivals.pop_front().unwrap().1),
@@ -224,12 +224,7 @@ impl AdmissionListener for DroppingListener {
         }
     }
 
-    fn on_destination_down(
-        &self,
-        attempts: Vec<WaitingAttempt>,
-        failure: &Failure,
-        _: &DestinationName,
-    ) {
+    fn on_origin_down(&self, attempts: Vec<WaitingAttempt>, failure: &Failure, _: &OriginName) {
         assert_eq!(failure.class, FailureClass::CircuitOpen);
         for waiting in attempts {
             let _ = self.sender.send((waiting, None));
@@ -252,12 +247,12 @@ async fn concurrent_admission_loses_no_attempts() {
     let (sender, mut receiver) = mpsc::unbounded_channel();
     callbacks.set_listener(Arc::new(DroppingListener { sender: sender.clone() }));
     let target = callback("tcp://h:1");
-    let destination_is_up = Arc::new(AtomicBool::new(true));
+    let origin_is_up = Arc::new(AtomicBool::new(true));
     let in_flight = Arc::new(AtomicUsize::new(0));
     let seed = seed::one();
     let mut parent_rng = seed.rng();
     let mut spawn_attempt = move |target: Callback, mut permit: Permit| {
-        let destination_is_up = destination_is_up.clone();
+        let origin_is_up = origin_is_up.clone();
         let in_flight = in_flight.clone();
         let mut rng = parent_rng.fork();
         tokio::spawn(async move {
@@ -272,10 +267,10 @@ async fn concurrent_admission_loses_no_attempts() {
                 tokio::task::yield_now().await;
             }
             if rng.random_ratio(1, 30) {
-                destination_is_up.fetch_xor(true, Ordering::Relaxed);
+                origin_is_up.fetch_xor(true, Ordering::Relaxed);
             }
             if rng.random_ratio(9, 10) {
-                let result = if destination_is_up.load(Ordering::Relaxed) {
+                let result = if origin_is_up.load(Ordering::Relaxed) {
                     Ok(())
                 } else {
                     failed(FailureClass::Timeout)
@@ -345,7 +340,7 @@ async fn dropping_permits_in_listener_does_not_recurse() {
         fn on_admitted(&self, admitted: Vec<(WaitingAttempt, Permit)>) {
             let _ = self.0.send(admitted.len());
         }
-        fn on_destination_down(&self, _: Vec<WaitingAttempt>, _: &Failure, _: &DestinationName) {}
+        fn on_origin_down(&self, _: Vec<WaitingAttempt>, _: &Failure, _: &OriginName) {}
     }
     let callbacks = loopback_callbacks(CallbackSettings { in_flight_max: 1, ..settings() });
     let (sender, mut batch_sizes) = mpsc::unbounded_channel();
@@ -357,7 +352,7 @@ async fn dropping_permits_in_listener_does_not_recurse() {
     }
     assert_eq!(
         callbacks.counts(),
-        CallbackCounts { waiting: 100_000, breakers_open: 0, destinations: 1 }
+        CallbackCounts { waiting: 100_000, breakers_open: 0, origins: 1 }
     );
     drop(first);
     let mut admitted_count = 0;
@@ -368,7 +363,7 @@ async fn dropping_permits_in_listener_does_not_recurse() {
 }
 
 #[tokio::test]
-async fn down_destination_is_probed_once_per_cool_down_and_recovers() {
+async fn down_origin_is_probed_once_per_cool_down_and_recovers() {
     let settings =
         CallbackSettings { cool_down_min: 200 * MS, cool_down_max: 400 * MS, ..settings() };
     let callbacks = loopback_callbacks(settings);
@@ -388,9 +383,8 @@ async fn down_destination_is_probed_once_per_cool_down_and_recovers() {
         callbacks.deliver(permit, delivery(target.clone(), 0)).await,
         Outcome::Failed(_)
     ));
-    let Notification::DestinationDown(attempts, failure) = notifications.recv().await.unwrap()
-    else {
-        panic!("expected a destination-down notification")
+    let Notification::OriginDown(attempts, failure) = notifications.recv().await.unwrap() else {
+        panic!("expected an origin-down notification")
     };
     assert_eq!(attempts, [waiting_attempt(1), waiting_attempt(2), waiting_attempt(3)]);
     assert_eq!(failure.class, FailureClass::CircuitOpen);
@@ -407,8 +401,8 @@ async fn down_destination_is_probed_once_per_cool_down_and_recovers() {
     tokio::spawn(async move { listener.accept().await.map(drop) });
     let result = callbacks.deliver(permit, delivery(target.clone(), 4)).await;
     assert!(matches!(result, Outcome::Failed(failure) if failure.class == FailureClass::Broken));
-    let Notification::DestinationDown(attempts, _) = notifications.recv().await.unwrap() else {
-        panic!("expected a destination-down notification")
+    let Notification::OriginDown(attempts, _) = notifications.recv().await.unwrap() else {
+        panic!("expected an origin-down notification")
     };
     assert_eq!(attempts, [waiting_attempt(5), waiting_attempt(6)]);
 
@@ -451,19 +445,19 @@ async fn only_transport_failures_open_breaker() {
     ] {
         let target = callback(&format!("tcp://{class:?}:1"));
         for _ in 0..20 {
-            let Some(mut permit) = callbacks.inner.destinations.admit(&target, waiting_attempt(0))
+            let Some(mut permit) = callbacks.inner.origins.admit(&target, waiting_attempt(0))
             else {
                 break;
             };
             permit.record_result(&target, &failed(class), false);
         }
-        let is_open = callbacks.inner.destinations.admit(&target, waiting_attempt(0)).is_none();
+        let is_open = callbacks.inner.origins.admit(&target, waiting_attempt(0)).is_none();
         assert_eq!(is_open, should_open, "{class}");
     }
 }
 
 #[tokio::test]
-async fn destinations_are_keyed_by_protocol_host_and_port() {
+async fn origins_are_keyed_by_protocol_host_and_port() {
     let callbacks = loopback_callbacks(CallbackSettings { in_flight_max: 1, ..settings() });
     let _notifications = listen(&callbacks);
     let options =
@@ -490,7 +484,7 @@ async fn destinations_are_keyed_by_protocol_host_and_port() {
             "{equivalent_url}"
         );
     }
-    assert_eq!(callbacks.counts().destinations, distinct_targets.len());
+    assert_eq!(callbacks.counts().origins, distinct_targets.len());
     assert_eq!(format!("{:?}", permits[4]), "Permit for http://h:1");
 }
 
@@ -590,7 +584,7 @@ async fn hanging_receiver_leaves_memory_for_other_receivers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn destination_notices_memory_that_others_release() {
+async fn origin_notices_memory_that_others_release() {
     let callbacks = loopback_callbacks(CallbackSettings { total_in_flight_max: 64, ..settings() });
     let mut notifications = listen(&callbacks);
     let mut permits = admit_to_hosts(&callbacks, 45, waiting_attempt);
@@ -600,16 +594,16 @@ async fn destination_notices_memory_that_others_release() {
 }
 
 #[tokio::test]
-async fn destinations_of_a_namespace_are_bounded() {
+async fn origins_of_a_namespace_are_bounded() {
     let budgets = Budgets::new(256 << 20);
-    let destinations = Destinations::new(settings(), budgets.attempts, 1 << 20);
+    let origins = Origins::new(settings(), budgets.attempts, 1 << 20);
     for number in 0..2_000 {
         let target = callback(&format!("udp://h{number}:1"));
-        assert!(destinations.admit(&target, waiting_attempt(number)).is_some());
+        assert!(origins.admit(&target, waiting_attempt(number)).is_some());
     }
-    assert_eq!(destinations.counts().destinations, 1_024 + 64, "further hosts should share 64");
-    destinations.evict_idle(TIMEOUT);
-    assert_eq!(destinations.counts().destinations, 0);
+    assert_eq!(origins.counts().origins, 1_024 + 64, "further hosts should share 64");
+    origins.evict_idle(TIMEOUT);
+    assert_eq!(origins.counts().origins, 0);
 }
 
 #[tokio::test]
@@ -617,7 +611,7 @@ async fn obsolete_attempts_leave_a_stalled_queue() {
     struct OneWaiting;
     impl AdmissionListener for OneWaiting {
         fn on_admitted(&self, _: Vec<(WaitingAttempt, Permit)>) {}
-        fn on_destination_down(&self, _: Vec<WaitingAttempt>, _: &Failure, _: &DestinationName) {}
+        fn on_origin_down(&self, _: Vec<WaitingAttempt>, _: &Failure, _: &OriginName) {}
         fn waiting(&self) -> usize {
             1
         }
@@ -649,21 +643,21 @@ async fn retargeted_attempt_does_not_affect_original_breaker() {
 }
 
 #[tokio::test]
-async fn idle_destinations_are_evicted() {
+async fn idle_origins_are_evicted() {
     let callbacks = loopback_callbacks(settings());
     let permit = callbacks.admit(&callback("tcp://h:1"), waiting_attempt(0)).unwrap();
     drop(callbacks.admit(&callback("tcp://h:2"), waiting_attempt(0)));
-    callbacks.inner.destinations.evict_idle(TIMEOUT);
-    assert_eq!(callbacks.counts().destinations, 2, "recently used destinations should be kept");
-    callbacks.inner.destinations.evict_idle(Duration::ZERO);
+    callbacks.inner.origins.evict_idle(TIMEOUT);
+    assert_eq!(callbacks.counts().origins, 2, "recently used origins should be kept");
+    callbacks.inner.origins.evict_idle(Duration::ZERO);
     assert_eq!(
-        callbacks.counts().destinations,
+        callbacks.counts().origins,
         1,
-        "a destination with an outstanding permit should be kept"
+        "an origin with an outstanding permit should be kept"
     );
     drop(permit);
-    callbacks.inner.destinations.evict_idle(Duration::ZERO);
-    assert_eq!(callbacks.counts().destinations, 0);
+    callbacks.inner.origins.evict_idle(Duration::ZERO);
+    assert_eq!(callbacks.counts().origins, 0);
 }
 
 /// Tries `count` deliveries and returns how many were acknowledged. Attempts that are not admitted
@@ -680,7 +674,7 @@ async fn deliver_all(callbacks: &Callbacks, target: &Callback, count: u64) -> us
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hanging_receiver_does_not_delay_other_destinations() {
+async fn hanging_receiver_does_not_delay_other_origins() {
     // The hanging attempts never time out, so a delivery that waited for one would hang too.
     let callbacks = loopback_callbacks(CallbackSettings {
         response_timeout: Duration::from_secs(3_600),

@@ -94,7 +94,7 @@ struct FakePeers {
     callbacks: [Callbacks; 2],
     lease_lost: AtomicBool,
     loses_responses: AtomicBool,
-    destinations_relayed: AtomicI64,
+    origins_relayed: AtomicI64,
 }
 
 impl FakePeers {
@@ -105,7 +105,7 @@ impl FakePeers {
             networks,
             lease_lost: AtomicBool::new(false),
             loses_responses: AtomicBool::new(false),
-            destinations_relayed: AtomicI64::new(0),
+            origins_relayed: AtomicI64::new(0),
         });
         leader.set_relay(peers.clone());
         peers
@@ -119,8 +119,8 @@ impl FakePeers {
         self.networks.each_ref().map(|network| network.probes())
     }
 
-    fn destinations_relayed(&self) -> i64 {
-        self.destinations_relayed.load(Ordering::Relaxed)
+    fn origins_relayed(&self) -> i64 {
+        self.origins_relayed.load(Ordering::Relaxed)
     }
 }
 
@@ -154,7 +154,7 @@ impl Relay for FakePeers {
     }
 
     fn on_route_changed(&self, _: NamespaceId, is_relayed: bool) {
-        self.destinations_relayed.fetch_add(if is_relayed { 1 } else { -1 }, Ordering::Relaxed);
+        self.origins_relayed.fetch_add(if is_relayed { 1 } else { -1 }, Ordering::Relaxed);
     }
 }
 
@@ -184,7 +184,7 @@ fn relayed_attempt(url: &str) -> Attempt {
 }
 
 #[tokio::test(start_paused = true)]
-async fn destination_is_relayed_until_leader_can_connect() {
+async fn origin_is_relayed_until_leader_can_connect() {
     let (leader, network, peers) = cluster(Link::Refusing, [Link::Refusing, Link::Up]);
     for _ in 0..20 {
         send(&leader).await.unwrap();
@@ -192,22 +192,22 @@ async fn destination_is_relayed_until_leader_can_connect() {
     }
     assert_eq!(*peers.networks[1].delivered.lock(), [Fence { term: 3, seq: 1 }; 20]);
     assert_eq!(peers.probes()[1], 1, "the relay should be remembered");
-    assert_eq!((peers.destinations_relayed(), leader.counts().breakers_open), (1, 0));
+    assert_eq!((peers.origins_relayed(), leader.counts().breakers_open), (1, 0));
 
     network.set(Link::Up);
     sleep(5 * SECOND).await;
     send(&leader).await.unwrap();
-    assert_eq!((network.delivered(), peers.destinations_relayed()), (1, 0));
+    assert_eq!((network.delivered(), peers.origins_relayed()), (1, 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn unused_destination_stops_being_relayed_and_probed() {
+async fn unused_origin_stops_being_relayed_and_probed() {
     let (leader, network, peers) = cluster(Link::Refusing, [Link::Up; 2]);
     send(&leader).await.unwrap();
     sleep(3 * CallbackSettings::default().idle_timeout).await;
     let probes = network.probes();
     sleep(60 * SECOND).await;
-    assert_eq!((peers.destinations_relayed(), leader.counts().destinations), (0, 0));
+    assert_eq!((peers.origins_relayed(), leader.counts().origins), (0, 0));
     assert_eq!(network.probes(), probes);
 }
 
@@ -229,7 +229,7 @@ async fn receiver_down_for_all_nodes_opens_breaker_after_one_search() {
     for _ in 0..limiter::FAILURES_MAX {
         assert_failed(send(&leader).await, FailureClass::Refused, &[]);
     }
-    assert_eq!((peers.probes(), peers.destinations_relayed()), ([1; 2], 0));
+    assert_eq!((peers.probes(), peers.origins_relayed()), ([1; 2], 0));
     assert_eq!(leader.counts().breakers_open, 1);
 
     peers.networks[0].set(Link::Up);
@@ -255,7 +255,7 @@ async fn retry_of_attempt_lost_on_pooled_connection_is_relayed() {
 async fn attempts_lost_on_pooled_connection_do_not_hold_back_relayed_ones() {
     let (leader, _, peers) = cluster(Link::Dropping, [Link::Up; 2]);
     let target = callback("grpc://h:1");
-    // More than the in-flight limit of a relayed destination.
+    // More than the in-flight limit of a relayed origin.
     for _ in 0..300 {
         let leader = leader.clone();
         let target = target.clone();
@@ -291,12 +291,12 @@ async fn relay_that_cannot_connect_is_replaced_within_the_attempt() {
     peers.networks[0].set(Link::Up);
     peers.networks[1].set(Link::Refusing);
     send(&leader).await.unwrap();
-    assert_eq!((peers.delivered(), peers.destinations_relayed()), ([1, 1], 1));
+    assert_eq!((peers.delivered(), peers.origins_relayed()), ([1, 1], 1));
 
     peers.networks[0].set(Link::Refusing);
     network.set(Link::Up);
     send(&leader).await.expect("the leader should try itself if no relay is left");
-    assert_eq!((network.delivered(), peers.destinations_relayed()), (1, 0));
+    assert_eq!((network.delivered(), peers.origins_relayed()), (1, 0));
 }
 
 #[tokio::test(start_paused = true)]

@@ -23,7 +23,7 @@ pub(crate) enum Stage {
     Queued {
         read_started: bool,
     },
-    /// Like `Queued`, but after waiting for the destination.
+    /// Like `Queued`, but after waiting for the origin.
     Admitted {
         read_started: bool,
     },
@@ -58,7 +58,7 @@ impl Stage {
 
 /// A task has at most one attempt in progress. The tasks in `in_flight` count against the node's
 /// in-flight limit, unless the shard is suspended: a suspension can last for hours, and would block
-/// the other shards.
+/// the other shards. A waiting task is neither in flight nor in the wheel.
 pub(crate) struct Attempts {
     totals: Arc<NodeTotals>,
     /// Tasks passed to the dispatcher and not yet settled.
@@ -67,15 +67,13 @@ pub(crate) struct Attempts {
     counted: usize,
     /// In-flight attempts sent by a previous leader.
     inherited: AwaitedAttempts,
-    /// Tasks that wait for capacity at their destination. They are neither in the wheel nor in
-    /// flight. A task that finishes or is rescheduled leaves this set, but not the destination's
-    /// wait queue, where it can therefore be more than once.
+    /// Tasks that wait for a permit from their origin. A task that finishes or is rescheduled
+    /// leaves this map, but not the origin's wait queue, where it can therefore be more than once.
     ///
     /// Each has the namespace whose [overflow](super::overflow) it counts toward.
-    pub(super) waiting: IdMap<NamespaceId>,
-    /// Due tasks that wait for the previous holder of their key. They are neither in the wheel nor
-    /// in flight.
-    pub(super) blocked: IdSet,
+    pub(super) waiting_on_concurrency: IdMap<NamespaceId>,
+    /// Tasks that wait until another task has gone first.
+    pub(super) waiting_on_order: IdSet,
     /// Set during a leader transfer. Notified when no attempt is in flight.
     draining: Option<Arc<Notify>>,
     /// Signaled when attempts leave `in_flight`.
@@ -93,8 +91,8 @@ impl Attempts {
             in_flight: in_flight.collect(),
             counted: 0,
             inherited,
-            waiting: IdMap::default(),
-            blocked: IdSet::default(),
+            waiting_on_concurrency: IdMap::default(),
+            waiting_on_order: IdSet::default(),
             draining: None,
             completions: watch::Sender::new(()),
             suspended: None,
@@ -205,24 +203,27 @@ impl Attempts {
         is_removed
     }
 
-    /// Sets aside a queued task that waits for the previous holder of its key.
-    /// `Effect::Rescheduled` returns it to the wheel. If that effect has arrived since the task was
-    /// read, the task is no longer queued and nothing changes.
-    pub fn mark_blocked(&mut self, id: TaskId) {
-        if self.remove_if(id, |stage| stage == Stage::Queued { read_started: true }) {
-            self.blocked.insert(id);
+    /// Does nothing if the `Effect::Rescheduled` that ends the wait has arrived since the task was
+    /// read.
+    pub fn wait_on_order(&mut self, id: TaskId) {
+        if self.remove_queued(id) {
+            self.waiting_on_order.insert(id);
         }
     }
 
-    /// Marks a queued task as waiting for its destination, unless the destination has already
-    /// admitted it.
-    pub fn mark_waiting(&mut self, id: TaskId, namespace: NamespaceId) {
-        if self.remove_if(id, |stage| stage == Stage::Queued { read_started: true }) {
-            self.waiting.insert(id, namespace);
+    /// Does nothing if the origin has already admitted the task.
+    pub fn wait_on_concurrency(&mut self, id: TaskId, namespace: NamespaceId) {
+        if self.remove_queued(id) {
+            self.waiting_on_concurrency.insert(id, namespace);
         }
     }
 
-    /// Marks a task as admitted by its destination. Returns false if it is already in progress, or
+    /// Removes a task that is still queued as it was when the dispatcher read it.
+    fn remove_queued(&mut self, id: TaskId) -> bool {
+        self.remove_if(id, |stage| stage == Stage::Queued { read_started: true })
+    }
+
+    /// Marks a task as admitted by its origin. Returns false if it is already in progress, or
     /// if it is on hold, in which case it is requeued when the hold is released.
     pub fn mark_admitted(&mut self, id: TaskId, is_held: bool) -> bool {
         let read_started = match self.stage(id) {
@@ -242,14 +243,14 @@ impl Attempts {
     /// the last task of a batch.
     pub fn settle(&mut self, id: TaskId) {
         self.in_flight.remove(&id);
-        self.waiting.remove(&id);
+        self.waiting_on_concurrency.remove(&id);
     }
 
     /// Like [`Self::settle`], for all tasks outside of `slots`.
     pub fn retain_slots(&mut self, slots: &SlotSet) {
         self.in_flight.retain(|id, _| slots.contains(id.slot()));
-        self.waiting.retain(|id, _| slots.contains(id.slot()));
-        self.blocked.retain(|id| slots.contains(id.slot()));
+        self.waiting_on_concurrency.retain(|id, _| slots.contains(id.slot()));
+        self.waiting_on_order.retain(|id| slots.contains(id.slot()));
     }
 
     /// The earliest deadline among the attempts inherited from a previous leader.

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use boomerang_callback::{DestinationName, Permit, WaitingAttempt};
+use boomerang_callback::{OriginName, Permit, WaitingAttempt};
 use boomerang_core::{Failure, Fence, InstantMs, Owner, SlotSet, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::rows::ShardMetaRow;
@@ -37,7 +37,7 @@ const LONE_BURST_BACKLOG_MAX: usize = 2_048;
 const SHARD_BACKLOG_MIN: usize = 8;
 /// Upper bound on [`LedShard::soon_ms`].
 const DUE_SOON_MS_MAX: u64 = 10_000;
-/// A task that waits for its destination takes as much memory as this many timers.
+/// A task that waits for its origin takes as much memory as this many timers.
 const TIMERS_PER_WAITING_TASK: usize = 2;
 /// How far a wheel may fall behind in moving timers down to its lower levels. Beyond this lag, the
 /// driver advances the wheel even though no task is due.
@@ -47,10 +47,10 @@ const WHEEL_LAG_MS_MAX: u64 = 60_000;
 #[derive(Debug)]
 pub(crate) enum DispatchMessage {
     Due(DueIds),
-    /// Attempts that were waiting for their destination and now have a permit.
+    /// Attempts that were waiting for their origin and now have a permit.
     Admitted(Vec<(WaitingAttempt, Permit)>),
-    /// Attempts that are waiting for a destination that is down.
-    DestinationDown(Vec<WaitingAttempt>, Failure, DestinationName),
+    /// Attempts that are waiting for an origin that is down.
+    OriginDown(Vec<WaitingAttempt>, Failure, OriginName),
 }
 
 /// The slots that a shard owns, and the offset added to the term in its fencing tokens.
@@ -180,7 +180,8 @@ impl LedShard {
                 && !self.held.is_held(self.term, timer.id)
                 && self.overflow.admit(*due_ms, *timer)
         });
-        let has_capacity = self.timers.load(rows, upto, self.attempts.waiting.len(), limit);
+        let has_capacity =
+            self.timers.load(rows, upto, self.attempts.waiting_on_concurrency.len(), limit);
         self.wake_for(self.timers.wheel.next_wake_ms().unwrap_or(InstantMs::MAX));
         has_capacity
     }
@@ -190,7 +191,7 @@ impl LedShard {
         let soon_ms = self.soon_ms(now_ms);
         let timers = self.timers.wheel.timers().filter(|(due_ms, _)| *due_ms <= soon_ms);
         let timers = timers.map(|(_, timer)| (timer.namespace(), 1));
-        let waiting = self.attempts.waiting.values();
+        let waiting = self.attempts.waiting_on_concurrency.values();
         let waiting = waiting.map(|namespace| ((*namespace).into(), TIMERS_PER_WAITING_TASK));
         let mut usage = Usage::new();
         for (namespace, count) in timers.chain(waiting).chain(self.timers.fair_queue.lengths()) {
@@ -202,7 +203,8 @@ impl LedShard {
     /// Call after adding timers.
     pub fn check_overflow(&mut self, now_ms: InstantMs) {
         let limit = self.timer_limit();
-        let total = self.timers.count() + TIMERS_PER_WAITING_TASK * self.attempts.waiting.len();
+        let total = self.timers.count()
+            + TIMERS_PER_WAITING_TASK * self.attempts.waiting_on_concurrency.len();
         if self.overflow.needs_check(total, limit) {
             let usage = self.timer_usage(now_ms);
             self.overflow.check(&usage, limit);
@@ -219,8 +221,8 @@ impl LedShard {
     pub fn finish_refill(&mut self, refill: &Refill, rows: &[(InstantMs, Timer)]) {
         for &(due_ms, timer) in rows {
             let id = timer.id;
-            let is_in_progress =
-                self.attempts.stage(id).is_some() || self.attempts.waiting.contains_key(&id);
+            let is_in_progress = self.attempts.stage(id).is_some()
+                || self.attempts.waiting_on_concurrency.contains_key(&id);
             if self.slots.contains(id.slot()) && !is_in_progress && !self.is_held(id) {
                 self.timers.insert_stored(due_ms, timer);
             }
@@ -238,7 +240,7 @@ impl LedShard {
     pub(super) fn is_window_full(&self, now_ms: InstantMs) -> bool {
         let limit = self.timer_limit().div_ceil(4) * 3;
         self.timers.is_loaded_beyond(self.soon_ms(now_ms))
-            && self.timers.reaches_limit(self.attempts.waiting.len(), limit)
+            && self.timers.reaches_limit(self.attempts.waiting_on_concurrency.len(), limit)
     }
 
     /// How many tasks may be passed to the dispatcher now.
@@ -324,7 +326,7 @@ impl LedShard {
     /// Removes and returns the cached rows of these tasks, with `None` for each task that must be
     /// read from the store.
     ///
-    /// `may_wait` means that these tasks may have to wait for their destination. If it is set,
+    /// `may_wait` means that these tasks may have to wait for their origin. If it is set,
     /// [`Self::cache_row`] accepts the rows of these tasks, until another call with `may_wait`
     /// names a new batch. Only the shard's main dispatcher sets it. The temporary dispatchers that
     /// fail unsent attempts do not.
@@ -336,7 +338,7 @@ impl LedShard {
         due.iter().map(|(_, id)| self.rows.take(*id)).collect()
     }
 
-    /// Caches the row of a task that must wait for its destination. Does nothing if the cache is
+    /// Caches the row of a task that must wait for its origin. Does nothing if the cache is
     /// full or the row may have changed since it was read.
     pub fn cache_row(&mut self, id: TaskId, row: Vec<u8>) {
         self.rows.insert(id, row, self.totals.share_of(self.totals.settings.row_cache_bytes));
@@ -402,16 +404,16 @@ impl LedShard {
         }
     }
 
-    /// Ends a task's wait for its destination. Returns whether the attempt may proceed, in which
+    /// Ends a task's wait for its origin. Returns whether the attempt may proceed, in which
     /// case it counts as in flight.
     pub(super) fn try_admit(&mut self, waiter: &WaitingAttempt) -> bool {
         if self.attempts.is_suspended() {
-            // Other shards need the destination's permit, so do not keep it for the whole
+            // Other shards need the origin's permit, so do not keep it for the whole
             // suspension.
             self.requeue_waiter(waiter);
             return false;
         }
-        self.attempts.waiting.remove(&waiter.task);
+        self.attempts.waiting_on_concurrency.remove(&waiter.task);
         self.attempts.mark_admitted(waiter.task, self.is_held(waiter.task))
     }
 
@@ -419,7 +421,7 @@ impl LedShard {
     /// it.
     fn requeue_waiter(&mut self, waiter: &WaitingAttempt) {
         let id = waiter.task;
-        self.attempts.waiting.remove(&id);
+        self.attempts.waiting_on_concurrency.remove(&id);
         // The dispatcher may not have marked the task as waiting yet.
         self.attempts.remove_if(id, |stage| matches!(stage, Stage::Queued { .. }));
         if self.attempts.stage(id).is_none() && !self.is_held(id) {
@@ -481,7 +483,7 @@ impl LedShard {
                     self.change_slots(owned, watermark_ms, meta);
                 }
                 Effect::Rescheduled { id, .. } if self.attempts.sent(id).is_some() => {
-                    self.attempts.blocked.remove(&id);
+                    self.attempts.waiting_on_order.remove(&id);
                 }
                 Effect::Scheduled { id, due_ms, queue }
                 | Effect::Rescheduled { id, due_ms, queue } => {
@@ -511,7 +513,7 @@ impl LedShard {
         {
             wake_ms = wake_ms.min(next_ms);
         }
-        let waiting = self.attempts.waiting.len();
+        let waiting = self.attempts.waiting_on_concurrency.len();
         self.timers.shrink_window(waiting, self.timer_limit(), self.soon_ms(meta.now_ms));
         self.check_overflow(meta.now_ms);
         self.attempts.notify_removed();
@@ -520,8 +522,8 @@ impl LedShard {
 
     /// `Scheduled` and `Ended` both imply that the task's previous attempt is settled.
     fn forget_attempt(&mut self, id: TaskId) {
-        if !self.attempts.blocked.is_empty() {
-            self.attempts.blocked.remove(&id);
+        if !self.attempts.waiting_on_order.is_empty() {
+            self.attempts.waiting_on_order.remove(&id);
         }
         self.attempts.settle(id);
         self.rows.invalidate(id);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_callback::{AdmissionListener, DestinationName, Permit, WaitingAttempt};
+use boomerang_callback::{AdmissionListener, OriginName, Permit, WaitingAttempt};
 use boomerang_core::{Failure, GroupId, TaskId};
 use boomerang_faults::Fault;
 use boomerang_raft::Observer;
@@ -115,7 +115,8 @@ impl LedShards for LeaderState {
 
     fn is_in_progress(&self, group: GroupId, term: u64, id: TaskId) -> bool {
         self.in_term(group, term, |led| {
-            led.attempts.stage(id).is_some() || led.attempts.waiting.contains_key(&id)
+            led.attempts.stage(id).is_some()
+                || led.attempts.waiting_on_concurrency.contains_key(&id)
         })
     }
 }
@@ -142,15 +143,9 @@ impl AdmissionListener for LeaderState {
 
     /// The attempts stay marked as waiting until the dispatcher processes them. Admitting all of
     /// them at once could exhaust the in-flight capacity.
-    fn on_destination_down(
-        &self,
-        waiters: Vec<WaitingAttempt>,
-        failure: &Failure,
-        destination: &DestinationName,
-    ) {
+    fn on_origin_down(&self, waiters: Vec<WaitingAttempt>, failure: &Failure, origin: &OriginName) {
         for (group, waiters) in by_group(waiters, |waiter| waiter.group) {
-            let down =
-                DispatchMessage::DestinationDown(waiters, failure.clone(), destination.clone());
+            let down = DispatchMessage::OriginDown(waiters, failure.clone(), origin.clone());
             self.in_any_term(group, |led| drop(led.to_dispatcher.send(down)));
         }
     }

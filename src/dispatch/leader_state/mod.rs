@@ -11,7 +11,7 @@
 //!         +- Attempts     tasks that have left the wheel and are not settled
 //!         +- HeldTasks    tasks on hold, which are not dispatched while a change is pending
 //!         +- Watermark    the due time up to which tasks may be dispatched
-//!         '- RowCache     the rows of tasks that wait for their destination
+//!         '- RowCache     the rows of tasks that wait for their origin
 //! ```
 //!
 //! The *driver* takes due timers from the wheels and passes them to each shard's *dispatcher*,
@@ -157,7 +157,7 @@ impl LeaderState {
     }
 
     /// Drops a task that the dispatcher has read, unless its namespace has been resumed since.
-    pub(crate) fn drop_suspended(
+    pub(crate) fn wait_on_namespace(
         &self,
         group: GroupId,
         term: u64,
@@ -452,7 +452,7 @@ impl LeaderState {
         self.shard(group).led(term).is_none_or(|led| due_ms <= led.watermark.redeliver_until_ms)
     }
 
-    /// Ends the wait of these attempts for their destination. The attempts must all belong to one
+    /// Ends the wait of these attempts for their origin. The attempts must all belong to one
     /// shard. Returns the tasks that should proceed. Those tasks now count as in flight.
     pub(crate) fn end_wait(&self, waiters: &[WaitingAttempt]) -> DueIds {
         let Some(first) = waiters.first() else { return DueIds::new() };
@@ -537,7 +537,7 @@ impl LeaderState {
 
     /// The shard's due tasks that wait for the previous holder of their key.
     pub fn blocked_tasks(&self, group: GroupId) -> Vec<TaskId> {
-        self.in_any_term(group, |led| led.attempts.blocked.iter().copied().collect())
+        self.in_any_term(group, |led| led.attempts.waiting_on_order.iter().copied().collect())
     }
 
     /// The shard's tasks that have an attempt that was sent and is not settled yet.
@@ -567,7 +567,7 @@ impl LeaderState {
             counts.timers += led.timers.count();
             counts.wheel_bytes += led.timers.wheel.allocated_bytes();
             counts.in_flight += led.attempts.count();
-            counts.waiting += led.attempts.waiting.len();
+            counts.waiting += led.attempts.waiting_on_concurrency.len();
         }
         counts
     }
@@ -584,7 +584,7 @@ pub struct Counts {
     pub timers: usize,
     pub wheel_bytes: usize,
     pub in_flight: usize,
-    /// Tasks waiting for a destination.
+    /// Tasks waiting for an origin.
     pub waiting: usize,
     /// Occurrences that were skipped or merged while this process led their shard.
     pub missed: u64,

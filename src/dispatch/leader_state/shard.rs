@@ -58,7 +58,7 @@ impl Shard {
         self.leading = Some(Box::new(led));
     }
 
-    /// Removes and returns the state of the current term. It may own destination permits. Dropping
+    /// Removes and returns the state of the current term. It may own origin permits. Dropping
     /// a permit admits the next waiter, and admitting a waiter takes the shard lock.
     #[must_use = "drop it after releasing the shard lock"]
     pub fn end_term(&mut self) -> Option<Box<LedShard>> {

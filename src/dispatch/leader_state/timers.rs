@@ -154,8 +154,8 @@ impl Timers {
         self.signals.shrunk.notify_one();
     }
 
-    /// Whether the shard has reached `limit` tasks in memory. The tasks that are `waiting` for a
-    /// destination count toward the limit, but must not crowd out timers. The limit therefore
+    /// Whether the shard has reached `limit` tasks in memory. The tasks that are `waiting` for an
+    /// origin count toward the limit, but must not crowd out timers. The limit therefore
     /// applies only if timers make up at least half of it, or if the waiting tasks alone reach
     /// twice the limit.
     pub fn reaches_limit(&self, waiting: usize, limit: usize) -> bool {

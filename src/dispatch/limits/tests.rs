@@ -15,7 +15,7 @@ use super::gates::{GatePass, Gates, LedShards};
 use super::*;
 
 const NODES: [u64; 3] = [0, 1, 2];
-const STEP_MS: u64 = 5;
+const TICK_MS: u64 = 5;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn destination() -> DestinationId {
@@ -82,8 +82,8 @@ impl TestCluster {
     }
 
     fn run_for(&mut self, duration_ms: u64) {
-        for _ in 0..duration_ms / STEP_MS {
-            self.now_ms += STEP_MS;
+        for _ in 0..duration_ms / TICK_MS {
+            self.now_ms += TICK_MS;
             let now_ms = self.now_ms;
             self.in_flight.retain(|(end_ms, _)| *end_ms > now_ms);
             for (node, phase_ms) in [0, 15, 30].into_iter().enumerate() {

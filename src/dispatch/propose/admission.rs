@@ -36,7 +36,7 @@ use super::{
 };
 
 /// A message's permit doubles whenever it is used up, but grows by at most this many bytes.
-const PERMIT_STEP_MAX: usize = 64 * 1024;
+const PERMIT_GROWTH_MAX: usize = 64 * 1024;
 
 /// The proposal queue of one group.
 pub(super) struct Queue {
@@ -213,7 +213,7 @@ impl<'a> Admission<'a> {
         };
         let holder = self.holder?;
         let cost = payload_bytes + PROPOSAL_BYTES;
-        (used + cost > acquired).then(|| (holder, cost.max(acquired.min(PERMIT_STEP_MAX))))
+        (used + cost > acquired).then(|| (holder, cost.max(acquired.min(PERMIT_GROWTH_MAX))))
     }
 
     fn admit(

@@ -24,7 +24,7 @@ const GRACE_MS_MIN: u64 = 1_000;
 const GRACE_MS_DEFAULT: u64 = 60_000;
 /// Maximum number of due times that [`Walk::started_by`] checks one by one. Each has its own
 /// *spread*, a deterministic offset that is added to the due time to give the start time.
-const SPREAD_STEPS_MAX: usize = 8;
+const SPREAD_ITERATIONS_MAX: usize = 8;
 /// Maximum number of late due times that a simple timetable (see [`PlanInput::is_simple`]) may
 /// keep for delivery. Keeping more is costly, because the due times to keep are found one by one.
 const SIMPLE_KEPT_MAX: u32 = 100;
@@ -253,7 +253,7 @@ impl Walk<'_> {
     fn started_by(&self, first: InstantMs, by_ms: InstantMs) -> InstantMs {
         let mut until_ms =
             first.max(by_ms.saturating_sub(self.input.stored_timetable.own.timetable.spread_ms));
-        for _ in 0..SPREAD_STEPS_MAX {
+        for _ in 0..SPREAD_ITERATIONS_MAX {
             match self.next_after(until_ms) {
                 Ok(due_ms) if self.start_ms(due_ms) <= by_ms => until_ms = due_ms,
                 _ => break,

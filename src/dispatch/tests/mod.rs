@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use boomerang_base::clock::{Clock, ManualClock, SystemClock};
-use boomerang_callback::test_util::{dummy_destination, dummy_permit, waiting_attempt};
+use boomerang_callback::test_util::{dummy_origin, dummy_permit, waiting_attempt};
 use boomerang_callback::{AdmissionListener, WaitingAttempt};
 use boomerang_core::locks::Mutex;
 use boomerang_core::{
@@ -537,7 +537,7 @@ fn only_tasks_that_still_wait_delay_a_refill() {
         let state = &fixture.leader_state;
         for n in 0..11 {
             state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(1_100, id(n))]));
-            state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(n), namespace));
+            state.in_term(GROUP, TERM, |led| led.attempts.wait_on_concurrency(id(n), namespace));
             if is_rescheduled {
                 fixture.schedule(n, 1_200);
             }
@@ -999,10 +999,10 @@ fn stale_read_does_not_start_attempt() {
     assert_eq!(fixture.start_attempt(TERM, id(1), 0, 2), Some(1));
 }
 
-/// A task that is put on hold and released while it waits for its destination joins the
-/// destination's wait queue twice.
+/// A task that is put on hold and released while it waits for its origin joins the
+/// origin's wait queue twice.
 #[test]
-fn task_queued_twice_for_destination_is_counted_once() {
+fn task_queued_twice_for_origin_is_counted_once() {
     let mut fixture = fixture();
     fixture.raise_watermark(10_000);
     fixture.store_task(1, 1_100);
@@ -1020,17 +1020,17 @@ fn task_queued_twice_for_destination_is_counted_once() {
     fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(0, id(1))]));
     fixture
         .leader_state
-        .in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(1), NamespaceId::DEFAULT));
+        .in_term(GROUP, TERM, |led| led.attempts.wait_on_concurrency(id(1), NamespaceId::DEFAULT));
     fixture.leader_state.hold(GROUP, TERM, id(1));
     fixture.leader_state.release(GROUP, TERM, id(1));
     assert_eq!(fixture.advance_to(1_100), [1]);
     assert_eq!(fixture.leader_state.counts().waiting, 1);
-    // The task's first wait ends because the destination is down, while the dispatcher is still
+    // The task's first wait ends because the origin is down, while the dispatcher is still
     // processing the task's second dispatch.
     let failure = Failure::new(FailureClass::CircuitOpen, "down");
-    fixture.leader_state.on_destination_down(vec![waiter], &failure, &dummy_destination());
-    let Ok(DispatchMessage::DestinationDown(waiters, ..)) = fixture.dispatch_rx.try_recv() else {
-        panic!("expected a destination-down message")
+    fixture.leader_state.on_origin_down(vec![waiter], &failure, &dummy_origin());
+    let Ok(DispatchMessage::OriginDown(waiters, ..)) = fixture.dispatch_rx.try_recv() else {
+        panic!("expected an origin-down message")
     };
     assert_eq!(fixture.leader_state.end_wait(&waiters), [(1_100, id(1))]);
     assert_eq!(fixture.start_attempt(TERM, id(1), 0, 1), Some(1));
@@ -1049,7 +1049,7 @@ fn ended_task_is_no_longer_waiting() {
     let state = &fixture.leader_state;
     assert!(state.is_waiting(&waiter), "a task is queued before it is marked as waiting");
     state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(1_100, id(1))]));
-    state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(1), NamespaceId::DEFAULT));
+    state.in_term(GROUP, TERM, |led| led.attempts.wait_on_concurrency(id(1), NamespaceId::DEFAULT));
     assert_eq!((state.is_waiting(&waiter), state.waiting()), (true, 1));
     assert!(!state.is_waiting(&WaitingAttempt { term: TERM - 1, ..waiter }));
     fixture.applied(&[Effect::Ended { id: id(1) }]);
@@ -1323,10 +1323,10 @@ fn dispatch_status_stays_correct_while_suspended() {
     );
 }
 
-/// A suspended shard releases the destination permits that its waiting tasks receive, so that other
-/// shards' attempts to that destination need not wait until the suspension ends.
+/// A suspended shard releases the origin permits that its waiting tasks receive, so that other
+/// shards' attempts to that origin need not wait until the suspension ends.
 #[test]
-fn destination_waiters_return_to_wheel_while_suspended() {
+fn origin_waiters_return_to_wheel_while_suspended() {
     let mut fixture = fixture();
     fixture.raise_watermark(10_000);
     let waiter = |n| WaitingAttempt {
@@ -1344,9 +1344,9 @@ fn destination_waiters_return_to_wheel_while_suspended() {
     assert_eq!(fixture.advance_to(1_100), [1, 2, 3, 4, 5, 6]);
     for n in 1..=4 {
         fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(1_100, id(n))]));
-        fixture
-            .leader_state
-            .in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(n), NamespaceId::DEFAULT));
+        fixture.leader_state.in_term(GROUP, TERM, |led| {
+            led.attempts.wait_on_concurrency(id(n), NamespaceId::DEFAULT)
+        });
     }
     // Task 5 is admitted before it is marked as waiting, and task 6 just before the leader lease
     // expires.
@@ -1362,9 +1362,9 @@ fn destination_waiters_return_to_wheel_while_suspended() {
     ]);
     fixture
         .leader_state
-        .in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(5), NamespaceId::DEFAULT));
+        .in_term(GROUP, TERM, |led| led.attempts.wait_on_concurrency(id(5), NamespaceId::DEFAULT));
     let failure = Failure::new(FailureClass::CircuitOpen, "down");
-    fixture.leader_state.on_destination_down(vec![waiter(3)], &failure, &dummy_destination());
+    fixture.leader_state.on_origin_down(vec![waiter(3)], &failure, &dummy_origin());
     let mut admitted = Vec::new();
     while let Ok(message) = fixture.dispatch_rx.try_recv() {
         match message {
@@ -1378,7 +1378,7 @@ fn destination_waiters_return_to_wheel_while_suspended() {
             DispatchMessage::Admitted(batch) => {
                 admitted.extend(batch.into_iter().map(|(waiter, _)| waiter))
             }
-            DispatchMessage::DestinationDown(waiters, ..) => {
+            DispatchMessage::OriginDown(waiters, ..) => {
                 assert_eq!(fixture.leader_state.end_wait(&waiters), [])
             }
         }
@@ -1490,42 +1490,8 @@ fn concurrently_scheduled_tasks_are_dispatched_once() {
             let clock = clock.clone();
             let watermark = watermark.clone();
             std::thread::spawn(move || {
-                let meta = || ShardMetaRow {
-                    watermark_ms: watermark.load(Ordering::SeqCst),
-                    ..ShardMetaRow::default()
-                };
-                let mut due_times = HashMap::new();
-                for n in 0..TASKS {
-                    let id = id(thread * TASKS + n);
-                    let due_ms = clock.now_ms() + n % 200;
-                    leader_state.applied(
-                        GROUP,
-                        &meta(),
-                        &[Effect::Scheduled { id, due_ms, queue: DueQueue::default() }],
-                    );
-                    due_times.insert(number(id), due_ms);
-                    if n % 10 == 9 {
-                        // This task is due far in the future, so it ends before it is dispatched.
-                        let far_id = TaskId::new(1, Slot(0), number(id));
-                        let due_ms = clock.now_ms() + 500_000;
-                        leader_state.applied(
-                            GROUP,
-                            &meta(),
-                            &[Effect::Scheduled { id: far_id, due_ms, queue: DueQueue::default() }],
-                        );
-                        leader_state.applied(
-                            GROUP,
-                            &meta(),
-                            &[Effect::Scheduled {
-                                id: far_id,
-                                due_ms: due_ms + 5,
-                                queue: DueQueue::default(),
-                            }],
-                        );
-                        leader_state.applied(GROUP, &meta(), &[Effect::Ended { id: far_id }]);
-                    }
-                }
-                due_times
+                let numbers = thread * TASKS..(thread + 1) * TASKS;
+                schedule_soon(&leader_state, &*clock, &watermark, numbers)
             })
         })
         .collect();
@@ -1559,6 +1525,39 @@ fn concurrently_scheduled_tasks_are_dispatched_once() {
     leader_state.stop();
     driver.join();
     watermark_thread.join().unwrap();
+}
+
+/// Schedules these tasks within the next 200 ms, and returns their due times.
+fn schedule_soon(
+    leader_state: &LeaderState,
+    clock: &dyn Clock,
+    watermark: &AtomicU64,
+    numbers: std::ops::Range<u64>,
+) -> HashMap<u64, InstantMs> {
+    let apply = |effect| {
+        let watermark_ms = watermark.load(Ordering::SeqCst);
+        leader_state.applied(
+            GROUP,
+            &ShardMetaRow { watermark_ms, ..ShardMetaRow::default() },
+            &[effect],
+        );
+    };
+    let schedule = |id, due_ms| apply(Effect::Scheduled { id, due_ms, queue: DueQueue::default() });
+    let mut due_times = HashMap::new();
+    for n in numbers {
+        let due_ms = clock.now_ms() + n % 200;
+        schedule(id(n), due_ms);
+        due_times.insert(n, due_ms);
+        if n % 10 == 9 {
+            // This task is due far in the future, so it ends before it is dispatched.
+            let far_id = TaskId::new(1, Slot(0), n);
+            let due_ms = clock.now_ms() + 500_000;
+            schedule(far_id, due_ms);
+            schedule(far_id, due_ms + 5);
+            apply(Effect::Ended { id: far_id });
+        }
+    }
+    due_times
 }
 
 /// Shards have separate locks but share the in-flight capacity and the driver. No wakeup may be

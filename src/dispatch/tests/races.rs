@@ -4,11 +4,11 @@
 //!
 //! These components are real and run on an in-memory store, which checks that write-once keys are
 //! never overwritten: `LeaderState`, `BatchBuilder`, `boomerang_shard::apply`, the dispatcher's
-//! [`steps`](crate::steps), the window scan ([`WindowLoader`]), and the destinations with their
-//! permits, wait queues and circuit breakers ([`Callbacks`]). Any step can run between any two
-//! others. For a command, putting its task on hold, applying it and replying are separate steps. So
-//! are passing a task to the dispatcher, marking it as being read, reading it, evaluating it and
-//! starting_task its attempt.
+//! [`pipeline`](crate::pipeline), the window scan ([`WindowLoader`]), and the origins with their
+//! permits, wait queues and circuit breakers ([`Callbacks`]). Any event can happen between any two
+//! others. For a command, putting its task on hold, applying it and replying are separate events.
+//! So are passing a task to the dispatcher, marking it as being read, reading it, evaluating it and
+//! starting its attempt.
 //!
 //! These parts are modeled, because they are async or need a Raft group:
 //!
@@ -19,7 +19,7 @@
 //!   watermark.
 //! - The receivers' responses.
 //!
-//! The `LeaderState` methods `requeue`, `hold` and `release` are single steps here, although they
+//! The `LeaderState` methods `requeue`, `hold` and `release` are single events here, although they
 //! release the shard's lock midway. Leader transfer is not covered.
 //!
 //! Every dispatched attempt counts as a delivery, and each invariant is checked as soon as it can
@@ -52,8 +52,8 @@ use boomerang_schema::rows::{
     CursorRow, NEVER, Schedule, ScheduleRow, ShardMetaRow, TaskKind, TaskRow,
 };
 use boomerang_shard::{
-    Batch, Cancel, CatchUp, Change, Detach, DispatchStatus, DueIndexProbe, Edit, NewSchedule,
-    Pause, Reply, Request, Settle, Trigger,
+    Batch, Cancel, CatchUp, Change, Create, Detach, DispatchStatus, DueIndexProbe, Edit,
+    NewSchedule, Pause, Reply, Request, Settle, Trigger,
 };
 use boomerang_store::Store;
 use boomerang_store::memory::MemoryDisk;
@@ -68,23 +68,26 @@ use tokio::sync::mpsc;
 use crate::dispatcher::{MESSAGE_BATCH_MAX, attempt};
 use crate::fair_queue::Timer;
 use crate::leader_state::{DispatchMessage, DriverAction, LeaderState, Refill};
+use crate::pipeline::{
+    Action, Dispatcher, DispatcherContext, FollowUp, OutgoingAttempt, ReadyTask, Transition,
+};
 use crate::propose::batch_builder::{BatchBuilder, Submission};
 use crate::propose::slots::SlotOwners;
 use crate::propose::{self, DispatchTracker, ProposeError};
-use crate::steps::{
-    DispatchStep, Dispatcher, OutgoingAttempt, ReadyTask, StepContext, StepOutput, Transition,
-};
 use crate::window::{LoadStatus, WindowLoader};
 use crate::{DispatchSettings, retention};
 
+/// `None` if the task does not exist.
+type StoredTask = Option<(TaskRow, CursorRow)>;
+
 const RUNS: u64 = 500;
-const STEPS: usize = 400;
+const EVENTS: usize = 400;
 const TASKS_MAX: u64 = 10;
 /// Short, so that tasks enter the window both when they are scheduled and through scans.
 const WINDOW_MS: u64 = 1_500;
-/// Due-time index rows per read. Small, so that other steps run in the middle of a scan.
+/// Due-time index rows per read. Small, so that other events happen in the middle of a scan.
 const ROWS_PER_CHUNK: usize = 2;
-const DESTINATIONS: [&str; 2] = ["127.0.0.1:1", "127.0.0.1:2"];
+const ORIGINS: [&str; 2] = ["127.0.0.1:1", "127.0.0.1:2"];
 
 /// A request that is not in a log entry yet.
 #[derive(Debug, Clone)]
@@ -92,7 +95,7 @@ enum PendingRequest {
     Create {
         recurrence: Option<Recurrence>,
         due_ms: InstantMs,
-        destination: usize,
+        origin: usize,
         schedule: Option<NewSchedule>,
     },
     Cancel(TaskId),
@@ -101,7 +104,7 @@ enum PendingRequest {
         id: TaskId,
         version: Option<u64>,
         due_ms: Option<InstantMs>,
-        destination: Option<usize>,
+        origin: Option<usize>,
     },
     Pause(TaskId, bool),
     /// The outcome of an attempt, with the term in which it was dispatched.
@@ -215,7 +218,7 @@ coverage! {
     redeliveries,
     waits,
     admitted_after_wait,
-    destination_down,
+    origin_down,
     requeued,
     aborted_starts,
     new_terms,
@@ -233,7 +236,7 @@ coverage! {
     /// The term ended during a suspension.
     term_ended_while_suspended,
     requeued_on_suspend,
-    /// Attempts that failed without being sent, because their destination was down.
+    /// Attempts that failed without being sent, because their origin was down.
     failed,
     /// The window ended early because the wheel was full.
     wheel_full,
@@ -255,7 +258,7 @@ struct Simulation<'r> {
     rng: StdRng,
     group: GroupId,
     store: Store,
-    /// Runs the destinations' timers. Its time advances with `clock`.
+    /// Runs the origins' timers. Its time advances with `clock`.
     runtime: &'r Runtime,
     clock: Arc<ManualClock>,
     settings: DispatchSettings,
@@ -263,7 +266,7 @@ struct Simulation<'r> {
     callbacks: Callbacks,
     receivers: Arc<FakeReceivers>,
     /// Which receivers cannot be reached.
-    unreachable: [bool; DESTINATIONS.len()],
+    unreachable: [bool; ORIGINS.len()],
     metrics: Arc<Metrics>,
     meta: ShardMetaRow,
     term: u64,
@@ -278,10 +281,10 @@ struct Simulation<'r> {
     /// set. Production code does not do that, but dispatch statuses must stay correct regardless.
     forgot_in_flight: bool,
     pending: Vec<PendingRequest>,
-    /// The probability that an apply step applies an entry.
+    /// The probability that an apply event applies an entry.
     apply_probability: f64,
-    /// The maximum number of consecutive steps that a dispatcher takes.
-    consecutive_steps_max: usize,
+    /// The maximum number of consecutive actions that a dispatcher runs.
+    consecutive_actions_max: usize,
     /// In log order.
     entries: VecDeque<Entry>,
     /// Holds that still have to be released, from entries that timed out or belong to an earlier
@@ -289,7 +292,7 @@ struct Simulation<'r> {
     late_releases: Vec<(u64, TaskId)>,
     /// Tasks whose `CatchUp` or `Detach` was stale, and that still have to be requeued.
     stale_transitions: Vec<(u64, TaskId)>,
-    /// Extra dispatchers that fail the attempts whose destination is down. They run concurrently
+    /// Extra dispatchers that fail the attempts whose origin is down. They run concurrently
     /// with the main dispatcher and can outlive its term.
     failure_dispatchers: Vec<Dispatcher>,
     /// The due-time index scan in progress, and the rows that it has read but not yet loaded.
@@ -300,7 +303,7 @@ struct Simulation<'r> {
     in_flight: Vec<InFlight>,
     tasks: BTreeMap<TaskId, TaskModel>,
     next_id: u64,
-    policies: [Arc<Policy>; DESTINATIONS.len()],
+    policies: [Arc<Policy>; ORIGINS.len()],
     coverage: Coverage,
 }
 
@@ -323,8 +326,8 @@ impl<'r> Simulation<'r> {
         let callbacks = callbacks(&receivers, &leader_state, &mut rng);
         let builder = new_builder(group, &store, &clock, &leader_state, &mut rng);
         let apply_probability = [1.0, 0.2][rng.random_range(0..2)];
-        let consecutive_steps_max = rng.random_range(1..6);
-        let unreachable = [false; DESTINATIONS.len()];
+        let consecutive_actions_max = rng.random_range(1..6);
+        let unreachable = [false; ORIGINS.len()];
         let retry =
             Retry { attempts_max: 3, interval_ms: 100, interval_max_ms: 100, ..Retry::default() };
         let policies =
@@ -351,7 +354,7 @@ impl<'r> Simulation<'r> {
             forgot_in_flight: false,
             pending: Vec::new(),
             apply_probability,
-            consecutive_steps_max,
+            consecutive_actions_max,
             entries: VecDeque::new(),
             late_releases: Vec::new(),
             stale_transitions: Vec::new(),
@@ -381,7 +384,7 @@ impl<'r> Simulation<'r> {
         self.tasks.keys().nth(n).copied()
     }
 
-    fn step(&mut self) {
+    fn next_event(&mut self) {
         match self.rng.random_range(0..100) {
             0..10 => self.client_request(),
             10..20 => {
@@ -400,7 +403,7 @@ impl<'r> Simulation<'r> {
             74..78 => self.fail_some(),
             78..83 => self.settle_one(),
             83..86 => {
-                let n = self.rng.random_range(0..DESTINATIONS.len());
+                let n = self.rng.random_range(0..ORIGINS.len());
                 self.unreachable[n] = self.rng.random_bool(0.7);
                 if self.unreachable[n] {
                     self.open_breaker(n);
@@ -441,7 +444,7 @@ impl<'r> Simulation<'r> {
                     count: Some(self.rng.random_range(1..6)),
                     ..Recurrence::every(self.rng.random_range(100..800))
                 });
-                let destination = self.rng.random_range(0..DESTINATIONS.len());
+                let origin = self.rng.random_range(0..ORIGINS.len());
                 let name = ["a", "b"][self.rng.random_range(0..2)];
                 let definition = Schedule {
                     name: IdempotencyHash::for_schedule(Owner::default(), name).unwrap(),
@@ -453,7 +456,7 @@ impl<'r> Simulation<'r> {
                 self.pending.push(PendingRequest::Create {
                     recurrence,
                     due_ms: soon_ms,
-                    destination,
+                    origin,
                     schedule,
                 });
                 self.next_id += 1;
@@ -471,9 +474,9 @@ impl<'r> Simulation<'r> {
             2..6 => {
                 let version = self.rng.random_bool(0.5).then(|| self.rng.random_range(1..4));
                 let due_ms = self.rng.random_bool(0.5).then_some(soon_ms);
-                let destination =
-                    self.rng.random_bool(0.2).then(|| self.rng.random_range(0..DESTINATIONS.len()));
-                PendingRequest::Edit { id, version, due_ms, destination }
+                let origin =
+                    self.rng.random_bool(0.2).then(|| self.rng.random_range(0..ORIGINS.len()));
+                PendingRequest::Edit { id, version, due_ms, origin }
             }
             6..8 => PendingRequest::Pause(id, true),
             _ => PendingRequest::Pause(id, false),
@@ -581,11 +584,11 @@ impl<'r> Simulation<'r> {
     fn submission(&self, request: &PendingRequest) -> Submission {
         let access_scope = AccessScope::Namespace(NamespaceId::DEFAULT);
         let request = match request.clone() {
-            PendingRequest::Create { recurrence, due_ms, destination, schedule } => {
+            PendingRequest::Create { recurrence, due_ms, origin, schedule } => {
                 propose::Proposal::Create {
                     owner: Owner::default(),
                     client: "me".parse().unwrap(),
-                    policy: self.policies[destination].clone(),
+                    policy: self.policies[origin].clone(),
                     due: Due::At(due_ms),
                     recurrence,
                     tags: None,
@@ -604,10 +607,10 @@ impl<'r> Simulation<'r> {
                 propose::Proposal::Trigger { id, access_scope, idempotency: None }
             }
             PendingRequest::Cancel(id) => propose::Proposal::Cancel { id, access_scope, by: None },
-            PendingRequest::Edit { id, version, due_ms, destination } => {
+            PendingRequest::Edit { id, version, due_ms, origin } => {
                 let payload = Some(large_payload(b'2'));
                 let change =
-                    Change { payload, callback: destination.map(callback), ..Change::default() };
+                    Change { payload, callback: origin.map(callback), ..Change::default() };
                 propose::Proposal::Edit {
                     id,
                     access_scope,
@@ -631,7 +634,7 @@ impl<'r> Simulation<'r> {
     }
 
     /// Models `raft::state_machine`: stores the next entry and notifies `LeaderState`. The replies
-    /// are delivered in a later step.
+    /// are delivered in a later event.
     fn apply(&mut self) {
         let Some(n) = self.entries.iter().position(|entry| entry.replies.is_none()) else { return };
         let batch = self.entries[n].batch.clone();
@@ -700,21 +703,41 @@ impl<'r> Simulation<'r> {
         request: &Request,
         reply: &Reply,
         task_id: Option<TaskId>,
-        before: Option<(TaskRow, CursorRow)>,
-        after: Option<(TaskRow, CursorRow)>,
+        before: StoredTask,
+        after: StoredTask,
         caller_waiting: bool,
     ) {
+        match request {
+            Request::Create(create) => self.check_create(create, reply, task_id, before, after),
+            Request::Trigger(trigger) => self.check_trigger(trigger, reply, before, after),
+            Request::Cancel(cancel) => {
+                self.check_cancel(cancel, reply, before, after, caller_waiting)
+            }
+            Request::Edit(edit) => self.check_edit(edit, reply, before, after),
+            Request::Pause(pause) => self.check_pause(pause, reply, before),
+            Request::CatchUp(_) | Request::Detach(_) if *reply == Reply::Settled => {
+                self.coverage.transitions += 1
+            }
+            _ => {}
+        }
+    }
+
+    fn check_create(
+        &mut self,
+        create: &Create,
+        reply: &Reply,
+        task_id: Option<TaskId>,
+        before: StoredTask,
+        after: StoredTask,
+    ) {
         let coverage = &mut self.coverage;
-        match (request, reply) {
-            (Request::Create(_), Reply::Created { id, duplicate: true, .. }) => {
+        match reply {
+            Reply::Created { id, duplicate: true, .. } => {
                 coverage.same_schedule += 1;
                 assert_eq!(task_id, Some(*id));
                 assert_eq!(before, after, "a duplicate must change nothing");
             }
-            (
-                Request::Create(create),
-                Reply::Created { id, due_ms, duplicate: false } | Reply::Replaced { id, due_ms },
-            ) => {
+            Reply::Created { id, due_ms, duplicate: false } | Reply::Replaced { id, due_ms } => {
                 if let Reply::Replaced { .. } = reply {
                     coverage.replaced += 1;
                     coverage.replaced_in_flight += u64::from(after.is_some());
@@ -754,7 +777,20 @@ impl<'r> Simulation<'r> {
                 };
                 assert!(self.tasks.insert(*id, model).is_none());
             }
-            (Request::Trigger(trigger), Reply::Triggered { id, due_ms }) => {
+            _ => {}
+        }
+    }
+
+    fn check_trigger(
+        &mut self,
+        trigger: &Trigger,
+        reply: &Reply,
+        before: StoredTask,
+        after: StoredTask,
+    ) {
+        let coverage = &mut self.coverage;
+        match reply {
+            Reply::Triggered { id, due_ms } => {
                 let (row, cursor) = before.expect("the triggered task existed");
                 if row.recurrence.is_some() {
                     coverage.triggered_copy += 1;
@@ -776,100 +812,115 @@ impl<'r> Simulation<'r> {
                 model.due_min_ms = *due_ms;
                 model.paused = None;
             }
-            (Request::Trigger(_), Reply::TooLate { .. }) => {
+            Reply::TooLate { .. } => {
                 coverage.trigger_too_late += 1;
                 assert_eq!(before, after, "a late trigger must change nothing");
             }
-            (Request::Trigger(_), reply) => {
+            reply => {
                 assert!(*reply == Reply::NotFound && before.is_none(), "{reply:?}")
             }
-            (Request::Cancel(cancel), reply) => {
-                let model = self.tasks.get_mut(&cancel.id).unwrap();
-                let end = match reply {
-                    Reply::Cancelled => {
-                        coverage.cancelled += u64::from(caller_waiting);
-                        let (_, cursor) = before.expect("the cancelled task existed");
-                        let is_unsettled = |(occurrence, _, _): &&(u64, u32, u64)| {
-                            *occurrence >= cursor.occurrence
-                        };
-                        let in_flight = model.delivered.iter().find(is_unsettled);
-                        assert_eq!(
-                            in_flight, None,
-                            "cancelling {} should not succeed after it was delivered",
-                            cancel.id
-                        );
-                        assert!(
-                            model.recurring || model.delivered.is_empty(),
-                            "cancelling a one-off task should not succeed after it was delivered"
-                        );
-                        DeliveryLimit::NoAttempts
-                    }
-                    Reply::TooLate { occurrence, attempt } => {
-                        coverage.cancel_too_late += u64::from(caller_waiting);
-                        let last_allowed = (*occurrence, *attempt);
-                        let later_delivery =
-                            model.delivered.iter().find(|(o, a, _)| (*o, *a) > last_allowed);
-                        assert_eq!(
-                            later_delivery, None,
-                            "a too-late reply for {last_allowed:?} should name the last attempt"
-                        );
-                        DeliveryLimit::UpTo(*occurrence, *attempt)
-                    }
-                    Reply::NotFound => {
-                        coverage.cancel_not_found += u64::from(caller_waiting);
-                        DeliveryLimit::NoAttempts
-                    }
-                    other => panic!("{other:?}"),
-                };
-                // The guarantee of an earlier reply still holds after a later one.
-                if !matches!((model.ended, end), (Some(_), DeliveryLimit::NoAttempts)) {
-                    model.ended = Some(end);
-                }
-                assert!(after.is_none(), "a cancellation must remove the task, whatever the reply");
+        }
+    }
+
+    fn check_cancel(
+        &mut self,
+        cancel: &Cancel,
+        reply: &Reply,
+        before: StoredTask,
+        after: StoredTask,
+        caller_waiting: bool,
+    ) {
+        let coverage = &mut self.coverage;
+        let model = self.tasks.get_mut(&cancel.id).unwrap();
+        let end = match reply {
+            Reply::Cancelled => {
+                coverage.cancelled += u64::from(caller_waiting);
+                let (_, cursor) = before.expect("the cancelled task existed");
+                let is_unsettled =
+                    |(occurrence, _, _): &&(u64, u32, u64)| *occurrence >= cursor.occurrence;
+                let in_flight = model.delivered.iter().find(is_unsettled);
+                assert_eq!(
+                    in_flight, None,
+                    "cancelling {} should not succeed after it was delivered",
+                    cancel.id
+                );
+                assert!(
+                    model.recurring || model.delivered.is_empty(),
+                    "cancelling a one-off task should not succeed after it was delivered"
+                );
+                DeliveryLimit::NoAttempts
             }
-            (Request::Edit(edit), reply) => {
-                let model = self.tasks.get_mut(&edit.id).unwrap();
-                match reply {
-                    Reply::Edited { version, due_ms } => {
-                        coverage.edited += 1;
-                        let (row, cursor) = before.unwrap();
-                        assert_eq!(*version, row.version + 1);
-                        assert!(edit.version.is_none_or(|expected| expected == row.version));
-                        let is_current = |(o, a, _): &&(u64, u32, u64)| {
-                            (*o, *a) == (cursor.occurrence, cursor.attempt)
-                        };
-                        if !model.overlap {
-                            let earlier_delivery = model.delivered.iter().find(is_current);
-                            assert_eq!(
-                                earlier_delivery, None,
-                                "the edit to version {version} should not succeed after dispatch"
-                            );
-                        }
-                        model.version_min = *version;
-                        model.due_min_ms = if *due_ms == NEVER { 0 } else { *due_ms };
-                    }
-                    Reply::TooLate { .. } => {
-                        coverage.edit_too_late += 1;
-                        assert_eq!(before, after, "a late edit must change nothing");
-                    }
-                    Reply::Conflict { version } => {
-                        coverage.conflicts += 1;
-                        assert_eq!(before, after, "a conflicting edit must change nothing");
-                        let (row, _) = after.unwrap();
-                        assert!(
-                            row.version == *version
-                                && edit.version.is_some_and(|expected| expected != *version)
-                        );
-                    }
-                    Reply::NotFound => assert!(before.is_none()),
-                    other => panic!("{other:?}"),
-                }
+            Reply::TooLate { occurrence, attempt } => {
+                coverage.cancel_too_late += u64::from(caller_waiting);
+                let last_allowed = (*occurrence, *attempt);
+                let later_delivery =
+                    model.delivered.iter().find(|(o, a, _)| (*o, *a) > last_allowed);
+                assert_eq!(
+                    later_delivery, None,
+                    "a too-late reply for {last_allowed:?} should name the last attempt"
+                );
+                DeliveryLimit::UpTo(*occurrence, *attempt)
             }
-            (Request::Pause(pause), Reply::NotFound) => {
+            Reply::NotFound => {
+                coverage.cancel_not_found += u64::from(caller_waiting);
+                DeliveryLimit::NoAttempts
+            }
+            other => panic!("{other:?}"),
+        };
+        // The guarantee of an earlier reply still holds after a later one.
+        if !matches!((model.ended, end), (Some(_), DeliveryLimit::NoAttempts)) {
+            model.ended = Some(end);
+        }
+        assert!(after.is_none(), "a cancellation must remove the task, whatever the reply");
+    }
+
+    fn check_edit(&mut self, edit: &Edit, reply: &Reply, before: StoredTask, after: StoredTask) {
+        let coverage = &mut self.coverage;
+        let model = self.tasks.get_mut(&edit.id).unwrap();
+        match reply {
+            Reply::Edited { version, due_ms } => {
+                coverage.edited += 1;
+                let (row, cursor) = before.unwrap();
+                assert_eq!(*version, row.version + 1);
+                assert!(edit.version.is_none_or(|expected| expected == row.version));
+                let is_current =
+                    |(o, a, _): &&(u64, u32, u64)| (*o, *a) == (cursor.occurrence, cursor.attempt);
+                if !model.overlap {
+                    let earlier_delivery = model.delivered.iter().find(is_current);
+                    assert_eq!(
+                        earlier_delivery, None,
+                        "the edit to version {version} should not succeed after dispatch"
+                    );
+                }
+                model.version_min = *version;
+                model.due_min_ms = if *due_ms == NEVER { 0 } else { *due_ms };
+            }
+            Reply::TooLate { .. } => {
+                coverage.edit_too_late += 1;
+                assert_eq!(before, after, "a late edit must change nothing");
+            }
+            Reply::Conflict { version } => {
+                coverage.conflicts += 1;
+                assert_eq!(before, after, "a conflicting edit must change nothing");
+                let (row, _) = after.unwrap();
+                assert!(
+                    row.version == *version
+                        && edit.version.is_some_and(|expected| expected != *version)
+                );
+            }
+            Reply::NotFound => assert!(before.is_none()),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn check_pause(&mut self, pause: &Pause, reply: &Reply, before: StoredTask) {
+        let coverage = &mut self.coverage;
+        match reply {
+            Reply::NotFound => {
                 assert!(before.is_none());
                 self.tasks.get_mut(&pause.id).unwrap().paused = None;
             }
-            (Request::Pause(pause), Reply::Paused { in_flight }) => {
+            Reply::Paused { in_flight } => {
                 coverage.paused += 1;
                 coverage.paused_maybe_in_flight += u64::from(in_flight.is_some());
                 let model = self.tasks.get_mut(&pause.id).unwrap();
@@ -885,7 +936,7 @@ impl<'r> Simulation<'r> {
                 );
                 model.paused = Some(*in_flight);
             }
-            (Request::Pause(pause), Reply::Resumed { .. }) => {
+            Reply::Resumed { .. } => {
                 coverage.resumed += 1;
                 let model = self.tasks.get_mut(&pause.id).unwrap();
                 model.paused = None;
@@ -893,7 +944,6 @@ impl<'r> Simulation<'r> {
                     model.due_min_ms = 0;
                 }
             }
-            (Request::CatchUp(_) | Request::Detach(_), Reply::Settled) => coverage.transitions += 1,
             _ => {}
         }
     }
@@ -959,16 +1009,16 @@ impl<'r> Simulation<'r> {
         Dispatcher::new(
             self.group,
             self.term,
-            StepContext { leader_state, clock, store, callbacks, metrics },
+            DispatcherContext { leader_state, clock, store, callbacks, metrics },
         )
     }
 
-    /// Models `dispatcher::run`: runs some pending steps, or else receives the next messages.
+    /// Models `dispatcher::run`: runs some pending actions, or else receives the next messages.
     fn dispatch(&mut self) {
         let Some(mut leadership) = self.leadership.take() else { return };
         if leadership.dispatcher.next().is_some() {
-            for _ in 0..self.rng.random_range(1..=self.consecutive_steps_max) {
-                self.step_dispatcher(&mut leadership.dispatcher);
+            for _ in 0..self.rng.random_range(1..=self.consecutive_actions_max) {
+                self.run_action(&mut leadership.dispatcher);
             }
         } else if leadership.suspended && self.lease == Lease::Valid && self.rng.random_bool(0.5) {
             self.coverage.resumed_with_in_flight +=
@@ -993,8 +1043,8 @@ impl<'r> Simulation<'r> {
                 DispatchMessage::Admitted(admitted) => {
                     self.coverage.admitted_after_wait += admitted.len() as u64
                 }
-                DispatchMessage::DestinationDown(waiters, ..) => {
-                    self.coverage.destination_down += waiters.len() as u64
+                DispatchMessage::OriginDown(waiters, ..) => {
+                    self.coverage.origin_down += waiters.len() as u64
                 }
             }
         }
@@ -1023,42 +1073,42 @@ impl<'r> Simulation<'r> {
         }
         let n = self.rng.random_range(0..self.failure_dispatchers.len());
         let mut failure_dispatcher = self.failure_dispatchers.swap_remove(n);
-        for _ in 0..self.rng.random_range(1..=self.consecutive_steps_max) {
-            self.step_dispatcher(&mut failure_dispatcher);
+        for _ in 0..self.rng.random_range(1..=self.consecutive_actions_max) {
+            self.run_action(&mut failure_dispatcher);
         }
         if failure_dispatcher.next().is_some() {
             self.failure_dispatchers.push(failure_dispatcher);
         }
     }
 
-    fn step_dispatcher(&mut self, dispatcher: &mut Dispatcher) {
+    fn run_action(&mut self, dispatcher: &mut Dispatcher) {
         let mut starting_task = None;
-        if let Some(DispatchStep::FailUnsent(ready, down)) = dispatcher.next() {
+        if let Some(Action::FailUnsent(ready, down)) = dispatcher.next() {
             assert!(
-                down.destination.matches(&ready.policy.callback),
-                "an attempt should fail unsent only if its own destination is down"
+                down.origin.matches(&ready.policy.callback),
+                "an attempt should fail unsent only if its own origin is down"
             );
         }
         match dispatcher.next() {
-            Some(DispatchStep::Start(ready, _) | DispatchStep::FailUnsent(ready, _)) => {
+            Some(Action::Start(ready, _) | Action::FailUnsent(ready, _)) => {
                 starting_task = Some(ready.clone())
             }
-            Some(DispatchStep::Wait(..)) => {
+            Some(Action::Wait(..)) => {
                 self.coverage.waits += 1;
                 // The task may be admitted before `LeaderState` has marked it as waiting.
                 if self.rng.random_bool(0.1) {
                     self.settle_one();
                 }
             }
-            Some(DispatchStep::Requeue(_)) => self.coverage.requeued += 1,
-            Some(DispatchStep::RequeueUnstarted(due, _)) => {
+            Some(Action::Requeue(_)) => self.coverage.requeued += 1,
+            Some(Action::RequeueUnstarted(due, _)) => {
                 self.coverage.requeued_on_suspend += due.len() as u64
             }
             _ => {}
         }
         let suspended = self.leader_state.is_suspended(self.group, dispatcher.term);
-        match dispatcher.step().unwrap() {
-            Some(StepOutput::Deliver(outgoing)) => {
+        match dispatcher.run_next().unwrap() {
+            Some(FollowUp::Deliver(outgoing)) => {
                 assert!(!suspended, "a suspended leader should not dispatch");
                 assert_eq!(
                     dispatcher.term, self.term,
@@ -1066,16 +1116,16 @@ impl<'r> Simulation<'r> {
                 );
                 self.check_delivery(*starting_task.unwrap(), *outgoing);
             }
-            Some(StepOutput::Failed(settle)) => {
+            Some(FollowUp::Failed(settle)) => {
                 self.coverage.failed += 1;
                 self.pending.push(PendingRequest::Settle(dispatcher.term, settle));
             }
-            Some(StepOutput::Park(..)) => unreachable!("no task here has a named destination"),
-            Some(StepOutput::AdvanceWithPlan(..)) => unreachable!("no task here has a timetable"),
-            Some(StepOutput::Advance(_, transition)) => {
+            Some(FollowUp::Park(..)) => unreachable!("no task here has a named destination"),
+            Some(FollowUp::AdvanceWithPlan(..)) => unreachable!("no task here has a timetable"),
+            Some(FollowUp::Advance(_, transition)) => {
                 self.pending.push(PendingRequest::Transition(dispatcher.term, transition))
             }
-            Some(StepOutput::Nothing) => {
+            Some(FollowUp::Nothing) => {
                 self.coverage.aborted_starts += u64::from(starting_task.is_some())
             }
             None => {}
@@ -1172,10 +1222,9 @@ impl<'r> Simulation<'r> {
         }
         let n = self.rng.random_range(0..self.in_flight.len());
         let InFlight { term, outgoing } = self.in_flight.swap_remove(n);
-        let destination = outgoing.delivery.policy.callback.endpoint.as_str();
-        let destination =
-            DESTINATIONS.iter().position(|endpoint| *endpoint == destination).unwrap();
-        let response = match self.unreachable[destination] {
+        let origin = outgoing.delivery.policy.callback.endpoint.as_str();
+        let origin = ORIGINS.iter().position(|endpoint| *endpoint == origin).unwrap();
+        let response = match self.unreachable[origin] {
             true => Err(unreachable_failure()),
             false if self.rng.random_bool(0.6) => Ok(()),
             false => Err(Failure::new(FailureClass::BadStatus, "no")),
@@ -1187,10 +1236,10 @@ impl<'r> Simulation<'r> {
         self.pending.push(PendingRequest::Settle(term, settle));
     }
 
-    /// Opens the destination's circuit breaker by failing another client's attempts. Only
+    /// Opens the origin's circuit breaker by failing another client's attempts. Only
     /// occasional probes are sent after that.
-    fn open_breaker(&self, destination: usize) {
-        let policy = &self.policies[destination];
+    fn open_breaker(&self, origin: usize) {
+        let policy = &self.policies[origin];
         let dummy_id = TaskId::new(0, Slot(0), 0);
         let client = ClientNumber(u64::MAX);
         let waiter = WaitingAttempt {
@@ -1222,8 +1271,8 @@ impl<'r> Simulation<'r> {
         }
     }
 
-    /// Models one step of `window::refill`.
-    fn step_refill(&mut self) {
+    /// Models one iteration of `window::refill`.
+    fn advance_refill(&mut self) {
         let Self { group, term, .. } = *self;
         let now_ms = self.now_ms();
         self.refill = match self.refill.take() {
@@ -1249,7 +1298,7 @@ impl<'r> Simulation<'r> {
     fn load_window(&mut self) {
         let now_ms = self.now_ms();
         for _ in 0..self.rng.random_range(1..4) {
-            self.step_refill();
+            self.advance_refill();
             self.scan = match self.scan.take() {
                 Some((scan, None)) => {
                     let rows = scan.read(&self.store).unwrap();
@@ -1323,7 +1372,7 @@ impl<'r> Simulation<'r> {
         let mut leadership = self.leadership.take().expect("the node is leader");
         // The real dispatcher finishes its batch before it handles the end of a term.
         while leadership.dispatcher.next().is_some() {
-            self.step_dispatcher(&mut leadership.dispatcher);
+            self.run_action(&mut leadership.dispatcher);
         }
         self.coverage.term_ended_while_suspended +=
             u64::from(self.leader_state.is_suspended(self.group, self.term));
@@ -1433,7 +1482,7 @@ impl<'r> Simulation<'r> {
             self.start_leading();
         }
         self.lease = Lease::Valid;
-        self.unreachable = DESTINATIONS.map(|_| false);
+        self.unreachable = ORIGINS.map(|_| false);
         // Attempts that a leader forgot when it lost its lease come due again as time run_passes.
         let mut idle_rounds = 0;
         while idle_rounds < 40 {
@@ -1500,7 +1549,7 @@ fn callbacks(
         // A receiver that has proven responsive gets two attempts at a time.
         connections_max: 1,
         in_flight_max: rng.random_range(1..3),
-        // With a limit of 2, only one attempt may be in flight across all destinations.
+        // With a limit of 2, only one attempt may be in flight across all origins.
         total_in_flight_max: if rng.random_bool(0.2) { 2 } else { 1_000 },
         cool_down_min: Duration::from_millis(50),
         cool_down_max: Duration::from_millis(100),
@@ -1515,8 +1564,8 @@ fn unreachable_failure() -> Failure {
     Failure::new(FailureClass::Unreachable, "simulated outage")
 }
 
-fn callback(destination: usize) -> Callback {
-    Callback::new(Protocol::Tcp, DESTINATIONS[destination]).unwrap()
+fn callback(origin: usize) -> Callback {
+    Callback::new(Protocol::Tcp, ORIGINS[origin]).unwrap()
 }
 
 fn new_builder(
@@ -1566,8 +1615,8 @@ fn simulate(rng: StdRng) -> Coverage {
         .unwrap();
     let _entered = runtime.enter();
     let mut simulation = Simulation::new(rng, &runtime);
-    for _ in 0..STEPS {
-        simulation.step();
+    for _ in 0..EVENTS {
+        simulation.next_event();
     }
     simulation.drain();
     simulation.coverage

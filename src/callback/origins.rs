@@ -1,29 +1,29 @@
-//! Tracks all destinations: issues permits, notifies the [`AdmissionListener`] and evicts idle
+//! Tracks all origins: issues permits, notifies the [`AdmissionListener`] and evicts idle
 //! entries.
 //!
-//! A destination is a protocol and a `host:port`. The HTTP path is excluded, because a host that
-//! serves 100,000 webhooks is still one receiver. Each destination's state is behind one lock,
+//! An origin is a protocol and a `host:port`. The HTTP path is excluded, because a host that
+//! serves 100,000 webhooks is still one receiver. Each origin's state is behind one lock,
 //! which is never held across a notification or an await.
 //!
-//! A broker's destination is its whole URL, because one topic can be unavailable while others work.
+//! A broker's origin is its whole URL, because one topic can be unavailable while others work.
 //!
-//! Each namespace has its own destinations. A client chooses the path, payload and options, so it
+//! Each namespace has its own origins. A client chooses the path, payload and options, so it
 //! can make attempts to a healthy receiver hang or fail. Those attempts must not use up another
 //! namespace's in-flight limit or open another namespace's circuit breaker.
 //!
-//! Each destination has an in-flight limit. A TCP destination is limited to one attempt per
+//! Each origin has an in-flight limit. A TCP origin is limited to one attempt per
 //! connection until the receiver proves that it supports pipelining (several requests in flight on
-//! one connection). An HTTP destination's limit also [ramps up](crate::ramp).
+//! one connection). An HTTP origin's limit also [ramps up](crate::ramp).
 //!
-//! An attempt that its destination admits then acquires its memory from a [`Budget`]. If the
-//! client's share is in use, a destination admits only one of its attempts, which waits in the
-//! budget's queue. A client's destinations therefore take turns, and each keeps its order.
+//! An attempt that its origin admits then acquires its memory from a [`Budget`]. If the
+//! client's share is in use, an origin admits only one of its attempts, which waits in the
+//! budget's queue. A client's origins therefore take turns, and each keeps its order.
 //!
 //! A wait queue cannot stall: it advances whenever a permit is dropped, and a timer advances it
 //! when an open circuit breaker's cool-down ends, the ramp limit is due to rise, or other
-//! destinations may have released memory.
+//! origins may have released memory.
 //!
-//! Only one thread drains a destination's queue at a time, and it loops until no work is left,
+//! Only one thread drains an origin's queue at a time, and it loops until no work is left,
 //! including work that arrives meanwhile. The listener therefore sees admissions in order. It can
 //! also drop a permit while it is being notified: the drop finds the queue already being drained,
 //! and does not call the listener for this queue recursively.
@@ -43,25 +43,25 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use crate::grpc::TLS_CHANNEL_BYTES;
-use crate::limiter::{Admission, CoolDowns, DestinationLimiter, HealthSignal};
+use crate::limiter::{Admission, CoolDowns, HealthSignal, OriginLimiter};
 use crate::ramp::{Ramp, RampTokens};
 use crate::relay::router::Route;
 use crate::socket::{SOCKET_BYTES, TLS_SOCKET_BYTES};
 use crate::{AdmissionListener, CallbackSettings, WaitingAttempt, failures};
 
-/// How often a destination that waits for memory checks the budget again.
+/// How often an origin that waits for memory checks the budget again.
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A namespace may have one destination for this many bytes of the budget's capacity.
-const CAPACITY_PER_DESTINATION: usize = 32 * 1024;
-const DESTINATIONS_MIN: usize = 1_024;
-/// A namespace's further receivers are hashed to this many destinations, whose names start with
+/// A namespace may have one origin for this many bytes of the budget's capacity.
+const CAPACITY_PER_ORIGIN: usize = 32 * 1024;
+const ORIGINS_MIN: usize = 1_024;
+/// A namespace's further receivers are hashed to this many origins, whose names start with
 /// `/`. No callback matches them, so they have no circuit breaker and are never relayed.
 const OVERFLOW_COUNT: u64 = 64;
 /// The number of obsolete entries in the wait queues that is never worth a search.
 const OBSOLETE_TOLERATED: usize = 10_000;
 
 /// Transport variants that differ in their concurrency limit or in what a success proves about the
-/// receiver. Each variant counts as a separate destination.
+/// receiver. Each variant counts as a separate origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TransportKind {
     Tcp,
@@ -96,7 +96,7 @@ impl TransportKind {
         }
     }
 
-    /// What precedes the destination's name in a URL.
+    /// What precedes the origin's name in a URL.
     fn url_prefix(self) -> &'static str {
         match self {
             TransportKind::Tcp => "tcp://",
@@ -122,7 +122,7 @@ impl TransportKind {
         }
     }
 
-    /// The in-flight limit per destination. `pipelined` is true once a TCP receiver has proved that
+    /// The in-flight limit per origin. `pipelined` is true once a TCP receiver has proved that
     /// it supports pipelining.
     fn limit(self, settings: &CallbackSettings, pipelined: bool) -> usize {
         match self {
@@ -156,15 +156,15 @@ fn host_and_port(callback: &Callback) -> Cow<'_, str> {
     }
 }
 
-/// A namespace's destinations, by transport kind and name.
-type NamespaceDestinations = [HashMap<Box<str>, Arc<Destination>>; TransportKind::COUNT];
+/// A namespace's origins, by transport kind and name.
+type NamespaceOrigins = [HashMap<Box<str>, Arc<Origin>>; TransportKind::COUNT];
 
-fn count(destinations: &NamespaceDestinations) -> usize {
-    destinations.iter().map(HashMap::len).sum()
+fn count(origins: &NamespaceOrigins) -> usize {
+    origins.iter().map(HashMap::len).sum()
 }
 
-pub struct Destinations {
-    by_namespace: Mutex<BTreeMap<NamespaceId, NamespaceDestinations>>,
+pub struct Origins {
+    by_namespace: Mutex<BTreeMap<NamespaceId, NamespaceOrigins>>,
     per_namespace_max: usize,
     shared: Arc<SharedState>,
 }
@@ -182,19 +182,19 @@ struct SharedState {
     runtime: Handle,
 }
 
-pub(crate) struct Destination {
+pub(crate) struct Origin {
     pub namespace: NamespaceId,
-    name: Name,
+    name: OriginName,
     state: Mutex<State>,
     pub route: Route,
     shared: Arc<SharedState>,
 }
 
 struct State {
-    limiter: DestinationLimiter,
+    limiter: OriginLimiter,
     /// Only for HTTP/1.1 and HTTPS.
     ramp: Option<Ramp>,
-    /// The receiver has proved that it supports pipelining, which raises a TCP destination's limit.
+    /// The receiver has proved that it supports pipelining, which raises a TCP origin's limit.
     pipelined: bool,
     /// A thread is draining the wait queue and will check it again before it stops.
     draining: bool,
@@ -208,13 +208,13 @@ struct State {
 pub struct CallbackCounts {
     /// Attempts in all wait queues.
     pub waiting: usize,
-    /// Destinations whose circuit breaker is open, so that they receive only probes.
+    /// Origins whose circuit breaker is open, so that they receive only probes.
     pub breakers_open: usize,
-    /// Destinations currently tracked.
-    pub destinations: usize,
+    /// Origins currently tracked.
+    pub origins: usize,
 }
 
-impl Destinations {
+impl Origins {
     /// `socket_capacity` is the capacity of the budget for connections.
     pub fn new(settings: CallbackSettings, budget: Budget, socket_capacity: usize) -> Self {
         let capacity = budget.capacity();
@@ -228,7 +228,7 @@ impl Destinations {
             listener: OnceLock::new(),
             runtime: Handle::current(),
         });
-        let per_namespace_max = (capacity / CAPACITY_PER_DESTINATION).max(DESTINATIONS_MIN);
+        let per_namespace_max = (capacity / CAPACITY_PER_ORIGIN).max(ORIGINS_MIN);
         Self { by_namespace: Mutex::default(), per_namespace_max, shared }
     }
 
@@ -249,33 +249,28 @@ impl Destinations {
     }
 
     fn admit_to(&self, kind: TransportKind, name: &str, attempt: WaitingAttempt) -> Option<Permit> {
-        let destination = self.destination(attempt.namespace, kind, name);
+        let origin = self.origin(attempt.namespace, kind, name);
         let now = Instant::now();
-        let mut state = destination.state.lock();
+        let mut state = origin.state.lock();
         state.last_used = now;
-        let has_ramped_up = destination.set_limit(&mut state, 1, now);
-        let cost = destination.cost(&state);
+        let has_ramped_up = origin.set_limit(&mut state, 1, now);
+        let cost = origin.cost(&state);
         let admission = state.limiter.admit_or_queue(attempt, now, cost);
-        let permit = admission.and_then(|admission| destination.issue_permit(attempt, admission));
-        destination.set_timer(&mut state, now);
+        let permit = admission.and_then(|admission| origin.issue_permit(attempt, admission));
+        origin.set_timer(&mut state, now);
         let can_advance = has_ramped_up && state.limiter.waiting() > 0;
         drop(state);
         if can_advance {
-            destination.drain_queue();
+            origin.drain_queue();
         }
         permit
     }
 
-    fn destination(
-        &self,
-        namespace: NamespaceId,
-        kind: TransportKind,
-        name: &str,
-    ) -> Arc<Destination> {
+    fn origin(&self, namespace: NamespaceId, kind: TransportKind, name: &str) -> Arc<Origin> {
         let mut namespaces = self.by_namespace.lock();
         let by_kind = namespaces.entry(namespace).or_default();
-        if let Some(destination) = by_kind[kind as usize].get(name) {
-            return destination.clone();
+        if let Some(origin) = by_kind[kind as usize].get(name) {
+            return origin.clone();
         }
         let name: Box<str> = if count(by_kind) < self.per_namespace_max {
             name.into()
@@ -284,27 +279,27 @@ impl Destinations {
             format!("/{}", hash % OVERFLOW_COUNT).into()
         };
         let entry = by_kind[kind as usize].entry(name).or_insert_with_key(|name| {
-            Arc::new(Destination::new(namespace, kind, name, self.shared.clone()))
+            Arc::new(Origin::new(namespace, kind, name, self.shared.clone()))
         });
         entry.clone()
     }
 
-    fn all(&self) -> Vec<Arc<Destination>> {
+    fn all(&self) -> Vec<Arc<Origin>> {
         self.by_namespace.lock().values().flatten().flat_map(HashMap::values).cloned().collect()
     }
 
-    /// Evicts destinations that have been unused for `idle_for`. A namespace that is near its limit
-    /// loses all of its unused destinations.
+    /// Evicts origins that have been unused for `idle_for`. A namespace that is near its limit
+    /// loses all of its unused origins.
     pub fn evict_idle(&self, idle_for: Duration) {
         self.shared.ramp_tokens.evict_full(Instant::now());
         self.by_namespace.lock().retain(|_, by_kind| {
             let is_crowded = count(by_kind) > self.per_namespace_max / 2;
             let idle_for = if is_crowded { Duration::ZERO } else { idle_for };
-            for destinations in by_kind.iter_mut() {
-                // Eviction cannot race with a thread that uses the destination: that thread either
+            for origins in by_kind.iter_mut() {
+                // Eviction cannot race with a thread that uses the origin: that thread either
                 // holds a reference already or is blocked on this lock.
-                destinations.retain(|_, destination| {
-                    Arc::strong_count(destination) > 1 || !destination.is_unused(idle_for)
+                origins.retain(|_, origin| {
+                    Arc::strong_count(origin) > 1 || !origin.is_unused(idle_for)
                 });
             }
             count(by_kind) > 0
@@ -317,8 +312,8 @@ impl Destinations {
         let Some(listener) = self.shared.listener.get() else { return };
         let excess = self.counts().waiting.saturating_sub(OBSOLETE_TOLERATED);
         if excess > 0 && excess > 2 * listener.waiting() {
-            for destination in self.all() {
-                let mut state = destination.state.lock();
+            for origin in self.all() {
+                let mut state = origin.state.lock();
                 state.limiter.remove_obsolete(|attempt| listener.is_waiting(attempt));
             }
         }
@@ -327,9 +322,9 @@ impl Destinations {
     pub fn counts(&self) -> CallbackCounts {
         let waiting = self.shared.budget.usage().iter().map(|(_, usage)| usage.waiting).sum();
         let mut counts = CallbackCounts { waiting, ..CallbackCounts::default() };
-        for destination in self.all() {
-            let state = destination.state.lock();
-            counts.destinations += 1;
+        for origin in self.all() {
+            let state = origin.state.lock();
+            counts.origins += 1;
             counts.waiting += state.limiter.waiting();
             counts.breakers_open += usize::from(state.limiter.is_open());
         }
@@ -346,7 +341,7 @@ impl SharedState {
     }
 }
 
-impl Destination {
+impl Origin {
     fn new(
         namespace: NamespaceId,
         kind: TransportKind,
@@ -355,7 +350,7 @@ impl Destination {
     ) -> Self {
         let settings = &shared.settings;
         let cool_downs = CoolDowns { min: settings.cool_down_min, max: settings.cool_down_max };
-        let limiter = DestinationLimiter::new(kind.limit(settings, false), cool_downs);
+        let limiter = OriginLimiter::new(kind.limit(settings, false), cool_downs);
         let state = State {
             limiter,
             ramp: matches!(kind, TransportKind::Http | TransportKind::Https).then(Ramp::default),
@@ -366,10 +361,10 @@ impl Destination {
         };
         let state = Mutex::new(state);
         let route = Route::default();
-        Self { namespace, name: Name { kind, name: name.into() }, state, route, shared }
+        Self { namespace, name: OriginName { kind, name: name.into() }, state, route, shared }
     }
 
-    /// Prices the next attempt for [`DestinationLimiter::admit_or_queue`].
+    /// Prices the next attempt for [`OriginLimiter::admit_or_queue`].
     ///
     /// An attempt takes at least one slot of `total_in_flight_max`, and as large a part of the
     /// budget as its connection takes of the sockets. A shortage of sockets therefore makes
@@ -485,11 +480,7 @@ impl Destination {
             drop(state);
             let listener = self.shared.listener();
             for (attempts, failure) in failed_batches {
-                listener.on_destination_down(
-                    attempts,
-                    &self.circuit_open_failure(&failure),
-                    &self.name,
-                );
+                listener.on_origin_down(attempts, &self.circuit_open_failure(&failure), &self.name);
             }
             if !admitted.is_empty() {
                 listener.on_admitted(admitted);
@@ -498,15 +489,15 @@ impl Destination {
         }
     }
 
-    /// Acquires the memory for an attempt that the destination has admitted. Returns `None` if the
+    /// Acquires the memory for an attempt that the origin has admitted. Returns `None` if the
     /// attempt must wait for it. The listener then gets the permit, from another call stack.
     fn issue_permit(
         self: &Arc<Self>,
         attempt: WaitingAttempt,
         admission: Admission,
     ) -> Option<Permit> {
-        let new_permit = move |destination, memory| Permit {
-            destination,
+        let new_permit = move |origin, memory| Permit {
+            origin,
             admission,
             memory: Some(memory),
             group: attempt.group,
@@ -514,10 +505,10 @@ impl Destination {
             signal: HealthSignal::NotSent,
             pipelined: false,
         };
-        let destination = self.clone();
+        let origin = self.clone();
         let on_grant = move |memory| {
-            let permit = new_permit(destination.clone(), memory);
-            destination.shared.listener().on_admitted(vec![(attempt, permit)]);
+            let permit = new_permit(origin.clone(), memory);
+            origin.shared.listener().on_admitted(vec![(attempt, permit)]);
         };
         let budget = &self.shared.budget;
         let memory = budget.acquire_or_notify(attempt.holder(), admission.bytes, on_grant)?;
@@ -526,7 +517,7 @@ impl Destination {
 
     fn circuit_open_failure(&self, probe: &Failure) -> Failure {
         let name = self.name.address();
-        // The probe's message usually starts with the destination name. Avoid repeating it.
+        // The probe's message usually starts with the origin name. Avoid repeating it.
         let reason = probe
             .text
             .strip_prefix(name)
@@ -548,28 +539,28 @@ impl Destination {
             self.shared.budget.count_wait(Tenant::Namespace(self.namespace));
         }
         state.timer = Some(at);
-        let destination = self.clone();
+        let origin = self.clone();
         self.shared.runtime.spawn(async move {
             tokio::time::sleep_until(at).await;
-            let mut state = destination.state.lock();
+            let mut state = origin.state.lock();
             if state.timer == Some(at) {
                 state.timer = None;
             }
             drop(state);
-            destination.drain_queue();
+            origin.drain_queue();
         });
     }
 }
 
-impl fmt::Display for Destination {
+impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}{}", self.name.kind.url_prefix(), self.name.address())
     }
 }
 
-/// One unit of a destination's in-flight capacity, and the attempt's memory. Released on drop.
+/// One unit of an origin's in-flight capacity, and the attempt's memory. Released on drop.
 pub struct Permit {
-    destination: Arc<Destination>,
+    origin: Arc<Origin>,
     admission: Admission,
     /// `None` once it has been taken, to be released separately.
     pub(crate) memory: Option<budget::Permit>,
@@ -583,26 +574,26 @@ pub struct Permit {
 
 impl Permit {
     pub(crate) fn namespace(&self) -> NamespaceId {
-        self.destination.namespace
+        self.origin.namespace
     }
 
-    /// The permit's destination, or `None` if `callback` targets another one. That happens when a
+    /// The permit's origin, or `None` if `callback` targets another one. That happens when a
     /// task is edited while it waits.
-    pub(crate) fn destination_of(&self, callback: &Callback) -> Option<&Arc<Destination>> {
-        self.destination.name.matches(callback).then_some(&self.destination)
+    pub(crate) fn origin_of(&self, callback: &Callback) -> Option<&Arc<Origin>> {
+        self.origin.name.matches(callback).then_some(&self.origin)
     }
 
     /// Whether an attempt to `callback` that needs `bytes` may use this permit. Permits for job
     /// queues and for network receivers are not interchangeable.
     pub fn is_valid_for(&self, callback: &Callback, bytes: u32) -> bool {
-        (self.destination.name.kind == TransportKind::Queue) == callback.is_long_running()
+        (self.origin.name.kind == TransportKind::Queue) == callback.is_long_running()
             && bytes as usize <= self.admission.bytes
     }
 
     /// Takes the memory for a workflow step's output, which outlives the attempt.
     pub fn take_output_memory(&mut self) -> budget::Permit {
         // Other protocols have no output, and their requests need all of the memory.
-        let kind = self.destination.name.kind;
+        let kind = self.origin.name.kind;
         let has_output =
             matches!(kind, TransportKind::Http | TransportKind::Https | TransportKind::Http2);
         let memory = self.memory.as_mut().expect("the attempt has not been sent");
@@ -613,22 +604,22 @@ impl Permit {
     /// client and shard have to queue until then, so that they cannot overtake it.
     pub fn start(&mut self) {
         if self.admission.is_unstarted() {
-            self.destination.start(&mut self.admission);
+            self.origin.start(&mut self.admission);
         }
     }
 
     /// Records the attempt's result and whether the receiver supports pipelining. Does nothing if
-    /// `callback` targets another destination.
+    /// `callback` targets another origin.
     pub(crate) fn record_result(
         &mut self,
         callback: &Callback,
         result: &Result<(), Failure>,
         pipelined: bool,
     ) {
-        if self.destination_of(callback).is_none() {
+        if self.origin_of(callback).is_none() {
             return;
         }
-        let shared = &self.destination.shared;
+        let shared = &self.origin.shared;
         self.pipelined = pipelined;
         // If this callback's timeout is shorter than the default, timing out does not count against
         // the circuit breaker: the receiver may still be fast enough for other callbacks.
@@ -642,14 +633,14 @@ impl Permit {
     }
 }
 
-/// Identifies a destination, so that the dispatcher can check whether a callback still targets it.
+/// Identifies an origin, so that the dispatcher can check whether a callback still targets it.
 #[derive(Debug, Clone)]
-pub struct Name {
+pub struct OriginName {
     kind: TransportKind,
     name: Box<str>,
 }
 
-impl Name {
+impl OriginName {
     pub fn new(callback: &Callback) -> Self {
         Self {
             kind: TransportKind::from_callback(callback),
@@ -689,12 +680,12 @@ impl Drop for Permit {
     fn drop(&mut self) {
         // The attempts that `finish` admits need the memory.
         self.memory = None;
-        self.destination.finish(self.admission, std::mem::take(&mut self.signal), self.pipelined);
+        self.origin.finish(self.admission, std::mem::take(&mut self.signal), self.pipelined);
     }
 }
 
 impl fmt::Debug for Permit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Permit for {}", self.destination)
+        write!(f, "Permit for {}", self.origin)
     }
 }

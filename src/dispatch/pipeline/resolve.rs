@@ -10,7 +10,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::rows::destinations::DestinationRow;
 use boomerang_store::Store;
 
-use crate::steps::ReadyTask;
+use super::ReadyTask;
 
 pub(crate) struct NamedDestination {
     pub name: DestinationName,
