@@ -19,7 +19,8 @@ stop_bulk_change* put_schedule get_schedule list_schedules delete_schedule previ
 get_schedule_next_times get_schedule_history backfill_schedule pause_schedule resume_schedule
 trigger_schedule put_destination get_destination list_destinations delete_destination
 pause_destination resume_destination list_events list_dead_letters get_dead_letter
-delete_dead_letter get_job list_jobs list_job_attempts list_job_steps signal_job update_job
+delete_dead_letter replay_dead_letter replay_dead_letters purge_dead_letters
+get_job list_jobs list_job_attempts list_job_steps signal_job update_job
 cancel_job retry_job cancel_jobs retry_jobs put_queue get_queue list_queues delete_queue
 pause_queue resume_queue list_queue_keys put_queue_key delete_queue_key drain_worker
 resume_worker get_workflow list_workflows delete_workflow create_run publish_workflow_event get_run
@@ -29,10 +30,10 @@ pause_run resume_run signal_run approve_step reject_step complete_step
 # The POST operations that the cluster executes at most once per request ID, like any PUT, PATCH or DELETE.
 STATE_CHANGES = r"/v1/runs/complete|.*}/(pause|resume|cancel|retry|trigger|backfill|drain|approve|reject|signals/{\w+})"
 # The schemas that handwritten code sends, receives, and uses without exporting them.
-REQUESTS = "NewTask NewJob NewJobStep TaskUpdate DeadLetterReplay DeadLetterSelection".split()
-RESPONSES = "TaskCreated JobCreated TaskUpdated ReplayedDeadLetter Problem".split()
+REQUESTS = "NewTask NewJob NewJobStep TaskUpdate".split()
+RESPONSES = "TaskCreated JobCreated TaskUpdated Problem".split()
 PRIVATE = """WorkerProfile WorkerLoad WorkerPoll WorkerInstructions WorkerState Lease Leases LeaseHeartbeat
-LeaseExtended AttemptEnd LogAppend LogChunk JobLog ReplayResult DeadLettersPurged""".split()
+LeaseExtended AttemptEnd LogAppend LogChunk JobLog""".split()
 # Optional fields whose zero value differs from their absence. So do all nullable booleans.
 POINTERS = """TaskUpdate.delay TaskUpdate.dead_letters Reschedule.delay AttemptEnd.delay RetryPolicy.jitter_percent
 QueueSettings.rate_limit QueueSettings.concurrency_per_key QueueSettings.max_length JobAttempt.exit_code
@@ -44,7 +45,7 @@ RENAMED = {"Step": "RunStep"}
 NO_WAIT = '// Return at once instead of waiting for the change to end. See [Client.GetBulkChange].\nNoWait bool `json:"-"`'
 EXTRA_FIELDS = {
     "TaskUpdate": '// If not 0, fail with [ErrConflict] unless the task has this version.\nExpectedVersion int64 `json:"-"`',
-    **{f"{kind}BulkRequest": NO_WAIT for kind in ("Task", "Job", "Run")},
+    **{f"{kind}BulkRequest": NO_WAIT for kind in ("Task", "Job", "Run", "DeadLetter")},
 }
 INITIALISMS = {word: word.upper() for word in "id url ttl http http2 cpu tls ca dst ms".split()} | {"ids": "IDs"}
 SCALARS = {

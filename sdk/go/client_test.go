@@ -40,7 +40,7 @@ func fakeNode(t *testing.T, handler http.HandlerFunc) string {
 
 // sendUnsafe makes a call that is not safe to repeat.
 func sendUnsafe(t *testing.T, client *Client) error {
-	_, err := client.PurgeDeadLetters(t.Context(), DeadLetterSelection{All: true})
+	_, err := client.ReplayDeadLetter(t.Context(), "d", DeadLetterReplay{})
 	return err
 }
 

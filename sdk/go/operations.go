@@ -13,7 +13,6 @@ import (
 	"iter"
 	"net/http"
 	"net/url"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -141,52 +140,6 @@ func (c *Client) ReadJobLog(ctx context.Context, id string, opts *ReadJobLogOpti
 				r.values.Set("offset", strconv.FormatInt(page.NextOffset, 10))
 			}
 		}
-	}
-}
-
-// ReplayDeadLetters turns dead letters back into tasks or jobs that are due now, with their attempts
-// reset. If a result has an Error, its dead letter was kept.
-//
-// Set IDs, a non-empty Filter, or All. After an error, it also returns those replayed so far.
-func (c *Client) ReplayDeadLetters(ctx context.Context, params DeadLetterReplay) (replayed []ReplayedDeadLetter, err error) {
-	err = forEachSelection(&params.IDs, &params.Filter, func() (string, error) {
-		var page wireReplayResult
-		err := c.do(ctx, request{method: http.MethodPost, path: "/v1/dead-letters/replay", body: params}, &page)
-		replayed = append(replayed, page.Replayed...)
-		return page.Next, err
-	})
-	return replayed, err
-}
-
-// PurgeDeadLetters deletes dead letters. Set IDs, a non-empty Filter, or All. It returns the number
-// deleted, also after an error.
-func (c *Client) PurgeDeadLetters(ctx context.Context, params DeadLetterSelection) (purged int64, err error) {
-	err = forEachSelection(&params.IDs, &params.Filter, func() (string, error) {
-		var page wireDeadLettersPurged
-		err := c.do(ctx, request{method: http.MethodPost, path: "/v1/dead-letters/purge", body: params}, &page)
-		purged += page.Purged
-		return page.Next, err
-	})
-	return purged, err
-}
-
-// forEachSelection sets ids or filter to each page of a selection in turn, and calls send.
-func forEachSelection(ids *[]string, filter **DeadLetterFilter, send func() (next string, err error)) error {
-	if *ids != nil {
-		for *ids = range slices.Chunk(*ids, batchItemsMax) {
-			if _, err := send(); err != nil {
-				return err
-			}
-		}
-		return nil
-	}
-	*filter = Ptr(*cmp.Or(*filter, &DeadLetterFilter{}))
-	for {
-		next, err := send()
-		if err != nil || next == "" {
-			return err
-		}
-		(*filter).Cursor = next
 	}
 }
 

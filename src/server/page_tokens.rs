@@ -49,8 +49,6 @@ paged! {
     ListApiKeysRequest => ListApiKeysResponse,
     ListWorkersRequest => ListWorkersResponse,
     ListDeadLettersRequest => ListDeadLettersResponse,
-    ReplayDeadLettersRequest => ReplayDeadLettersResponse,
-    PurgeDeadLettersRequest => PurgeDeadLettersResponse,
     ListJobsRequest => ListJobsResponse,
     ListWorkflowsRequest => ListWorkflowsResponse,
     ListRunsRequest => ListRunsResponse,

@@ -146,11 +146,9 @@ fn dispatch(mut call: Call<'_>, mut request: Box<Payload>) -> Turn<'_> {
         Target::Leader(group, access) => {
             leader::redirect_or_forward(node, call.session, request, group, access, call.respond)
         }
-        Target::AnyLeader
-        | Target::Batch
-        | Target::Cancellations
-        | Target::Page
-        | Target::DeadLetters => handlers::run(call, request, Variant::InCluster),
+        Target::AnyLeader | Target::Batch | Target::Cancellations | Target::Page => {
+            handlers::run(call, request, Variant::InCluster)
+        }
     }
 }
 

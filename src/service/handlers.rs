@@ -238,12 +238,8 @@ handlers! {
         parts: dead_letters::read::read_part, response: large;
     GroupDeadLettersRequest: spawned(dead_letters::group::group),
         parts: dead_letters::group::read_part, response: large;
-    ReplayDeadLettersRequest: in_order(dead_letters::change::replay),
-        validate: dead_letters::change::validate,
-        in_cluster: spawned(dead_letters::change::replay_in_cluster), response: large;
-    PurgeDeadLettersRequest: in_order(dead_letters::change::purge),
-        in_cluster: spawned(dead_letters::change::purge_in_cluster),
-        parts: dead_letters::read_positions, response: small;
+    ReplayDeadLetterRequest: in_order(dead_letters::change::replay),
+        validate: dead_letters::change::validate, response: small;
     DeleteDeadLetterRequest: in_order(dead_letters::change::delete), response: small;
 
     // Jobs

@@ -533,9 +533,9 @@ mod tests {
         assert_eq!(dead_letter.attempts, 2);
         assert_eq!(wait_for_outcome(&fixture, &id).await, 2);
 
-        let replay = proto::ReplayDeadLettersRequest {
-            dead_letter_ids: vec![dead_letter.dead_letter_id],
-            ..Default::default()
+        let replay = proto::ReplayDeadLetterRequest {
+            dead_letter_id: dead_letter.dead_letter_id,
+            payload: None,
         };
         fixture.call(&fixture.client(), replay).await.unwrap();
         let replayed = work(&fixture, "mail", Outcome::Complete).await;

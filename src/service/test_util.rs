@@ -388,6 +388,21 @@ impl TestNode {
         tokio::spawn(crate::bulk::runner::run(self.service.clone()));
     }
 
+    /// Starts a bulk change and returns it once it has ended. Needs [`Self::spawn_bulk_runner`].
+    pub async fn run_bulk_change(
+        &self,
+        session: &Arc<Session>,
+        request: proto::StartBulkChangeRequest,
+    ) -> proto::BulkChange {
+        let id = self.call(session, request).await.unwrap().change.unwrap().id;
+        let ended = async || {
+            let get = proto::ListBulkChangesRequest { id: id.clone(), ..Default::default() };
+            let change = self.call(session, get).await.unwrap().changes.pop();
+            change.filter(|change| change.state() != proto::bulk_change::State::Running)
+        };
+        self.wait_until("the bulk change should end", ended).await
+    }
+
     pub async fn start() -> Self {
         Self::start_with(DispatchSettings::default()).await
     }

@@ -410,6 +410,6 @@ class ObjectSet:
         Receiver.deliveries.pop(f"{name} dead".encode(), None)
         for label in ("dead", "failed-job"):
             replay = node.call("POST", "dead-letters/replay", {"filter": {"label": [f"{label}={name}"]}})
-            assert_matches({"replayed": [{"error": None}]}, replay, f"the replay of {label}={name}")
+            node.wait_for(f"bulk/{replay['id']}", {"state": "done", "done": 1})
         Receiver.headers_of(f"{name} dead".encode())
         self.complete(self.saved["failed_job"])

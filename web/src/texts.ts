@@ -401,7 +401,6 @@ export const t = {
   },
 
   deadLetters: {
-    alreadyRemoved: "This dead letter was already replayed or purged.",
     copy: "Copy",
     dryRun: (count: number) => `A dry run found ${plural(count, "dead letter")}.`,
     dueImmediately: "The task or job will be due immediately.",
@@ -409,7 +408,8 @@ export const t = {
     failedAfter: "Failed after",
     failedBefore: "Failed before",
     failureClass: "Failure class",
-    kept: (count: number, error: string) => `Kept ${plural(count, "dead letter")}. First error: ${error}`,
+    kept: (count: number) =>
+      `Kept ${plural(count, "dead letter")} because of a quota or a conflict. Replay one by itself to see the reason.`,
     mostCommonCauses: "Most common causes",
     none: "No dead letters. When all attempts of a task or job fail, it is listed here so that you can replay it.",
     purgeAll: "Purge all",

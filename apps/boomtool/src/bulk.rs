@@ -1,4 +1,4 @@
-//! Applies an action to several tasks, jobs or runs, selected by ID or by filter.
+//! Applies an action to several tasks, jobs, runs or dead letters, selected by ID or by filter.
 
 use std::future::ready;
 use std::pin::pin;
@@ -138,6 +138,8 @@ fn past_tense(action: Action) -> &'static str {
         Action::Resume => "resumed",
         Action::Trigger => "triggered",
         Action::Retry => "retried",
+        Action::Replay => "replayed",
+        Action::Purge => "purged",
         Action::Unspecified => "changed",
     }
 }
@@ -155,9 +157,11 @@ pub(super) async fn change_matching(
         Filter::Tasks(filter) => ("tasks", *filter == Default::default()),
         Filter::Jobs(filter) => ("jobs", *filter == Default::default()),
         Filter::Runs(filter) => ("runs", *filter == Default::default()),
+        Filter::DeadLetters(list) => ("dead letters", list.filter == Some(Default::default())),
     };
     let verb = past_tense(action);
-    if !args.dry_run && !args.yes && !matches!(action, Action::Pause | Action::Resume) {
+    let needs_confirmation = !matches!(action, Action::Pause | Action::Resume | Action::Replay);
+    if needs_confirmation && !args.dry_run && !args.yes {
         let scope = if is_unfiltered { "" } else { " that match the filters" };
         let warning = format!("all {noun}{scope} will be {verb}; this cannot be undone");
         context.confirm("a change by filter", &warning)?;
@@ -221,7 +225,7 @@ fn summary(change: &BulkChange, noun: &str, verb: &str) -> String {
     let mut text = format!("{} of {} {noun} {verb}", change.done, change.found);
     for (count, reason) in [
         (change.too_late, "may have been in flight"),
-        (change.not_found, "ended first"),
+        (change.not_found, "ended or were removed first"),
         (change.rejected, "rejected because of a quota or a conflict"),
     ] {
         if count > 0 {
@@ -294,6 +298,7 @@ mod tests {
                 Filter::Tasks(filter) => ("task", filter.name),
                 Filter::Jobs(filter) => ("job", filter.name),
                 Filter::Runs(filter) => ("run", filter.name),
+                other => panic!("{other:?}"),
             };
             assert_eq!(selected, (resource, "n".to_owned()));
         }

@@ -4,11 +4,14 @@ use data_encoding::BASE64;
 use serde_json::json;
 
 use super::args::dlq::{DlqCommand, DlqSelection, FilterArgs, Replay};
-use super::display::{DEAD_LETTER_TITLES, dead_letter_row};
-use super::output::{merged, note, progress};
+use super::bulk::{self, ItemResult};
+use super::display::{DEAD_LETTER_TITLES, dead_letter_row, optional};
 use super::{Context, ToolError, payload};
-use boomerang_client::api::{DeadLetterReplay, DeadLetterSelection};
-use boomerang_client::{Client, found};
+use boomerang_client::api::DeadLetterReplay;
+use boomerang_client::{Client, ClientError, found};
+use boomerang_core::Invalid;
+use boomerang_wire::proto::bulk_change::Action;
+use boomerang_wire::proto::start_bulk_change_request::Filter;
 
 pub(super) async fn run(command: DlqCommand, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
@@ -26,87 +29,45 @@ pub(super) async fn run(command: DlqCommand, context: &Context) -> Result<(), To
             ))),
         },
         DlqCommand::Replay(args) => replay(&client, args, context).await,
-        DlqCommand::Purge { selection, yes } => purge(&client, selection, yes, context).await,
+        DlqCommand::Purge(selection) => {
+            let purge_one = async |id: &str| {
+                client.delete_dead_letter(id).await?;
+                Ok(ItemResult::success("purged", "purged", json!({})))
+            };
+            change(&client, selection, Action::Purge, purge_one, context).await
+        }
     }
 }
 
 async fn replay(client: &Client, args: Replay, context: &Context) -> Result<(), ToolError> {
-    let Replay { dry_run, payload, file, selection } = args;
+    let Replay { payload, file, selection } = args;
     let payload = payload::read_bytes(payload.as_deref(), file.as_deref(), context)?;
-    let verb = if dry_run { "would be replayed" } else { "replayed" };
-    let bar = progress("replaying", id_count(&selection));
-    let mut count = 0;
-    let mut rejected = 0;
-    for DeadLetterSelection { ids, filter, all } in selection.batches()? {
-        let mut listing = client.replay_dead_letters_lazily(DeadLetterReplay {
-            ids,
-            filter,
-            all,
-            dry_run: Some(dry_run),
-            payload: None,
-            payload_base64: payload.as_ref().map(|payload| BASE64.encode(payload)),
-        })?;
-        while let Some(replayed) = listing.next().await? {
-            let item = replayed.task.as_ref().or(replayed.job.as_ref());
-            let (result, text) = match (item, &replayed.error) {
-                (Some(item), _) => ("replayed", format!("replayed as {item}")),
-                (None, Some(error)) => ("rejected", format!("not replayed: {error}")),
-                (None, None) if dry_run => ("found", verb.to_owned()),
-                (None, None) => ("not_found", "not found".to_owned()),
-            };
-            count += u64::from(item.is_some() || dry_run);
-            rejected += u64::from(replayed.error.is_some());
-            let text = format!("{}  {text}", replayed.id);
-            let object = merged(replayed, json!({ "result": result }));
-            bar.suspend(|| context.output.print(text, object))?;
-            bar.inc(1);
-        }
+    if payload.is_some() && selection.ids.len() != 1 {
+        return Err(Invalid::without_field("--payload and --file require exactly one ID").into());
     }
-    bar.finish_and_clear();
-    note(&format!("{count} dead letters {verb}"));
-    if rejected > 0 {
-        return Err(ToolError::Failed(format!("{rejected} dead letters could not be replayed")));
-    }
-    check_all_found(&selection, count)
+    let payload_base64 = payload.map(|payload| BASE64.encode(&payload));
+    let replay_one = async |id: &str| {
+        let replay = DeadLetterReplay { payload: None, payload_base64: payload_base64.clone() };
+        let replayed = client.replay_dead_letter(id, replay).await?;
+        let item = optional(replayed.task.as_ref().or(replayed.job.as_ref()));
+        Ok(ItemResult::success("replayed", format!("replayed as {item}"), replayed))
+    };
+    change(client, selection, Action::Replay, replay_one, context).await
 }
 
-async fn purge(
+/// Starts a bulk change for a filter, or else calls `change_one` for each ID.
+async fn change(
     client: &Client,
-    selection: DlqSelection,
-    yes: bool,
+    DlqSelection { ids, bulk: args, filter }: DlqSelection,
+    action: Action,
+    change_one: impl AsyncFn(&str) -> Result<ItemResult, ClientError>,
     context: &Context,
 ) -> Result<(), ToolError> {
-    let batches = selection.batches()?;
-    if selection.ids.is_empty() && !yes {
-        let is_unfiltered = selection.filter == FilterArgs::default();
-        let scope = if is_unfiltered { "" } else { " that match the filters" };
-        let warning = format!("all dead letters{scope} will be permanently deleted");
-        context.confirm("a purge by filter", &warning)?;
+    if args.selects_by_filter(!ids.is_empty(), filter != FilterArgs::default())? {
+        let filter = Filter::DeadLetters(filter.into_filter().into_list_request()?);
+        return bulk::change_matching(client, action, filter, args, context).await;
     }
-    let bar = progress("purging", id_count(&selection));
-    let mut purged = 0;
-    for batch in batches {
-        purged += client.purge_dead_letters(batch).await?;
-        bar.set_position(purged);
-    }
-    bar.finish_and_clear();
-    context.output.print(format!("{purged} dead letters purged"), json!({ "purged": purged }))?;
-    check_all_found(&selection, purged)
-}
-
-/// The number of IDs given, or `None` for a filter.
-fn id_count(selection: &DlqSelection) -> Option<u64> {
-    Some(selection.ids.len() as u64).filter(|count| *count > 0)
-}
-
-fn check_all_found(selection: &DlqSelection, count: u64) -> Result<(), ToolError> {
-    match id_count(selection) {
-        Some(total) if count < total => Err(ToolError::Failed(format!(
-            "{} of {total} dead letters were not found",
-            total - count
-        ))),
-        _ => Ok(()),
-    }
+    bulk::change_each(&ids, "dead letters", action, change_one, context).await
 }
 
 #[cfg(test)]
@@ -122,7 +83,7 @@ mod tests {
     use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
 
     /// Starts a fake node that returns five dead letters in four pages, the second of which is
-    /// empty. If a replay or purge request lists IDs, the node finds only the first one.
+    /// empty. A replay or deletion finds only the first one, and a bulk change ends at once.
     async fn fake_node() -> (String, Arc<Mutex<Vec<Payload>>>) {
         let fake = FakeNode::start().await;
         let address = fake.address();
@@ -136,6 +97,7 @@ mod tests {
                 _ => (vec![5], String::new()),
             }
         };
+        let is_first = |id: &str| id == fake::dead_letter_id(1).to_string();
         fake.serve(move |request| {
             recorded.lock().push(request.clone());
             match request {
@@ -161,39 +123,25 @@ mod tests {
                         ..Default::default()
                     })
                 }
-                Payload::ReplayDeadLettersRequest(request) => {
-                    let (numbers, next_token) = match request.dead_letter_ids.len() as u64 {
-                        0 => page(&request.next_token),
-                        count => ((1..=count).collect(), String::new()),
-                    };
-                    let by_id = !request.dead_letter_ids.is_empty();
-                    let replayed = numbers.into_iter().map(|n| proto::ReplayedDeadLetter {
-                        dead_letter_id: fake::dead_letter_id(n).to_string(),
-                        task_id: if request.dry_run || (by_id && n > 1) {
-                            String::new()
-                        } else {
-                            fake::task_id(n + 100).to_string()
-                        },
+                Payload::ReplayDeadLetterRequest(request) if is_first(&request.dead_letter_id) => {
+                    let task_id = fake::task_id(101).to_string();
+                    proto::ReplayDeadLetterResponse { task_id, ..Default::default() }.into()
+                }
+                Payload::DeleteDeadLetterRequest(request) if is_first(&request.dead_letter_id) => {
+                    proto::DeleteDeadLetterResponse::default().into()
+                }
+                Payload::ReplayDeadLetterRequest(_) | Payload::DeleteDeadLetterRequest(_) => {
+                    fake::rejection(Status::NotFound, "not found")
+                }
+                Payload::StartBulkChangeRequest(request) => {
+                    let change = Some(proto::BulkChange {
+                        state: proto::bulk_change::State::Done.into(),
+                        dry_run: request.dry_run,
+                        found: 5,
+                        done: 5,
                         ..Default::default()
                     });
-                    Payload::ReplayDeadLettersResponse(proto::ReplayDeadLettersResponse {
-                        replayed: replayed.collect(),
-                        next_token,
-                        ..Default::default()
-                    })
-                }
-                Payload::PurgeDeadLettersRequest(request) => {
-                    let (numbers, next_token) = match request.dead_letter_ids.len() {
-                        0 => page(&request.next_token),
-                        _ => (vec![1], String::new()),
-                    };
-                    let purged = numbers.len() as u64;
-                    let response = proto::PurgeDeadLettersResponse {
-                        purged,
-                        next_token,
-                        ..Default::default()
-                    };
-                    Payload::PurgeDeadLettersResponse(response)
+                    proto::StartBulkChangeResponse { change, ..Default::default() }.into()
                 }
                 other => panic!("{other:?}"),
             }
@@ -250,28 +198,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn replay_follows_all_pages() {
+    async fn replay_by_filter_starts_a_bulk_change() {
         let (address, requests) = fake_node().await;
-        let (printed, result) =
-            boomtool(&format!("dlq replay --all --name-prefix n --addr {address}")).await;
-        result.unwrap();
-        let first = format!("{}  replayed as {}", fake::dead_letter_id(1), fake::task_id(101));
-        assert_eq!((printed.lines().count(), printed.lines().next()), (5, Some(first.as_str())));
-        let tokens = |requests: &[Payload]| -> Vec<String> {
-            requests
-                .iter()
-                .map(|request| match request {
-                    Payload::ReplayDeadLettersRequest(request) => request.next_token.clone(),
-                    other => panic!("{other:?}"),
-                })
-                .collect()
-        };
-        assert_eq!(tokens(&requests.lock()), ["", "a", "b", "c"]);
+        for (flags, expected) in [
+            ("--name-prefix n", "5 of 5 dead letters replayed\n"),
+            ("--name-prefix n --dry-run", "5 dead letters would be replayed\n"),
+        ] {
+            let (printed, result) = boomtool(&format!("dlq replay {flags} --addr {address}")).await;
+            result.unwrap();
+            assert_eq!(printed, expected);
+        }
+        let Payload::StartBulkChangeRequest(request) = &requests.lock()[0] else { panic!() };
+        let Some(Filter::DeadLetters(list)) = &request.filter else { panic!("{request:?}") };
+        assert_eq!(request.action(), Action::Replay);
+        assert_eq!(list.filter.as_ref().unwrap().name_prefix, "n");
+    }
 
+    #[tokio::test]
+    async fn replay_by_id_reports_each_result() {
+        let (address, _) = fake_node().await;
         let ids = [fake::dead_letter_id(1), fake::dead_letter_id(2)];
         let (printed, result) =
             boomtool(&format!("dlq replay {} {} --json --addr {address}", ids[0], ids[1])).await;
-        assert_eq!(result.unwrap_err().to_string(), "1 of 2 dead letters were not found");
+        assert_eq!(result.unwrap_err().to_string(), "1 of 2 dead letters were not replayed");
         let results: Vec<Value> = printed
             .lines()
             .map(|line| serde_json::from_str::<Value>(line).unwrap()["result"].clone())
@@ -280,15 +229,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn replay_sends_dry_run_and_payload() {
+    async fn replay_sends_payload_for_one_id() {
         let (address, requests) = fake_node().await;
         let id = fake::dead_letter_id(1);
+        let (_, result) =
+            boomtool(&format!("dlq replay {id} {id} --payload new --addr {address}")).await;
+        assert_eq!(result.unwrap_err().exit_code(), 2);
         let (printed, result) =
-            boomtool(&format!("dlq replay {id} --dry-run --payload new --addr {address}")).await;
+            boomtool(&format!("dlq replay {id} --payload new --addr {address}")).await;
         result.unwrap();
-        assert_eq!(printed, format!("{id}  would be replayed\n"));
-        let Payload::ReplayDeadLettersRequest(request) = &requests.lock()[0] else { panic!() };
-        assert_eq!((request.dry_run, request.payload.as_deref()), (true, Some(&b"new"[..])));
+        assert_eq!(printed, format!("{id}  replayed as {}\n", fake::task_id(101)));
+        let Payload::ReplayDeadLetterRequest(request) = &requests.lock()[0] else { panic!() };
+        assert_eq!(request.payload.as_deref(), Some(&b"new"[..]));
     }
 
     #[tokio::test]
@@ -297,18 +249,19 @@ mod tests {
         let error = boomtool(&format!("dlq purge --all --addr {address}")).await.1.unwrap_err();
         assert_eq!(error.exit_code(), 2, "--yes should be required without a terminal: {error}");
         let id = fake::dead_letter_id(1);
-        let error = boomtool(&format!("dlq purge {id} --class refused --addr {address}"))
-            .await
-            .1
-            .unwrap_err();
-        assert_eq!(error.exit_code(), 2, "{error}");
+        for flags in ["--class refused", "--all"] {
+            let (_, result) = boomtool(&format!("dlq purge {id} {flags} --addr {address}")).await;
+            assert_eq!(result.unwrap_err().exit_code(), 2, "{flags}");
+        }
         assert!(requests.lock().is_empty(), "a usage error should not purge anything");
 
         let (printed, result) = boomtool(&format!("dlq purge --all --yes --addr {address}")).await;
         result.unwrap();
-        assert_eq!(printed, "5 dead letters purged\n");
+        assert_eq!(printed, "5 of 5 dead letters purged\n");
+        let missing = fake::dead_letter_id(2);
         let (printed, result) =
-            boomtool(&format!("dlq purge {id} {id} --json --addr {address}")).await;
-        assert_eq!((printed.as_str(), result.unwrap_err().exit_code()), ("{\"purged\":1}\n", 1));
+            boomtool(&format!("dlq purge {id} {missing} --addr {address}")).await;
+        assert_eq!(printed, format!("{id}  purged\n{missing}  not found\n"));
+        assert_eq!(result.unwrap_err().exit_code(), 1);
     }
 }

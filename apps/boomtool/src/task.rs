@@ -346,7 +346,9 @@ async fn change(
             };
             ItemResult::success(result, text, resumed)
         }
-        Action::Unspecified => unreachable!("every command has an action"),
+        Action::Unspecified | Action::Replay | Action::Purge => {
+            unreachable!("no task command has this action")
+        }
     })
 }
 

@@ -1,4 +1,4 @@
-//! Bulk changes to the tasks, jobs or runs that match a filter.
+//! Bulk changes to the tasks, jobs, runs or dead letters that match a filter.
 
 use boomerang_core::Invalid;
 use boomerang_wire::proto::StartBulkChangeRequest;
@@ -7,11 +7,11 @@ use boomerang_wire::proto::start_bulk_change_request::Filter;
 use serde::Deserialize;
 
 use crate::json::object;
-use crate::{JobFilter, RunFilter, TaskFilter, ToSchema};
+use crate::{DeadLetterFilter, JobFilter, RunFilter, TaskFilter, ToSchema};
 
-/// Declares the request for one kind of item. `$items` is its variant of [`Filter`].
+/// Declares the request for one kind of item. `$convert` turns its filter into a [`Filter`].
 macro_rules! bulk_request {
-    ($(#[$($doc:tt)*])* $name:ident, $filter:ident, $items:ident) => {
+    ($(#[$($doc:tt)*])* $name:ident, $filter:ident, $convert:expr) => {
         $(#[$($doc)*])*
         #[derive(Debug, Default, Deserialize, ToSchema)]
         #[serde(deny_unknown_fields)]
@@ -30,9 +30,10 @@ macro_rules! bulk_request {
         impl $name {
             pub fn into_message(self, action: Action) -> Result<StartBulkChangeRequest, Invalid> {
                 self.filter.check_not_empty().map_err(|error| error.within("filter"))?;
+                let convert: fn($filter) -> Result<Filter, Invalid> = $convert;
                 Ok(StartBulkChangeRequest {
                     action: action.into(),
-                    filter: Some(Filter::$items(self.filter.into_message())),
+                    filter: Some(convert(self.filter).map_err(|error| error.within("filter"))?),
                     all: self.all,
                     dry_run: self.dry_run,
                     idempotency_key: String::new(),
@@ -44,15 +45,23 @@ macro_rules! bulk_request {
 
 bulk_request! {
     /// Request to apply an action to all tasks that match a filter
-    TaskBulkRequest, TaskFilter, Tasks
+    TaskBulkRequest, TaskFilter, |filter| Ok(Filter::Tasks(filter.into_message()))
 }
 
 bulk_request! {
     /// Request to apply an action to all jobs that match a filter
-    JobBulkRequest, JobFilter, Jobs
+    JobBulkRequest, JobFilter, |filter| Ok(Filter::Jobs(filter.into_message()))
 }
 
 bulk_request! {
     /// Request to apply an action to all runs that match a filter
-    RunBulkRequest, RunFilter, Runs
+    RunBulkRequest, RunFilter, |filter| Ok(Filter::Runs(filter.into_message()))
+}
+
+bulk_request! {
+    /// Request to apply an action to all dead letters that match a filter
+    DeadLetterBulkRequest, DeadLetterFilter, |filter| match filter.cursor {
+        Some(_) => Err(Invalid::new("cursor", "applies only to a list; use failed_after instead")),
+        None => filter.into_list_request().map(Filter::DeadLetters),
+    }
 }

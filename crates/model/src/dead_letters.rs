@@ -5,7 +5,7 @@ use boomerang_wire::proto;
 use serde::Deserialize;
 
 use crate::convert::page_limit;
-use crate::json::{optional_object, text_or_base64};
+use crate::json::text_or_base64;
 use crate::{DeadLetter, DeadLetterFilter, JobTemplate, Payload, ToSchema};
 
 impl From<proto::DeadLetter> for DeadLetter {
@@ -35,81 +35,26 @@ impl DeadLetterFilter {
             limit: self.limit.unwrap_or(0),
             next_token: self.cursor.take().unwrap_or_default(),
             filter: Some(self.into_message()?),
+            ids_only: false,
         })
     }
 }
 
-/// Selects dead letters by `ids`, `filter` or `all`
+/// Options for replaying a dead letter
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(example = json!({"filter": {"class": "timeout"}}))]
-pub struct DeadLetterSelection {
-    #[schema(max_items = 1000)]
-    pub ids: Option<Vec<String>>,
-    #[serde(default, deserialize_with = "optional_object")]
-    pub filter: Option<DeadLetterFilter>,
-    /// Allow a request without `ids` and with an empty filter, which selects every dead letter
-    #[serde(default)]
-    pub all: bool,
-}
-
-impl DeadLetterSelection {
-    pub fn into_message(self) -> Result<proto::PurgeDeadLettersRequest, Invalid> {
-        let Self { ids, filter, all } = self;
-        match &ids {
-            Some(_) if filter.is_some() => {
-                return Err(Invalid::among(&["ids", "filter"], "only one of them can be given"));
-            }
-            Some(ids) if ids.is_empty() => return Err(Invalid::new("ids", "must not be empty")),
-            _ => {}
-        }
-        let proto::ListDeadLettersRequest { filter, limit, next_token } = filter
-            .unwrap_or_default()
-            .into_list_request()
-            .map_err(|error| error.within("filter"))?;
-        if ids.is_none() && !all && filter == Some(proto::DeadLetterFilter::default()) {
-            return Err(Invalid::among(
-                &["ids", "filter", "all"],
-                "one of them must be given; to select every dead letter, set all to true",
-            ));
-        }
-        let dead_letter_ids = ids.unwrap_or_default();
-        Ok(proto::PurgeDeadLettersRequest { all, dead_letter_ids, filter, limit, next_token })
-    }
-}
-
-/// Selects dead letters to replay, by `ids`, `filter` or `all`
-#[derive(Debug, Default, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"filter": {"class": "timeout"}}))]
+#[schema(example = json!({"payload": "order 17"}))]
 pub struct DeadLetterReplay {
-    #[schema(max_items = 1000)]
-    pub ids: Option<Vec<String>>,
-    #[serde(default, deserialize_with = "optional_object")]
-    pub filter: Option<DeadLetterFilter>,
-    /// Allow a request without `ids` and with an empty filter, which selects every dead letter
-    #[serde(default)]
-    pub all: bool,
-    /// List the dead letters that would be replayed without changing anything
-    pub dry_run: Option<bool>,
-    /// Payload to deliver instead of the stored one. Requires exactly one ID
+    /// Payload to deliver instead of the stored one
     pub payload: Option<String>,
     /// Base64 alternative to `payload`, for binary data
     pub payload_base64: Option<String>,
 }
 
 impl DeadLetterReplay {
-    pub fn into_message(self) -> Result<proto::ReplayDeadLettersRequest, Invalid> {
-        let selection = DeadLetterSelection { ids: self.ids, filter: self.filter, all: self.all };
-        let proto::PurgeDeadLettersRequest { all, dead_letter_ids, filter, limit, next_token } =
-            selection.into_message()?;
-        Ok(proto::ReplayDeadLettersRequest {
-            all,
-            dead_letter_ids,
-            filter,
-            limit,
-            next_token,
-            dry_run: self.dry_run.unwrap_or_default(),
+    pub fn into_message(self) -> Result<proto::ReplayDeadLetterRequest, Invalid> {
+        Ok(proto::ReplayDeadLetterRequest {
+            dead_letter_id: String::new(),
             payload: text_or_base64("payload", self.payload, self.payload_base64)?,
         })
     }

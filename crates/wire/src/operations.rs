@@ -351,8 +351,7 @@ operations! {
     ListDeadLettersRequest => ListDeadLettersResponse, ReadOnly, Read, Page;
     GetDeadLetterRequest => GetDeadLetterResponse, ReadOnly, Read, context.dead_letter(&request.dead_letter_id, Read);
     DeleteDeadLetterRequest => DeleteDeadLetterResponse, NonIdempotent, Change, context.dead_letter(&request.dead_letter_id, Write);
-    ReplayDeadLettersRequest => ReplayDeadLettersResponse, NonIdempotent, Change, context.dead_letters(&request.dead_letter_ids);
-    PurgeDeadLettersRequest => PurgeDeadLettersResponse, NonIdempotent, Change, context.dead_letters(&request.dead_letter_ids);
+    ReplayDeadLetterRequest => ReplayDeadLetterResponse, NonIdempotent, Change, context.dead_letter(&request.dead_letter_id, Write);
     ClientRegistration as ClientRegistrationRequest => ClientRegistrationResponse, Idempotent, Administer, Target::SYSTEM_WRITE;
     ClientDeregistration as ClientDeregistrationRequest => ClientDeregistrationResponse, NonIdempotent, Administer, Target::SYSTEM_WRITE;
     CreateApiKeyRequest => CreateApiKeyResponse, NonIdempotent, Administer, Target::SYSTEM_WRITE;
@@ -579,11 +578,8 @@ mod tests {
         Payload::CancellationRequest(proto::CancellationRequest { task_id })
     }
 
-    fn purge(dead_letter_ids: Vec<String>) -> Payload {
-        Payload::PurgeDeadLettersRequest(proto::PurgeDeadLettersRequest {
-            dead_letter_ids,
-            ..Default::default()
-        })
+    fn replay(dead_letter_id: String) -> Payload {
+        proto::ReplayDeadLetterRequest { dead_letter_id, payload: None }.into()
     }
 
     #[test]
@@ -640,13 +636,7 @@ mod tests {
                 Target::Leader(key_group, Access::Write),
             ),
             ("a schedule read by name", get("@k".into()), Target::Leader(key_group, Access::Read)),
-            ("one dead letter", purge(vec![dead_letter_in(4_000)]), two(Access::Write)),
-            (
-                "two dead letters",
-                purge(vec![dead_letter_in(4), dead_letter_in(5)]),
-                Target::DeadLetters,
-            ),
-            ("dead letters by filter", purge(vec![]), Target::DeadLetters),
+            ("a dead letter", replay(dead_letter_in(4_000)), two(Access::Write)),
             ("a list", Payload::ListTasksRequest(proto::ListTasksRequest::default()), Target::Page),
             (
                 "the shard map",
@@ -726,7 +716,7 @@ mod tests {
             ("a read", Payload::GetTaskRequest(proto::GetTaskRequest::default()), true),
             ("a list", Payload::ListTasksRequest(proto::ListTasksRequest::default()), true),
             ("an update", Payload::UpdateTaskRequest(proto::UpdateTaskRequest::default()), false),
-            ("a purge", purge(vec![dead_letter_in(4)]), false),
+            ("a replay", replay(dead_letter_in(4)), false),
             // Each request creates a new key.
             (
                 "an API key",

@@ -40,9 +40,6 @@ pub enum Target {
     Cancellations,
     /// The leaders of all shards, whose results are merged into one page.
     Page,
-    /// The leaders of the shards that store the dead letters to replay or purge, selected by ID or
-    /// by filter.
-    DeadLetters,
 }
 
 /// The request cannot be routed because its name, key or slot is invalid. Any node can reject it.
@@ -155,13 +152,6 @@ impl RoutingContext<'_> {
 
     pub(crate) fn dead_letter(&self, id: &str, access: Access) -> Target {
         self.leader(id.parse().ok().map(|id: DeadLetterId| id.task.slot()), access)
-    }
-
-    pub(crate) fn dead_letters(&self, ids: &[String]) -> Target {
-        match ids {
-            [id] => self.dead_letter(id, Access::Write),
-            _ => Target::DeadLetters,
-        }
     }
 
     fn leader(&self, slot: Option<Slot>, access: Access) -> Target {

@@ -36,7 +36,11 @@ pub(super) async fn record(
         recorder.record(EventType::Left(FinalTask { token, task: task.task_id, state }));
     }
     let dead_letters = admin.listing(
-        |limit, next_token| proto::ListDeadLettersRequest { filter: None, limit, next_token },
+        |limit, next_token| proto::ListDeadLettersRequest {
+            limit,
+            next_token,
+            ..Default::default()
+        },
         |page| (page.dead_letters, page.next_token),
     );
     for dead_letter in dead_letters.page_size(PAGE_SIZE).all().await? {

@@ -150,7 +150,7 @@ def test_next_call_uses_another_node_after_lost_response() -> None:
     client = node.client("http://one", "http://two")
     for _ in range(2):
         with pytest.raises(MaybeDone):
-            client.purge_dead_letters(all=True)
+            client.replay_dead_letter("d")
     assert node.route() == [("one", False), ("two", False)]
 
 
@@ -158,7 +158,7 @@ def test_non_idempotent_request_is_not_retried_if_outcome_is_unknown(sleeps: lis
     for result in (MaybeDone("lost"), problem(504, "maybe_done")):
         node = MockNode(result)
         with pytest.raises(MaybeDone):
-            node.client().purge_dead_letters(all=True)
+            node.client().replay_dead_letter("d")
     assert sleeps == []
 
 
@@ -354,12 +354,8 @@ def test_schedule_names_are_escaped_and_validated() -> None:
             node.client().delete_schedule(name)
 
 
-def test_purge_follows_cursor_and_requires_explicit_selection() -> None:
-    node = MockNode(httpx.Response(200, json={"purged": 256, "next": "n"}), httpx.Response(200, json={"purged": 1}))
-    assert node.client().purge_dead_letters(filter={"task": "t"}) == 257
-    assert node.bodies() == [{"filter": {"task": "t"}, "all": False}, {"filter": {"task": "t", "cursor": "n"}, "all": False}]
-    with pytest.raises(TypeError):
-        node.client().purge_dead_letters()
+def test_purge_rejects_unset_filter_field() -> None:
+    node = MockNode()
     unset: Any = None
     with pytest.raises(ValueError, match="client"):
         node.client().purge_dead_letters(filter={"client": unset})

@@ -262,9 +262,6 @@ export interface LogChunk {
   stderr: boolean;
 }
 
-/** Selects dead letters by ID, by a non-empty filter, or all of them. */
-export type DeadLetterSelection = { ids: readonly string[] } | { filter: DeadLetterFilter } | { all: true };
-
 /**
  * A Boomerang client. One instance is enough for a whole program.
  *
@@ -651,23 +648,19 @@ export class Boomerang {
     await this.#send("DELETE", pathTo("dead-letters", id), checkCall(call));
   }
 
-  /**
-   * Turns dead letters back into tasks or jobs that are due immediately, with their attempts reset.
-   * If a result has an `error`, its dead letter was kept.
-   */
-  async replayDeadLetters(selection: DeadLetterSelection, call: CallOptions = {}): Promise<Replayed[]> {
-    const replayed: Replayed[] = [];
-    const responses = this.#deadLetterRequests<Wire["ReplayResult"]>("/v1/dead-letters/replay", selection, call);
-    for await (const response of responses) replayed.push(...response.replayed.map(parseReplayed));
-    return replayed;
+  /** Turns a dead letter back into a task or job that is due now, with its attempts reset. */
+  async replayDeadLetter(id: string, call: CallOptions = {}): Promise<Replayed> {
+    return parseReplayed(await this.#send("POST", `${pathTo("dead-letters", id)}/replay`, checkCall(call)));
   }
 
-  /** Deletes dead letters. Resolves to the number deleted. */
-  async purgeDeadLetters(selection: DeadLetterSelection, call: CallOptions = {}): Promise<number> {
-    let total = 0;
-    const responses = this.#deadLetterRequests<Wire["DeadLettersPurged"]>("/v1/dead-letters/purge", selection, call);
-    for await (const response of responses) total += response.purged;
-    return total;
+  /** Replays the matching dead letters. Check the result's `state` and counts. */
+  async replayDeadLetters(filter: DeadLetterFilter, options: BulkOptions = {}): Promise<BulkChange> {
+    return this.#bulk("/v1/dead-letters/replay", checkOptions(filter, known.DeadLetterFilter), options);
+  }
+
+  /** Deletes the matching dead letters. Check the result's `state` and counts. */
+  async purgeDeadLetters(filter: DeadLetterFilter, options: BulkOptions = {}): Promise<BulkChange> {
+    return this.#bulk("/v1/dead-letters/purge", checkOptions(filter, known.DeadLetterFilter), options);
   }
 
   /**
@@ -1071,26 +1064,6 @@ export class Boomerang {
       yield page;
       query.cursor = page.next ?? undefined;
     } while (query.cursor !== undefined);
-  }
-
-  /** Runs a bulk dead-letter operation in as many requests as needed, yielding each response. */
-  async *#deadLetterRequests<T extends { next?: string | null }>(path: string, selection: DeadLetterSelection, call: CallOptions) {
-    checkCall(call);
-    checkOptions(selection, { ids: true, filter: known.DeadLetterFilter, all: true });
-    if ("ids" in selection) {
-      if ("filter" in selection) throw new TypeError("select dead letters by either ids or filter, but not both");
-      for (let start = 0; start < selection.ids.length; start += 1_000) {
-        yield await this.#send<T>("POST", path, { ...call, body: { ids: selection.ids.slice(start, start + 1_000) } });
-      }
-      return;
-    }
-    const filter = "filter" in selection ? filterToWire(selection.filter) : {};
-    const all = "all" in selection && selection.all;
-    do {
-      const response: T = await this.#send("POST", path, { ...call, body: { filter, all } });
-      yield response;
-      filter["cursor"] = response.next ?? undefined;
-    } while (filter["cursor"] !== undefined);
   }
 
   /** Sends a request, handling retries and redirects, and returns the parsed response body. */

@@ -7,7 +7,6 @@ export type {
   BoomerangOptions,
   BulkOptions,
   CallOptions,
-  DeadLetterSelection,
   EventOptions,
   JobCallOptions,
   ListOptions,

@@ -140,14 +140,14 @@ test("redirects are neither requested nor followed by default", async () => {
 
 test("the call after a lost response goes to another node", async () => {
   const { client, requests } = mockClient(["hang", "hang"], { url: ["http://one", "http://two"], attemptTimeout: "20ms" });
-  await assert.rejects(client.purgeDeadLetters({ all: true }), MaybeDone);
-  await assert.rejects(client.purgeDeadLetters({ all: true }), MaybeDone);
+  await assert.rejects(client.replayDeadLetter("d"), MaybeDone);
+  await assert.rejects(client.replayDeadLetter("d"), MaybeDone);
   assert.deepEqual(requests.map(({ url }) => new URL(url).host), ["one", "two"]);
 });
 
 test("a non-idempotent request is not retried after an unknown outcome", async () => {
   for (const reply of [fetchError("ECONNRESET"), problem(504, "maybe_done"), "hang" as const]) {
-    await assert.rejects(mockClient([reply], { attemptTimeout: "20ms" }).client.purgeDeadLetters({ all: true }), MaybeDone);
+    await assert.rejects(mockClient([reply], { attemptTimeout: "20ms" }).client.replayDeadLetter("d"), MaybeDone);
   }
 });
 
@@ -350,12 +350,10 @@ test("schedule names are URL-encoded, and dot segments are rejected", async () =
   for (const name of ["", ".", ".."]) await assert.rejects(client.deleteSchedule(name), TypeError);
 });
 
-test("purgeDeadLetters follows the cursor and rejects undefined filter fields", async () => {
-  const { client, requests } = mockClient([json({ purged: 256, next: "n" }), json({ purged: 1 })]);
-  assert.equal(await client.purgeDeadLetters({ filter: { task: "t" } }), 257);
-  assert.deepEqual(requests.map(({ body }) => body.filter), [{ task: "t" }, { task: "t", cursor: "n" }]);
+test("purgeDeadLetters rejects undefined filter fields", async () => {
+  const { client } = mockClient([]);
   const unset: { client?: string } = { client: undefined };
-  await assert.rejects(client.purgeDeadLetters({ filter: unset }), /filter\.client is undefined/);
+  await assert.rejects(client.purgeDeadLetters(unset), /filter\.client is undefined/);
 });
 
 test("binary payloads are sent as base64", async () => {

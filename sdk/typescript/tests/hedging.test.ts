@@ -19,7 +19,7 @@ const TWO = ["http://one", "http://two"];
 
 const succeed = (response: ServerResponse) => void response.end(JSON.stringify(QUEUE));
 const getQueues = (client: Boomerang, length: number) => Promise.all(Array.from({ length }, () => client.getQueue("a")));
-const sendUnsafe = (client: Boomerang) => client.purgeDeadLetters({ all: true });
+const sendUnsafe = (client: Boomerang) => client.replayDeadLetter("d");
 const connect = (url: string[], options?: BoomerangOptions) => new Boomerang({ url, ...PATIENT, ...options });
 
 function reject(response: ServerResponse, code: string): void {

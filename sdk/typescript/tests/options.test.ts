@@ -147,5 +147,4 @@ test("the error names the nested option and the valid ones", async () => {
   const message = 'unknown option "retry.max"; the options are: attempts, backoff, interval, intervalMax, jitterPercent';
   await assert.rejects(client.createJob({ retry: { max: 1 } as never }), { message });
   await assert.rejects(client.cancelJobs({ queue: "a" }, true as never), /expected an object with options, but got true/);
-  await assert.rejects(client.purgeDeadLetters({ ids: ["a"], filter: { client: "b" } }), /either ids or filter/);
 });

@@ -105,7 +105,7 @@ test("only an idempotent request is resent if a reused connection closes", async
   await client.getQueue("a");
   await client.getQueue("a");
   assert.equal(count, 3);
-  await assert.rejects(client.purgeDeadLetters({ all: true }), MaybeDone);
+  await assert.rejects(client.replayDeadLetter("d"), MaybeDone);
   assert.equal(count, 4);
 });
 

@@ -591,7 +591,7 @@ pub struct QuotaRow(pub Quota);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BulkRow(pub Vec<BulkChange>);
 
-/// A bulk change: an action applied to all tasks, jobs or workflow runs that match a filter.
+/// A bulk change: an action applied to all items of one kind that match a filter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BulkChange {
     /// Identifies the change among its owner's changes. Either random, or a hash of an idempotency
@@ -625,6 +625,8 @@ pub enum BulkAction {
     Resume,
     Trigger,
     Retry,
+    Replay,
+    Purge,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -632,6 +634,7 @@ pub enum BulkResource {
     Tasks,
     Jobs,
     Runs,
+    DeadLetters,
 }
 
 /// The progress of a bulk change. The counts have the same meaning as those of `BulkChange` in

@@ -24,7 +24,7 @@ use super::generated::WITH_OPTIONAL_BODY;
     ),
     tags(
         (name = "tasks", description = "Callbacks that are delivered at a due time, once or repeatedly"),
-        (name = "bulk", description = "Apply one action to all tasks, jobs or runs that match a filter. A bulk change survives client and node failures"),
+        (name = "bulk", description = "Apply one action to all tasks, jobs, runs or dead letters that match a filter. A bulk change survives client and node failures"),
         (name = "schedules", description = "Named timetables that repeatedly call back, submit a job or start a run"),
         (name = "destinations", description = "Named endpoints with credentials and limits, which callbacks refer to"),
         (name = "dead letters", description = "Occurrences that have exhausted their attempts"),

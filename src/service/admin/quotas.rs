@@ -490,12 +490,9 @@ mod tests {
             Code::LimitReached,
             "1 dead letters",
         );
-        let replay = proto::ReplayDeadLettersRequest {
-            dead_letter_ids: vec![dead_letter_id],
-            ..Default::default()
-        };
-        let replayed = fixture.call(&fixture.client(), replay).await.unwrap().replayed;
-        assert!(!replayed[0].task_id.is_empty(), "the replay should create a task: {replayed:?}");
+        let replay = proto::ReplayDeadLetterRequest { dead_letter_id, payload: None };
+        let replayed = fixture.call(&fixture.client(), replay).await.unwrap();
+        assert!(!replayed.task_id.is_empty(), "the replay should create a task: {replayed:?}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -8,8 +8,8 @@ use boomerang_schema::rows::{BulkAction, BulkChange, BulkResource};
 use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
-    self, Job, ListJobsRequest, ListRunsRequest, ListTasksRequest, Run, TaskDetails, TaskState,
-    job, run,
+    self, Job, ListDeadLettersRequest, ListJobsRequest, ListRunsRequest, ListTasksRequest, Run,
+    TaskDetails, TaskState, job, run,
 };
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
@@ -23,10 +23,15 @@ use crate::routing::erased::call;
 const ITEMS_PER_STEP: u32 = 1_000;
 /// Maximum concurrent requests for actions that have no batch operation.
 const CONCURRENT_REQUESTS_MAX: u32 = 128;
-/// The difference between two shards' clocks that a retry tolerates. It selects the items that
-/// ended up to this long after the change started, and retries none until twice this long after. An
-/// item that fails again has then ended too late to be selected a second time.
+/// The difference between two shards' clocks that a retry or replay tolerates. It selects the items
+/// that ended up to this long after the change started, and changes none until twice this long
+/// after. An item that fails again has then ended too late to be selected a second time.
 pub(super) const CLOCK_SKEW_MS: u64 = 100;
+
+/// Whether `action` runs items again that had ended. See [`CLOCK_SKEW_MS`].
+pub(super) fn restarts_items(action: BulkAction) -> bool {
+    matches!(action, BulkAction::Retry | BulkAction::Replay)
+}
 
 /// The items of one change, during one step.
 pub(super) struct Items<'a> {
@@ -56,7 +61,7 @@ impl Items<'_> {
     /// the next cursor.
     pub async fn list_page(&self) -> Result<(Vec<String>, String), Problem> {
         let BulkChange { spec, progress, started_ms, .. } = self.change;
-        if spec.action == BulkAction::Retry && !spec.dry_run {
+        if restarts_items(spec.action) && !spec.dry_run {
             let elapsed_ms = self.node.clock.now_ms().saturating_sub(*started_ms);
             if let Some(wait_ms) = (2 * CLOCK_SKEW_MS).checked_sub(elapsed_ms) {
                 tokio::time::sleep(Duration::from_millis(wait_ms + 1)).await;
@@ -91,7 +96,33 @@ impl Items<'_> {
                 let runs = page.runs.into_iter().filter(|run| self.selects_run(run));
                 Ok((runs.map(|run| run.run_id).collect(), page.next_token))
             }
+            BulkResource::DeadLetters => self.list_dead_letters(next_token).await,
         }
+    }
+
+    /// Ends the list at the dead letters that are newer than the change, or at the stored `limit`.
+    async fn list_dead_letters(
+        &self,
+        next_token: String,
+    ) -> Result<(Vec<String>, String), Problem> {
+        let mut request: ListDeadLettersRequest = self.filter()?;
+        let filter = request.filter.get_or_insert_default();
+        let cutoff_ms = self.change.started_ms + CLOCK_SKEW_MS + 1;
+        if !(1..cutoff_ms).contains(&filter.died_before_ms) {
+            filter.died_before_ms = cutoff_ms;
+        }
+        let remaining = match request.limit {
+            0 => u64::MAX,
+            limit => u64::from(limit).saturating_sub(self.change.progress.found),
+        };
+        if remaining == 0 {
+            return Ok((Vec::new(), String::new()));
+        }
+        let limit = remaining.min(ITEMS_PER_STEP.into()) as u32;
+        let request = ListDeadLettersRequest { limit, next_token, ..request };
+        let page = self.call_as_leader(request).await?;
+        let ids = page.dead_letters.into_iter().map(|dead_letter| dead_letter.dead_letter_id);
+        Ok((ids.collect(), page.next_token))
     }
 
     fn ended_before_change(&self, ended_ms: InstantMs) -> bool {
@@ -104,6 +135,7 @@ impl Items<'_> {
             BulkAction::Retry => {
                 task.state() == TaskState::Failed && self.ended_before_change(task.ended_ms)
             }
+            BulkAction::Replay | BulkAction::Purge => false,
             _ if task.ended_ms > 0 => false,
             BulkAction::Cancel => true,
             BulkAction::Pause => !is_paused,
@@ -191,6 +223,12 @@ impl Items<'_> {
             }
             (BulkResource::Runs, _) => {
                 self.apply(proto::CancelRunRequest { run_id: id, ..Default::default() })
+            }
+            (BulkResource::DeadLetters, BulkAction::Replay) => {
+                self.apply(proto::ReplayDeadLetterRequest { dead_letter_id: id, payload: None })
+            }
+            (BulkResource::DeadLetters, _) => {
+                self.apply(proto::DeleteDeadLetterRequest { dead_letter_id: id })
             }
         }
     }

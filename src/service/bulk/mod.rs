@@ -1,6 +1,8 @@
-//! A bulk change applies one action to all tasks, jobs or workflow runs that match a filter. The
-//! system shard stores each change and its progress, and [`runner`] executes it.
+//! A bulk change applies one action to all tasks, jobs, workflow runs or dead letters that match a
+//! filter. The system shard stores each change and its progress, and [`runner`] executes it.
 
+#[cfg(test)]
+mod dead_letter_tests;
 mod items;
 pub mod runner;
 pub(crate) mod start;
@@ -125,11 +127,14 @@ pub(crate) fn to_proto(owner: Owner, change: BulkChange) -> proto::BulkChange {
         BulkAction::Resume => Action::Resume,
         BulkAction::Trigger => Action::Trigger,
         BulkAction::Retry => Action::Retry,
+        BulkAction::Replay => Action::Replay,
+        BulkAction::Purge => Action::Purge,
     };
     let resource = match spec.resource {
         BulkResource::Tasks => Resource::Tasks,
         BulkResource::Jobs => Resource::Jobs,
         BulkResource::Runs => Resource::Runs,
+        BulkResource::DeadLetters => Resource::DeadLetters,
     };
     let state = match state {
         BulkState::Running => State::Running,

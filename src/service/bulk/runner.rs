@@ -2,10 +2,10 @@
 //!
 //! Each step lists one page of items, changes them through [`crate::api`] on behalf of the client
 //! that started the change, and then stores the page cursor and the counts. A new leader resumes
-//! from the stored cursor, so it may repeat one page. That is safe: cancel, pause and resume are
-//! idempotent, each trigger carries an idempotency key, and a retry skips the items that ended
-//! after the change started. However, the counts may omit the items on that page that the old
-//! leader had already changed.
+//! from the stored cursor, so it may repeat one page. That is safe: cancel, pause, resume and
+//! purge are idempotent, each trigger carries an idempotency key, and a retry or replay skips the
+//! items that ended after the change started. However, the counts may omit the items on that page
+//! that the old leader had already changed.
 //!
 //! Namespaces are served round-robin, one step each, and so are the clients within a namespace. A
 //! client's changes run in the order in which they were started.
@@ -21,7 +21,7 @@ use boomerang_schema::rows::{
 use boomerang_shard::BulkStep;
 use boomerang_wire::problems::Code;
 
-use super::items::{CLOCK_SKEW_MS, Items};
+use super::items::{CLOCK_SKEW_MS, Items, restarts_items};
 use super::{RUNNING_MS_MAX, owners_page, read, store};
 use crate::Service;
 use crate::auth::sessions::Session;
@@ -51,7 +51,7 @@ pub(crate) async fn run(service: Arc<Service>) {
 pub(crate) fn next_step_ms(change: &BulkChange) -> InstantMs {
     if !change.progress.error.is_empty() {
         change.updated_ms + POLL_INTERVAL_MS
-    } else if change.spec.action == BulkAction::Retry {
+    } else if restarts_items(change.spec.action) {
         change.started_ms + 2 * CLOCK_SKEW_MS + 1
     } else {
         0

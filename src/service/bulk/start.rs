@@ -7,8 +7,8 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::start_bulk_change_request::Filter;
 use boomerang_wire::proto::{
-    ListJobsRequest, ListRunsRequest, ListTasksRequest, StartBulkChangeRequest,
-    StartBulkChangeResponse, TaskState, job, run,
+    ListDeadLettersRequest, ListJobsRequest, ListRunsRequest, ListTasksRequest,
+    StartBulkChangeRequest, StartBulkChangeResponse, TaskState, job, run,
 };
 use prost::Message;
 
@@ -20,7 +20,7 @@ use crate::problem::Problem;
 use crate::routing::pages::ReadPart;
 use crate::tasks::list::check_filter;
 use crate::workflows::list_runs;
-use crate::{Service, jobs};
+use crate::{Service, dead_letters, jobs};
 
 /// Maximum size of the encoded filter, which is written to the store again after every page of
 /// items.
@@ -68,17 +68,29 @@ fn build_spec(
         Action::Resume => BulkAction::Resume,
         Action::Trigger => BulkAction::Trigger,
         Action::Retry => BulkAction::Retry,
+        Action::Replay => BulkAction::Replay,
+        Action::Purge => BulkAction::Purge,
         Action::Unspecified => {
             return Err(Problem::invalid(
                 "action",
-                "must be CANCEL, PAUSE, RESUME, TRIGGER or RETRY",
+                "must be CANCEL, PAUSE, RESUME, TRIGGER, RETRY, REPLAY or PURGE",
             ));
         }
     };
+    let is_for_dead_letters = matches!(action, BulkAction::Replay | BulkAction::Purge);
+    if is_for_dead_letters != matches!(request.filter, Some(Filter::DeadLetters(_))) {
+        return Err(Problem::invalid(
+            "action",
+            "must be REPLAY or PURGE for dead letters, and only for them",
+        ));
+    }
     let builder = FilterBuilder { node, session, action, all: request.all };
     let (resource, filter) = match request.filter.clone() {
         None => (BulkResource::Tasks, builder.tasks(ListTasksRequest::default())?),
         Some(Filter::Tasks(filter)) => (BulkResource::Tasks, builder.tasks(filter)?),
+        Some(Filter::DeadLetters(filter)) => {
+            (BulkResource::DeadLetters, builder.dead_letters(filter)?)
+        }
         Some(_) if !matches!(action, BulkAction::Cancel | BulkAction::Retry) => {
             return Err(Problem::invalid("action", "must be CANCEL or RETRY for jobs and runs"));
         }
@@ -162,6 +174,22 @@ impl FilterBuilder<'_> {
             filter.client_id = self.resolve_client(&filter.client_id)?;
         }
         Ok(filter.encode_to_vec())
+    }
+
+    /// Keeps `limit`, which here applies to the whole change.
+    fn dead_letters(&self, given: ListDeadLettersRequest) -> Result<Vec<u8>, Problem> {
+        let mut filter = given.filter.unwrap_or_default();
+        self.check_size(filter.encoded_len(), "dead letter")?;
+        // As with tasks, the list does not say which items the caller may change.
+        filter.client_id = self.resolve_client(&filter.client_id).map_err(in_filter)?;
+        let request = ListDeadLettersRequest {
+            filter: Some(filter),
+            limit: given.limit,
+            next_token: String::new(),
+            ids_only: true,
+        };
+        self.check_list(&request, dead_letters::read::read_part)?;
+        Ok(request.encode_to_vec())
     }
 
     fn check_size(&self, bytes: usize, item: &str) -> Result<(), Problem> {

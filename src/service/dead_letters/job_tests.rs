@@ -12,6 +12,7 @@ use crate::test_util::{TestNode, assert_problem};
 async fn start() -> TestNode {
     let node = TestNode::start().await.with_all_shards().await;
     tokio::spawn(crate::jobs::maintenance::run(node.service.clone()));
+    node.spawn_bulk_runner();
     node
 }
 
@@ -52,18 +53,22 @@ async fn fail_next(node: &TestNode) -> Job {
     job
 }
 
-async fn replay_all(node: &TestNode) -> Vec<ReplayedDeadLetter> {
-    let request = ReplayDeadLettersRequest { all: true, ..Default::default() };
-    node.call(&node.client(), request).await.unwrap().replayed
-}
-
-async fn replay_with_payload(node: &TestNode, dead_letter: DeadLetter) -> ReplayedDeadLetter {
-    let request = ReplayDeadLettersRequest {
-        dead_letter_ids: vec![dead_letter.dead_letter_id],
-        payload: Some("new".into()),
+/// Returns the numbers of dead letters that were replayed and rejected.
+async fn replay_all(node: &TestNode) -> (u64, u64) {
+    let request = StartBulkChangeRequest {
+        action: bulk_change::Action::Replay.into(),
+        filter: Some(start_bulk_change_request::Filter::DeadLetters(Default::default())),
+        all: true,
         ..Default::default()
     };
-    node.call(&node.client(), request).await.unwrap().replayed.remove(0)
+    let change = node.run_bulk_change(&node.client(), request).await;
+    (change.done, change.rejected)
+}
+
+async fn replay_with_payload(node: &TestNode, dead_letter: DeadLetter) -> ReplayDeadLetterResponse {
+    let dead_letter_id = dead_letter.dead_letter_id;
+    let request = ReplayDeadLetterRequest { dead_letter_id, payload: Some("new".into()) };
+    node.call(&node.client(), request).await.unwrap()
 }
 
 fn put_queue(destination: &str) -> PutQueueRequest {
@@ -147,9 +152,11 @@ async fn replay_keeps_a_job_whose_key_is_held() {
         fail_next(&node).await;
     }
     let holder = submit(&node, new_job("held")).await;
-    let replayed = replay_all(&node).await;
-    assert!(replayed[0].job_id.is_empty() && replayed[0].error.contains(&holder), "{replayed:?}");
-    assert!(!replayed[1].job_id.is_empty(), "{replayed:?}");
+    assert_eq!(replay_all(&node).await, (1, 1));
+    let dead_letter_id = node.dead_letters().await.remove(0).dead_letter_id;
+    let replay = ReplayDeadLetterRequest { dead_letter_id, payload: None };
+    let problem = node.expect_rejection(&node.client(), replay).await;
+    assert_problem("the key is held", &problem, Code::Conflict, &holder);
     assert_eq!(node.dead_letters().await.len(), 1);
 }
 
@@ -165,8 +172,7 @@ async fn replay_needs_task_quota_but_not_dead_letter_quota() {
     ] {
         let request = PutQuotaRequest { quota: Some(quota), ..Default::default() };
         node.call(&node.admin(), request).await.unwrap();
-        let replayed = replay_all(&node).await.remove(0);
-        assert_eq!(replayed.error.is_empty(), is_replayed, "{replayed:?}");
+        assert_eq!(replay_all(&node).await, (is_replayed.into(), (!is_replayed).into()));
         assert_eq!(node.dead_letters().await.is_empty(), is_replayed);
     }
 }

@@ -1,7 +1,5 @@
-//! Lists, replays and purges dead letters, oldest first, using the index by client, key or label.
-//!
-//! A replay or purge by filter handles one page per request and returns a cursor, so the client
-//! can show progress or stop.
+//! Lists dead letters, oldest first, using the index by client, key or label, and replays or
+//! deletes them one at a time. A bulk change does so for all that match a filter.
 
 pub(crate) mod change;
 pub(crate) mod group;
@@ -9,29 +7,20 @@ pub(crate) mod group;
 mod job_tests;
 pub(crate) mod read;
 
-use std::sync::Arc;
-
-use boomerang_base::budget::Holder;
 use boomerang_core::{
     AccessScope, BrokerUrl, DeadLetterId, FailureClass, GroupId, InstantMs, Permission, TaskId,
 };
-use boomerang_dispatch::propose::{PROPOSAL_BYTES, Proposal};
 use boomerang_schema::keys::fields::Field;
 use boomerang_schema::keys::{Key, key_as_label};
 use boomerang_schema::rows::{CopyState, CursorRow, DeadLetterRow};
 use boomerang_schema::{StoreError, table};
-use boomerang_shard::{Reply, with_payload};
+use boomerang_shard::with_payload;
 use boomerang_wire::convert::{
     content_to, failure_class_from, failure_to, headers_to, optional_retry_to, redacted_callback,
     redacted_dead_letter, redacted_url,
 };
-use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::{DeadLetter, DeadLetterFilter, PurgeDeadLettersRequest};
-use boomerang_wire::routing::Access;
-use futures::StreamExt;
-use futures::future::join_all;
-use tokio::sync::Semaphore;
+use boomerang_wire::proto::{DeadLetter, DeadLetterFilter};
 
 use crate::auth::sessions::Session;
 use crate::failure_groups::{cause_of, without_path};
@@ -39,138 +28,12 @@ use crate::jobs::read::{job_id, read_inputs};
 use crate::labels::LabelFilter;
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::routing::leader::send_to_leader;
-use crate::routing::pages::collect;
-use crate::scan::{
-    IndexPosition, PageBudget, Part, Scan, ScanSpec, ShardRange, invalid_page_token, page_start,
-};
+use crate::scan::{IndexPosition, Scan, ScanSpec, ShardRange, page_start};
 
 /// Identifies the dead letter index in page tokens.
 const INDEX: char = 'd';
-const IDS_MAX: usize = 1_000;
 /// Maximum rows scanned for one page, including those that the filter drops.
 const SCANNED_ROWS_MAX: usize = 10_000;
-/// Maximum dead letters that one request replays or purges by filter.
-const CHANGES_PER_REQUEST_MAX: usize = 256;
-/// Maximum concurrent calls to shard leaders for one request.
-const CONCURRENT_CALLS_MAX: usize = 32;
-
-/// Selects the dead letters to replay or purge, by ID or by filter. A purge request has exactly the
-/// fields for that. Sending it to [`read_positions`] on other nodes purges nothing.
-type Selector = PurgeDeadLettersRequest;
-
-fn selection_budget(selector: &Selector) -> PageBudget {
-    let items = match selector.limit {
-        0 => CHANGES_PER_REQUEST_MAX,
-        limit => CHANGES_PER_REQUEST_MAX.min(limit as usize),
-    };
-    PageBudget { items, bytes: usize::MAX }
-}
-
-/// Splits a selector's page token, `<cutoff>-<position>`, into the cutoff time and the encoded scan
-/// position.
-///
-/// Dead letters created after the cutoff are excluded. Otherwise a replay to a failing receiver
-/// would keep finding the new dead letters that it causes, and never finish.
-fn split_token(token: &str) -> Result<(InstantMs, &str), Problem> {
-    let parts = token.split_once('-').and_then(|(cutoff, rest)| Some((cutoff.parse().ok()?, rest)));
-    parts.ok_or_else(invalid_page_token)
-}
-
-/// The index positions of the next dead letters in `groups` that match the selector's filter.
-pub(crate) fn read_positions(
-    node: &Node,
-    session: &Session,
-    selector: &Selector,
-    groups: &[GroupId],
-) -> Result<Part<()>, Problem> {
-    let mut filter = Filter::new(node, session, selector.filter.as_ref(), Permission::Change)?;
-    let (cutoff_ms, next_token) = split_token(&selector.next_token)?;
-    filter.until_ms = filter.until_ms.min(cutoff_ms);
-    let limit = selection_budget(selector).items;
-    let mut items = Vec::new();
-    let resume_after = scan(node, &filter, next_token, groups, limit, |_, position, _, _| {
-        items.push((position.clone(), ()));
-        Ok(true)
-    })?;
-    Ok(Part { items, resume_after, ..Part::default() })
-}
-
-/// Returns the dead letters that `selector` lists by ID, or else the next page of its filter's
-/// matches. Also returns the token of the page after that.
-async fn select(
-    node: &Arc<Node>,
-    session: &Arc<Session>,
-    mut selector: Selector,
-) -> Result<(Vec<DeadLetterId>, String), Problem> {
-    let count = selector.dead_letter_ids.len();
-    if count > IDS_MAX {
-        let reason = format!("{count} IDs given, the limit is {IDS_MAX}");
-        return Err(Problem::invalid("dead_letter_ids", reason));
-    }
-    if count > 0 {
-        let ids = selector.dead_letter_ids.iter().map(|id| id.parse());
-        return Ok((ids.collect::<Result<_, _>>()?, String::new()));
-    }
-    if !selector.all && selector.filter.as_ref().is_none_or(|filter| *filter == Default::default())
-    {
-        return Err(Problem::invalid(
-            "all",
-            "is required to select every dead letter; otherwise give IDs or a filter",
-        ));
-    }
-    if selector.next_token.is_empty() {
-        // This node's clock sets the cutoff time for all nodes.
-        selector.next_token = format!("{}-", node.clock.now_ms() + 1);
-    }
-    let (cutoff_ms, _) = split_token(&selector.next_token)?;
-    let part =
-        collect(node, session, &selector, read_positions, selection_budget(&selector)).await?;
-    let ids = part.items.iter().map(|(position, ())| decode_position(position));
-    let next_token = match part.resume_after {
-        Some(_) => format!("{cutoff_ms}-{}", part.next_token(INDEX)),
-        None => String::new(),
-    };
-    Ok((ids.collect::<Result<_, _>>()?, next_token))
-}
-
-/// Proposes a change to each dead letter on this node, concurrently, and returns the replies.
-///
-/// Not atomic: if one change is rejected, the others may still be applied.
-async fn propose_each(
-    node: &Node,
-    holder: Holder,
-    proposals: Vec<(DeadLetterId, Proposal)>,
-) -> Result<Vec<Reply>, Problem> {
-    // Pace the request, so that it is not rejected for exceeding the `proposals` budget by itself.
-    let bytes_max = node.budgets.proposals.at_most_unlent(u32::MAX as usize);
-    let in_flight = Semaphore::new(bytes_max);
-    let changes = proposals.into_iter().map(async |(id, proposal)| -> Result<_, Problem> {
-        let bytes = (PROPOSAL_BYTES + proposal.payload_bytes()).min(bytes_max) as u32;
-        let _permit = in_flight.acquire_many(bytes).await.expect("the semaphore is never closed");
-        let group = node.group_of(id.task);
-        Ok(node.proposer.submit_and_wait_for(Some(holder), group, proposal).await?)
-    });
-    join_all(changes).await.into_iter().collect()
-}
-
-/// Like [`propose_each`], but sends a request with each ID to its shard's leader.
-async fn send_each<R: Request>(
-    node: &Arc<Node>,
-    session: &Arc<Session>,
-    ids: Vec<DeadLetterId>,
-    request: impl Fn(Vec<String>) -> R,
-) -> Result<Vec<R::Response>, Problem> {
-    let mut calls = Vec::new();
-    for id in ids {
-        let group = node.group_of(id.task);
-        let request = request(vec![id.to_string()]);
-        calls.push(send_to_leader(node, session, request, group, Access::Write));
-    }
-    let responses: Vec<_> =
-        futures::stream::iter(calls).buffered(CONCURRENT_CALLS_MAX).collect().await;
-    responses.into_iter().collect()
-}
 
 /// Calls `visit` for each dead letter that matches `filter`, up to `limit` times or until it
 /// returns false. Returns the position to resume after, or `None` at the end of the index.

@@ -65,7 +65,11 @@ pub(crate) fn read_part(
         groups,
         budget.items,
         |group, position, id, row| {
-            let Some(dead_letter) = to_proto(node, group, id, row)? else { return Ok(true) };
+            let dead_letter = match request.ids_only {
+                true => Some(DeadLetter { dead_letter_id: id.to_string(), ..Default::default() }),
+                false => to_proto(node, group, id, row)?,
+            };
+            let Some(dead_letter) = dead_letter else { return Ok(true) };
             let fits = budget.admit(items.len(), &dead_letter);
             if fits {
                 items.push((position.clone(), dead_letter));

@@ -8,7 +8,7 @@ use boomerang_dispatch::propose::Proposal;
 use boomerang_shard::{MapStep, Request, SlotMapUpdate};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
-    CancellationRequest, CreateTasksRequest, GetStatsRequest, PurgeDeadLettersRequest,
+    CancellationRequest, CreateTasksRequest, DeleteDeadLetterRequest, GetStatsRequest,
     PutQuotaRequest, Quota, Task, Usage,
 };
 use futures::future::join_all;
@@ -291,8 +291,10 @@ async fn recurring_task_waits_until_dead_letters_are_purged() {
         assert!(metrics.occurrences_postponed.get() < 10, "the checks should back off");
 
         node.set_receiver_behavior(ReceiverBehavior::Accept);
-        let purge = PurgeDeadLettersRequest { all: true, ..Default::default() };
-        node.call(&node.client(), purge).await.unwrap();
+        for dead_letter in node.dead_letters().await {
+            let delete = DeleteDeadLetterRequest { dead_letter_id: dead_letter.dead_letter_id };
+            node.call(&node.client(), delete).await.unwrap();
+        }
         let before = metrics.dispatches.get();
         sleep(Duration::from_secs(80)).await;
         assert!(metrics.dispatches.get() >= before + 15, "the task should resume by itself");

@@ -255,7 +255,7 @@ async fn prepare_backfill(
 #[cfg(test)]
 mod tests {
     use boomerang_wire::proto::{
-        GetTaskRequest, ListTasksRequest, PurgeDeadLettersRequest, ReplayDeadLettersRequest, Task,
+        DeleteDeadLetterRequest, GetTaskRequest, ListTasksRequest, ReplayDeadLetterRequest, Task,
     };
 
     use super::*;
@@ -486,8 +486,8 @@ mod tests {
     async fn retry_needs_the_dead_letter_and_the_key() {
         let fixture = TestNode::start().await.with_all_shards().await;
         let id = failed_task(&fixture, "").await;
-        let purge = PurgeDeadLettersRequest { all: true, ..Default::default() };
-        fixture.call(&fixture.client(), purge).await.unwrap();
+        let dead_letter_id = fixture.dead_letters().await.remove(0).dead_letter_id;
+        fixture.call(&fixture.client(), DeleteDeadLetterRequest { dead_letter_id }).await.unwrap();
         let rejection = fixture.expect_rejection(&fixture.client(), retry(&id)).await;
         assert_problem("purged", &rejection, Code::Conflict, "no dead letter");
 
@@ -495,10 +495,10 @@ mod tests {
         fixture.call(&fixture.client(), Task { key: "k".into(), ..unrouted_task() }).await.unwrap();
         let rejection = fixture.expect_rejection(&fixture.client(), retry(&id)).await;
         assert_problem("key is held", &rejection, Code::Conflict, "holds its key");
-        let replay = ReplayDeadLettersRequest { all: true, ..Default::default() };
-        let replayed = fixture.call(&fixture.client(), replay).await.unwrap().replayed;
-        let new_id = &replayed[0].task_id;
-        assert!(!new_id.is_empty() && *new_id != id, "a replay should get a new ID: {replayed:?}");
+        let dead_letter_id = fixture.dead_letters().await.remove(0).dead_letter_id;
+        let replay = ReplayDeadLetterRequest { dead_letter_id, payload: None };
+        let new_id = fixture.call(&fixture.client(), replay).await.unwrap().task_id;
+        assert!(!new_id.is_empty() && new_id != id, "a replay should get a new ID: {new_id}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -210,9 +210,8 @@ pub async fn compat_failed_job_is_retried_up_to_max_retries(nodes: &Nodes<'_>) {
     }
     let dead_letter = nodes.get("/v1/dead-letters").await["dead_letters"][0].clone();
     assert!(dead_letter["attempts"] == 2 && dead_letter.get("task").is_none(), "{dead_letter}");
-    let replay = json!({"ids": [dead_letter["id"]]});
-    let replayed = nodes.post("/v1/dead-letters/replay", replay, 200).await;
-    assert_eq!(replayed["replayed"][0]["job"], dead_letter["job"]);
+    let replay = format!("/v1/dead-letters/{}/replay", text(&dead_letter["id"]));
+    assert_eq!(nodes.post(&replay, json!({}), 200).await["job"], dead_letter["job"]);
     claim(nodes, "w", id).await;
     let job = nodes.get(&format!("/v1/jobs/{}", text(&dead_letter["job"]))).await;
     assert_eq!(job["lease"], "30s", "three missed heartbeats should end the lease: {job}");

@@ -242,6 +242,15 @@ impl<'a> Nodes<'a> {
         expect_status(self.request(Method::GET, path), 200).await
     }
 
+    /// Starts a bulk change of all items, and returns it once it is done.
+    async fn change_all(&self, path: &str) -> Value {
+        let request = with_json(self.request(Method::POST, path), &json!({"all": true}));
+        let response = request.send().await.unwrap();
+        assert!(response.status().is_success(), "{path}: {response:?}");
+        let location = response.headers()["location"].to_str().unwrap();
+        self.get_until(location, |change| change["state"] == "done").await
+    }
+
     /// Polls each node until its response satisfies the predicate. Returns the last node's
     /// response.
     async fn get_until(&self, path: &str, predicate: impl Fn(&Value) -> bool) -> Value {

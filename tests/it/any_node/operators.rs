@@ -144,7 +144,7 @@ pub async fn dead_letters_are_limited(nodes: &Nodes<'_>) {
     nodes.get_until("/v1/stats", |stats| stats["namespace"]["dead_letters"] == 1).await;
     set_quota(nodes, json!({"dead_letters": 1})).await;
     assert_each_node_rejects(nodes, &task_in_an_hour("x"), "dead_letters", 1).await;
-    nodes.call(Method::POST, "/v1/dead-letters/purge", json!({"all": true}), 200).await;
+    nodes.change_all("/v1/dead-letters/purge").await;
     register_until_admitted(nodes, &task_in_an_hour("x")).await;
 }
 

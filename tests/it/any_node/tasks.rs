@@ -148,9 +148,8 @@ pub async fn dead_letters_are_replayed_and_purged(nodes: &Nodes<'_>) {
     let has_three = |page: &Value| list(&page["dead_letters"]).len() == 3;
     let page = nodes.get_until("/v1/dead-letters", has_three).await;
     let [replayed, removed] = [0, 1].map(|index: usize| text(&page["dead_letters"][index]["id"]));
-    let response =
-        nodes.call(Method::POST, "/v1/dead-letters/replay", json!({"ids": [replayed]}), 200).await;
-    assert!(response["replayed"][0]["task"].is_string(), "{response}");
+    let response = nodes.post(&format!("/v1/dead-letters/{replayed}/replay"), json!({}), 200).await;
+    assert!(response["task"].is_string(), "{response}");
     // The replayed task is rejected again and becomes a new dead letter.
     let lacks_replayed = |page: &Value| {
         list(&page["dead_letters"]).iter().all(|dead_letter| dead_letter["id"] != replayed)
@@ -161,9 +160,8 @@ pub async fn dead_letters_are_replayed_and_purged(nodes: &Nodes<'_>) {
     assert_eq!(nodes.get(&path).await["payload"], REJECTED_PAYLOAD);
     expect_status(nodes.request(Method::DELETE, &path), 204).await;
     expect_status(nodes.request(Method::GET, &path), 404).await;
-    assert_eq!(
-        nodes.call(Method::POST, "/v1/dead-letters/purge", json!({"all": true}), 200).await["purged"],
-        2
-    );
+    assert_eq!(nodes.change_all("/v1/dead-letters/replay").await["done"], 2);
+    nodes.get_until("/v1/dead-letters", |page| list(&page["dead_letters"]).len() == 2).await;
+    assert_eq!(nodes.change_all("/v1/dead-letters/purge").await["done"], 2);
     assert_eq!(nodes.get("/v1/dead-letters").await["dead_letters"], json!([]));
 }

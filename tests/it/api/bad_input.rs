@@ -851,13 +851,14 @@ fn task_and_dead_letter_errors_name_the_invalid_field() {
     let list_dead_letters = |filter, next_token: &str| {
         let filter = Some(filter);
         let next_token = next_token.to_owned();
-        Payload::ListDeadLettersRequest(ListDeadLettersRequest { filter, next_token, limit: 0 })
-    };
-    let replay = |dead_letter_ids| {
-        Payload::ReplayDeadLettersRequest(ReplayDeadLettersRequest {
-            dead_letter_ids,
+        Payload::ListDeadLettersRequest(ListDeadLettersRequest {
+            filter,
+            next_token,
             ..Default::default()
         })
+    };
+    let replay = |dead_letter_id| {
+        Payload::ReplayDeadLetterRequest(ReplayDeadLetterRequest { dead_letter_id, payload: None })
     };
     let rejected =
         |name, request, text| case(name, (session.as_str(), request), Status::InvalidRequest, text);
@@ -903,16 +904,7 @@ fn task_and_dead_letter_errors_name_the_invalid_field() {
                 Status::NotFound,
                 "dead letter ... not found: ...",
             ),
-            rejected(
-                "a replay with an invalid ID",
-                replay(vec!["x@y".into()]),
-                "dead_letter_id...",
-            ),
-            rejected(
-                "a replay of 1,001 dead letters",
-                replay(vec![String::new(); 1_001]),
-                "dead_letter_ids...",
-            ),
+            rejected("a replay with an invalid ID", replay("x@y".into()), "dead_letter_id..."),
             rejected(
                 "tasks in an unknown state",
                 list(ListTasksRequest { state: 77, ..Default::default() }),

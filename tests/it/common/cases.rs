@@ -241,7 +241,7 @@ fn match_response(request: &Payload, response: Payload) -> Observed {
         (P::ListDeadLettersRequest(_), P::ListDeadLettersResponse(response)) => {
             (response.status, response.error_message)
         }
-        (P::ReplayDeadLettersRequest(_), P::ReplayDeadLettersResponse(response)) => {
+        (P::ReplayDeadLetterRequest(_), P::ReplayDeadLetterResponse(response)) => {
             (response.status, response.error_message)
         }
         (P::CreateApiKeyRequest(_), P::CreateApiKeyResponse(response)) => {

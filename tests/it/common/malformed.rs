@@ -49,10 +49,9 @@ fn random_request(rng: &mut StdRng) -> Payload {
             history: rng.random(),
             ..Default::default()
         }),
-        4 => Payload::ReplayDeadLettersRequest(proto::ReplayDeadLettersRequest {
-            dead_letter_ids: vec![random_text(rng)],
-            next_token: random_text(rng),
-            ..Default::default()
+        4 => Payload::ReplayDeadLetterRequest(proto::ReplayDeadLetterRequest {
+            dead_letter_id: random_text(rng),
+            payload: Some(random_text(rng).into()),
         }),
         // A response, which is not valid as a request.
         _ => Payload::ErrorResponse(proto::ErrorResponse {

@@ -10,8 +10,8 @@ use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
 use crate::common::tasks::{Created, TaskRequests, create_all, list_unfinished, new_client};
 use crate::common::{LATENESS_MAX_MS, TIMEOUT, now_ms, until};
 use boomerang_client::api::{
-    DeadLetter, DeadLetterFilter, DeadLetterReplay, DeadLetterSelection, Task, TaskFilter,
-    TaskState, TaskUpdate, Timestamp,
+    DeadLetter, DeadLetterBulkRequest, DeadLetterFilter, Task, TaskFilter, TaskState, TaskUpdate,
+    Timestamp,
 };
 use boomerang_client::{Client, ClientError, Code, Options, api, found};
 use boomerang_core::{Backoff, Callback, Headers, Missed, Protocol, Recurrence, Retry, TaskId};
@@ -88,10 +88,6 @@ async fn task_history(client: &Client, id: TaskId) -> Vec<proto::Occurrence> {
     let task_id = id.to_string();
     let request = proto::GetTaskRequest { task_id, history: true, ..Default::default() };
     found(client.call(request).await).unwrap().map_or_else(Vec::new, |found| found.history)
-}
-
-fn replay_one(id: &str) -> DeadLetterReplay {
-    DeadLetterReplay { ids: Some(vec![id.to_owned()]), ..Default::default() }
 }
 
 async fn recv_unbounded(deliveries: &mut mpsc::UnboundedReceiver<Received>) -> Received {
@@ -202,7 +198,7 @@ async fn headers_survive_restart_dead_lettering_and_replay() {
     let api::Payload { content_type, correlation_id, .. } = dead_letter.payload;
     assert_eq!(content_type.as_deref(), Some("application/json"));
     assert_eq!(correlation_id.as_deref(), Some("order-7"));
-    client.replay_dead_letters(replay_one(&dead_letter.id)).await.unwrap();
+    client.replay_dead_letter(&dead_letter.id, Default::default()).await.unwrap();
     assert_eq!(recv_unbounded(&mut deliveries).await.headers, headers);
 }
 
@@ -272,11 +268,11 @@ async fn dead_letters_are_listed_replayed_and_purged() {
     let id = &all[0].id;
     let error = other_client.get_dead_letter(id).await.unwrap_err();
     assert_eq!(error.code(), Some(Code::NotFound), "get by another client");
-    let replayed = other_client.replay_dead_letters(replay_one(id)).await.unwrap();
-    assert_eq!(replayed[0].task, None, "replay by another client");
-    let selection = DeadLetterSelection { ids: Some(vec![id.clone()]), ..Default::default() };
-    let purged = other_client.purge_dead_letters(selection).await.unwrap();
-    assert_eq!(purged, 0, "purge by another client");
+    let error = other_client.replay_dead_letter(id, Default::default()).await.unwrap_err();
+    assert_eq!(error.code(), Some(Code::NotFound), "replay by another client");
+    let everything = || DeadLetterBulkRequest { all: true, ..Default::default() };
+    let purged = other_client.purge_dead_letters(everything()).await.unwrap();
+    assert_eq!(purged.found, 0, "purge by another client");
     let read_by_owner = client.get_dead_letter(id).await.unwrap();
     assert_eq!(json!(read_by_owner), json!(all[0]), "get by the owner");
 
@@ -287,7 +283,7 @@ async fn dead_letters_are_listed_replayed_and_purged() {
     accepting.store(1, Ordering::Relaxed);
     while deliveries.try_recv().is_ok() {}
     let chosen = client.get_dead_letter(&all[3].id).await.unwrap();
-    let replayed = client.replay_dead_letters(replay_one(&chosen.id)).await.unwrap();
+    let replayed = client.replay_dead_letter(&chosen.id, Default::default()).await.unwrap();
     let delivery = recv_unbounded(&mut deliveries).await;
     let actual = (delivery.task_id.to_string(), delivery.occurrence, delivery.due_ms);
     assert_eq!(
@@ -295,19 +291,20 @@ async fn dead_letters_are_listed_replayed_and_purged() {
         (chosen.task.clone().unwrap(), 0, chosen.due.0),
         "a replay should be delivered under the original task's ID"
     );
-    assert_eq!(replayed[0].task, chosen.task, "a one-time task should keep its ID");
+    assert_eq!(replayed.task, chosen.task, "a one-time task should keep its ID");
     let class = Some("bad_status".into());
-    let filter = Some(DeadLetterFilter { class, limit: Some(2), ..Default::default() });
-    let replay = DeadLetterReplay { filter, ..Default::default() };
-    let replayed = client.replay_dead_letters(replay).await.unwrap().len();
-    assert_eq!(replayed, 9, "dead letters replayed by failure class, across all pages");
+    for (limit, expected) in [(Some(2), 2), (None, 7)] {
+        let filter = DeadLetterFilter { class: class.clone(), limit, ..Default::default() };
+        let replay = DeadLetterBulkRequest { filter, ..Default::default() };
+        let replayed = client.replay_dead_letters(replay).await.unwrap().done;
+        assert_eq!(replayed, expected, "dead letters replayed by failure class, limit {limit:?}");
+    }
     let mut seen = HashSet::from([delivery.task_id]);
     while seen.len() < 10 {
         seen.insert(recv_unbounded(&mut deliveries).await.task_id);
     }
     assert_eq!(seen, ids, "replayed tasks that were delivered");
-    let everything = DeadLetterSelection { all: true, ..Default::default() };
-    let purged = client.purge_dead_letters(everything).await.unwrap();
+    let purged = client.purge_dead_letters(everything()).await.unwrap().done;
     assert_eq!(purged, 1, "remaining dead letters purged");
     let remaining = list_dead_letters(&client, Default::default()).await;
     assert!(remaining.is_empty(), "dead letters after replay and purge: {remaining:?}");

@@ -7,11 +7,8 @@ use clap::{Args, Subcommand};
 
 use super::item::{BulkArgs, LimitArgs, parse_label_filter};
 use super::{choice, described, parse_past_time, valid};
-use boomerang_client::api::{DeadLetterFilter, DeadLetterSelection, Timestamp};
-use boomerang_core::{ClientRef, DeadLetterId, Invalid, TaskId};
-
-/// Maximum number of IDs in one request.
-const IDS_MAX: usize = 100;
+use boomerang_client::api::{DeadLetterFilter, Timestamp};
+use boomerang_core::{ClientRef, DeadLetterId, TaskId};
 
 #[derive(Debug, Subcommand)]
 pub enum DlqCommand {
@@ -53,21 +50,12 @@ Examples:
 Examples:
   boomtool dlq purge 0190b2c4-...@1896076800000
   boomtool dlq purge --failed-before 2030-01-01T00:00:00Z --yes")]
-    Purge {
-        /// Skip the confirmation prompt for a purge by filter
-        #[arg(long)]
-        yes: bool,
-        #[command(flatten)]
-        selection: DlqSelection,
-    },
+    Purge(DlqSelection),
 }
 
 /// Arguments of `dlq replay`.
 #[derive(Debug, Args)]
 pub struct Replay {
-    /// List the dead letters that would be replayed without changing anything
-    #[arg(long)]
-    pub dry_run: bool,
     /// Payload to deliver instead of the stored one; requires exactly one ID. '-' reads it from
     /// standard input
     #[arg(long, value_name = "TEXT", allow_negative_numbers = true, requires = "ids")]
@@ -83,29 +71,13 @@ pub struct Replay {
 /// Dead letters selected by ID or by filter.
 #[derive(Debug, Args)]
 pub struct DlqSelection {
-    /// Dead letter IDs, as printed by 'dlq list': TASK_OR_JOB@MILLISECONDS
+    /// Dead letter IDs, as printed by 'dlq list': TASK_OR_JOB@MILLISECONDS; or use filters instead
     #[arg(value_name = "ID", value_parser = valid::<DeadLetterId>)]
     pub ids: Vec<String>,
-    /// Select every dead letter if there is no filter
-    #[arg(long, conflicts_with = "ids")]
-    pub all: bool,
+    #[command(flatten)]
+    pub bulk: BulkArgs,
     #[command(flatten)]
     pub filter: FilterArgs,
-}
-
-impl DlqSelection {
-    /// The selection of each request. Fails if filters are combined with IDs.
-    pub fn batches(&self) -> Result<Vec<DeadLetterSelection>, Invalid> {
-        let all = self.all;
-        let bulk = BulkArgs { all, ..Default::default() };
-        if bulk.selects_by_filter(!self.ids.is_empty(), self.filter != FilterArgs::default())? {
-            let filter = Some(self.filter.clone().into_filter());
-            return Ok(vec![DeadLetterSelection { ids: None, filter, all }]);
-        }
-        let batch =
-            |ids: &[String]| DeadLetterSelection { ids: Some(ids.to_vec()), ..Default::default() };
-        Ok(self.ids.chunks(IDS_MAX).map(batch).collect())
-    }
 }
 
 /// Dead letter filters.

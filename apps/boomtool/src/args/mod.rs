@@ -596,7 +596,6 @@ mod tests {
             ("queue set-key q k", "--concurrency"),
             ("queue pause a/b", "letters, digits"),
             ("dlq get 5", "<task id>@<milliseconds>"),
-            ("dlq purge 018bcfe5-6800-7003-8000-000000000001@5 --all", "cannot be used with"),
             ("client add x --new-password y --payload-max 4KB", "unknown size unit"),
             ("listen --http a:1 --fail-rate 30", "30%"),
             ("listen --http a:1 --status teapot", "invalid-request"),

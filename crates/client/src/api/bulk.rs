@@ -1,4 +1,4 @@
-//! Bulk changes to the tasks, jobs or runs that match a filter.
+//! Bulk changes to the tasks, jobs, runs or dead letters that match a filter.
 
 use std::time::Duration;
 
@@ -7,7 +7,10 @@ use boomerang_wire::proto::StartBulkChangeRequest;
 use boomerang_wire::proto::bulk_change::Action;
 use tokio::time::sleep;
 
-use super::{BulkChange, JobBulkRequest, Result, RunBulkRequest, TaskBulkRequest, required};
+use super::{
+    BulkChange, DeadLetterBulkRequest, JobBulkRequest, Result, RunBulkRequest, TaskBulkRequest,
+    required,
+};
 use crate::Client;
 
 impl Client {
@@ -55,6 +58,16 @@ impl Client {
     /// Retries all matching runs. Waits like [`Client::cancel_tasks`].
     pub async fn retry_runs(&self, request: RunBulkRequest) -> Result<BulkChange> {
         self.run_bulk_change(request.into_message(Action::Retry)?).await
+    }
+
+    /// Replays all matching dead letters. Waits like [`Client::cancel_tasks`].
+    pub async fn replay_dead_letters(&self, request: DeadLetterBulkRequest) -> Result<BulkChange> {
+        self.run_bulk_change(request.into_message(Action::Replay)?).await
+    }
+
+    /// Deletes all matching dead letters permanently. Waits like [`Client::cancel_tasks`].
+    pub async fn purge_dead_letters(&self, request: DeadLetterBulkRequest) -> Result<BulkChange> {
+        self.run_bulk_change(request.into_message(Action::Purge)?).await
     }
 
     /// Starts a bulk change without waiting for it to end.

@@ -47,10 +47,6 @@ impl<T: Send + 'static> Listing<T> {
         Self { page_size: Some(page_size), ..self }
     }
 
-    pub(super) fn starting_at(self, cursor: String) -> Self {
-        Self { cursor: Some(cursor), ..self }
-    }
-
     /// Whether all items have been read. If not, the remaining pages may still be empty.
     pub fn is_finished(&self) -> bool {
         self.cursor.is_none() && self.items.len() == 0

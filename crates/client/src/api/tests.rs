@@ -190,10 +190,10 @@ async fn listing_continues_after_empty_page_and_error() {
 
 #[tokio::test]
 async fn repeated_page_token_is_protocol_error() {
-    let page = proto::ReplayDeadLettersResponse { next_token: "1".into(), ..Default::default() };
+    let page = proto::ListJobsResponse { next_token: "1".into(), ..Default::default() };
     let (client, _) = connect(1 << 20, move |_| page.clone().into()).await;
-    let replay = DeadLetterReplay { all: true, ..Default::default() };
-    assert!(matches!(client.replay_dead_letters(replay).await, Err(ClientError::Protocol(_))));
+    let jobs = client.list_jobs(JobFilter::default()).all().await;
+    assert!(matches!(jobs, Err(ClientError::Protocol(_))));
 }
 
 #[tokio::test]

@@ -187,17 +187,6 @@ pub(crate) const BY_REQUEST: &[(&str, Renames)] = &[
         ],
     ),
     (
-        "PurgeDeadLettersRequest",
-        &[
-            ("died_after_ms", "failed_after"),
-            ("died_before_ms", "failed_before"),
-            ("failure_class", "class"),
-            ("job_id", "job"),
-            ("labels", "label"),
-            ("task_id", "task"),
-        ],
-    ),
-    (
         "PutDestinationRequest",
         &[
             ("settings.allowed_clients", "allowed_clients"),
@@ -236,23 +225,16 @@ pub(crate) const BY_REQUEST: &[(&str, Renames)] = &[
             ("max_interval_ms", "interval_max"),
         ],
     ),
-    (
-        "ReplayDeadLettersRequest",
-        &[
-            ("died_after_ms", "failed_after"),
-            ("died_before_ms", "failed_before"),
-            ("failure_class", "class"),
-            ("job_id", "job"),
-            ("labels", "label"),
-            ("task_id", "task"),
-        ],
-    ),
     ("SearchRequest", &[("query", "q")]),
     (
         "StartBulkChangeRequest",
         &[
             ("callback_prefix", "callback"),
+            ("died_after_ms", "failed_after"),
+            ("died_before_ms", "failed_before"),
+            ("failure_class", "class"),
             ("is_recurring", "recurring"),
+            ("job_id", "job"),
             ("labels", "label"),
             ("scheduled_after", "due_after"),
             ("scheduled_before", "due_before"),

@@ -1220,16 +1220,16 @@ impl From<proto::ListBulkChangesResponse> for BulkChanges {
     }
 }
 
-/// An action applied to every task, job or workflow run that matches a filter. The cluster executes
-/// it in the background, so it continues even if the client or a node fails.
+/// An action applied to every task, job, workflow run or dead letter that matches a filter. The
+/// cluster executes it in the background, so it continues even if the client or a node fails.
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct BulkChange {
     pub id: String,
     /// The client that started the change.
     pub client: String,
-    /// One of `tasks`, `jobs`, `runs`.
+    /// One of `tasks`, `jobs`, `runs`, `dead_letters`.
     pub resource: String,
-    /// One of `cancel`, `pause`, `resume`, `trigger`, `retry`.
+    /// One of `cancel`, `pause`, `resume`, `trigger`, `retry`, `replay`, `purge`.
     pub action: String,
     pub dry_run: bool,
     /// A change starts as `running`, and ends in any other state. One of `running`, `done`,
@@ -1241,7 +1241,7 @@ pub struct BulkChange {
     pub found: u64,
     /// Number of items changed.
     pub done: u64,
-    /// Number of items that ended after they were found but before they could be changed.
+    /// Number of items that were found, but ended or were removed before they could be changed.
     pub not_found: u64,
     /// Number of items not changed because an attempt may have been in flight.
     pub too_late: u64,
@@ -1407,11 +1407,11 @@ pub struct DeadLetterFilter {
     /// or `key=prefix*` for a prefix match.
     #[serde(default)]
     pub label: Vec<String>,
-    /// Maximum number of dead letters per page or request.
+    /// Maximum number of dead letters per page. A bulk change selects only this many of the oldest.
     #[param(minimum = 1, maximum = 1000)]
     #[schema(minimum = 1, maximum = 1000)]
     pub limit: Option<u32>,
-    /// `next` from the previous response; use the same filter.
+    /// `next` from the previous page of a list; use the same filter.
     pub cursor: Option<String>,
 }
 
@@ -1545,67 +1545,22 @@ impl From<proto::DeadLetterGroup> for DeadLetterGroup {
     }
 }
 
-/// Result of a replay.
-#[derive(Debug, Clone, Default, Serialize, ToSchema)]
-pub struct ReplayResult {
-    pub replayed: Vec<ReplayedDeadLetter>,
-    /// Present if more dead letters may match. Repeat the request with this as the filter's
-    /// `cursor`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next: Option<String>,
-}
-
-impl From<proto::ReplayDeadLettersResponse> for ReplayResult {
-    fn from(message: proto::ReplayDeadLettersResponse) -> Self {
-        Self {
-            replayed: message.replayed.into_iter().map(ReplayedDeadLetter::from).collect(),
-            next: convert::non_empty(message.next_token),
-        }
-    }
-}
-
-/// The result of replaying one dead letter.
+/// The task or job that replaced a dead letter.
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct ReplayedDeadLetter {
-    pub id: String,
-    /// ID of the task that delivers the occurrence again. Unset in a dry run, or if the dead letter
-    /// no longer existed. A one-time task keeps its ID, unless another task now holds its key.
-    /// Deliveries always carry the original task ID and occurrence number.
+    /// ID of the task that delivers the occurrence again. A one-time task keeps its ID, unless
+    /// another task now holds its key. Deliveries always carry the original task ID and occurrence
+    /// number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub task: Option<String>,
     /// Instead of `task`: the ID of the failed job, which is queued again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job: Option<String>,
-    /// Why a job's dead letter was kept: another job holds its key, or a quota is reached.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub error: Option<String>,
 }
 
-impl From<proto::ReplayedDeadLetter> for ReplayedDeadLetter {
-    fn from(message: proto::ReplayedDeadLetter) -> Self {
-        Self {
-            id: message.dead_letter_id,
-            task: convert::non_empty(message.task_id),
-            job: convert::non_empty(message.job_id),
-            error: convert::non_empty(message.error),
-        }
-    }
-}
-
-/// Result of a purge.
-#[derive(Debug, Clone, Default, Serialize, ToSchema)]
-pub struct DeadLettersPurged {
-    /// Number of dead letters deleted.
-    pub purged: u64,
-    /// Present if more dead letters may match. Repeat the request with this as the filter's
-    /// `cursor`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next: Option<String>,
-}
-
-impl From<proto::PurgeDeadLettersResponse> for DeadLettersPurged {
-    fn from(message: proto::PurgeDeadLettersResponse) -> Self {
-        Self { purged: message.purged, next: convert::non_empty(message.next_token) }
+impl From<proto::ReplayDeadLetterResponse> for ReplayedDeadLetter {
+    fn from(message: proto::ReplayDeadLetterResponse) -> Self {
+        Self { task: convert::non_empty(message.task_id), job: convert::non_empty(message.job_id) }
     }
 }
 

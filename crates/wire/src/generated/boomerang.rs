@@ -547,7 +547,7 @@ pub struct BoomerangEnvelope {
     pub unique_id: ::core::option::Option<UniqueRequestId>,
     #[prost(
         oneof = "boomerang_envelope::Payload",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 180, 181, 182, 183, 184, 185, 186, 187, 188, 189, 190, 191, 192, 193, 194, 195, 196, 197, 210, 211, 212, 213, 214, 215, 216, 217, 218, 219, 220, 221, 222, 223, 224, 225, 230, 231, 232, 233, 236, 237"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 180, 181, 182, 183, 184, 185, 186, 187, 188, 189, 190, 191, 192, 193, 194, 195, 196, 197, 210, 211, 212, 213, 214, 215, 216, 217, 218, 219, 220, 221, 222, 223, 224, 225, 230, 231, 232, 233, 236, 237"
     )]
     pub payload: ::core::option::Option<boomerang_envelope::Payload>,
 }
@@ -624,13 +624,9 @@ pub mod boomerang_envelope {
         #[prost(message, tag = "35")]
         GetDeadLetterResponse(super::GetDeadLetterResponse),
         #[prost(message, tag = "36")]
-        ReplayDeadLettersRequest(super::ReplayDeadLettersRequest),
+        ReplayDeadLetterRequest(super::ReplayDeadLetterRequest),
         #[prost(message, tag = "37")]
-        ReplayDeadLettersResponse(super::ReplayDeadLettersResponse),
-        #[prost(message, tag = "38")]
-        PurgeDeadLettersRequest(super::PurgeDeadLettersRequest),
-        #[prost(message, tag = "39")]
-        PurgeDeadLettersResponse(super::PurgeDeadLettersResponse),
+        ReplayDeadLetterResponse(super::ReplayDeadLetterResponse),
         #[prost(message, tag = "40")]
         ClusterRequest(super::ClusterRequest),
         #[prost(message, tag = "41")]
@@ -2026,8 +2022,8 @@ pub struct RetryTaskResponse {
     #[prost(uint64, tag = "3")]
     pub due_ms: u64,
 }
-/// An action applied to every task, job or workflow run that matches a filter. The cluster executes
-/// it in the background, so it continues even if the client or a node fails.
+/// An action applied to every task, job, workflow run or dead letter that matches a filter. The
+/// cluster executes it in the background, so it continues even if the client or a node fails.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BulkChange {
@@ -2050,7 +2046,7 @@ pub struct BulkChange {
     /// Number of items changed.
     #[prost(uint64, tag = "7")]
     pub done: u64,
-    /// Number of items that ended after they were found but before they could be changed.
+    /// Number of items that were found, but ended or were removed before they could be changed.
     #[prost(uint64, tag = "8")]
     pub not_found: u64,
     /// Number of items not changed because an attempt may have been in flight.
@@ -2073,7 +2069,8 @@ pub struct BulkChange {
 }
 /// Nested message and enum types in `BulkChange`.
 pub mod bulk_change {
-    /// The action to apply to each item. Jobs and runs support only `CANCEL` and `RETRY`.
+    /// The action to apply to each item. Jobs and runs support only `CANCEL` and `RETRY`. Dead letters
+    /// support only `REPLAY` and `PURGE`.
     #[allow(clippy::all)]
     #[derive(
         Clone,
@@ -2094,6 +2091,8 @@ pub mod bulk_change {
         Resume = 3,
         Trigger = 4,
         Retry = 5,
+        Replay = 6,
+        Purge = 7,
     }
     impl Action {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -2108,6 +2107,8 @@ pub mod bulk_change {
                 Self::Resume => "RESUME",
                 Self::Trigger => "TRIGGER",
                 Self::Retry => "RETRY",
+                Self::Replay => "REPLAY",
+                Self::Purge => "PURGE",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2119,6 +2120,8 @@ pub mod bulk_change {
                 "RESUME" => Some(Self::Resume),
                 "TRIGGER" => Some(Self::Trigger),
                 "RETRY" => Some(Self::Retry),
+                "REPLAY" => Some(Self::Replay),
+                "PURGE" => Some(Self::Purge),
                 _ => None,
             }
         }
@@ -2141,6 +2144,7 @@ pub mod bulk_change {
         Tasks = 0,
         Jobs = 1,
         Runs = 2,
+        DeadLetters = 3,
     }
     impl Resource {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -2152,6 +2156,7 @@ pub mod bulk_change {
                 Self::Tasks => "TASKS",
                 Self::Jobs => "JOBS",
                 Self::Runs => "RUNS",
+                Self::DeadLetters => "DEAD_LETTERS",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2160,6 +2165,7 @@ pub mod bulk_change {
                 "TASKS" => Some(Self::Tasks),
                 "JOBS" => Some(Self::Jobs),
                 "RUNS" => Some(Self::Runs),
+                "DEAD_LETTERS" => Some(Self::DeadLetters),
                 _ => None,
             }
         }
@@ -2220,10 +2226,10 @@ pub mod bulk_change {
 pub struct StartBulkChangeRequest {
     #[prost(enumeration = "bulk_change::Action", tag = "1")]
     pub action: i32,
-    /// Allows an empty filter, which matches every task that the caller may change.
+    /// Allows an empty filter, which matches every item that the caller may change.
     #[prost(bool, tag = "3")]
     pub all: bool,
-    /// Counts the tasks without changing them.
+    /// Counts the items without changing them.
     #[prost(bool, tag = "4")]
     pub dry_run: bool,
     /// Idempotency key, at most 256 bytes. The same key returns the same bulk change for as long as
@@ -2232,7 +2238,7 @@ pub struct StartBulkChangeRequest {
     pub idempotency_key: ::prost::alloc::string::String,
     /// Selects the items. Its `limit` and `next_token` are ignored. If absent, it is an empty filter
     /// of tasks.
-    #[prost(oneof = "start_bulk_change_request::Filter", tags = "2, 6, 7")]
+    #[prost(oneof = "start_bulk_change_request::Filter", tags = "2, 6, 7, 8")]
     pub filter: ::core::option::Option<start_bulk_change_request::Filter>,
 }
 /// Nested message and enum types in `StartBulkChangeRequest`.
@@ -2248,6 +2254,9 @@ pub mod start_bulk_change_request {
         Jobs(super::ListJobsRequest),
         #[prost(message, tag = "7")]
         Runs(super::ListRunsRequest),
+        /// Here, a `limit` other than 0 selects only that many of the oldest matches.
+        #[prost(message, tag = "8")]
+        DeadLetters(super::ListDeadLettersRequest),
     }
 }
 /// The result of a `StartBulkChangeRequest`.
@@ -4614,6 +4623,9 @@ pub struct ListDeadLettersRequest {
     /// `next_token` from the previous response. Empty for the first page.
     #[prost(string, tag = "3")]
     pub next_token: ::prost::alloc::string::String,
+    /// Returns only the `dead_letter_id` of each, so that large payloads do not shorten the page.
+    #[prost(bool, tag = "4")]
+    pub ids_only: bool,
 }
 /// A page of dead letters.
 #[allow(clippy::all)]
@@ -4652,7 +4664,7 @@ pub struct GetDeadLetterResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
-/// Deletes one dead letter. Unlike a purge, fails with `NOT_FOUND` if it does not exist.
+/// Deletes one dead letter.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteDeadLetterRequest {
@@ -4670,101 +4682,33 @@ pub struct DeleteDeadLetterResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
-/// Replays dead letters. Each is atomically replaced by a task that is due immediately and has its
-/// full number of attempts.
+/// Replays a dead letter. It is atomically replaced by a task or job that is due immediately and has
+/// its full number of attempts. A job's dead letter is kept if another job holds its key
+/// (`CONFLICT`), or if a quota is reached.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReplayDeadLettersRequest {
-    /// Up to 1,000 dead letters to replay. If empty, `filter` selects them.
-    #[prost(string, repeated, tag = "1")]
-    pub dead_letter_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(message, optional, tag = "2")]
-    pub filter: ::core::option::Option<DeadLetterFilter>,
-    /// With `filter`: the maximum number to replay in this request. 0 means 256, which is also the
-    /// maximum.
-    #[prost(uint32, tag = "3")]
-    pub limit: u32,
-    /// `next_token` from the previous response. Empty for the first page.
-    #[prost(string, tag = "4")]
-    pub next_token: ::prost::alloc::string::String,
-    /// Returns the dead letters that would be replayed, without changing anything.
-    #[prost(bool, tag = "5")]
-    pub dry_run: bool,
-    /// Replaces the stored payload. Requires exactly one ID in `dead_letter_ids`.
-    #[prost(bytes = "bytes", optional, tag = "6")]
-    pub payload: ::core::option::Option<::prost::bytes::Bytes>,
-    /// Allows a request without IDs and with an empty filter, which selects every dead letter.
-    #[prost(bool, tag = "7")]
-    pub all: bool,
-}
-/// The result of a `ReplayDeadLettersRequest`.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ReplayDeadLettersResponse {
-    #[prost(enumeration = "Status", tag = "1")]
-    pub status: i32,
-    #[prost(string, tag = "2")]
-    pub error_message: ::prost::alloc::string::String,
-    #[prost(message, repeated, tag = "3")]
-    pub replayed: ::prost::alloc::vec::Vec<ReplayedDeadLetter>,
-    /// Set if more dead letters may match. Repeat the request with this token.
-    #[prost(string, tag = "4")]
-    pub next_token: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "20")]
-    pub detail: ::core::option::Option<Detail>,
-}
-/// The result of replaying one dead letter.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReplayedDeadLetter {
+pub struct ReplayDeadLetterRequest {
     #[prost(string, tag = "1")]
     pub dead_letter_id: ::prost::alloc::string::String,
-    /// ID of the task that delivers the occurrence again. Unset in a dry run, or if the dead letter no
-    /// longer existed. A one-time task keeps its ID, unless another task now holds its key. Deliveries
-    /// always carry the original task ID and occurrence number.
-    #[prost(string, tag = "2")]
-    pub task_id: ::prost::alloc::string::String,
-    /// Instead of `task_id`: the ID of the failed job, which is queued again.
-    #[prost(string, tag = "3")]
-    pub job_id: ::prost::alloc::string::String,
-    /// Why a job's dead letter was kept: another job holds its key, or a quota is reached.
-    #[prost(string, tag = "4")]
-    pub error: ::prost::alloc::string::String,
+    /// Replaces the stored payload.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub payload: ::core::option::Option<::prost::bytes::Bytes>,
 }
-/// Deletes dead letters.
+/// The result of a `ReplayDeadLetterRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PurgeDeadLettersRequest {
-    /// Up to 1,000 dead letters to delete. If empty, `filter` selects them.
-    #[prost(string, repeated, tag = "1")]
-    pub dead_letter_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(message, optional, tag = "2")]
-    pub filter: ::core::option::Option<DeadLetterFilter>,
-    /// With `filter`: the maximum number to delete in this request. 0 means 256, which is also the
-    /// maximum.
-    #[prost(uint32, tag = "3")]
-    pub limit: u32,
-    /// `next_token` from the previous response. Empty for the first page.
-    #[prost(string, tag = "4")]
-    pub next_token: ::prost::alloc::string::String,
-    /// Allows a request without IDs and with an empty filter, which selects every dead letter.
-    #[prost(bool, tag = "5")]
-    pub all: bool,
-}
-/// The result of a `PurgeDeadLettersRequest`.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PurgeDeadLettersResponse {
+pub struct ReplayDeadLetterResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
     pub error_message: ::prost::alloc::string::String,
-    /// Number of dead letters deleted.
-    #[prost(uint64, tag = "3")]
-    pub purged: u64,
-    /// Set if more dead letters may match. Repeat the request with this token.
+    /// ID of the task that delivers the occurrence again. A one-time task keeps its ID, unless another
+    /// task now holds its key. Deliveries always carry the original task ID and occurrence number.
+    #[prost(string, tag = "3")]
+    pub task_id: ::prost::alloc::string::String,
+    /// Instead of `task_id`: the ID of the failed job, which is queued again.
     #[prost(string, tag = "4")]
-    pub next_token: ::prost::alloc::string::String,
+    pub job_id: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
@@ -8032,7 +7976,7 @@ pub struct CreateRunResponse {
     pub state: i32,
 }
 /// Starts a run of every workflow whose latest version subscribes to the event, provided that the
-/// caller or an administrator stored that version.
+/// caller, an operator or an administrator stored that version.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PublishWorkflowEventRequest {

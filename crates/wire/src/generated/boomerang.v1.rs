@@ -522,7 +522,7 @@ pub mod boomerang_client {
                 .insert(GrpcMethod::new("boomerang.v1.Boomerang", "CancelTasks"));
             self.inner.unary(req, path, codec).await
         }
-        /// Starts a bulk change, which applies one action to every task that matches a filter.
+        /// Starts a bulk change, which applies one action to every item that matches a filter.
         pub async fn start_bulk_change(
             &mut self,
             request: impl tonic::IntoRequest<super::super::StartBulkChangeRequest>,
@@ -974,12 +974,12 @@ pub mod boomerang_client {
                 .insert(GrpcMethod::new("boomerang.v1.Boomerang", "GetDeadLetter"));
             self.inner.unary(req, path, codec).await
         }
-        /// Turns dead letters back into tasks that are due immediately.
-        pub async fn replay_dead_letters(
+        /// Turns a dead letter back into a task or job that is due immediately.
+        pub async fn replay_dead_letter(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::ReplayDeadLettersRequest>,
+            request: impl tonic::IntoRequest<super::super::ReplayDeadLetterRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::ReplayDeadLettersResponse>,
+            tonic::Response<super::super::ReplayDeadLetterResponse>,
             tonic::Status,
         > {
             self.inner
@@ -992,11 +992,11 @@ pub mod boomerang_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Boomerang/ReplayDeadLetters",
+                "/boomerang.v1.Boomerang/ReplayDeadLetter",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ReplayDeadLetters"));
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ReplayDeadLetter"));
             self.inner.unary(req, path, codec).await
         }
         /// Deletes one dead letter.
@@ -1022,31 +1022,6 @@ pub mod boomerang_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("boomerang.v1.Boomerang", "DeleteDeadLetter"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Deletes dead letters.
-        pub async fn purge_dead_letters(
-            &mut self,
-            request: impl tonic::IntoRequest<super::super::PurgeDeadLettersRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::super::PurgeDeadLettersResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Boomerang/PurgeDeadLetters",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "PurgeDeadLetters"));
             self.inner.unary(req, path, codec).await
         }
         /// Creates or replaces a client. Administrators only.

@@ -247,7 +247,8 @@ async fn list_dead_letters(client: &impl Transport) -> Result<JobCallResult, Cli
     let mut ids = Vec::new();
     let mut next_token = String::new();
     loop {
-        let request = proto::ListDeadLettersRequest { filter: None, limit: PAGE_SIZE, next_token };
+        let request =
+            proto::ListDeadLettersRequest { limit: PAGE_SIZE, next_token, ..Default::default() };
         let page = client.send(request).await?;
         for dead_letter in page.dead_letters {
             ids.push(dead_letter.dead_letter_id.parse::<DeadLetterId>()?.task.to_string());

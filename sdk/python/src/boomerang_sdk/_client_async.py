@@ -419,30 +419,23 @@ class AsyncBoomerang:
     async def delete_dead_letter(self, id: str) -> None:
         await self._request("DELETE", resource_path("dead-letters", id))
 
+    async def replay_dead_letter(self, id: str) -> Replayed:
+        """Turns a dead letter back into a task or job that is due now, with its attempts reset."""
+        return Replayed.of(await self._request("POST", resource_path("dead-letters", id, "/replay")))
+
     async def replay_dead_letters(
-        self, ids: Optional[Sequence[str]] = None, *, filter: DeadLetterFilter = {}, all: bool = False
-    ) -> list[Replayed]:
-        """Turns dead letters back into tasks or jobs that are due now, with their attempts reset.
-
-        Pass `ids`, a non-empty `filter`, or `all=True`. If a result has an `error`, its dead letter
-        was kept.
-        """
+        self, filter: DeadLetterFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True
+    ) -> BulkChange:
+        """Replays the matching dead letters. See `cancel_tasks` for the options."""
         check_options(filter, DeadLetterFilter)
-        results: list[Replayed] = []
-        async for response in self._dead_letter_requests("/v1/dead-letters/replay", ids, filter, all):
-            results += map(Replayed.of, response["replayed"])
-        return results
+        return await self._bulk("/v1/dead-letters/replay", filter, all, dry_run, wait)
 
-    async def purge_dead_letters(self, ids: Optional[Sequence[str]] = None, *, filter: DeadLetterFilter = {}, all: bool = False) -> int:
-        """Deletes dead letters and returns their count.
-
-        Pass `ids`, a non-empty `filter`, or `all=True`.
-        """
+    async def purge_dead_letters(
+        self, filter: DeadLetterFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True
+    ) -> BulkChange:
+        """Deletes the matching dead letters. See `cancel_tasks` for the options."""
         check_options(filter, DeadLetterFilter)
-        purged = 0
-        async for response in self._dead_letter_requests("/v1/dead-letters/purge", ids, filter, all):
-            purged += response["purged"]
-        return purged
+        return await self._bulk("/v1/dead-letters/purge", filter, all, dry_run, wait)
 
     async def create_job(self, payload: Any = "", *, traceparent: Optional[str] = None, **options: Unpack[JobOptions]) -> Created:
         """Adds a job to a queue. Returns once a quorum of nodes has it on disk.
@@ -868,24 +861,6 @@ class AsyncBoomerang:
             if page.get("next") is None:
                 return
             wire["cursor"] = page["next"]
-
-    async def _dead_letter_requests(
-        self, path: str, ids: Optional[Sequence[str]], filter: DeadLetterFilter, all: bool
-    ) -> AsyncIterator[Any]:
-        """Applies a bulk operation to the selected dead letters, yielding each page's response."""
-        if ids is not None:
-            for start in range(0, len(ids), 1_000):
-                yield await self._request("POST", path, {"ids": ids[start : start + 1_000]})
-            return
-        if not filter and not all:
-            raise TypeError("no dead letters selected: pass ids, a non-empty filter, or all=True")
-        wire = _requests.filter_to_wire(filter)
-        while True:
-            response = await self._request("POST", path, {"filter": wire, "all": all})
-            yield response
-            if response.get("next") is None:
-                return
-            wire["cursor"] = response["next"]
 
     async def _request(
         self,

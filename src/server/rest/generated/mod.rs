@@ -31,8 +31,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
     group_dead_letters,
     get_dead_letter,
     delete_dead_letter,
-    replay_dead_letters,
-    purge_dead_letters,
+    replay_dead_letter,
     read_history_feed,
     list_schedules,
     delete_schedule,
@@ -127,8 +126,15 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
 
 /// The operations whose request body is optional.
 #[cfg(test)]
-pub(super) const WITH_OPTIONAL_BODY: &[&str] =
-    &["signal_job", "cancel_run", "retry_run", "signal_run", "approve_step", "reject_step"];
+pub(super) const WITH_OPTIONAL_BODY: &[&str] = &[
+    "replay_dead_letter",
+    "signal_job",
+    "cancel_run",
+    "retry_run",
+    "signal_run",
+    "approve_step",
+    "reject_step",
+];
 
 /// List tasks
 ///
@@ -454,36 +460,25 @@ async fn delete_dead_letter(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Replay dead letters
+/// Replay a dead letter
 ///
-/// Each one becomes due immediately, with its attempt count reset.
+/// Its task or job becomes due immediately, with its attempt count reset. A job's dead letter is
+/// kept if another job holds its key (`conflict`), or if a quota is reached (`limit_reached`).
 #[endpoint(
-    post, path = "/v1/dead-letters/replay", tag = "dead letters",
+    post, path = "/v1/dead-letters/{id}/replay", tag = "dead letters",
+    params(DeadLetterPath),
     request_body = DeadLetterReplay,
-    responses((status = 200, description = "The replayed dead letters", body = ReplayResult))
+    responses((status = 200, description = "The task or job is due immediately", body = ReplayedDeadLetter))
 )]
-async fn replay_dead_letters(
+async fn replay_dead_letter(
     caller: HttpCaller,
-    Json(dead_letter_replay): Json<DeadLetterReplay>,
+    Path(dead_letter_path): Path<DeadLetterPath>,
+    OptionalJson(dead_letter_replay): OptionalJson<DeadLetterReplay>,
 ) -> Result<Response, Failure> {
-    let request = dead_letter_replay.into_message()?;
+    let mut request = dead_letter_replay.into_message()?;
+    request.dead_letter_id = dead_letter_path.id;
     let response = caller.call(request).await?;
-    Ok(json_response(StatusCode::OK, &ReplayResult::from(response)))
-}
-
-/// Purge dead letters
-#[endpoint(
-    post, path = "/v1/dead-letters/purge", tag = "dead letters",
-    request_body = DeadLetterSelection,
-    responses((status = 200, description = "The number of deleted dead letters", body = DeadLettersPurged))
-)]
-async fn purge_dead_letters(
-    caller: HttpCaller,
-    Json(dead_letter_selection): Json<DeadLetterSelection>,
-) -> Result<Response, Failure> {
-    let request = dead_letter_selection.into_message()?;
-    let response = caller.call(request).await?;
-    Ok(json_response(StatusCode::OK, &DeadLettersPurged::from(response)))
+    Ok(json_response(StatusCode::OK, &ReplayedDeadLetter::from(response)))
 }
 
 /// Read the history feed

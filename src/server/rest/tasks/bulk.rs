@@ -1,12 +1,14 @@
-//! Endpoints that start bulk changes. A bulk change applies one action to all tasks, jobs or runs
-//! that match a filter.
+//! Endpoints that start bulk changes. A bulk change applies one action to all tasks, jobs, runs
+//! or dead letters that match a filter.
 
 use std::time::Duration;
 
 use axum::http::header::LOCATION;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use boomerang_model::{BulkChange, JobBulkRequest, RunBulkRequest, TaskBulkRequest};
+use boomerang_model::{
+    BulkChange, DeadLetterBulkRequest, JobBulkRequest, RunBulkRequest, TaskBulkRequest,
+};
 use boomerang_openapi::endpoint;
 use boomerang_wire::proto::bulk_change::{self, Action};
 use boomerang_wire::proto::{self, ListBulkChangesRequest, StartBulkChangeRequest};
@@ -99,4 +101,10 @@ bulk_endpoints! {
     cancel_runs("/v1/runs/cancel", RunBulkRequest, Cancel);
     /// Retry runs that match a filter
     retry_runs("/v1/runs/retry", RunBulkRequest, Retry);
+    /// Replay dead letters that match a filter
+    ///
+    /// Replays each like `POST /v1/dead-letters/{id}/replay`, oldest first.
+    replay_dead_letters("/v1/dead-letters/replay", DeadLetterBulkRequest, Replay);
+    /// Purge dead letters that match a filter
+    purge_dead_letters("/v1/dead-letters/purge", DeadLetterBulkRequest, Purge);
 }

@@ -1139,12 +1139,9 @@ async fn dead_letters_can_be_replayed_and_deleted() {
     assert_eq!(all.body["dead_letters"].as_array().map(Vec::len), Some(2), "{}", all.body);
     let one = as_admin(Method::GET, &format!("/v1/dead-letters/{first}"), Value::Null).await;
     assert_eq!((&one.body["id"], &one.body["attempts"]), (&json!(first), &json!(1)));
-    let ids_and_filter =
-        as_admin(Method::POST, "/v1/dead-letters/replay", json!({"ids": [first], "filter": {}}))
-            .await;
-    assert_eq!(ids_and_filter.problem().0, 400);
     for (filter, path) in [
-        (json!({}), "ids, filter, all: "),
+        (json!({}), "filter: "),
+        (json!({"class": "timeout", "cursor": "x"}), "filter.cursor: "),
         (json!({"client": ""}), "filter.client: "),
         (json!({"class": "unknown_failure"}), "filter.class: "),
         (json!({"namespace": "shop"}), "filter"),
@@ -1157,8 +1154,9 @@ async fn dead_letters_can_be_replayed_and_deleted() {
             "{filter} should be rejected instead of matching all dead letters: {detail}"
         );
     }
-    let replayed = as_admin(Method::POST, "/v1/dead-letters/replay", json!({"ids": [first]})).await;
-    assert!(replayed.body["replayed"][0]["task"].is_string(), "{}", replayed.body);
+    let replayed =
+        as_admin(Method::POST, &format!("/v1/dead-letters/{first}/replay"), Value::Null).await;
+    assert!(replayed.body["task"].is_string(), "{}", replayed.body);
     let path = format!("/v1/dead-letters/{second}");
     assert_eq!(as_admin(Method::DELETE, &path, Value::Null).await.status, StatusCode::NO_CONTENT);
     assert_eq!(as_admin(Method::DELETE, &path, Value::Null).await.problem().0, 404);

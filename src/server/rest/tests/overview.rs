@@ -117,22 +117,21 @@ async fn dead_letter_alarm_grouping_dry_run_and_edited_replay() {
     );
     let groups = server.as_admin("/v1/dead-letters/groups", Value::Null).await["groups"].clone();
     assert_eq!(field_values(&groups, "count"), [2]);
-    let replay = "/v1/dead-letters/replay";
+    server.node.spawn_bulk_runner();
     for (callback, count) in [(groups[0]["callback"].clone(), 2), (json!("http://other"), 0)] {
-        let dry_run = server
-            .as_admin(replay, json!({"filter": {"callback": callback}, "dry_run": true}))
-            .await;
-        assert_eq!(field_values(&dry_run["replayed"], "task"), vec![Value::Null; count]);
+        let dry_run = json!({"filter": {"callback": callback}, "dry_run": true});
+        let change = server.as_admin("/v1/dead-letters/replay", dry_run).await;
+        assert_eq!(
+            (&change["resource"], &change["found"]),
+            (&json!("dead_letters"), &json!(count))
+        );
     }
-    assert_eq!(
-        server.post(replay, json!({"ids": dead_letter_ids, "payload": "x"})).await.problem().0,
-        400
-    );
     assert_eq!(server.node.dead_letters().await.len(), 2);
     // This payload is large enough to be stored separately from its task. The replay fails too, so
     // the new dead letter shows which payload was delivered.
     let edited_payload = "e".repeat(2_000);
-    server.as_admin(replay, json!({"ids": [dead_letter_ids[0]], "payload": edited_payload})).await;
+    let replay = format!("/v1/dead-letters/{}/replay", dead_letter_ids[0]);
+    server.as_admin(&replay, json!({"payload": edited_payload})).await;
     let find_edited = async || {
         server
             .node

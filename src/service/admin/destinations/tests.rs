@@ -251,11 +251,11 @@ async fn owner_cannot_edit_what_an_administrator_sends_to_a_destination() {
         fixture.call(&owner, request).await.unwrap().dead_letters.pop()
     };
     let dead_letter = fixture.wait_until("the task should fail", failed).await;
-    let replay = proto::ReplayDeadLettersRequest {
-        dead_letter_ids: vec![dead_letter.dead_letter_id],
-        ..Default::default()
+    let replay = proto::ReplayDeadLetterRequest {
+        dead_letter_id: dead_letter.dead_letter_id,
+        payload: None,
     };
-    let edit = proto::ReplayDeadLettersRequest { payload: Some("forged".into()), ..replay.clone() };
+    let edit = proto::ReplayDeadLetterRequest { payload: Some("forged".into()), ..replay.clone() };
     let problem = fixture.expect_rejection(&owner, edit).await;
     assert_problem("replay", &problem, Code::Unauthorized, "may not use destination");
     fixture.call(&owner, replay).await.unwrap();
@@ -460,8 +460,8 @@ async fn delivery_id_is_shared_only_by_attempts() {
     let dead_letter = fixture
         .wait_until("the task should fail", async || fixture.dead_letters().await.pop())
         .await;
-    let dead_letter_ids = vec![dead_letter.dead_letter_id];
-    let replay = proto::ReplayDeadLettersRequest { dead_letter_ids, ..Default::default() };
+    let dead_letter_id = dead_letter.dead_letter_id;
+    let replay = proto::ReplayDeadLetterRequest { dead_letter_id, payload: None };
     fixture.call(&fixture.client(), replay).await.unwrap();
     assert_ne!(id_of_attempt(3).await, first, "a broker would discard the replay");
 }

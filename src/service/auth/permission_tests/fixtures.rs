@@ -654,6 +654,12 @@ impl Fixture {
         Some(proto::DeadLetterFilter { name_prefix: self.name(), ..Default::default() })
     }
 
+    pub fn dead_letters(&self) -> proto::start_bulk_change_request::Filter {
+        let filter = self.dead_letter_filter();
+        let list = proto::ListDeadLettersRequest { filter, ..Default::default() };
+        proto::start_bulk_change_request::Filter::DeadLetters(list)
+    }
+
     pub fn job(&self) -> proto::NewJob {
         proto::NewJob { name: self.name(), lease_ms: HOUR_MS, ..Default::default() }
     }

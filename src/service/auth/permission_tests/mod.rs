@@ -34,6 +34,8 @@ const ROLES: [(char, &str, Option<Role>); 6] = [
 
 /// Paused time advances only when the node is idle, so any sleep lets background work finish.
 const BACKGROUND_WAIT: Duration = Duration::from_millis(20);
+/// Longer than the delay before a bulk replay changes anything.
+const BULK_WAIT: Duration = Duration::from_millis(250);
 const CELL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What an allowed request achieves, besides a successful response.
@@ -123,13 +125,14 @@ fn table() -> Vec<Row> {
         "VOP-AG VO--AG ------" Shows DeadLetter: GetDeadLetterRequest { dead_letter_id: x.id() };
         "VOP-AG VO--AG ------" Shows DeadLetter: ListDeadLettersRequest { limit: 1_000 };
         "VOP-AG VO--AG ------" Shows DeadLetter: GroupDeadLettersRequest { filter: x.dead_letter_filter() };
-        "-OP-AG -O--AG ------" Changes DeadLetter: ReplayDeadLettersRequest { dead_letter_ids: vec![x.id()] };
-        "-OP-AG -O--AG ------" Changes DeadLetter: ReplayDeadLettersRequest { filter: x.dead_letter_filter() };
+        "-OP-AG -O--AG ------" Changes DeadLetter: ReplayDeadLetterRequest { dead_letter_id: x.id() };
         "--P-AG ----AG ------" Changes DeadLetter:
-            ReplayDeadLettersRequest { dead_letter_ids: vec![x.id()], payload: Some("new".into()) };
+            ReplayDeadLetterRequest { dead_letter_id: x.id(), payload: Some("new".into()) };
         "-OP-AG -O--AG ------" Changes DeadLetter: DeleteDeadLetterRequest { dead_letter_id: x.id() };
-        "-OP-AG -O--AG ------" Changes DeadLetter: PurgeDeadLettersRequest { dead_letter_ids: vec![x.id()] };
-        "-OP-AG -O--AG ------" Changes DeadLetter: PurgeDeadLettersRequest { filter: x.dead_letter_filter() };
+        "-OP-AG -O--AG ------" Changes DeadLetter:
+            StartBulkChangeRequest { action: Action::Replay.into(), filter: Some(x.dead_letters()) };
+        "-OP-AG -O--AG ------" Changes DeadLetter:
+            StartBulkChangeRequest { action: Action::Purge.into(), filter: Some(x.dead_letters()) };
 
         // Time zones and date lists
         "VOP-AG"               Succeeds Nothing: GetZonesRequest {};
@@ -340,8 +343,7 @@ async fn run_cell(
         // progress.
         Ok(Payload::StartBulkChangeResponse(_)) => {
             let _ =
-                timeout(BACKGROUND_WAIT, Box::pin(crate::bulk::runner::run(node.service.clone())))
-                    .await;
+                timeout(BULK_WAIT, Box::pin(crate::bulk::runner::run(node.service.clone()))).await;
         }
         Ok(_) if row.check == Check::Changes => sleep(BACKGROUND_WAIT).await,
         _ => {}

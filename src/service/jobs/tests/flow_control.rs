@@ -258,8 +258,7 @@ async fn order_holds_across_retry_final_failure_and_replay() {
 
     let mut leases = claim_after(&fixture, fixture.finish(&leases[0], Outcome::Fail)).await;
     let dead_letter_id = fixture.get(&jobs[1].job_id, 0).await.unwrap().dead_letter_id;
-    let replay =
-        ReplayDeadLettersRequest { dead_letter_ids: vec![dead_letter_id], ..Default::default() };
+    let replay = ReplayDeadLetterRequest { dead_letter_id, payload: None };
     fixture.test_node.call(&fixture.test_node.client(), replay).await.unwrap();
     for expected in ["a2", "a3", "a1"] {
         assert_eq!(names(&leases), expected);

@@ -343,6 +343,7 @@ async fn protobuf_list(api: &Api, filter: &Value, cursor: Option<&str>) -> Outco
             let page = call(api, proto::ListRunsRequest { limit, next_token, ..filter }).await?;
             (all_to_json::<model::Run, _>(page.runs), page.next_token)
         }
+        Filter::DeadLetters(_) => unreachable!("dead letters are not a `Kind`"),
     };
     let next = (!next.is_empty()).then_some(next);
     Ok(json!({api.kind.plural(): items, "next": next}))

@@ -221,8 +221,9 @@ calls! {
     "list_dead_letters" => args.all(client.list_dead_letters(args.filter())).await?,
     "get_dead_letter" => client.get_dead_letter(&args.id()).await?,
     "delete_dead_letter" => client.delete_dead_letter(&args.id()).await?,
-    "replay_dead_letters" => client.replay_dead_letters(args.body(&[])?).await?,
-    "purge_dead_letters" => client.purge_dead_letters(args.body(&[])?).await?,
+    "replay_dead_letter" => client.replay_dead_letter(&args.id(), args.body(&["id"])?).await?,
+    "replay_dead_letters" => client.replay_dead_letters(args.bulk()).await?,
+    "purge_dead_letters" => client.purge_dead_letters(args.bulk()).await?,
 
     "put_destination" => client.put_destination(args.name(), args.body(&["name"])?).await?,
     "get_destination" => client.get_destination(args.name()).await?,

@@ -33,7 +33,7 @@ export function BulkButton(props: Props) {
 }
 
 /** Polls a bulk change until it ends, and throws unless it is done. An aborted `signal` stops it. */
-async function waitForEnd(change: Api["BulkChange"], signal?: AbortSignal, onProgress?: (done: number) => void) {
+export async function waitForEnd(change: Api["BulkChange"], signal?: AbortSignal, onProgress?: (done: number) => void) {
   while (change.state === "running") {
     onProgress?.(change.done);
     await new Promise((resolve) => setTimeout(resolve, 250));

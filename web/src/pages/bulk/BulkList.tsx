@@ -19,7 +19,7 @@ export function BulkList() {
         rows={(page) => page.changes.filter((change) => !change.dry_run)}
         rowKey={(change) => change.id}
         columns={[
-          [t.action, (change) => `${change.action} ${change.resource}`, 2.2],
+          [t.action, (change) => `${change.action} ${change.resource.replace("_", " ")}`, 2.2],
           [
             t.state,
             (change) => (

@@ -14,11 +14,11 @@ test("the owner may edit the payload before a replay", async () => {
 });
 
 test("an operator can replay but cannot edit the payload", async () => {
-  const requests = mockServer({ "POST v1/dead-letters/replay": () => ({ replayed: [{ task: "t1" }] }) });
+  const requests = mockServer({ "POST v1/dead-letters/d1/replay": () => ({ task: "t1" }) });
   renderWithSession(<DeadLetterActions deadLetter={DEAD_LETTER} />, OPERATOR);
   await clickButton("Replay");
   expect(screen.queryByRole("textbox")).toBeNull();
   await clickButton("Replay");
   await screen.findByText("Replayed 1 dead letter.");
-  expect(requests.map(({ body }) => body)).toEqual([{ ids: ["d1"] }]);
+  expect(requests.map(({ body }) => body)).toEqual([{}]);
 });

@@ -37,15 +37,10 @@ export function DeadLetterActions({ deadLetter }: { deadLetter: Api["DeadLetter"
 function Replay({ id, canEdit }: { id: string; canEdit: boolean }) {
   const query = useApi("get /v1/dead-letters/{id}", { id }, { enabled: canEdit, pollMs: false });
   async function submit(values: FormValues) {
-    const { replayed } = await call(
-      "post /v1/dead-letters/replay",
-      {},
-      { ids: [id], payload_base64: readEditedPayload(values, query.data)?.payload_base64 },
-    );
-    const [result] = replayed;
-    if (result?.error) throw new Error(result.error);
+    const payload_base64 = readEditedPayload(values, query.data)?.payload_base64;
+    await call("post /v1/dead-letters/{id}/replay", { id }, { payload_base64 });
     returnToList();
-    return result?.task || result?.job ? t.deadLetters.replayed(1) : t.deadLetters.alreadyRemoved;
+    return t.deadLetters.replayed(1);
   }
   return (
     <FormDialog title={t.deadLetters.replay} submit={submit} disabled={canEdit && !query.isSuccess}>

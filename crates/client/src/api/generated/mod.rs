@@ -131,6 +131,22 @@ impl Client {
         Ok(())
     }
 
+    /// Replay a dead letter.
+    ///
+    /// Its task or job becomes due immediately, with its attempt count reset. A job's dead letter
+    /// is kept if another job holds its key (`conflict`), or if a quota is reached
+    /// (`limit_reached`).
+    pub async fn replay_dead_letter(
+        &self,
+        id: &str,
+        dead_letter_replay: DeadLetterReplay,
+    ) -> Result<ReplayedDeadLetter> {
+        let mut request = dead_letter_replay.into_message()?;
+        request.dead_letter_id = id.to_owned();
+        let response = self.call_converted(request).await?;
+        Ok(response.into())
+    }
+
     /// List schedules.
     ///
     /// Sorted by name, unless the filter implies another order. Schedules that have ended are
