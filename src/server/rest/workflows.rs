@@ -76,7 +76,7 @@ async fn create_run(
 /// Publish an event
 ///
 /// Starts a run of each workflow whose latest version lists the event in `events` and was stored by
-/// the calling client or by an administrator. The event itself is not stored.
+/// the calling client, an operator or an administrator. The event itself is not stored.
 #[endpoint(
     post, path = "/v1/workflow-events/{event}", tag = "workflows",
     params(("event" = String, Path, description = "Event name", pattern = "^[A-Za-z0-9_][A-Za-z0-9_.:@-]{0,127}$", example = "order.placed"), IdempotencyParam, TraceParam),
