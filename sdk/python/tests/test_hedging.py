@@ -311,7 +311,7 @@ def test_waits_lengthen_with_their_number_and_leave_a_silent_node(harness: Harne
 def test_claim_is_repeated_from_its_first_unknown_outcome(harness: Harness) -> None:
     codes = ["not_leader", "maybe_done", "overloaded", "unauthorized"]
     server = harness.script(*(problem(code, 1) for code in codes), IDLE)
-    harness.call(harness.worker(harness.client(server.url, hedge_delay=None))._send_claim, "/poll", {}, TIMEOUT)
+    harness.call(harness.worker(harness.client(server.url, hedge_delay=None))._api._send_claim, "/poll", {}, TIMEOUT)
     id = server.requests[0].claim[0]
     assert id and [request.claim for request in server.requests] == [(id, None)] * 2 + [(id, "true")] * 3
 
@@ -325,7 +325,7 @@ def test_only_a_confirmed_rejection_ends_a_worker(harness: Harness, addresses: i
     with pytest.raises(Unauthorized):
         harness.call(worker.run)
     registrations = [request.port for server in servers for request in server.requests if request.method == "PUT"]
-    assert worker._registered and len(set(registrations)) == 4 - addresses
+    assert worker._lifecycle.registered and len(set(registrations)) == 4 - addresses
 
 
 def test_long_poll_is_hedged_only_after_its_wait(harness: Harness) -> None:

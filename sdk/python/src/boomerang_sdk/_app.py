@@ -19,7 +19,6 @@ from ._framework import (
     JobDefaults,
     JobFailed,
     WorkerOptions,
-    check_kind,
     client_options_from_environment,
     job_log,
 )
@@ -91,7 +90,7 @@ class App:
         It may change the jobs, whose payloads are JSON, and must return `call_next(jobs)`.
         The middleware that is added first is the outermost.
         """
-        check_kind("enqueue middleware", middleware, inspect.iscoroutinefunction(self._enqueue))
+        Runtime.check_app_function("enqueue middleware", middleware)
         self._enqueue_middleware.append(middleware)
         return middleware
 
@@ -101,7 +100,7 @@ class App:
         It gets the JSON payload before validation. `call_next(payload)` returns the JSON result.
         The middleware that is added first is the outermost.
         """
-        check_kind("execute middleware", middleware, inspect.iscoroutinefunction(self._enqueue))
+        Runtime.check_app_function("execute middleware", middleware)
         self._execute_middleware.append(middleware)
         return middleware
 
@@ -122,7 +121,7 @@ class App:
         """Returns a worker for the jobs that have been declared so far."""
         options.setdefault("queues", self._queues())
         worker = Worker(self.client, self._handlers(), **options)
-        worker._prepare = self.put_schedules
+        worker._registration.prepare = self.put_schedules
         return worker
 
     def _handlers(self) -> dict[str, Callable[..., Any]]:
@@ -170,7 +169,7 @@ class JobDefinition(Generic[P, R]):
         defaults: JobDefaults,
         computed: Mapping[str, Callable[[Any], str]],
     ) -> None:
-        check_kind(f"job {name!r}", handler, inspect.iscoroutinefunction(self.enqueue))
+        Runtime.check_app_function(f"job {name!r}", handler)
         parameters = list(inspect.signature(handler).parameters)
         if len(parameters) != 2:
             raise TypeError(f"job {name!r}: the handler must take a context and a payload, which may have the type None")

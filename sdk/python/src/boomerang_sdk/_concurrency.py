@@ -1,6 +1,6 @@
 """Thread and asyncio versions of the concurrency primitives that clients and workers use.
 
-Each pair has the same interface, so generate.py can derive the blocking code from the async code.
+Each pair has the same interface, so sdk/generate can derive the blocking code from the async code.
 A `deadline` is a `time.monotonic` value.
 """
 
@@ -36,6 +36,12 @@ def _remaining(deadline: float) -> Optional[float]:
     return None if deadline == math.inf else min(deadline - time.monotonic(), threading.TIMEOUT_MAX)
 
 
+def _is_async(function: Callable[..., Any]) -> bool:
+    """Also recognizes a decorated coroutine function, and an object with an async `__call__`."""
+    candidates = (function, inspect.unwrap(function), type(function).__call__)
+    return any(map(inspect.iscoroutinefunction, candidates))
+
+
 def resolve(future: asyncio.Future[Any], value: object = None) -> None:
     if not future.done():
         future.set_result(value)
@@ -55,6 +61,18 @@ async def wait_until(future: asyncio.Future[Any], deadline: float) -> Any:
 class Runtime:
     BRANCHES_SHARE_THREADS = True
     """Whether a branch of a handler may be unable to start until another has ended."""
+
+    @staticmethod
+    def check_app_function(what: str, function: Callable[..., Any]) -> None:
+        """Raises `TypeError` unless an app can run this handler or middleware."""
+        if _is_async(function):
+            raise TypeError(f"{what}: an App cannot run `async def`: use AsyncApp")
+
+    @staticmethod
+    def check_worker_handler(handler: Callable[..., Any]) -> None:
+        """Raises `TypeError` unless a worker can run this handler."""
+        if inspect.iscoroutinefunction(handler):
+            raise TypeError("the blocking worker cannot run coroutine handlers: use the async worker")
 
     @staticmethod
     def current() -> object:
@@ -94,6 +112,15 @@ class Runtime:
 
 class AsyncRuntime:
     BRANCHES_SHARE_THREADS = False
+
+    @staticmethod
+    def check_app_function(what: str, function: Callable[..., Any]) -> None:
+        if not _is_async(function):
+            raise TypeError(f"{what}: an AsyncApp needs `async def`: add it, or use App")
+
+    @staticmethod
+    def check_worker_handler(handler: Callable[..., Any]) -> None:
+        """Accepts any function, because a plain one may return an awaitable."""
 
     @staticmethod
     def current() -> object:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import builtins
-import inspect
 import logging
 import os
 from contextvars import ContextVar
@@ -111,12 +110,6 @@ class EnqueueFailed(BoomerangError):
         super().__init__(f"{len(errors)} of {len(results)} jobs failed to enqueue; the first error: {errors[0]}")
         self.results = results
         """A handle or a `BoomerangError` for each payload, in input order."""
-
-
-def check_kind(what: str, function: Callable[..., Any], is_async: bool) -> None:
-    if is_async != any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__))):
-        fix = "an AsyncApp needs `async def`: add it, or use App" if is_async else "an App cannot run `async def`: use AsyncApp"
-        raise TypeError(f"{what}: {fix}")
 
 
 def first_error(error: BaseException) -> BaseException:

@@ -1,20 +1,51 @@
-"""Measures the machine's CPU and memory use. Shared by the sync and async workers."""
+"""Accounts for a worker's CPU and memory. Shared by the sync and async workers."""
 
 from __future__ import annotations
 
 import math
 from pathlib import Path
 from time import monotonic
+from typing import Any, Iterable, Mapping
 
 from ._retries import log
+from .models import Job
 
 PROC_DIR = Path("/proc")
 # Minimum seconds between measurements. CPU use is the average since the previous one.
 _INTERVAL = 1.0
+_RESOURCES = ("cpu_millis", "memory_bytes")
 
 
-class LoadMeter:
-    """Not thread-safe."""
+class ResourceBudget:
+    """Compares a worker's capacity with the needs of its running jobs. Not thread-safe."""
+
+    def __init__(self, capacity: Mapping[str, Any], load_max: int) -> None:
+        self.is_limited = any(name in capacity for name in _RESOURCES)
+        self._capacity = capacity
+        self._load = _LoadMeter(load_max if self.is_limited else 100)
+
+    def usage(self, running: Iterable[Job]) -> dict[str, int]:
+        """Returns the machine's measured use, or else what the jobs have declared."""
+        return {**self._declared(running), **self._load.usage()}
+
+    def free(self, running: Iterable[Job]) -> dict[str, Any]:
+        """Returns what a claim offers: the labels, and no resources during an overload."""
+        if self.is_limited and self._load.is_overloaded():
+            free = dict.fromkeys(_RESOURCES, 0)
+        else:
+            used = self._declared(running)
+            free = {name: max(0, self._capacity.get(name, 0) - used[name]) for name in _RESOURCES}
+        return {**self._capacity, **free}
+
+    def _declared(self, running: Iterable[Job]) -> dict[str, int]:
+        if not self.is_limited:
+            return dict.fromkeys(_RESOURCES, 0)
+        needs: list[Mapping[str, Any]] = [job.resources or {} for job in running]
+        return {name: sum(need.get(name, 0) for need in needs) for name in _RESOURCES}
+
+
+class _LoadMeter:
+    """Measures the machine's CPU and memory use."""
 
     def __init__(self, percent_max: int) -> None:
         self._percent_max = percent_max

@@ -87,11 +87,12 @@ class ProcessWorker(Worker):
     def __init__(self, app: Union[App, AsyncApp], target: str, processes: int, kill_after: float, **options: Any) -> None:
         handlers = dict.fromkeys(app._handlers(), self._run_in_child)
         super().__init__(Boomerang(**app.client._options), handlers, concurrency=processes, **{"queues": app._queues(), **options})
-        self._prepare = lambda: Runtime.resolve(app.put_schedules())
+        self._registration.prepare = lambda: Runtime.resolve(app.put_schedules())
         self._target = target
         self._processes = processes
         self._kill_after = kill_after
-        self._concurrency = 0
+        self._slots.resize(0)
+        self._children_changed = self._lifecycle.new_monitor()
         self._ready: set[_Child] = set()
         self._idle: list[_Child] = []
         self._is_closed = False
@@ -101,14 +102,14 @@ class ProcessWorker(Worker):
         try:
             super().run()
         finally:
-            with self._state:
+            with self._children_changed:
                 self._is_closed = True
                 children = list(self._ready)
                 for child in self._idle:
                     # An idle child then exits normally, and runs its exit handlers.
                     with suppress(OSError):
                         child.connection.send(None)
-            self._state.until(lambda: not self._ready, monotonic() + self._kill_after)
+            self._children_changed.until(lambda: not self._ready, monotonic() + self._kill_after)
             for child in children:
                 child.kill()
             for keeper in keepers:
@@ -116,7 +117,7 @@ class ProcessWorker(Worker):
 
     def _keep_child(self) -> None:
         failures = 0
-        while not self._state.until(lambda: self._is_closed, monotonic() + (backoff(failures) if failures else 0)):
+        while not self._children_changed.until(lambda: self._is_closed, monotonic() + (backoff(failures) if failures else 0)):
             failures += 1
             try:
                 child = _Child(self._target)
@@ -134,24 +135,24 @@ class ProcessWorker(Worker):
                 log.warning("handler process %d %s; starting another", child.process.pid, status)
 
     def _add(self, child: _Child) -> bool:
-        with self._poller:
+        with self._lifecycle.lock:
             if not self._is_closed:
                 self._ready.add(child)
                 self._idle.append(child)
-                self._concurrency = len(self._ready)
+                self._slots.resize(len(self._ready))
             return not self._is_closed
 
     def _remove(self, child: _Child) -> str:
         """Kills a child if it is alive, and describes how it ended."""
-        with self._state:
+        with self._children_changed:
             self._ready.discard(child)
             self._idle = [other for other in self._idle if other is not child]
-            self._concurrency = len(self._ready)
+            self._slots.resize(len(self._ready))
         status = child.kill()
         return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
 
     def _run_in_child(self, job: Job, lease: Lease) -> NoReturn:
-        with self._state.lock:
+        with self._lifecycle.lock:
             if not self._idle:
                 raise _output.JobRelease("the handler process exited before the job started", delay="0s")
             child = self._idle.pop()
@@ -168,7 +169,7 @@ class ProcessWorker(Worker):
         finally:
             if report is None:
                 self._remove(child)
-        with self._state.lock:
+        with self._lifecycle.lock:
             if child in self._ready:
                 self._idle.append(child)
         raise _output.Reported(report)

@@ -4,23 +4,34 @@
 Each of the `concurrency` slots is free, occupied by a job, or reserved by a claim that is in
 flight. A finished job occupies its slot until its report is sent, and that request then claims a
 replacement. So the poll loop runs only when the queues could not fill every slot.
+
+`Worker` moves each job from its claim to its report. Its parts hold the state:
+
+- `_Lifecycle`: whether the worker is registered, stopping or ended.
+- `_Slots`: the leases, and how many more jobs the worker may claim.
+- `_ReportQueue`: the finished jobs whose reports have not been sent.
+- `_Upkeep`: one timer for the heartbeats and deadlines of all leases.
+- `_Registration`: the worker's own registration and heartbeats.
+- `_WorkerApi`: the requests under `/v1/workers/{id}`.
+
+One reentrant lock, `_Lifecycle.lock`, guards all parts. Each part waits on its own monitor, so that
+a finished job wakes only the loop that has work to do.
 """
 
 from __future__ import annotations
 
-import inspect
 import math
 import secrets
 import socket
 from collections import deque
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Callable, Mapping, NamedTuple, Optional, Sequence, Union
+from typing import TYPE_CHECKING, Any, Callable, Iterator, Mapping, NamedTuple, Optional, Sequence, Union
 
 from . import _output
 from ._client import Boomerang
-from ._concurrency import Background, Executor, Monitor
+from ._concurrency import Background, Executor, Monitor, Runtime
 from ._lease import Lease
-from ._load import LoadMeter
+from ._load import ResourceBudget
 from ._requests import BATCH_BYTES_MAX, encode, resource_path
 from ._retries import RETRYABLE, Claim, backoff, log
 from ._times import Duration, duration_to_wire, to_seconds
@@ -43,7 +54,6 @@ _REPEAT_CLAIM = 30.0
 _REPEAT_CLAIM_WHILE_STOPPING = 5.0
 _REPEAT_CLAIM_DELAY_MAX = 0.5
 _FATAL = (Unauthorized, InvalidRequest, Conflict)
-_RESOURCES = ("cpu_millis", "memory_bytes")
 # Seconds to wait, once the shutdown grace period is over, for handlers to stop and for their
 # outcomes to be reported.
 _RELEASE_TIMEOUT = 10.0
@@ -97,18 +107,14 @@ class Worker:
             raise ValueError("concurrency and poll_wait must be greater than 0")
         if not 1 <= load_max <= 100:
             raise ValueError("load_max must be a percentage from 1 to 100")
-        if not inspect.iscoroutinefunction(self.run) and any(map(inspect.iscoroutinefunction, handlers.values())):
-            raise TypeError("the blocking worker cannot run coroutine handlers: use the async worker")
+        for handler in handlers.values():
+            Runtime.check_worker_handler(handler)
         self.id = id or f"python-{secrets.token_hex(6)}"
         self._client = client
         self._handlers = dict(handlers)
         self._queues = [queues] if isinstance(queues, str) else list(queues)
-        self._concurrency = concurrency
-        self._capacity: Mapping[str, Any] = capacity
-        self._has_resources = any(name in capacity for name in _RESOURCES)
-        self._load = LoadMeter(load_max if self._has_resources else 100)
         handlers_bytes = sum(len(name.encode()) + 8 for name in handlers)
-        self._registration = {
+        profile = {
             "capacity": capacity,
             "slots": concurrency,
             "version": version,
@@ -117,22 +123,14 @@ class Worker:
             "handlers": list(handlers) if handlers_bytes <= _HANDLERS_BYTES_MAX else [],
             "heartbeat_interval": duration_to_wire(heartbeat_interval, "heartbeat_interval"),
         }
-        self._state = Monitor()
-        # These share the lock of `_state`. Each wakes only the loop that it is named after.
-        self._poller, self._reporters, self._supervisor = (Monitor(self._state) for _ in range(3))
+
         self._executor = Executor()
-        # Every job from its claim until its report is acknowledged.
-        self._leases: set[Lease] = set()
-        self._finished: deque[_Finished] = deque()
-        # Jobs whose reports are in flight, and so no longer occupy slots.
-        self._reporting: set[Lease] = set()
-        self._reserved_slots = 0
-        self._next_upkeep = math.inf
-        self._started = self._registered = self._stopping = self._ended = False
-        self._grace_deadline = math.inf
-        self._error: Optional[Exception] = None
-        # Runs before the first registration, with the same retries.
-        self._prepare: Optional[Callable[[], Any]] = None
+        self._lifecycle = _Lifecycle()
+        self._slots = _Slots(self._lifecycle, concurrency, ResourceBudget(capacity, load_max))
+        self._reports = _ReportQueue(self._lifecycle)
+        self._upkeep = _Upkeep(self._lifecycle, self._slots, self._executor)
+        self._api = _WorkerApi(self._lifecycle, client, self.id, self._heartbeat_interval)
+        self._registration = _Registration(self._lifecycle, self._slots, self._api, profile, self._heartbeat_interval)
 
     def run(self) -> None:
         """Processes jobs until the worker is stopped, or drained with `terminate`.
@@ -141,9 +139,7 @@ class Worker:
         indefinitely while the cluster is unreachable. If the cluster rejects its credentials, ID or
         settings, the worker stops and this call raises that error.
         """
-        if self._started:
-            raise RuntimeError("this worker has already been started: create a new one")
-        self._started = True
+        self._lifecycle.start()
         # Run in the background, so that an OS signal such as Ctrl-C cannot interrupt a state
         # change.
         main_task = Background(self._run)
@@ -153,63 +149,56 @@ class Worker:
             self.stop("0s")
             main_task.join()
             raise
-        if self._error:
-            raise self._error
+        if self._lifecycle.error:
+            raise self._lifecycle.error
 
     def ready(self) -> None:
         """Waits until the worker has registered or is stopping. Raises any fatal error."""
-        self._state.until(lambda: self._registered or self._stopping)
-        if self._error:
-            raise self._error
+        lifecycle = self._lifecycle
+        lifecycle.until(lambda: lifecycle.registered or lifecycle.stopping)
+        if lifecycle.error:
+            raise lifecycle.error
 
     def stop(self, grace: Duration = "20s") -> None:
         """Stops claiming jobs. Jobs still running after `grace` are stopped and released.
 
         Returns immediately. `run` returns when the shutdown is complete.
         """
-        self._stop_at(monotonic() + to_seconds(grace, "grace"))
-
-    def _stop_at(self, grace_deadline: float) -> None:
-        with self._state:
-            self._stopping = True
-            self._grace_deadline = min(self._grace_deadline, grace_deadline)
-            self._poller.wake()
+        self._lifecycle.stop(monotonic() + to_seconds(grace, "grace"))
 
     def _run(self) -> None:
-        heartbeat_task = Background(self._repeat, self._heartbeat, lambda: self._ended)
-        poll_task = Background(self._repeat, self._poll, lambda: self._stopping)
-        for step in [self._supervise, *[self._report] * _REPORTS_IN_FLIGHT]:
-            Background(self._repeat, step, lambda: self._ended)
-        self._state.until(lambda: self._stopping)
-        while self._leases and monotonic() < self._grace_deadline:
-            self._wait_for_jobs(self._grace_deadline)
-        for lease in self._all_leases():
+        lifecycle = self._lifecycle
+        heartbeat_task = Background(self._repeat, self._registration.renew, lambda: lifecycle.ended)
+        poll_task = Background(self._repeat, self._poll, lambda: lifecycle.stopping)
+        Background(self._repeat, self._upkeep.start_due, lambda: lifecycle.ended)
+        for _ in range(_REPORTS_IN_FLIGHT):
+            Background(self._repeat, self._report, lambda: lifecycle.ended)
+
+        lifecycle.until(lambda: lifecycle.stopping)
+        while self._slots.leases and monotonic() < lifecycle.grace_deadline:
+            self._wait_for_jobs(lifecycle.grace_deadline)
+        for lease in self._slots.copy_leases():
             lease._stop("shutdown")
         poll_task.join()
-        self._state.until(lambda: not self._leases, monotonic() + _RELEASE_TIMEOUT)
-        for lease in self._all_leases():
+        self._slots.until(lambda: not self._slots.leases, monotonic() + _RELEASE_TIMEOUT)
+        for lease in self._slots.copy_leases():
             log.warning("job %s: not released at shutdown; its lease will expire", lease.job.id)
             lease._close()
-        with self._state:
-            self._ended = True
-            self._reporters.wake()
-            self._supervisor.wake()
+        lifecycle.end()
         heartbeat_task.join()
-        if self._registered:
-            try:
-                self._send("POST", "/leave")
-            except BoomerangError as error:
-                log.warning("worker %s: failed to deregister: %s", self.id, error.detail)
+        self._registration.leave()
 
-    def _wait_for_jobs(self, grace_deadline: float) -> None:
-        self._state.until(lambda: not self._leases or self._grace_deadline < grace_deadline, grace_deadline)
+    def _wait_for_jobs(self, deadline: float) -> None:
+        """Returns early if another call of `stop` shortens the grace period."""
+        self._slots.until(lambda: not self._slots.leases or self._lifecycle.grace_deadline < deadline, deadline)
 
-    def _repeat(self, step: Callable[[], Any], should_stop: Callable[[], bool]) -> None:
+    def _repeat(self, action: Callable[[], Any], should_stop: Callable[[], bool]) -> None:
+        """Runs `action` in a loop. Backs off after a transient error, and stops on any other."""
         failures = 0
         rejected_by: list[str] = []
         while not should_stop():
             try:
-                step()
+                action()
                 failures = 0
                 rejected_by.clear()
             except Exception as error:
@@ -220,172 +209,80 @@ class Worker:
                     delay = backoff(failures, error.retry_after)
                     log.warning("worker %s: %s; retrying in %.1f s", self.id, error.detail, delay)
                 else:
-                    self._error = self._error or error
+                    self._lifecycle.error = self._lifecycle.error or error
                     self.stop()
-                self._state.until(should_stop, monotonic() + delay)
-
-    def _heartbeat(self) -> None:
-        if self._prepare:
-            self._prepare()
-            self._prepare = None
-        sent_at = monotonic()
-        instructions: _wire.WorkerInstructions
-        try:
-            if self._registered:
-                with self._state.lock:
-                    status = {**self._used_resources(), **self._load.usage(), "jobs": [lease.job.id for lease in self._leases]}
-                instructions = self._send("POST", "/heartbeat", status)
-            else:
-                instructions = self._send("PUT", "", self._registration)
-        except NotFound:
-            self._registered = False
-            raise
-        with self._state, self._poller:
-            self._registered = True
-        # A drain without `terminate` needs no handling: polls return no jobs while it lasts.
-        if instructions["terminate"]:
-            self._stop_at(math.inf)
-        self._state.until(lambda: self._ended, sent_at + self._heartbeat_interval)
+                self._lifecycle.until(should_stop, monotonic() + delay)
 
     def _poll(self) -> None:
-        with self._state.lock:
-            self._poller.until(lambda: self._stopping or self._claimable_slots())
-            claim = self._reserve()
+        with self._lifecycle.lock:
+            self._slots.wait_until_claimable()
+            claim = self._new_claim()
         if claim is None:
             return
         sent_at = monotonic()
         claimed: list[_wire.Lease] = []
         try:
-            poll = {**claim, "wait": f"{math.ceil(self._poll_wait * 1_000)}ms"}
-            response, sent_at = self._send_claim("/poll", poll, self._client._attempt_timeout, self._poll_wait)
+            response, sent_at = self._api.poll(claim, self._poll_wait)
             claimed = response["leases"]
         finally:
             self._start_jobs(claim, claimed, sent_at)
 
-    def _send_claim(self, suffix: str, body: object, timeout: float, wait: float = 0.0) -> tuple[Any, float]:
-        """Returns the response to a request that claims jobs, and when that request was sent.
-
-        While the claim's outcome is unknown, it repeats the request until the leases would have
-        expired, because each lost lease costs its job an attempt.
-        """
-        claim = Claim()
-        due_at = monotonic() + wait
-        rejected_by: list[str] = []
-        failures = 0
-        while True:
-            sent_at = monotonic()
-            try:
-                return self._send("POST", suffix, body, claim=claim, traffic="polls", timeout=timeout + wait, wait=wait), sent_at
-            except BoomerangError as error:
-                limit = _REPEAT_CLAIM_WHILE_STOPPING if self._stopping else max(_REPEAT_CLAIM, 3 * self._heartbeat_interval)
-                if not claim.is_repeat or self._ended or monotonic() > due_at + limit:
-                    raise
-                if not isinstance(error, RETRYABLE) and self._client._nodes.is_confirmed(error, rejected_by):
-                    raise
-                if not failures:
-                    log.warning("worker %s: %s; repeating the claim", self.id, error.detail)
-            failures += 1
-            self._state.until(lambda: self._ended, monotonic() + min(backoff(failures), _REPEAT_CLAIM_DELAY_MAX))
-
-    def _claimable_slots(self) -> int:
-        # A claim offers all free resources, so a second one at the same time could overcommit them.
-        if self._stopping or not self._registered or (self._has_resources and self._reserved_slots):
-            return 0
-        occupied = len(self._leases) - len(self._reporting)
-        return max(0, min(self._concurrency - occupied - self._reserved_slots, _JOBS_PER_REQUEST))
-
-    def _reserve(self) -> Optional[dict[str, Any]]:
+    def _new_claim(self) -> Optional[dict[str, Any]]:
         """Reserves the free slots, if any, and returns a claim. `_start_jobs` releases them."""
-        slots = self._claimable_slots()
+        slots = self._slots.reserve()
         if not slots:
             return None
-        self._reserved_slots += slots
-        free = {name: max(0, self._capacity.get(name, 0) - used) for name, used in self._used_resources().items()}
-        if self._has_resources and self._load.is_overloaded():
-            free = dict.fromkeys(_RESOURCES, 0)
-        return {"queues": self._queues, "slots": slots, "free": {**self._capacity, **free}}
+        return {"queues": self._queues, "slots": slots, "free": self._slots.free_resources()}
 
     def _start_jobs(self, claim: Optional[Mapping[str, Any]], claimed: list[_wire.Lease], sent_at: float) -> None:
         """Ends the claim's reservation and starts the jobs that it returned."""
-        with self._state.lock:
-            self._reserved_slots -= claim["slots"] if claim else 0
-            leases = [Lease(self._client, item, sent_at, self._heartbeat_interval, self._wake_supervisor) for item in claimed]
+        with self._lifecycle.lock:
+            leases = [Lease(self._client, item, sent_at, self._heartbeat_interval, self._upkeep.wake) for item in claimed]
+            self._slots.occupy(leases, reserved=claim["slots"] if claim else 0)
             for lease in leases:
-                self._leases.add(lease)
-                if self._stopping:
+                if self._lifecycle.stopping:
                     # This releases the job without running its handler.
                     lease._stop("shutdown")
-                if lease._upkeep_at < self._next_upkeep:
-                    self._wake_supervisor()
-            self._slots_changed()
+                self._upkeep.schedule(lease)
         self._dispatch(leases)
 
     def _dispatch(self, leases: list[Lease]) -> None:
-        """Each of the leases must end with `_finish` or `_forget`."""
+        """Each of the leases must end with `_reports.add` or `_forget`."""
         for lease in leases:
             self._executor.start(self._run_job, lease)
 
-    def _slots_changed(self) -> None:
-        if self._stopping:
-            self._state.wake()
-        elif self._claimable_slots():
-            self._poller.wake()
-
     def _run_job(self, lease: Lease) -> None:
         try:
-            self._finish(lease, lease._run_job(self._handlers))
+            self._reports.add(lease, lease._run_job(self._handlers))
         except BaseException:
             self._forget(lease)
             raise
 
-    def _finish(self, lease: Lease, report: _output.Report) -> None:
-        """Queues the report for the next batch."""
-        finished = _Finished(lease, report, encode({"job_id": lease.job.id, "outcome": report[0], "report": report[1]}))
-        with self._reporters:
-            self._finished.append(finished)
-
-    def _take_finished(self) -> list[_Finished]:
-        batch = [self._finished.popleft()]
-        size = len(batch[0].encoded)
-        while self._finished and len(batch) < _JOBS_PER_REQUEST:
-            size += len(self._finished[0].encoded) + 1
-            if size > BATCH_BYTES_MAX:
-                break
-            batch.append(self._finished.popleft())
-        return batch
-
     def _report(self) -> None:
-        with self._state.lock:
-            self._reporters.until(lambda: self._finished or self._ended)
-            if self._ended:
+        """Sends one batch of reports, which also claims jobs for the slots that it frees."""
+        with self._lifecycle.lock:
+            batch = self._reports.take_batch()
+            if not batch:
                 return
-            batch = self._take_finished()
-            self._reporting.update(item.lease for item in batch)
-            claim = self._reserve()
+            leases = [item.lease for item in batch]
+            self._slots.begin_report(leases)
+            claim = self._new_claim()
         sent_at = monotonic()
         try:
-            response, sent_at = self._send_reports(batch, claim)
-            stored = {item.lease for item, result in zip(batch, response["results"]) if "problem" not in result}
+            response, sent_at = self._api.report(batch, claim)
+            stored = {lease for lease, result in zip(leases, response["results"]) if "problem" not in result}
             claimed = response["leases"]
         except Exception as error:
             log.warning("worker %s: %s; reporting %d jobs separately", self.id, error, len(batch))
             stored, claimed = set(), []
-        with self._state.lock:
+        with self._lifecycle.lock:
             for item in batch:
                 if item.lease in stored:
                     item.lease._close()
                 else:
                     self._executor.start(self._report_separately, item)
-            self._leases -= stored
-            self._reporting.difference_update(item.lease for item in batch)
+            self._slots.end_report(leases, stored)
             self._start_jobs(claim, claimed, sent_at)
-
-    def _send_reports(self, batch: list[_Finished], claim: Optional[Mapping[str, Any]]) -> tuple[_wire.ReportResults, float]:
-        reports = b",".join(item.encoded for item in batch)
-        if claim:
-            return self._send_claim("/report", b'{"reports":[%b],"claim":%b}' % (reports, encode(claim)), _REPORT_TIMEOUT)
-        sent_at = monotonic()
-        return self._send("POST", "/report", b'{"reports":[%b]}' % reports, traffic="polls", timeout=_REPORT_TIMEOUT), sent_at
 
     def _report_separately(self, finished: _Finished) -> None:
         """Gives a report its own retries and errors, so that it cannot hold up other jobs."""
@@ -396,36 +293,308 @@ class Worker:
 
     def _forget(self, lease: Lease) -> None:
         lease._close()
-        with self._state.lock:
-            self._leases.discard(lease)
-            self._slots_changed()
+        self._slots.remove(lease)
 
-    def _supervise(self) -> None:
-        """Starts the upkeep of each lease that needs it, using one timer for all of them."""
-        with self._state.lock:
+
+class _Lifecycle:
+    """The worker's progress from its start to its end. Each change wakes all parts."""
+
+    def __init__(self) -> None:
+        self._started = False
+        self.registered = False
+        self.stopping = False
+        """Whether the worker has stopped claiming jobs. It still runs and reports its own."""
+        self.grace_deadline = math.inf
+        """When a stopping worker tells its remaining handlers to stop."""
+        self.ended = False
+        """Whether the worker has reported or given up all jobs, which ends its loops."""
+        self.error: Optional[Exception] = None
+        """The first fatal error."""
+        self._changed = Monitor()
+        self._monitors = [self._changed]
+        self.lock = self._changed.lock
+
+    def new_monitor(self) -> Monitor:
+        """Returns a monitor that shares `lock`, and whose waiters also see these changes."""
+        monitor = Monitor(self._changed)
+        self._monitors.append(monitor)
+        return monitor
+
+    def until(self, predicate: Callable[[], object], deadline: float = math.inf) -> None:
+        self._changed.until(predicate, deadline)
+
+    def start(self) -> None:
+        if self._started:
+            raise RuntimeError("this worker has already been started: create a new one")
+        self._started = True
+
+    def set_registered(self, registered: bool) -> None:
+        with self.lock:
+            self.registered = registered
+            self._wake_all()
+
+    def stop(self, grace_deadline: float) -> None:
+        with self.lock:
+            self.stopping = True
+            self.grace_deadline = min(self.grace_deadline, grace_deadline)
+            self._wake_all()
+
+    def end(self) -> None:
+        with self.lock:
+            self.ended = True
+            self._wake_all()
+
+    def _wake_all(self) -> None:
+        for monitor in self._monitors:
+            monitor.wake()
+
+
+class _Slots:
+    """Counts the occupied and reserved slots, and the resources that their jobs use."""
+
+    def __init__(self, lifecycle: _Lifecycle, count: int, resources: ResourceBudget) -> None:
+        self.count = count
+        self.leases: set[Lease] = set()
+        """Every job from its claim until its report is acknowledged."""
+        # Jobs whose reports are in flight, and so no longer occupy slots.
+        self._reporting: set[Lease] = set()
+        self._reserved = 0
+        self._resources = resources
+        self._lifecycle = lifecycle
+        self._leases_changed = lifecycle.new_monitor()
+        self._became_claimable = lifecycle.new_monitor()
+
+    def resize(self, count: int) -> None:
+        with self._became_claimable:
+            self.count = count
+
+    def copy_leases(self) -> list[Lease]:
+        with self._lifecycle.lock:
+            return list(self.leases)
+
+    def status(self) -> dict[str, Any]:
+        """Returns the body of the worker's heartbeat."""
+        with self._lifecycle.lock:
+            return {**self._resources.usage(self._running_jobs()), "jobs": [lease.job.id for lease in self.leases]}
+
+    def until(self, predicate: Callable[[], object], deadline: float) -> None:
+        """Waits for a condition on `leases` or on the lifecycle."""
+        self._leases_changed.until(predicate, deadline)
+
+    def wait_until_claimable(self) -> None:
+        """Also returns if the worker is stopping."""
+        self._became_claimable.until(lambda: self._lifecycle.stopping or self._claimable())
+
+    def remove(self, lease: Lease) -> None:
+        with self._lifecycle.lock:
+            self.leases.discard(lease)
+            self._wake()
+
+    # The caller of the following methods must hold the lock.
+
+    def reserve(self) -> int:
+        """Reserves all claimable slots, and returns their number."""
+        slots = self._claimable()
+        self._reserved += slots
+        return slots
+
+    def free_resources(self) -> dict[str, Any]:
+        return self._resources.free(self._running_jobs())
+
+    def occupy(self, leases: list[Lease], reserved: int) -> None:
+        """Replaces a claim's reserved slots with the leases that the claim returned."""
+        self._reserved -= reserved
+        self.leases.update(leases)
+        self._wake()
+
+    def begin_report(self, leases: list[Lease]) -> None:
+        """Frees the leases' slots without waking the poll loop, so that the report claims them."""
+        self._reporting.update(leases)
+
+    def end_report(self, leases: list[Lease], stored: set[Lease]) -> None:
+        """Leases whose reports were not stored occupy their slots again. Call `occupy` next."""
+        self.leases -= stored
+        self._reporting.difference_update(leases)
+
+    def _claimable(self) -> int:
+        if self._lifecycle.stopping or not self._lifecycle.registered:
+            return 0
+        # A claim offers all free resources, so a second one at the same time could overcommit them.
+        if self._resources.is_limited and self._reserved:
+            return 0
+        occupied = len(self.leases) - len(self._reporting)
+        return max(0, min(self.count - occupied - self._reserved, _JOBS_PER_REQUEST))
+
+    def _running_jobs(self) -> Iterator[Job]:
+        return (lease.job for lease in self.leases if lease not in self._reporting)
+
+    def _wake(self) -> None:
+        self._leases_changed.wake()
+        if self._claimable():
+            self._became_claimable.wake()
+
+
+class _ReportQueue:
+    """Collects the reports of finished jobs into batches."""
+
+    def __init__(self, lifecycle: _Lifecycle) -> None:
+        self._lifecycle = lifecycle
+        self._finished: deque[_Finished] = deque()
+        self._added = lifecycle.new_monitor()
+
+    def add(self, lease: Lease, report: _output.Report) -> None:
+        outcome, fields = report
+        encoded = encode({"job_id": lease.job.id, "outcome": outcome, "report": fields})
+        with self._added:
+            self._finished.append(_Finished(lease, report, encoded))
+
+    def take_batch(self) -> list[_Finished]:
+        """Waits for reports, and takes as many as fit in a request. Returns none after the end."""
+        with self._lifecycle.lock:
+            self._added.until(lambda: self._finished or self._lifecycle.ended)
+            if self._lifecycle.ended:
+                return []
+            batch = [self._finished.popleft()]
+            size = len(batch[0].encoded)
+            while self._finished and len(batch) < _JOBS_PER_REQUEST:
+                size += len(self._finished[0].encoded) + 1
+                if size > BATCH_BYTES_MAX:
+                    break
+                batch.append(self._finished.popleft())
+            return batch
+
+
+class _Upkeep:
+    """Starts a lease's background loops when it first needs them, with one timer for all leases."""
+
+    def __init__(self, lifecycle: _Lifecycle, slots: _Slots, executor: Executor) -> None:
+        self._lifecycle = lifecycle
+        self._slots = slots
+        self._executor = executor
+        self._next_due = math.inf
+        self._is_outdated = False
+        self._became_outdated = lifecycle.new_monitor()
+
+    def schedule(self, lease: Lease) -> None:
+        """Takes a new lease into account. The caller must hold the lock."""
+        if lease._upkeep_at < self._next_due:
+            self.wake()
+
+    def wake(self) -> None:
+        """Makes `start_due` look at the leases again."""
+        with self._became_outdated:
+            self._is_outdated = True
+
+    def start_due(self) -> None:
+        """Starts the loops of the leases that are due, and waits until the next one is."""
+        with self._lifecycle.lock:
             now = monotonic()
-            for lease in self._leases:
+            leases = self._slots.leases
+            for lease in leases:
                 if lease._upkeep_at <= now:
                     lease._start_upkeep(self._executor)
-            self._next_upkeep = min((lease._upkeep_at for lease in self._leases), default=math.inf)
-            self._supervisor.until(lambda: self._ended or self._next_upkeep == -math.inf, self._next_upkeep)
+            self._is_outdated = False
+            self._next_due = min((lease._upkeep_at for lease in leases), default=math.inf)
+            self._became_outdated.until(lambda: self._is_outdated or self._lifecycle.ended, self._next_due)
 
-    def _wake_supervisor(self) -> None:
-        with self._supervisor:
-            self._next_upkeep = -math.inf
 
-    def _all_leases(self) -> list[Lease]:
-        with self._state.lock:
-            return list(self._leases)
+class _Registration:
+    """Keeps the worker registered with the cluster."""
 
-    def _used_resources(self) -> dict[str, int]:
-        if not self._has_resources:
-            return dict.fromkeys(_RESOURCES, 0)
-        needs: list[Mapping[str, Any]] = [lease.job.resources or {} for lease in self._leases - self._reporting]
-        return {name: sum(need.get(name, 0) for need in needs) for name in _RESOURCES}
+    def __init__(
+        self, lifecycle: _Lifecycle, slots: _Slots, api: _WorkerApi, profile: Mapping[str, Any], heartbeat_interval: float
+    ) -> None:
+        self.prepare: Optional[Callable[[], Any]] = None
+        """Runs before the first registration, with the same retries."""
+        self._lifecycle = lifecycle
+        self._slots = slots
+        self._api = api
+        self._profile = profile
+        self._heartbeat_interval = heartbeat_interval
 
-    def _send(self, method: str, suffix: str, body: Optional[object] = None, *, timeout: float = math.inf, **options: Any) -> Any:
+    def renew(self) -> None:
+        """Registers or sends a heartbeat, and waits until the next heartbeat is due."""
+        if self.prepare:
+            self.prepare()
+            self.prepare = None
+        lifecycle = self._lifecycle
+        sent_at = monotonic()
+        instructions: _wire.WorkerInstructions
+        try:
+            if lifecycle.registered:
+                instructions = self._api.send("POST", "/heartbeat", self._slots.status())
+            else:
+                instructions = self._api.send("PUT", "", self._profile)
+        except NotFound:
+            lifecycle.set_registered(False)
+            raise
+        lifecycle.set_registered(True)
+        # A drain without `terminate` needs no handling: polls return no jobs while it lasts.
+        if instructions["terminate"]:
+            lifecycle.stop(grace_deadline=math.inf)
+        lifecycle.until(lambda: lifecycle.ended, sent_at + self._heartbeat_interval)
+
+    def leave(self) -> None:
+        if not self._lifecycle.registered:
+            return
+        try:
+            self._api.send("POST", "/leave")
+        except BoomerangError as error:
+            log.warning("worker %s: failed to deregister: %s", self._api.worker_id, error.detail)
+
+
+class _WorkerApi:
+    """Sends the worker's requests. `poll` and `report` also return when the request was sent."""
+
+    def __init__(self, lifecycle: _Lifecycle, client: Boomerang, worker_id: str, heartbeat_interval: float) -> None:
+        self.worker_id = worker_id
+        self._lifecycle = lifecycle
+        self._client = client
+        self._repeat_claim_for = max(_REPEAT_CLAIM, 3 * heartbeat_interval)
+
+    def poll(self, claim: Mapping[str, Any], wait: float) -> tuple[Any, float]:
+        body = {**claim, "wait": f"{math.ceil(wait * 1_000)}ms"}
+        return self._send_claim("/poll", body, self._client._attempt_timeout, wait)
+
+    def report(self, batch: list[_Finished], claim: Optional[Mapping[str, Any]]) -> tuple[_wire.ReportResults, float]:
+        reports = b",".join(item.encoded for item in batch)
+        if claim:
+            body = b'{"reports":[%b],"claim":%b}' % (reports, encode(claim))
+            return self._send_claim("/report", body, _REPORT_TIMEOUT)
+        body = b'{"reports":[%b]}' % reports
+        sent_at = monotonic()
+        response = self.send("POST", "/report", body, traffic="polls", timeout=_REPORT_TIMEOUT)
+        return response, sent_at
+
+    def send(self, method: str, suffix: str, body: Optional[object] = None, *, timeout: float = math.inf, **options: Any) -> Any:
+        path = resource_path("workers", self.worker_id, suffix)
         options = {"idempotent": True, "traffic": "heartbeats", **options}
-        return self._client._request(
-            method, resource_path("workers", self.id, suffix), body, single_attempt_timeout=timeout, **options
-        )
+        return self._client._request(method, path, body, single_attempt_timeout=timeout, **options)
+
+    def _send_claim(self, suffix: str, body: object, timeout: float, wait: float = 0.0) -> tuple[Any, float]:
+        """Sends a request that claims jobs.
+
+        While the claim's outcome is unknown, it repeats the request until the leases would have
+        expired, because each lost lease costs its job an attempt.
+        """
+        lifecycle = self._lifecycle
+        claim = Claim()
+        due_at = monotonic() + wait
+        rejected_by: list[str] = []
+        failures = 0
+        while True:
+            sent_at = monotonic()
+            try:
+                response = self.send("POST", suffix, body, claim=claim, traffic="polls", timeout=timeout + wait, wait=wait)
+                return response, sent_at
+            except BoomerangError as error:
+                limit = _REPEAT_CLAIM_WHILE_STOPPING if lifecycle.stopping else self._repeat_claim_for
+                if not claim.is_repeat or lifecycle.ended or monotonic() > due_at + limit:
+                    raise
+                if not isinstance(error, RETRYABLE) and self._client._nodes.is_confirmed(error, rejected_by):
+                    raise
+                if not failures:
+                    log.warning("worker %s: %s; repeating the claim", self.worker_id, error.detail)
+            failures += 1
+            delay = min(backoff(failures), _REPEAT_CLAIM_DELAY_MAX)
+            lifecycle.until(lambda: lifecycle.ended, monotonic() + delay)

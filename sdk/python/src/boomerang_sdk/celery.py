@@ -92,7 +92,7 @@ class _Claim(NamedTuple):
     def is_deliverable(self) -> bool:
         """False if the job was cancelled, its lease is over, or the consumers have changed."""
         self.lease._stop_if_due()
-        return not self.lease.stopped and not self.claimer._stopping
+        return not self.lease.stopped and not self.claimer._lifecycle.stopping
 
 
 class _Inbox:
@@ -148,19 +148,18 @@ class _Claimer(Worker):
         worker_id = f"celery-{secrets.token_hex(6)}"
         super().__init__(channel.connection.boomerang, {}, queues=queues, concurrency=prefetch or 1, id=worker_id)
         self.channel = channel
-        self._concurrency = prefetch
+        self._slots.resize(prefetch)
         self._inbox: _Inbox = channel.connection.inbox if prefetch else _Inbox()
         self._unsettled: set[Lease] = set()
         self._retired = False
         self.thread = Background(self._run_until_stopped)
 
     def set_prefetch(self, prefetch: int) -> None:
-        with self._poller:
-            self._concurrency = prefetch
+        self._slots.resize(prefetch)
 
     def claim_one(self) -> Optional[_Claim]:
         # A message that the caller has just requeued must be available again.
-        self._state.until(lambda: len(self._leases) == len(self._unsettled), monotonic() + _RELEASE_TIMEOUT)
+        self._slots.until(lambda: len(self._slots.leases) == len(self._unsettled), monotonic() + _RELEASE_TIMEOUT)
         sent_at = monotonic()
         with suppress(NotFound):
             path = resource_path("queues", self._queues[0], "/poll")
@@ -170,18 +169,18 @@ class _Claimer(Worker):
 
     def settle(self, lease: Lease, report: _output.Report) -> None:
         """Sends the report in the background. Only the first report for a lease counts."""
-        with self._state.lock:
+        with self._lifecycle.lock:
             if lease in self._unsettled:
                 self._unsettled.remove(lease)
-                self._finish(lease, (report[0], {"token": lease.token, **report[1]}))
+                self._reports.add(lease, (report[0], {"token": lease.token, **report[1]}))
 
     def retire(self) -> None:
         """Stops claiming. The threads end once the last job is settled."""
         self._retired = True
-        self._stop_at(math.inf)
+        self._lifecycle.stop(grace_deadline=math.inf)
 
     def release_all(self) -> None:
-        with self._state.lock:
+        with self._lifecycle.lock:
             self._retired = True
             self.stop("0s")
             for lease in list(self._unsettled):
@@ -200,21 +199,16 @@ class _Claimer(Worker):
         super()._poll()
         sleep(_POLL_PAUSE_SECONDS)
 
-    def _reserve(self) -> Optional[dict[str, Any]]:
+    def _new_claim(self) -> Optional[dict[str, Any]]:
         # A claim prefers its first queue, but Celery serves its queues in turn.
         self._queues = self._queues[1:] + self._queues[:1]
-        return super()._reserve()
-
-    def _slots_changed(self) -> None:
-        super()._slots_changed()
-        if not self._concurrency:
-            self._state.wake()
+        return super()._new_claim()
 
     def _dispatch(self, leases: list[Lease]) -> None:
-        with self._state.lock:
+        with self._lifecycle.lock:
             self._unsettled.update(leases)
             for lease in leases:
-                if self._stopping or lease.stopped:
+                if self._lifecycle.stopping or lease.stopped:
                     self.settle(lease, _RELEASE)
             if claims := [_Claim(self, lease) for lease in leases if lease in self._unsettled]:
                 self._inbox.put(claims)
@@ -366,7 +360,7 @@ class Channel(virtual.Channel):
             self._claimer = self._start_claimer(list(dict.fromkeys(self._active_queues)), self._prefetch)
 
     def _start_claimer(self, queues: Sequence[str], prefetch: int) -> _Claimer:
-        self._claimers = [claimer for claimer in self._claimers if not claimer._ended]
+        self._claimers = [claimer for claimer in self._claimers if not claimer._lifecycle.ended]
         self._claimers.append(_Claimer(self, queues, prefetch))
         return self._claimers[-1]
 
