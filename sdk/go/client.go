@@ -82,6 +82,10 @@ type Config struct {
 	Logger *slog.Logger
 }
 
+func (c *Config) isHedgingOn() bool {
+	return c.HedgeDelay >= 0
+}
+
 // Client calls a Boomerang cluster. It is safe for concurrent use; share one across the program.
 //
 // The client retries a failed request, on the next node if it knows several, unless a retry could

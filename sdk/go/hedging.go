@@ -2,6 +2,11 @@ package boomerang
 
 // Hedged requests: a call that is safe to repeat, and has no response after a delay, is also sent
 // to another node. The first final response wins.
+//
+// A hedgedCall makes one or more attempts. Its coordinate loop alternates between waiting for an
+// attempt to end and starting the next one, which is a hedge if the newest attempt is overdue, or a
+// retry if an attempt has failed. A hedge costs a token from the client's hedgeBudget, except for
+// the first one that leaves a silent node, which is a node that has stopped responding.
 
 import (
 	"context"
@@ -43,6 +48,26 @@ type claimState struct {
 	isRepeat bool // Set once a copy may have claimed jobs. Later copies only ask for those.
 }
 
+// hedgeMode says when a call hedges.
+type hedgeMode int
+
+const (
+	// Never, because the request is unsafe to resend or the client has hedging turned off.
+	neverHedge hedgeMode = iota
+	// When the first attempt has had no response for Config.HedgeDelay.
+	hedgeWhenOverdue
+	// When a long poll is overdue, or earlier if another call finds that its node is silent.
+	hedgeLongPoll
+)
+
+// routing says what a node that is not the leader should do with an attempt.
+type routing int
+
+const (
+	forwardToLeader routing = iota
+	redirectToLeader
+)
+
 // nextAttempt says what a call does if no attempt ends before the delay has passed.
 type nextAttempt struct {
 	kind  attemptKind
@@ -57,6 +82,12 @@ const (
 	retryAttempt                    // Replaces an attempt that has failed.
 )
 
+var (
+	onlyWait = nextAttempt{kind: noAttempt}
+	hedgeNow = nextAttempt{kind: hedgeAttempt}
+	retryNow = nextAttempt{kind: retryAttempt}
+)
+
 // hedgeBudget is a token bucket that limits a client's hedges, so that they cannot worsen an
 // overload. The zero value is full.
 type hedgeBudget struct {
@@ -65,18 +96,29 @@ type hedgeBudget struct {
 	refilledAt time.Time
 }
 
-// change adds or takes tokens. It returns false if there are too few.
-func (b *hedgeBudget) change(tokens float64) bool {
+// take removes one token. It returns false if there is none.
+func (b *hedgeBudget) take() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	b.refill()
+	if b.tokens < 1 {
+		return false
+	}
+	b.tokens--
+	return true
+}
+
+func (b *hedgeBudget) add(tokens float64) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.refill()
+	b.tokens += tokens
+}
+
+func (b *hedgeBudget) refill() {
 	now := time.Now()
 	b.tokens = min(tokensMax, b.tokens+now.Sub(b.refilledAt).Seconds()*tokensPerSecond)
 	b.refilledAt = now
-	if b.tokens+tokens < 0 {
-		return false
-	}
-	b.tokens += tokens
-	return true
 }
 
 type attempt struct {
@@ -85,6 +127,7 @@ type attempt struct {
 	node    atomic.Pointer[node] // Changes when the attempt follows a redirect.
 	started time.Time
 	options connectOptions
+	routing routing
 	target  string
 	header  http.Header
 	wait    time.Duration // How long the node may hold the request. A hedge asks it not to.
@@ -105,160 +148,188 @@ type hedgedCall struct {
 
 	inFlight          []*attempt // Oldest first.
 	tokensSpent       int
-	hasLeftSilentNode bool
+	hasLeftSilentNode bool // Whether the call has used its free hedge.
 	ended             chan *attempt
 	done              chan struct{} // Closed when the call has its result.
 }
 
 // run returns the response body. A call that needs only one attempt starts no goroutine, unless it
 // is a long poll.
-func (h *hedgedCall) run() (data []byte, err error) {
-	h.ended = make(chan *attempt)
+func (h *hedgedCall) run() ([]byte, error) {
+	// The buffer lets this goroutine deliver the first attempt before it calls coordinate.
+	h.ended = make(chan *attempt, 1)
 	h.done = make(chan struct{})
-	first := h.add(h.client.nodes.current.Load())
-	redirects := 0
+	first := h.addAttempt(h.client.nodes.current.Load())
 	if h.client.config.Redirects {
-		redirects = redirectsMax
+		first.routing = redirectToLeader
 	}
-	next := h.hedgeAfter(first)
-	if next.kind == noAttempt {
-		h.send(first, redirects)
-		return h.coordinate(first, next)
+	switch h.mode() {
+	case hedgeWhenOverdue:
+		return h.runWithHedgeTimer(first)
+	case hedgeLongPoll:
+		go h.sendAndDeliver(first)
+		return h.coordinate(h.hedgeAfter(first))
+	default:
+		h.sendAndDeliver(first)
+		return h.coordinate(onlyWait)
 	}
-	if h.wait > 0 {
-		// The node can turn out to be silent before the hedge is due.
-		go h.sendAndDeliver(first, redirects)
-		return h.coordinate(nil, next)
-	}
-	var hedging sync.WaitGroup
-	hedging.Add(1)
-	timer := time.AfterFunc(next.delay, func() {
-		defer hedging.Done()
-		data, err = h.coordinate(nil, nextAttempt{kind: hedgeAttempt})
+}
+
+// runWithHedgeTimer makes the first attempt on the caller's goroutine. If the attempt becomes
+// overdue, the timer's goroutine coordinates the rest of the call.
+func (h *hedgedCall) runWithHedgeTimer(first *attempt) (data []byte, err error) {
+	var coordinator sync.WaitGroup
+	coordinator.Add(1)
+	timer := time.AfterFunc(h.hedgeAfter(first).delay, func() {
+		defer coordinator.Done()
+		data, err = h.coordinate(hedgeNow)
 	})
-	h.send(first, redirects)
+	h.sendAndDeliver(first)
 	if timer.Stop() {
-		return h.coordinate(first, next)
+		return h.coordinate(onlyWait)
 	}
-	h.deliver(first)
-	hedging.Wait()
+	coordinator.Wait()
 	return data, err
 }
 
+func (h *hedgedCall) mode() hedgeMode {
+	switch {
+	case h.resend == unsafeToResend || !h.client.config.isHedgingOn():
+		return neverHedge
+	case h.wait > 0:
+		return hedgeLongPoll
+	default:
+		return hedgeWhenOverdue
+	}
+}
+
 func (h *hedgedCall) hedgeAfter(a *attempt) nextAttempt {
-	if h.resend == unsafeToResend || h.client.config.HedgeDelay < 0 {
-		return nextAttempt{kind: noAttempt}
+	if h.mode() == neverHedge {
+		return onlyWait
 	}
 	return nextAttempt{hedgeAttempt, h.client.config.HedgeDelay + a.wait}
 }
 
-// coordinate continues the call from an attempt that has ended, if any.
-func (h *hedgedCall) coordinate(ended *attempt, next nextAttempt) ([]byte, error) {
+// coordinate starts attempts until one has a final response, or the call gives up. It runs once per
+// call, and only its goroutine changes the call's state meanwhile.
+func (h *hedgedCall) coordinate(next nextAttempt) ([]byte, error) {
 	defer close(h.done)
 	defer func() {
 		for _, a := range h.inFlight {
 			h.abandon(a)
 		}
 	}()
-	for ; ; ended = nil {
-		if ended == nil {
-			if ended = h.await(next); ended == nil {
-				next = h.startNext(next.kind)
-				continue
-			}
-		}
-		if !slices.Contains(h.inFlight, ended) {
-			continue
-		}
-		err := ended.err
-		if !isTransient(err) {
-			h.win(ended)
-			if rejection, ok := err.(*Error); ok {
-				rejection.node = h.retries.node
-			}
-			return ended.data, err
-		}
-		h.remove(ended)
-		delay, mayRetry := h.retries.delayAfter(h.ctx, err)
-		if h.resend == jobClaim && h.retries.outcomeUnknown {
-			h.claim.isRepeat = true
-		}
+	for {
+		ended, hasEnded := h.await(next)
 		switch {
-		case len(h.inFlight) > 0 && !mayRetry:
-			next = nextAttempt{kind: noAttempt}
-		case len(h.inFlight) > 0 && isNodeDown(err):
-			next = nextAttempt{retryAttempt, delay}
-		case len(h.inFlight) > 0:
-			// During an overload, a request in addition to one in flight must fit in the budget.
-			next = nextAttempt{hedgeAttempt, delay}
-		case !mayRetry || (h.noBackoff && delay > 0) || (h.resend == unsafeToResend && errors.Is(err, ErrMaybeDone)):
-			return nil, h.retries.final(err)
-		default:
-			if err := h.retries.sleep(h.ctx, delay, err); err != nil {
+		case !hasEnded:
+			next = h.startNext(next.kind)
+		case !slices.Contains(h.inFlight, ended):
+			// The attempt was abandoned.
+		case isTransient(ended.err):
+			var err error
+			if next, err = h.afterFailure(ended); err != nil {
 				return nil, err
 			}
-			next = nextAttempt{kind: retryAttempt}
+		default:
+			h.win(ended)
+			if rejection, ok := ended.err.(*Error); ok {
+				rejection.node = h.retries.node
+			}
+			return ended.data, ended.err
 		}
 	}
 }
 
-// await returns the next attempt to end, or nil when it is time to start another.
-func (h *hedgedCall) await(next nextAttempt) *attempt {
+// await returns the next attempt to end. It returns false if next becomes due first.
+func (h *hedgedCall) await(next nextAttempt) (*attempt, bool) {
 	if next.kind == noAttempt {
-		return <-h.ended
+		return <-h.ended, true
 	}
 	var foundSilent <-chan struct{}
 	if next.kind == hedgeAttempt && !h.hasLeftSilentNode {
-		newest := h.inFlight[len(h.inFlight)-1]
-		foundSilent = h.client.nodes.whenSilent(newest.node.Load(), newest.started)
+		foundSilent = h.client.nodes.whenSilent(h.newest().node.Load(), h.newest().started)
 	}
 	select {
 	case ended := <-h.ended:
-		return ended
+		return ended, true
 	case <-foundSilent:
 	case <-time.After(next.delay):
 	}
-	return nil
+	return nil, false
+}
+
+// afterFailure returns what follows a transient failure, or the call's error if it gives up.
+func (h *hedgedCall) afterFailure(failed *attempt) (nextAttempt, error) {
+	err := failed.err
+	h.remove(failed)
+	delay, mayRetry := h.retries.delayAfter(h.ctx, err)
+	if h.resend == jobClaim && h.retries.outcomeUnknown {
+		h.claim.isRepeat = true
+	}
+	if len(h.inFlight) > 0 {
+		switch {
+		case !mayRetry:
+			return onlyWait, nil
+		case isNodeDown(err):
+			return nextAttempt{retryAttempt, delay}, nil
+		default:
+			// During an overload, a request in addition to one in flight must fit in the budget.
+			return nextAttempt{hedgeAttempt, delay}, nil
+		}
+	}
+	mayExecuteTwice := h.resend == unsafeToResend && errors.Is(err, ErrMaybeDone)
+	if !mayRetry || mayExecuteTwice || (h.noBackoff && delay > 0) {
+		return nextAttempt{}, h.retries.final(err)
+	}
+	return retryNow, h.retries.sleep(h.ctx, delay, err)
 }
 
 // startNext starts a retry or a hedge, if it may, and returns what follows.
 func (h *hedgedCall) startNext(kind attemptKind) nextAttempt {
-	nodes := &h.client.nodes
-	next := nodes.current.Load()
-	if len(h.inFlight) > 0 {
-		if h.ctx.Err() != nil || time.Now().After(h.retries.deadline) {
-			return nextAttempt{kind: noAttempt}
-		}
-		previous := h.retries.node
-		if kind == hedgeAttempt {
-			newest := h.inFlight[len(h.inFlight)-1]
-			if !h.payForHedge(newest) {
-				return nextAttempt{hedgeAttempt, hedgeRecheck}
-			}
-			previous = newest.node.Load()
-		}
-		if len(h.inFlight) == inFlightMax {
-			// The first attempt stays, or a request that is merely slow would never finish.
-			h.abandon(h.inFlight[1])
-			h.inFlight = slices.Delete(h.inFlight, 1, 2)
-		}
-		var busy []*node
-		for _, a := range h.inFlight {
-			busy = append(busy, a.node.Load())
-		}
-		next = nodes.next(previous, busy...)
+	if len(h.inFlight) == 0 {
+		return h.start(h.client.nodes.current.Load())
 	}
-	a := h.add(next)
-	// Ask for no redirect: a node may be able to reach a leader that this client cannot.
-	go h.sendAndDeliver(a, 0)
+	if h.ctx.Err() != nil || time.Now().After(h.retries.deadline) {
+		return onlyWait
+	}
+	previous := h.retries.node
+	if kind == hedgeAttempt {
+		if !h.payForHedge(h.newest()) {
+			return nextAttempt{hedgeAttempt, hedgeRecheck}
+		}
+		previous = h.newest().node.Load()
+	}
+	if len(h.inFlight) == inFlightMax {
+		// The first attempt stays, or a request that is merely slow would never finish.
+		h.abandon(h.inFlight[1])
+		h.inFlight = slices.Delete(h.inFlight, 1, 2)
+	}
+	var busy []*node
+	for _, a := range h.inFlight {
+		busy = append(busy, a.node.Load())
+	}
+	return h.start(h.client.nodes.next(previous, busy...))
+}
+
+// start sends a further attempt in the background, and returns what follows.
+func (h *hedgedCall) start(n *node) nextAttempt {
+	a := h.addAttempt(n)
+	// The node may be able to reach a leader that this client cannot.
+	a.routing = forwardToLeader
+	go h.sendAndDeliver(a)
 	return h.hedgeAfter(a)
+}
+
+func (h *hedgedCall) newest() *attempt {
+	return h.inFlight[len(h.inFlight)-1]
 }
 
 func (h *hedgedCall) payForHedge(overdue *attempt) bool {
 	switch {
 	case !h.hasLeftSilentNode && h.client.nodes.foundSilentSince(overdue.node.Load(), overdue.started):
 		h.hasLeftSilentNode = true
-	case h.client.budget.change(-1):
+	case h.client.budget.take():
 		h.tokensSpent++
 	default:
 		return false
@@ -266,7 +337,8 @@ func (h *hedgedCall) payForHedge(overdue *attempt) bool {
 	return true
 }
 
-func (h *hedgedCall) add(n *node) *attempt {
+// addAttempt prepares an attempt, and counts it as in flight.
+func (h *hedgedCall) addAttempt(n *node) *attempt {
 	a := &attempt{started: time.Now(), target: h.target, header: h.header, wait: h.wait}
 	a.node.Store(n)
 	isHedge := len(h.inFlight) > 0
@@ -281,8 +353,9 @@ func (h *hedgedCall) add(n *node) *attempt {
 		a.wait = 0
 	}
 	a.ctx, a.cancel = context.WithTimeout(h.ctx, min(h.attemptTimeout, h.retries.deadline.Sub(a.started)))
-	if h.resend == unsafeToResend {
-		// The limit grows, so that a slow network still connects.
+	if h.resend == unsafeToResend && h.client.config.isHedgingOn() {
+		// Such a request may move on only while it is still connecting. The limit grows, so that a
+		// slow network still connects.
 		a.options.timeout = h.client.config.HedgeDelay << min(h.retries.failures, 8)
 	}
 	// After a node was found silent, its pool has only newer connections.
@@ -293,52 +366,53 @@ func (h *hedgedCall) add(n *node) *attempt {
 	return a
 }
 
-// send makes an attempt, and follows up to this many redirects.
-func (h *hedgedCall) send(a *attempt, redirects int) {
+// send makes an attempt, and sets its data or err.
+func (h *hedgedCall) send(a *attempt) {
 	defer a.cancel()
-	for ; ; redirects-- {
+	for redirects := 1; ; redirects++ {
 		header := a.header
-		if redirects > 0 {
+		if a.routing == redirectToLeader {
 			header = maps.Clone(header)
 			header.Set("Prefer", "redirect")
 		}
-		response, err := h.client.open(a.ctx, a.node.Load(), a.options, h.method, a.target, header, h.encoded)
+		n := a.node.Load()
+		response, err := h.client.open(a.ctx, n, a.options, h.method, a.target, header, h.encoded)
 		if err != nil {
 			a.err = err
 			return
 		}
 		a.data, a.err = readResponse(response)
-		if redirects <= 0 || response.StatusCode != http.StatusTemporaryRedirect {
+		if a.routing == forwardToLeader || response.StatusCode != http.StatusTemporaryRedirect {
 			return
 		}
-		if leader := h.client.nodes.find(response.Header.Get("Location")); leader != nil {
+		leader := h.client.nodes.find(response.Header.Get("Location"))
+		if leader != nil {
 			a.node.Store(leader)
-		} else {
-			// Ask the same node to forward the request.
-			redirects = 0
+		}
+		if leader == nil || redirects == redirectsMax {
+			a.routing = forwardToLeader
 		}
 	}
 }
 
-func (h *hedgedCall) sendAndDeliver(a *attempt, redirects int) {
-	h.send(a, redirects)
-	h.deliver(a)
-}
-
-func (h *hedgedCall) deliver(a *attempt) {
+// sendAndDeliver makes an attempt, and passes it to coordinate unless the call already has its
+// result.
+func (h *hedgedCall) sendAndDeliver(a *attempt) {
+	h.send(a)
 	select {
 	case h.ended <- a:
 	case <-h.done:
 	}
 }
 
+// win settles the budget, and makes later calls avoid the nodes that the winner has overtaken.
 func (h *hedgedCall) win(winner *attempt) {
 	c := h.client
 	if h.tokensSpent == 0 && !h.hasLeftSilentNode {
-		c.budget.change(tokensPerCall)
+		c.budget.add(tokensPerCall)
 	} else if winner != h.inFlight[0] && time.Since(winner.started) < c.config.HedgeDelay {
 		// In an overload, a hedge is as slow as the request before it.
-		c.budget.change(float64(h.tokensSpent))
+		c.budget.add(float64(h.tokensSpent))
 	}
 	for _, loser := range h.inFlight[:slices.Index(h.inFlight, winner)] {
 		c.nodes.current.Store(winner.node.Load())
