@@ -69,9 +69,7 @@ fix: setup-run ## Apply clippy's suggestions and format the code
 generate: setup ## Update the generated files: protobuf and REST code, golden files, OpenAPI and SDK types
 	cargo run -p boomerang-generate
 	UPDATE_FORMATS=1 UPDATE_OPENAPI=1 cargo test --lib -- golden committed_openapi_document
-	python3 sdk/generate
-	npm --prefix sdk/typescript install
-	npm --prefix sdk/typescript run generate
+	sdk/run generate
 
 docs: setup-run ## Build the documentation site in target/book, and check the links in all Markdown files
 	$(BUILD) $(PROGRAMS) --bin boomerang-postgres

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
+import subprocess
+import sys
 import textwrap
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -126,6 +129,14 @@ def step_job() -> Object:
     template = schema_object("JobTemplate").without(not_in_steps + declared_by_builders + ["expires_after"])
     expiry = [field for field in schema_object("NewJob").fields if field.name == "expires_after"]
     return Object("StepJob", "The job that a workflow step submits, apart from its handler, payload and timeout", template.fields + expiry)
+
+
+def run_formatter(command: list[str], code: str, language: str) -> str:
+    """Pipes code through a formatter, which finds its settings in the language's directory."""
+    if not shutil.which(command[0]):
+        sys.exit(f"error: {command[0]} is missing; run 'sdk/run generate', which installs it")
+    directory = SDK_DIR / language
+    return subprocess.check_output(command, input=code, cwd=directory, encoding="utf-8")
 
 
 def wrap(text: str, width: int) -> str:

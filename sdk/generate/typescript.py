@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import models
-from api import HEADER, SDK_DIR, Field, Object, Type, wrap
+from api import HEADER, SDK_DIR, Field, Object, Type, run_formatter, wrap
 from models import INPUTS, RESULTS, RETURNED_INPUTS, public_name
 
 SCALARS = {"string": "string", "integer": "number", "int64": "number", "number": "number", "boolean": "boolean"}
@@ -136,6 +136,10 @@ def field_tables(source: Object) -> list[str]:
     return [*nested, f"export const {public_name(source.name)} = {{\n{members}}} as const;\n"]
 
 
+def formatted(name: str, code: str) -> str:
+    return run_formatter(["prettier", "--stdin-filepath", f"src/{name}"], code, "typescript")
+
+
 def generate() -> dict[Path, str]:
     types = [
         f'// {HEADER}\nimport type {{ Duration, Instant }} from "./times.js";\n',
@@ -155,4 +159,5 @@ def generate() -> dict[Path, str]:
     ]
     tables = [f"// {HEADER}\n", *dict.fromkeys(table for source in INPUTS.values() for table in field_tables(source))]
     files = {"models.ts": types, "wire.ts": wire, "fields.ts": tables}
-    return {SDK_DIR / "typescript/src" / name: "\n".join(parts) for name, parts in files.items()}
+    directory = SDK_DIR / "typescript/src"
+    return {directory / name: formatted(name, "\n".join(parts)) for name, parts in files.items()}
