@@ -66,7 +66,11 @@ class Object:
 
 def unwrap(schema: Schema) -> Schema:
     """Returns the alternative that is not null, or the empty schema if there are several."""
-    options = [option for option in schema.get("oneOf") or schema.get("allOf") or [schema] if option.get("type") != "null"]
+    options = [
+        option
+        for option in schema.get("oneOf") or schema.get("allOf") or [schema]
+        if option.get("type") != "null"
+    ]
     return options[0] if len(options) == 1 else {}
 
 
@@ -126,9 +130,15 @@ def step_job() -> Object:
     """Returns the fields that the workflow builders take from `JobTemplate`."""
     not_in_steps = ["name", "content_type", "correlation_id", "lease"]
     declared_by_builders = ["handler", "payload", "timeout"]
-    template = schema_object("JobTemplate").without(not_in_steps + declared_by_builders + ["expires_after"])
+    template = schema_object("JobTemplate").without(
+        not_in_steps + declared_by_builders + ["expires_after"]
+    )
     expiry = [field for field in schema_object("NewJob").fields if field.name == "expires_after"]
-    return Object("StepJob", "The job that a workflow step submits, apart from its handler, payload and timeout", template.fields + expiry)
+    return Object(
+        "StepJob",
+        "The job that a workflow step submits, apart from its handler, payload and timeout",
+        template.fields + expiry,
+    )
 
 
 def run_formatter(command: list[str], code: str, language: str) -> str:
@@ -143,6 +153,13 @@ def wrap(text: str, width: int) -> str:
     """Wraps each paragraph and list item of a description, and ends each paragraph with a period."""
     paragraphs = []
     for paragraph in text.strip().split("\n\n"):
-        items = re.split(r"\n(?=- )", paragraph if paragraph.endswith((".", ":")) else paragraph + ".")
-        paragraphs.append("\n".join(textwrap.fill(" ".join(item.split()), width, break_on_hyphens=False) for item in items))
+        items = re.split(
+            r"\n(?=- )", paragraph if paragraph.endswith((".", ":")) else paragraph + "."
+        )
+        paragraphs.append(
+            "\n".join(
+                textwrap.fill(" ".join(item.split()), width, break_on_hyphens=False)
+                for item in items
+            )
+        )
     return "\n\n".join(paragraphs)

@@ -57,9 +57,20 @@ NAMES = {
 COMPUTED_FIELDS = {
     "Job": [
         Field("correlation_id", Type("string"), "Default: the job's ID", required=True),
-        Field("result", Type("any"), "The result of the last attempt. Omitted in lists. Bytes that are valid JSON or UTF-8 are decoded"),
+        Field(
+            "result",
+            Type("any"),
+            "The result of the last attempt. Omitted in lists. Bytes that are valid JSON or UTF-8 are decoded",
+        ),
     ],
-    "Schedule": [Field("timetable", Type("object", "Timetable"), "Can be passed on to store or preview a schedule", required=True)],
+    "Schedule": [
+        Field(
+            "timetable",
+            Type("object", "Timetable"),
+            "Can be passed on to store or preview a schedule",
+            required=True,
+        )
+    ],
 }
 
 # Descriptions of what the SDKs do differently from the REST API.
@@ -91,9 +102,16 @@ def public_name(name: str) -> str:
 
 
 def common_object(name: str) -> Object:
-    first, *others = [{field.name: field for field in schema_object(schema).fields} for schema in COMMON_SCHEMAS[name]]
+    first, *others = [
+        {field.name: field for field in schema_object(schema).fields}
+        for schema in COMMON_SCHEMAS[name]
+    ]
     fields = [
-        replace(field, type=Type("enum", "State") if field.name == "state" else field.type, description="")
+        replace(
+            field,
+            type=Type("enum", "State") if field.name == "state" else field.type,
+            description="",
+        )
         for field in first.values()
         if all(field.name in other for other in others)
     ]
@@ -101,27 +119,45 @@ def common_object(name: str) -> Object:
 
 
 def filter_object(name: str) -> Object:
-    query = query_object(name, "Selects the items that match all given fields", FILTER_OPERATIONS[name])
+    query = query_object(
+        name, "Selects the items that match all given fields", FILTER_OPERATIONS[name]
+    )
     # The methods have their own options for these parameters.
-    return query.without(["limit", "cursor", "workflow"] if name == "StepFilter" else ["limit", "cursor"])
+    return query.without(
+        ["limit", "cursor", "workflow"] if name == "StepFilter" else ["limit", "cursor"]
+    )
 
 
 def describe(owner: str, field: Field) -> str:
     text = DESCRIPTIONS.get(f"{owner}.{field.name}", field.description)
     if not text and owner in ("JobTemplate", "StepJob"):
-        text = next((other.description for other in schema_object("NewJob").fields if other.name == field.name), "")
+        text = next(
+            (
+                other.description
+                for other in schema_object("NewJob").fields
+                if other.name == field.name
+            ),
+            "",
+        )
     if field.binary:
         # The SDKs hide the second field, so omit a description that explains the choice.
         text = "" if "base64" in text or "JSON or text" in text else text.rstrip(".")
         return ". ".join(filter(None, [text, "A string, bytes or any JSON value"]))
-    return text or SCHEMAS.get("JobCommand" if field.type.kind == "command" else field.type.name, {}).get("description", "")
+    return text or SCHEMAS.get(
+        "JobCommand" if field.type.kind == "command" else field.type.name, {}
+    ).get("description", "")
 
 
 def adapt(source: Object) -> Object:
     """Applies the tables above."""
     computed = COMPUTED_FIELDS.get(source.name, [])
-    replaced = [field.name for field in computed] + (schema_object("Timetable").field_names if source.name == "Schedule" else [])
-    fields = [replace(field, description=describe(source.name, field)) for field in source.without(replaced).fields]
+    replaced = [field.name for field in computed] + (
+        schema_object("Timetable").field_names if source.name == "Schedule" else []
+    )
+    fields = [
+        replace(field, description=describe(source.name, field))
+        for field in source.without(replaced).fields
+    ]
     return Object(source.name, DESCRIPTIONS.get(source.name, source.description), fields + computed)
 
 
@@ -132,14 +168,25 @@ def with_references(roots: Iterable[Object]) -> dict[str, Object]:
     while pending:
         current = adapt(pending.pop())
         found[current.name] = current
-        pending += [schema_object(field.type.name) for field in current.fields if field.type.kind == "object"]
+        pending += [
+            schema_object(field.type.name)
+            for field in current.fields
+            if field.type.kind == "object"
+        ]
     return {name: found[name] for name in sorted(found, key=public_name)}
 
 
 INPUTS = with_references(
-    [*map(schema_object, INPUT_SCHEMAS), *map(filter_object, FILTER_OPERATIONS), common_object("CreateOptions"), step_job()]
+    [
+        *map(schema_object, INPUT_SCHEMAS),
+        *map(filter_object, FILTER_OPERATIONS),
+        common_object("CreateOptions"),
+        step_job(),
+    ]
 )
-_RETURNED = with_references([*map(schema_object, RESULT_SCHEMAS), *map(common_object, ["Created", "Cancelled", "Retried"])])
+_RETURNED = with_references(
+    [*map(schema_object, RESULT_SCHEMAS), *map(common_object, ["Created", "Cancelled", "Retried"])]
+)
 # An input that a result contains, such as a retry policy, keeps its type so that it can be sent again.
 RETURNED_INPUTS = {name: value for name, value in _RETURNED.items() if name in INPUTS}
 RESULTS = {name: value for name, value in _RETURNED.items() if name not in INPUTS}
@@ -147,9 +194,19 @@ RESULTS = {name: value for name, value in _RETURNED.items() if name not in INPUT
 
 def enums() -> dict[str, tuple[str, list[str]]]:
     """Returns the description and the values of each enum, by public name."""
-    names = {field.type.name for value in (INPUTS | RESULTS).values() for field in value.fields if field.type.kind == "enum"}
-    found = {public_name(name): (SCHEMAS[name].get("description", ""), SCHEMAS[name]["enum"]) for name in names - {"State"}}
-    states = [state for name in ("TaskState", "JobState", "RunState") for state in SCHEMAS[name]["enum"]]
+    names = {
+        field.type.name
+        for value in (INPUTS | RESULTS).values()
+        for field in value.fields
+        if field.type.kind == "enum"
+    }
+    found = {
+        public_name(name): (SCHEMAS[name].get("description", ""), SCHEMAS[name]["enum"])
+        for name in names - {"State"}
+    }
+    states = [
+        state for name in ("TaskState", "JobState", "RunState") for state in SCHEMAS[name]["enum"]
+    ]
     found["State"] = (DESCRIPTIONS["State"], list(dict.fromkeys(states)))
     return dict(sorted(found.items()))
 
@@ -164,7 +221,9 @@ def input_fields_of_kind(kind: str) -> list[str]:
     names = {field.name for field in fields if field.type.kind == kind}
     for field in fields:
         is_safe = field.type.kind in (kind, "string", "enum") and not field.type.container
-        assert is_safe or field.name not in names, f"the input field {field.name} is not always a single {kind}; rename it"
+        assert is_safe or field.name not in names, (
+            f"the input field {field.name} is not always a single {kind}; rename it"
+        )
     return sorted(names)
 
 

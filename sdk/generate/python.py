@@ -15,9 +15,24 @@ from models import INPUTS, RESULTS, RETURNED_INPUTS
 
 PACKAGE = SDK_DIR / "python/src/boomerang_sdk"
 
-SCALARS = {"string": "str", "integer": "int", "int64": "int", "number": "float", "boolean": "bool", "any": "Any"}
-INPUT_TYPES = SCALARS | {"duration": "Duration", "timestamp": "Instant", "command": "Union[str, Sequence[str]]"}
-RESULT_TYPES = SCALARS | {"duration": "timedelta", "timestamp": "datetime", "command": "Union[str, list[str]]"}
+SCALARS = {
+    "string": "str",
+    "integer": "int",
+    "int64": "int",
+    "number": "float",
+    "boolean": "bool",
+    "any": "Any",
+}
+INPUT_TYPES = SCALARS | {
+    "duration": "Duration",
+    "timestamp": "Instant",
+    "command": "Union[str, Sequence[str]]",
+}
+RESULT_TYPES = SCALARS | {
+    "duration": "timedelta",
+    "timestamp": "datetime",
+    "command": "Union[str, list[str]]",
+}
 EMPTY_VALUES = {"list": "[]", "map": "{}", "boolean": "False", "": "None"}
 COMPUTED = {
     "Job.correlation_id": 'wire.get("correlation_id") or wire["id"]',
@@ -30,10 +45,15 @@ KEYWORD_ARGUMENTS = {
     "JobOptions": ("NewJob", ["payload"]),
     "RunOptions": ("NewRun", ["workflow", "input"]),
     "ScheduleOptions": ("NewSchedule", []),
-    "JobScheduleOptions": ("NewSchedule", ["callback", "job", "workflow", "payload", "content_type", "correlation_id"]),
+    "JobScheduleOptions": (
+        "NewSchedule",
+        ["callback", "job", "workflow", "payload", "content_type", "correlation_id"],
+    ),
 }
 # The responses that handwritten code reads as plain JSON.
-WIRE_SCHEMAS = "JobLog Lease LeaseExtended LogChunk Problem ReportResults WorkerInstructions".split()
+WIRE_SCHEMAS = (
+    "JobLog Lease LeaseExtended LogChunk Problem ReportResults WorkerInstructions".split()
+)
 
 MODELS_PRELUDE = """
 from __future__ import annotations
@@ -104,28 +124,44 @@ def input_type(owner: Object, field: Field) -> str:
     if field.type.container == "list":
         text = f"Union[{text}, Sequence[{text}]]" if is_filter else f"Sequence[{text}]"
     # `None` omits an option. Filters reject it, and results never contain it.
-    return text if field.required or text == "Any" or is_filter or owner.name in RETURNED_INPUTS else f"Optional[{text}]"
+    return (
+        text
+        if field.required or text == "Any" or is_filter or owner.name in RETURNED_INPUTS
+        else f"Optional[{text}]"
+    )
 
 
 def result_type(field: Field) -> str:
     text = RESULT_TYPES.get(field.type.kind) or models.public_name(field.type.name)
     text = {"list": f"list[{text}]", "map": f"dict[str, {text}]", "": text}[field.type.container]
-    return text if field.required or models.empty_value(field) or text == "Any" else f"Optional[{text}]"
+    return (
+        text
+        if field.required or models.empty_value(field) or text == "Any"
+        else f"Optional[{text}]"
+    )
 
 
 def typed_dict(source: Object) -> str:
     name = models.public_name(source.name)
     if any(map(keyword.iskeyword, source.field_names)):
-        assert not any(field.required for field in source.fields), f"{name} cannot have both a keyword and a required field"
+        assert not any(field.required for field in source.fields), (
+            f"{name} cannot have both a keyword and a required field"
+        )
         entries = "".join(
-            (textwrap.indent(wrap(field.description, 90), "        # ") + "\n" if field.description else "")
+            (
+                textwrap.indent(wrap(field.description, 90), "        # ") + "\n"
+                if field.description
+                else ""
+            )
             + f'        "{field.name}": {input_type(source, field)},\n'
             for field in source.fields
         )
         return f'{name} = TypedDict(\n    "{name}",\n    {{\n{entries}    }},\n    total=False,\n)\n{docstring(source.description, "")}'
     members = {True: "", False: ""}
     for field in source.fields:
-        members[field.required] += f"    {field.name}: {input_type(source, field)}\n{docstring(field.description)}"
+        members[field.required] += (
+            f"    {field.name}: {input_type(source, field)}\n{docstring(field.description)}"
+        )
     body = f"{docstring(source.description)}\n{members[False]}"
     if not members[True]:
         return f"class {name}(TypedDict, total=False):\n{body}"
@@ -137,12 +173,18 @@ def convert(type: Type, value: str, has_times: bool) -> str:
     """Returns an expression that converts a JSON value that is present."""
     if type.container:
         item = convert(replace(type, container=""), "item", has_times)
-        assert item == "item" or type.container == "list", f"cannot convert the values of a map: {value}"
+        assert item == "item" or type.container == "list", (
+            f"cannot convert the values of a map: {value}"
+        )
         return value if item == "item" else f"[{item} for item in {value}]"
     if type.kind == "object":
         name = models.public_name(type.name)
         return f"{name}.of({value})" if type.name in RESULTS else f"_parse_{name}({value})"
-    return f"parse_{type.kind}({value})" if type.kind in ("duration", "timestamp") and has_times else value
+    return (
+        f"parse_{type.kind}({value})"
+        if type.kind in ("duration", "timestamp") and has_times
+        else value
+    )
 
 
 def read(owner: Object, field: Field) -> str:
@@ -163,8 +205,14 @@ def read(owner: Object, field: Field) -> str:
 
 def result_class(source: Object) -> str:
     name = models.public_name(source.name)
-    members = "".join(f"    {result_name(source, field)}: {result_type(field)}\n{docstring(field.description)}" for field in source.fields)
-    entries = "".join(f'            "{result_name(source, field)}": {read(source, field)},\n' for field in source.fields)
+    members = "".join(
+        f"    {result_name(source, field)}: {result_type(field)}\n{docstring(field.description)}"
+        for field in source.fields
+    )
+    entries = "".join(
+        f'            "{result_name(source, field)}": {read(source, field)},\n'
+        for field in source.fields
+    )
     return f"""@dataclass(frozen=True)
 class {name}:
 {docstring(source.description)}
@@ -179,7 +227,9 @@ class {name}:
 def input_parser(source: Object) -> str:
     """Parses an input in a result. Its durations and timestamps remain strings."""
     name = models.public_name(source.name)
-    required = ", ".join(f'"{field.name}": wire["{field.name}"]' for field in source.fields if field.required)
+    required = ", ".join(
+        f'"{field.name}": wire["{field.name}"]' for field in source.fields if field.required
+    )
     code = f"def _parse_{name}(wire: Mapping[str, Any]) -> {name}:\n    parsed: {name} = {{{required}}}\n"
     for field in source.fields:
         key = f'"{field.name}"'
@@ -192,15 +242,26 @@ def input_parser(source: Object) -> str:
 
 def generate_models() -> str:
     inputs = list(INPUTS.values())
-    inputs += [replace(INPUTS[schema].without(names), name=name) for name, (schema, names) in KEYWORD_ARGUMENTS.items()]
+    inputs += [
+        replace(INPUTS[schema].without(names), name=name)
+        for name, (schema, names) in KEYWORD_ARGUMENTS.items()
+    ]
     enums = models.enums()
-    names = sorted([*enums, *(models.public_name(source.name) for source in [*inputs, *RESULTS.values()])])
+    names = sorted(
+        [*enums, *(models.public_name(source.name) for source in [*inputs, *RESULTS.values()])]
+    )
     return "\n\n".join(
         [
             f'# {HEADER}\n"""The types of the API. Inputs are typed dictionaries, and results are dataclasses."""\n{MODELS_PRELUDE}',
             "__all__ = [\n" + "".join(f'    "{name}",\n' for name in names) + "]\n",
-            "".join(f"{kind.upper()}_FIELDS = {json.dumps(models.input_fields_of_kind(kind))}\n" for kind in ("duration", "object")),
-            "\n".join(f"{name} = Literal{json.dumps(values)}\n{docstring(text, '')}" for name, (text, values) in enums.items()),
+            "".join(
+                f"{kind.upper()}_FIELDS = {json.dumps(models.input_fields_of_kind(kind))}\n"
+                for kind in ("duration", "object")
+            ),
+            "\n".join(
+                f"{name} = Literal{json.dumps(values)}\n{docstring(text, '')}"
+                for name, (text, values) in enums.items()
+            ),
             *map(typed_dict, inputs),
             *map(result_class, RESULTS.values()),
             *map(input_parser, RETURNED_INPUTS.values()),
@@ -215,7 +276,9 @@ def wire_dict(name: str) -> str:
             text = field.type.name if field.type.name in WIRE_SCHEMAS else "dict[str, Any]"
         else:
             text = SCALARS.get(field.type.kind, "str")
-        text = {"list": f"list[{text}]", "map": f"dict[str, {text}]", "": text}[field.type.container]
+        text = {"list": f"list[{text}]", "map": f"dict[str, {text}]", "": text}[
+            field.type.container
+        ]
         code += f"    {field.name}: {text if field.required else f'NotRequired[{text}]'}\n"
     return code
 
@@ -231,14 +294,21 @@ def generate_blocking(path: Path) -> str:
 
 def formatted(path: Path, code: str) -> str:
     options = ["--no-cache", "--quiet", "--stdin-filename", str(path)]
-    code = run_formatter(["ruff", "check", "--select", "I,F401,RUF022", "--fix", *options], code, "python")
+    code = run_formatter(
+        ["ruff", "check", "--select", "I,F401,RUF022", "--fix", *options], code, "python"
+    )
     return run_formatter(["ruff", "format", *options], code, "python")
 
 
 def generate() -> dict[Path, str]:
     files = {
         PACKAGE / "models.py": generate_models(),
-        PACKAGE / "_wire.pyi": "\n".join([f"# {HEADER}\n{WIRE_PRELUDE}", *map(wire_dict, WIRE_SCHEMAS)]),
-        **{path.with_name(path.name.replace("_async", "")): generate_blocking(path) for path in PACKAGE.glob("*_async.py")},
+        PACKAGE / "_wire.pyi": "\n".join(
+            [f"# {HEADER}\n{WIRE_PRELUDE}", *map(wire_dict, WIRE_SCHEMAS)]
+        ),
+        **{
+            path.with_name(path.name.replace("_async", "")): generate_blocking(path)
+            for path in PACKAGE.glob("*_async.py")
+        },
     }
     return {path: formatted(path, code) for path, code in files.items()}

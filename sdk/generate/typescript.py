@@ -12,9 +12,25 @@ import models
 from api import HEADER, SDK_DIR, Field, Object, Type, run_formatter, wrap
 from models import INPUTS, RESULTS, RETURNED_INPUTS, public_name
 
-SCALARS = {"string": "string", "integer": "number", "int64": "number", "number": "number", "boolean": "boolean"}
-INPUT_TYPES = SCALARS | {"duration": "Duration", "timestamp": "Instant", "command": "string | readonly string[]", "any": "unknown"}
-RESULT_TYPES = SCALARS | {"duration": "string", "timestamp": "Date", "command": "string | string[]", "any": "any"}
+SCALARS = {
+    "string": "string",
+    "integer": "number",
+    "int64": "number",
+    "number": "number",
+    "boolean": "boolean",
+}
+INPUT_TYPES = SCALARS | {
+    "duration": "Duration",
+    "timestamp": "Instant",
+    "command": "string | readonly string[]",
+    "any": "unknown",
+}
+RESULT_TYPES = SCALARS | {
+    "duration": "string",
+    "timestamp": "Date",
+    "command": "string | string[]",
+    "any": "any",
+}
 EMPTY_VALUES = {"list": "[]", "map": "{}", "boolean": "false", "": "undefined"}
 COMPUTED = {
     "Job.correlation_id": "wire.correlation_id ?? wire.id",
@@ -22,10 +38,16 @@ COMPUTED = {
     "Schedule.timetable": "parseTimetable(wire)",
 }
 # `encodeJob` sends this field as a header.
-TRACEPARENT = Field("traceparent", Type("string"), "W3C Trace Context header of the trace that the job's attempts belong to")
+TRACEPARENT = Field(
+    "traceparent",
+    Type("string"),
+    "W3C Trace Context header of the trace that the job's attempts belong to",
+)
 
 ENUM_VALUES = {value for _, values in models.enums().values() for value in values}
-FIELD_NAMES = {name for value in (INPUTS | RESULTS).values() for name in value.field_names} - ENUM_VALUES
+FIELD_NAMES = {
+    name for value in (INPUTS | RESULTS).values() for name in value.field_names
+} - ENUM_VALUES
 
 WIRE_PRELUDE = """import { binaryOr } from "./bytes.js";
 import type * as models from "./models.js";
@@ -47,10 +69,16 @@ def result_name(owner: Object, field: Field) -> str:
 def comment(text: str, indent: str = "") -> str:
     if not text:
         return ""
-    text = re.sub(r"(?<=`)\w+", lambda word: camel(word[0]) if word[0] in FIELD_NAMES else word[0], text)
+    text = re.sub(
+        r"(?<=`)\w+", lambda word: camel(word[0]) if word[0] in FIELD_NAMES else word[0], text
+    )
     # A cron expression can contain the characters that end a comment.
     lines = wrap(text.replace("*/", "*\\/"), 93 - len(indent)).split("\n")
-    code = f"/** {lines[0]} */" if len(lines) == 1 else "\n".join(["/**", *(f" * {line}".rstrip() for line in lines), " */"])
+    code = (
+        f"/** {lines[0]} */"
+        if len(lines) == 1
+        else "\n".join(["/**", *(f" * {line}".rstrip() for line in lines), " */"])
+    )
     return textwrap.indent(code, indent) + "\n"
 
 
@@ -61,7 +89,11 @@ def input_member(owner: Object, field: Field) -> str:
     if field.type.container == "map":
         text = f"Record<string, {text}>"
     if field.type.container == "list":
-        text = f"{text} | readonly {text}[]" if owner.name in models.FILTER_OPERATIONS else f"readonly {text}[]"
+        text = (
+            f"{text} | readonly {text}[]"
+            if owner.name in models.FILTER_OPERATIONS
+            else f"readonly {text}[]"
+        )
     return f"{camel(field.name)}{'' if field.required else '?'}: {text}"
 
 
@@ -78,7 +110,10 @@ def fields(source: Object) -> list[Field]:
 
 def interface(source: Object) -> str:
     member = input_member if source.name in INPUTS else result_member
-    members = "".join(f"{comment(field.description, '  ')}  {member(source, field)};\n" for field in fields(source))
+    members = "".join(
+        f"{comment(field.description, '  ')}  {member(source, field)};\n"
+        for field in fields(source)
+    )
     return f"{comment(source.description)}export interface {public_name(source.name)} {{\n{members}}}\n"
 
 
@@ -86,7 +121,9 @@ def convert(type: Type, value: str, has_dates: bool) -> str:
     """Returns an expression that converts a JSON value that is present."""
     if type.container:
         item = convert(replace(type, container=""), "item", has_dates)
-        assert item == "item" or type.container == "list", f"cannot convert the values of a map: {value}"
+        assert item == "item" or type.container == "list", (
+            f"cannot convert the values of a map: {value}"
+        )
         return value if item == "item" else f"{value}.map((item) => {item})"
     if type.kind == "object":
         return f"parse{public_name(type.name)}({value})"
@@ -104,17 +141,25 @@ def read(owner: Object, field: Field) -> str:
     if field.required or field.type.kind == "any":
         return converted
     empty = EMPTY_VALUES[models.empty_value(field)]
-    return f"{value} ?? {empty}" if converted == value else f"{value} == null ? {empty} : {converted}"
+    return (
+        f"{value} ?? {empty}" if converted == value else f"{value} == null ? {empty} : {converted}"
+    )
 
 
 def parser(source: Object) -> str:
     name = public_name(source.name)
     if source.name in RESULTS:
-        members = "".join(f"    {result_name(source, field)}: {read(source, field)},\n" for field in source.fields)
+        members = "".join(
+            f"    {result_name(source, field)}: {read(source, field)},\n" for field in source.fields
+        )
         body = f"  return {{\n{members}  }};\n"
     else:
         # An input has no keys for its absent fields.
-        required = ",".join(f" {camel(field.name)}: {read(source, field)} " for field in source.fields if field.required)
+        required = ",".join(
+            f" {camel(field.name)}: {read(source, field)} "
+            for field in source.fields
+            if field.required
+        )
         body = f"  const parsed: models.{name} = {{{required}}};\n"
         for field in source.fields:
             value = f"wire.{field.name}"
@@ -129,9 +174,15 @@ def parser(source: Object) -> str:
 
 def field_tables(source: Object) -> list[str]:
     """Returns the declarations that `checkOptions` needs for an input, each after those that it refers to."""
-    nested = [table for field in source.fields if field.type.kind == "object" for table in field_tables(INPUTS[field.type.name])]
+    nested = [
+        table
+        for field in source.fields
+        if field.type.kind == "object"
+        for table in field_tables(INPUTS[field.type.name])
+    ]
     members = "".join(
-        f"  {camel(field.name)}: {public_name(field.type.name) if field.type.kind == 'object' else 'true'},\n" for field in fields(source)
+        f"  {camel(field.name)}: {public_name(field.type.name) if field.type.kind == 'object' else 'true'},\n"
+        for field in fields(source)
     )
     return [*nested, f"export const {public_name(source.name)} = {{\n{members}}} as const;\n"]
 
@@ -157,7 +208,10 @@ def generate() -> dict[Path, str]:
         ),
         *map(parser, (RETURNED_INPUTS | RESULTS).values()),
     ]
-    tables = [f"// {HEADER}\n", *dict.fromkeys(table for source in INPUTS.values() for table in field_tables(source))]
+    tables = [
+        f"// {HEADER}\n",
+        *dict.fromkeys(table for source in INPUTS.values() for table in field_tables(source)),
+    ]
     files = {"models.ts": types, "wire.ts": wire, "fields.ts": tables}
     directory = SDK_DIR / "typescript/src"
     return {directory / name: formatted(name, "\n".join(parts)) for name, parts in files.items()}

@@ -61,7 +61,10 @@ func (a *App) NewWorker(config WorkerConfig) (*Worker, error) {
 			continue
 		}
 		if handlers[name] != nil {
-			return nil, fmt.Errorf("boomerang: job %q is both in Handlers and in the app: remove one", name)
+			return nil, fmt.Errorf(
+				"boomerang: job %q is both in Handlers and in the app: remove one",
+				name,
+			)
 		}
 		for _, middleware := range slices.Backward(a.Middleware) {
 			handler = middleware(handler)
@@ -115,7 +118,9 @@ func (a *App) submit(ctx context.Context, jobs []NewJob, send func(context.Conte
 	if err := next(ctx); err != nil || sent {
 		return err
 	}
-	return errors.New("boomerang: an EnqueueMiddleware returned nil without a successful call of next: return an error")
+	return errors.New(
+		"boomerang: an EnqueueMiddleware returned nil without a successful call of next: return an error",
+	)
 }
 
 // Definition is a job with the payload type In and the result type Out. Both are stored as JSON.
@@ -136,7 +141,12 @@ type Definition[In, Out any] struct {
 //
 // The handler may use [Step], [Sleep], [Wait], [Call], [CallAll] and [Snooze]. Its errors and its
 // context work as for a [Handler].
-func Define[In, Out any](app *App, name string, handler func(context.Context, In) (Out, error), defaults *JobOptions) *Definition[In, Out] {
+func Define[In, Out any](
+	app *App,
+	name string,
+	handler func(context.Context, In) (Out, error),
+	defaults *JobOptions,
+) *Definition[In, Out] {
 	if _, exists := app.handlers[name]; exists {
 		panic(fmt.Sprintf("boomerang: job %q is defined twice: use another name", name))
 	}
@@ -229,7 +239,11 @@ func (d *Definition[In, Out]) newJob(payload In) (NewJob, error) {
 
 // Enqueue creates a job, as [Client.CreateJob] does. The fields that are set in opts, which may be
 // nil, override the definition's defaults. Labels are merged.
-func (d *Definition[In, Out]) Enqueue(ctx context.Context, payload In, opts *JobOptions) (*Handle[Out], error) {
+func (d *Definition[In, Out]) Enqueue(
+	ctx context.Context,
+	payload In,
+	opts *JobOptions,
+) (*Handle[Out], error) {
 	handles, err := d.EnqueueMany(ctx, []In{payload}, opts)
 	return handles[0], err
 }
@@ -237,14 +251,20 @@ func (d *Definition[In, Out]) Enqueue(ctx context.Context, payload In, opts *Job
 // EnqueueMany creates one job per payload, as [Client.CreateJobs] does. It always returns one
 // handle per payload. After an error, the handles of the jobs that are not known to be stored are
 // nil.
-func (d *Definition[In, Out]) EnqueueMany(ctx context.Context, payloads []In, opts *JobOptions) ([]*Handle[Out], error) {
+func (d *Definition[In, Out]) EnqueueMany(
+	ctx context.Context,
+	payloads []In,
+	opts *JobOptions,
+) ([]*Handle[Out], error) {
 	handles := make([]*Handle[Out], len(payloads))
 	client, err := d.app.client()
 	if err != nil {
 		return handles, err
 	}
 	if len(payloads) > 1 && opts != nil && (opts.Key != "" || opts.IdempotencyKey != "") {
-		return handles, errors.New("boomerang: a Key or IdempotencyKey would merge all payloads into one job: use WithKey")
+		return handles, errors.New(
+			"boomerang: a Key or IdempotencyKey would merge all payloads into one job: use WithKey",
+		)
 	}
 	jobs := make([]NewJob, len(payloads))
 	for i, payload := range payloads {
@@ -278,12 +298,21 @@ func (d *Definition[In, Out]) EnqueueMany(ctx context.Context, payloads []In, op
 // schedule, but no target. A worker of the app stores it when it starts, and so does
 // [App.PutSchedules]. The definition's keys for deduplication, Delay and Due do not apply. Schedule
 // panics if the app already has a schedule with this name.
-func (d *Definition[In, Out]) Schedule(name string, payload In, schedule NewSchedule) *Definition[In, Out] {
+func (d *Definition[In, Out]) Schedule(
+	name string,
+	payload In,
+	schedule NewSchedule,
+) *Definition[In, Out] {
 	if d.app.schedules[name] != nil {
 		panic(fmt.Sprintf("boomerang: schedule %q is declared twice: use another name", name))
 	}
 	if schedule.Job != nil {
-		panic(fmt.Sprintf("boomerang: schedule %q sets Job: pass the job's options to Define instead", name))
+		panic(
+			fmt.Sprintf(
+				"boomerang: schedule %q sets Job: pass the job's options to Define instead",
+				name,
+			),
+		)
 	}
 	if d.app.schedules == nil {
 		d.app.schedules = map[string]func(context.Context) error{}
@@ -360,14 +389,23 @@ func (h *Handle[Out]) Result(ctx context.Context) (result Out, err error) {
 	case err != nil:
 		return result, err
 	case job.Handler != h.handler:
-		return result, fmt.Errorf("boomerang: job %s has the handler %q, not %q: check the ID or key", job.ID, job.Handler, h.handler)
+		return result, fmt.Errorf(
+			"boomerang: job %s has the handler %q, not %q: check the ID or key",
+			job.ID,
+			job.Handler,
+			h.handler,
+		)
 	case job.Failure != nil:
 		return result, &JobError{job.ID, job.Failure.Error}
 	case job.State != JobStateSucceeded:
 		return result, &JobError{job.ID, string(job.State)}
 	}
 	if result, err = decode[Out](job.LastAttempt.Result); err != nil {
-		return result, fmt.Errorf("boomerang: the result of job %s does not fit its type: %w", job.ID, err)
+		return result, fmt.Errorf(
+			"boomerang: the result of job %s does not fit its type: %w",
+			job.ID,
+			err,
+		)
 	}
 	return result, nil
 }

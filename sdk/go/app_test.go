@@ -76,7 +76,12 @@ func startApp(t *testing.T, app *App, config WorkerConfig) {
 // startJob runs a new job with this handler.
 func startJob(t *testing.T, config Config, handler func(ctx context.Context) error) *Handle[any] {
 	app, opts := newApp(t, config)
-	job := Define(app, "job", func(ctx context.Context, _ any) (any, error) { return nil, handler(ctx) }, opts)
+	job := Define(
+		app,
+		"job",
+		func(ctx context.Context, _ any) (any, error) { return nil, handler(ctx) },
+		opts,
+	)
 	handle := must(job.Enqueue(t.Context(), nil, nil))
 	startApp(t, app, WorkerConfig{})
 	return handle
@@ -90,21 +95,44 @@ func TestOptionsOverrideDefaults(t *testing.T) {
 	opts.Priority = Ptr(1)
 	opts.Timeout = time.Hour
 	charge := Define[order, int](app, "charge", nil, opts)
-	charge.WithKey(func(o order) string { return o.Customer }).WithConcurrencyKey(func(o order) string { return o.Customer })
+	charge.WithKey(func(o order) string { return o.Customer }).
+		WithConcurrencyKey(func(o order) string { return o.Customer })
 	overrides := &JobOptions{Labels: map[string]string{"b": "2"}, Priority: Ptr(0)}
 	handles := must(charge.EnqueueMany(t.Context(), []order{{"ada", 1}, {"bob", 2}}, overrides))
 	job := must(charge.HandleByKey("bob").Get(t.Context()))
-	equal(t, []any{job.ID, job.Priority, job.Timeout, job.ConcurrencyKey}, []any{handles[1].ID, 0, time.Hour, "bob"})
+	equal(
+		t,
+		[]any{job.ID, job.Priority, job.Timeout, job.ConcurrencyKey},
+		[]any{handles[1].ID, 0, time.Hour, "bob"},
+	)
 	equal(t, job.Labels, map[string]string{"a": "1", "b": "2"})
 	equal(t, len(opts.Labels), 1)
-	equal(t, must(charge.Enqueue(t.Context(), order{"ada", 3}, &JobOptions{Priority: Ptr(0)})).Duplicate, true)
+	equal(
+		t,
+		must(charge.Enqueue(t.Context(), order{"ada", 3}, &JobOptions{Priority: Ptr(0)})).Duplicate,
+		true,
+	)
 
 	must(handles[0].Cancel(t.Context()))
 	equal(t, errorOf(handles[0].Result(t.Context())), error(&JobError{handles[0].ID, "cancelled"}))
-	contains(t, errorOf(Define[int, int](app, "other", nil, opts).HandleByKey("ada").Result(t.Context())), `has the handler "charge"`)
+	contains(
+		t,
+		errorOf(Define[int, int](app, "other", nil, opts).HandleByKey("ada").Result(t.Context())),
+		`has the handler "charge"`,
+	)
 	contains(t, errorOf(charge.Enqueue(t.Context(), order{}, nil)), "Customer is empty")
-	contains(t, errorOf(charge.EnqueueMany(t.Context(), []order{{"a", 1}, {"b", 2}}, &JobOptions{Key: "k"})), "would merge")
-	handles, err := charge.EnqueueMany(t.Context(), []order{{"bob", 1}, {"cy", 2}}, &JobOptions{Priority: Ptr(0), OnConflict: OnConflictReject})
+	contains(
+		t,
+		errorOf(
+			charge.EnqueueMany(t.Context(), []order{{"a", 1}, {"b", 2}}, &JobOptions{Key: "k"}),
+		),
+		"would merge",
+	)
+	handles, err := charge.EnqueueMany(
+		t.Context(),
+		[]order{{"bob", 1}, {"cy", 2}},
+		&JobOptions{Priority: Ptr(0), OnConflict: OnConflictReject},
+	)
 	is(t, err, ErrConflict)
 	equal(t, []bool{handles[0] == nil, handles[1] == nil}, []bool{true, false})
 }
@@ -116,7 +144,12 @@ func TestInvalidPayloadFailsPermanently(t *testing.T) {
 	startApp(t, app, WorkerConfig{})
 	for want, payload := range map[string]any{"Cents": object{"Cents": "ten"}, "Customer is empty": object{}, "null": nil} {
 		for _, job.name = range []string{"value", "pointer"} {
-			created := must(app.Client.CreateJob(t.Context(), NewJob{Queue: opts.Queue, Handler: job.name, Payload: payload}))
+			created := must(
+				app.Client.CreateJob(
+					t.Context(),
+					NewJob{Queue: opts.Queue, Handler: job.name, Payload: payload},
+				),
+			)
 			contains(t, errorOf(job.Handle(created.ID).Result(t.Context())), want)
 		}
 	}
@@ -142,14 +175,20 @@ func TestValuesSurviveStepsAndCalls(t *testing.T) {
 
 func TestStoredResultMustFitItsType(t *testing.T) {
 	for _, stored := range []string{`null`, `"ada"`, `{"Name": "ada"}`, `{"Customer": "ada"}`} {
-		_, err := stepResult[order](&JobStep{Kind: JobStepKindRun, Name: "load", Result: Value{json: []byte(stored)}})
+		_, err := stepResult[order](
+			&JobStep{Kind: JobStepKindRun, Name: "load", Result: Value{json: []byte(stored)}},
+		)
 		contains(t, err, `step "load" does not fit`)
 	}
 	type extended struct {
 		Customer string
 		Cents    int `json:",omitzero"`
 	}
-	must(stepResult[extended](&JobStep{Kind: JobStepKindRun, Result: Value{json: []byte(`{"Customer":"\":"}`)}}))
+	must(
+		stepResult[extended](
+			&JobStep{Kind: JobStepKindRun, Result: Value{json: []byte(`{"Customer":"\":"}`)}},
+		),
+	)
 }
 
 func TestMisuseOfStepsFailsPermanently(t *testing.T) {
@@ -201,7 +240,10 @@ func TestRetryReopensFailureThatEscapedButNotHandledOne(t *testing.T) {
 			return 1, nil
 		}
 		_, _ = Step(ctx, "first card", pay)
-		return errors.Join(errorOf(Step(ctx, "second card", pay)), errorOf(Step(ctx, "audit", returning(1))))
+		return errors.Join(
+			errorOf(Step(ctx, "second card", pay)),
+			errorOf(Step(ctx, "audit", returning(1))),
+		)
 	})
 	contains(t, errorOf(job.Result(t.Context())), "second card")
 	must((<-clients).RetryJob(t.Context(), job.ID))
@@ -302,7 +344,13 @@ func TestNoStepStartsAfterCancellation(t *testing.T) {
 	errs := make(chan error, 1)
 	startJob(t, Config{}, func(ctx context.Context) error {
 		lease := LeaseFromContext(ctx)
-		must(Step(ctx, "cancel", func(ctx context.Context) (any, error) { return lease.worker.client.CancelJob(ctx, lease.jobID) }))
+		must(
+			Step(
+				ctx,
+				"cancel",
+				func(ctx context.Context) (any, error) { return lease.worker.client.CancelJob(ctx, lease.jobID) },
+			),
+		)
 		errs <- errorOf(Step(context.WithoutCancel(ctx), "after", returning(1)))
 		return ctx.Err()
 	})
@@ -312,14 +360,16 @@ func TestNoStepStartsAfterCancellation(t *testing.T) {
 func TestConcurrentStepsShareRequestsAndSurviveLostResponse(t *testing.T) {
 	const steps = 100
 	var batches, runs atomic.Int32
-	transport := intercept(func(r *http.Request, send func() (*http.Response, error)) (*http.Response, error) {
-		response, err := send()
-		if r.URL.Path == "/v1/jobs/steps" && batches.Add(1) == 1 {
-			response.Body.Close()
-			return nil, io.ErrUnexpectedEOF
-		}
-		return response, err
-	})
+	transport := intercept(
+		func(r *http.Request, send func() (*http.Response, error)) (*http.Response, error) {
+			response, err := send()
+			if r.URL.Path == "/v1/jobs/steps" && batches.Add(1) == 1 {
+				response.Body.Close()
+				return nil, io.ErrUnexpectedEOF
+			}
+			return response, err
+		},
+	)
 	job := startJob(t, Config{HTTPClient: transport}, func(ctx context.Context) error {
 		var started sync.WaitGroup
 		started.Add(steps)
@@ -332,7 +382,10 @@ func TestConcurrentStepsShareRequestsAndSurviveLostResponse(t *testing.T) {
 		})
 	})
 	must(job.Result(t.Context()))
-	if stored := must(job.Get(t.Context())).StepCount; stored != steps || runs.Load() != steps || batches.Load() > steps/2 {
+	if stored := must(
+		job.Get(t.Context()),
+	).StepCount; stored != steps || runs.Load() != steps ||
+		batches.Load() > steps/2 {
 		t.Fatalf("%d steps stored by %d runs in %d requests", stored, runs.Load(), batches.Load())
 	}
 }
@@ -357,19 +410,25 @@ func TestCallAllSplitsLargeRequestsAndKeepsPartialResults(t *testing.T) {
 		return nil, err
 	}, opts)
 	startApp(t, app, WorkerConfig{Concurrency: 8})
-	equal(t, must(must(parent.Enqueue(t.Context(), nil, nil)).Result(t.Context())), []int{0, 50_001, 50_023})
+	equal(
+		t,
+		must(must(parent.Enqueue(t.Context(), nil, nil)).Result(t.Context())),
+		[]int{0, 50_001, 50_023},
+	)
 }
 
 func TestMiddlewareSeesEveryJobAndNoSuspensionError(t *testing.T) {
 	app, opts := newApp(t, Config{})
 	events := make(chan string, 100)
-	app.EnqueueMiddleware = []EnqueueMiddleware{func(ctx context.Context, jobs []NewJob, next func(context.Context) error) error {
-		if jobs[0].Name == "dropped" {
-			return nil
-		}
-		jobs[0].Payload = json.RawMessage(fmt.Sprint(jobs[0].Payload, "0"))
-		return next(ctx)
-	}}
+	app.EnqueueMiddleware = []EnqueueMiddleware{
+		func(ctx context.Context, jobs []NewJob, next func(context.Context) error) error {
+			if jobs[0].Name == "dropped" {
+				return nil
+			}
+			jobs[0].Payload = json.RawMessage(fmt.Sprint(jobs[0].Payload, "0"))
+			return next(ctx)
+		},
+	}
 	app.Middleware = []Middleware{func(next Handler) Handler {
 		return func(ctx context.Context, job *Job, lease *Lease) (any, error) {
 			result, err := next(ctx, job, lease)
@@ -378,10 +437,19 @@ func TestMiddlewareSeesEveryJobAndNoSuspensionError(t *testing.T) {
 		}
 	}}
 	opts.Retry = &RetryPolicy{Attempts: 7}
-	child := Define(app, "child", echo[int], opts).Schedule(opts.Queue, 2, NewSchedule{Every: 100 * day, Start: time.Now().Add(day)})
+	child := Define(
+		app,
+		"child",
+		echo[int],
+		opts,
+	).Schedule(opts.Queue, 2, NewSchedule{Every: 100 * day, Start: time.Now().Add(day)})
 	parent := Define(app, "parent", func(ctx context.Context, number int) (int, error) {
 		if LeaseFromContext(ctx).Job().LastAttempt.Claim == 1 {
-			return Step(ctx, "limited", func(ctx context.Context) (int, error) { return 0, Snooze(ctx, 0, ReleaseScopeJob) })
+			return Step(
+				ctx,
+				"limited",
+				func(ctx context.Context) (int, error) { return 0, Snooze(ctx, 0, ReleaseScopeJob) },
+			)
 		}
 		return Call(ctx, child, number, nil)
 	}, opts)
@@ -390,7 +458,11 @@ func TestMiddlewareSeesEveryJobAndNoSuspensionError(t *testing.T) {
 	for _, want := range []string{"parent <nil> <nil> true", "parent <nil> <nil> true", "child 100 <nil> false", "parent 100 <nil> false"} {
 		contains(t, <-events, want)
 	}
-	contains(t, errorOf(parent.Enqueue(t.Context(), 1, &JobOptions{Name: "dropped"})), "EnqueueMiddleware returned nil")
+	contains(
+		t,
+		errorOf(parent.Enqueue(t.Context(), 1, &JobOptions{Name: "dropped"})),
+		"EnqueueMiddleware returned nil",
+	)
 
 	schedule := must(app.Client.GetSchedule(t.Context(), opts.Queue))
 	contains(t, string(must(marshal(schedule))), `"payload":20`)
@@ -432,8 +504,19 @@ func TestStuckHandlerIsReportedAndKeepsItsSlot(t *testing.T) {
 	app.Client.config.Logger = slog.New(slog.NewTextHandler(lines, nil))
 	must(app.Client.PutQueue(t.Context(), opts.Queue, QueueSettings{OnWorkerDead: "wait"}))
 	unblock := make(chan struct{})
-	job := Define(app, "job", func(context.Context, any) (any, error) { return <-unblock, nil }, opts)
-	must(job.Enqueue(t.Context(), nil, &JobOptions{Timeout: 200 * time.Millisecond, Retry: &RetryPolicy{Attempts: 1}}))
+	job := Define(
+		app,
+		"job",
+		func(context.Context, any) (any, error) { return <-unblock, nil },
+		opts,
+	)
+	must(
+		job.Enqueue(
+			t.Context(),
+			nil,
+			&JobOptions{Timeout: 200 * time.Millisecond, Retry: &RetryPolicy{Attempts: 1}},
+		),
+	)
 	next := must(job.Enqueue(t.Context(), nil, &JobOptions{Delay: time.Millisecond}))
 	startApp(t, app, WorkerConfig{HeartbeatInterval: 200 * time.Millisecond})
 	for !strings.Contains(<-lines, "stuck_slots=1 slots=1") {
@@ -454,14 +537,26 @@ func TestCredentialsAreRenewed(t *testing.T) {
 	})
 	calls := 0
 	var failure error
-	client := must(NewClient(Config{URLs: []string{url}, Logger: slog.New(slog.DiscardHandler), Credentials: func(context.Context) (string, time.Time, error) {
-		calls++
-		return fmt.Sprint("key", calls), time.Now().Add(time.Hour), failure
-	}}))
+	client := must(
+		NewClient(
+			Config{
+				URLs:   []string{url},
+				Logger: slog.New(slog.DiscardHandler),
+				Credentials: func(context.Context) (string, time.Time, error) {
+					calls++
+					return fmt.Sprint("key", calls), time.Now().Add(time.Hour), failure
+				},
+			},
+		),
+	)
 	expect := func(key string, wantCalls int, want error) {
 		t.Helper()
 		accepted.Store("Bearer " + key)
-		is(t, concurrently(4, func(int) error { return client.DeleteQueue(t.Context(), "q") }), want)
+		is(
+			t,
+			concurrently(4, func(int) error { return client.DeleteQueue(t.Context(), "q") }),
+			want,
+		)
 		equal(t, calls, wantCalls)
 	}
 	expect("key1", 1, nil)

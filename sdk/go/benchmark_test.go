@@ -52,13 +52,27 @@ func BenchmarkJobs(b *testing.B) {
 					if mode.isTyped {
 						must(typed.Enqueue(context.Background(), payload, nil))
 					} else {
-						must(client.CreateJob(context.Background(), NewJob{Queue: queue, Handler: "low_level", Payload: payload}))
+						must(
+							client.CreateJob(
+								context.Background(),
+								NewJob{Queue: queue, Handler: "low_level", Payload: payload},
+							),
+						)
 					}
 				}
 				return nil
 			})
 			handlers := map[string]Handler{"low_level": lowLevel}
-			check(app.Run(ctx, WorkerConfig{Handlers: handlers, Concurrency: concurrency, PollWait: 50 * time.Millisecond}))
+			check(
+				app.Run(
+					ctx,
+					WorkerConfig{
+						Handlers:    handlers,
+						Concurrency: concurrency,
+						PollWait:    50 * time.Millisecond,
+					},
+				),
+			)
 			b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "jobs/s")
 		})
 	}

@@ -115,12 +115,19 @@ func NewClient(config Config) (*Client, error) {
 	}
 	for i, address := range config.URLs {
 		u, err := url.Parse(address)
-		if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Host == "" || strings.ContainsAny(address, "@?#") {
-			return nil, fmt.Errorf("boomerang: URLs[%d] must have the form http://HOST:PORT or https://HOST:PORT", i)
+		if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Host == "" ||
+			strings.ContainsAny(address, "@?#") {
+			return nil, fmt.Errorf(
+				"boomerang: URLs[%d] must have the form http://HOST:PORT or https://HOST:PORT",
+				i,
+			)
 		}
 		config.URLs[i] = strings.TrimRight(address, "/")
 	}
-	c := &Client{header: http.Header{"Content-Type": {"application/json"}}, renewing: make(chan struct{}, 1)}
+	c := &Client{
+		header:   http.Header{"Content-Type": {"application/json"}},
+		renewing: make(chan struct{}, 1),
+	}
 	switch {
 	case config.Timeout < 0 || config.AttemptTimeout < 0:
 		return nil, errors.New("boomerang: Timeout and AttemptTimeout must not be negative")
@@ -129,19 +136,26 @@ func NewClient(config Config) (*Client, error) {
 	case config.Key != "" && config.Client != "":
 		return nil, errors.New("boomerang: set either Client and Password, or Key, but not both")
 	case config.Credentials != nil && (config.Key != "" || config.Client != ""):
-		return nil, errors.New("boomerang: Credentials cannot be combined with Key, or with Client and Password")
+		return nil, errors.New(
+			"boomerang: Credentials cannot be combined with Key, or with Client and Password",
+		)
 	case !isValidKey(config.Key):
 		return nil, errors.New("boomerang: Key must not contain spaces or line breaks")
 	case config.Key != "":
 		c.header.Set("Authorization", "Bearer "+config.Key)
 	case config.Client != "":
-		c.header.Set("Authorization", "Basic "+base64.StdEncoding.EncodeToString([]byte(config.Client+":"+config.Password)))
+		c.header.Set(
+			"Authorization",
+			"Basic "+base64.StdEncoding.EncodeToString([]byte(config.Client+":"+config.Password)),
+		)
 	}
 	config.Timeout = cmp.Or(config.Timeout, 30*time.Second)
 	config.AttemptTimeout = cmp.Or(config.AttemptTimeout, 10*time.Second)
 	config.HedgeDelay = cmp.Or(config.HedgeDelay, 400*time.Millisecond)
 	config.Logger = cmp.Or(config.Logger, slog.Default())
-	shared := &http.Client{CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }}
+	shared := &http.Client{
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+	}
 	if config.HTTPClient != nil {
 		shared.Transport = cmp.Or(config.HTTPClient.Transport, http.DefaultTransport)
 		shared.Jar = config.HTTPClient.Jar
@@ -249,10 +263,17 @@ func (r *request) encode(namespace string) (target string, body []byte, err erro
 	for i, arg := range r.args {
 		if arg == "" || arg == "." || arg == ".." {
 			// URL normalization treats these segments as directories, even when percent-encoded.
-			return "", nil, fmt.Errorf("boomerang: invalid name or ID %q: must not be empty, '.' or '..'", arg)
+			return "", nil, fmt.Errorf(
+				"boomerang: invalid name or ID %q: must not be empty, '.' or '..'",
+				arg,
+			)
 		}
 		for prefix, parameter := range scopeParameters {
-			if rest, ok := strings.CutPrefix(arg, parameter+"="); ok && i == 0 && strings.HasPrefix(r.path, prefix) {
+			if rest, ok := strings.CutPrefix(
+				arg,
+				parameter+"=",
+			); ok && i == 0 &&
+				strings.HasPrefix(r.path, prefix) {
 				scope, key, _ := strings.Cut(rest, "/key:")
 				scope, _ = url.PathUnescape(scope)
 				values.Set(parameter, scope)
@@ -288,7 +309,14 @@ func (c *Client) do(ctx context.Context, r request, result any) error {
 	if err := ctx.Err(); err != nil {
 		return r.retries.final(err)
 	}
-	call := &hedgedCall{client: c, ctx: ctx, request: r, target: target, hedgeTarget: target, encoded: body}
+	call := &hedgedCall{
+		client:      c,
+		ctx:         ctx,
+		request:     r,
+		target:      target,
+		hedgeTarget: target,
+		encoded:     body,
+	}
 	call.attemptTimeout = c.config.AttemptTimeout + r.wait
 	call.header = maps.Clone(c.header)
 	maps.Copy(call.header, r.header)
@@ -305,7 +333,11 @@ func (c *Client) do(ctx context.Context, r request, result any) error {
 		call.header.Set("Boomerang-Request-Id", r.claim.id)
 	}
 	if r.noBackoff {
-		call.attemptTimeout = min(call.attemptTimeout, cmp.Or(r.timeout, call.attemptTimeout), time.Until(r.retries.deadline))
+		call.attemptTimeout = min(
+			call.attemptTimeout,
+			cmp.Or(r.timeout, call.attemptTimeout),
+			time.Until(r.retries.deadline),
+		)
 		r.retries.deadline = time.Now().Add(call.attemptTimeout)
 	} else {
 		maps.Copy(call.header, traceHeader(c.traceparent(ctx)))
@@ -315,7 +347,12 @@ func (c *Client) do(ctx context.Context, r request, result any) error {
 		return err
 	}
 	if err := json.Unmarshal(data, result); err != nil {
-		return fmt.Errorf("boomerang: invalid response to %s %s: %w", r.method, r.retries.node.url+target, err)
+		return fmt.Errorf(
+			"boomerang: invalid response to %s %s: %w",
+			r.method,
+			r.retries.node.url+target,
+			err,
+		)
 	}
 	return nil
 }
@@ -341,7 +378,12 @@ type connectOptions struct {
 // open sends a request and waits for the response's headers. If the node rejects a key from
 // Config.Credentials, open sends the request once more with a new one.
 func (c *Client) open(
-	ctx context.Context, n *node, options connectOptions, method, target string, header http.Header, body []byte,
+	ctx context.Context,
+	n *node,
+	options connectOptions,
+	method, target string,
+	header http.Header,
+	body []byte,
 ) (*http.Response, error) {
 	if c.config.Credentials == nil {
 		return n.roundTrip(ctx, options, method, target, header, body)
@@ -363,7 +405,11 @@ func (c *Client) open(
 }
 
 func (n *node) roundTrip(
-	ctx context.Context, options connectOptions, method, target string, header http.Header, body []byte,
+	ctx context.Context,
+	options connectOptions,
+	method, target string,
+	header http.Header,
+	body []byte,
 ) (*http.Response, error) {
 	// A custom transport may report neither event, which leaves the outcome unknown.
 	var dialed, connected atomic.Bool
@@ -460,7 +506,14 @@ func (r *retries) delayAfter(ctx context.Context, err error) (delay time.Duratio
 // sleep waits after err. If ctx ends first, it returns the call's error.
 func (r *retries) sleep(ctx context.Context, delay time.Duration, err error) error {
 	if ctx.Err() == nil {
-		r.client.config.Logger.WarnContext(ctx, "request failed, retrying", "error", err, "delay", delay)
+		r.client.config.Logger.WarnContext(
+			ctx,
+			"request failed, retrying",
+			"error",
+			err,
+			"delay",
+			delay,
+		)
 	}
 	if !sleep(ctx, delay) {
 		// Keep the last failure, which explains why the call took so long.
@@ -508,7 +561,12 @@ func fetch[T any](ctx context.Context, c *Client, r request) (*T, error) {
 }
 
 // fetchPage returns the array in one field of the response, and the cursor of the next page.
-func fetchPage[T any](ctx context.Context, c *Client, r request, field string) (items []T, next string, err error) {
+func fetchPage[T any](
+	ctx context.Context,
+	c *Client,
+	r request,
+	field string,
+) (items []T, next string, err error) {
 	var page map[string]Value
 	if err := c.do(ctx, r, &page); err != nil {
 		return nil, "", err
@@ -522,7 +580,12 @@ func fetchList[T any](ctx context.Context, c *Client, r request, field string) (
 	return items, err
 }
 
-func paginate[T any](ctx context.Context, c *Client, first request, field string) iter.Seq2[*T, error] {
+func paginate[T any](
+	ctx context.Context,
+	c *Client,
+	first request,
+	field string,
+) iter.Seq2[*T, error] {
 	return func(yield func(*T, error) bool) {
 		r := first
 		if strings.HasPrefix(r.path, "/v1/runs/%s") && strings.Contains(r.args[0], "key:") {

@@ -75,19 +75,29 @@ func TestInvalidConfigIsRejected(t *testing.T) {
 
 func TestLostResponseIsRetriedWithSameKey(t *testing.T) {
 	var requests atomic.Int32
-	client := newClient(t, Config{HTTPClient: intercept(func(_ *http.Request, send func() (*http.Response, error)) (*http.Response, error) {
-		response, err := send()
-		if requests.Add(1) == 1 && err == nil {
-			response.Body.Close()
-			return nil, io.ErrUnexpectedEOF
-		}
-		return response, err
-	})})
+	client := newClient(
+		t,
+		Config{
+			HTTPClient: intercept(
+				func(_ *http.Request, send func() (*http.Response, error)) (*http.Response, error) {
+					response, err := send()
+					if requests.Add(1) == 1 && err == nil {
+						response.Body.Close()
+						return nil, io.ErrUnexpectedEOF
+					}
+					return response, err
+				},
+			),
+		},
+	)
 	equal(t, must(client.CreateJob(t.Context(), NewJob{Queue: rand.Text()})).Duplicate, true)
 }
 
 func TestUnsafeRequestIsNotRetriedButSwitchesNode(t *testing.T) {
-	broken := fakeNode(t, func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
+	broken := fakeNode(
+		t,
+		func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) },
+	)
 	working := fakeNode(t, func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, "{}") })
 	client := newClient(t, Config{URLs: []string{broken, working}})
 	is(t, sendUnsafe(t, client), ErrMaybeDone)
@@ -144,13 +154,25 @@ func TestRedirectGoesOnlyToConfiguredNodes(t *testing.T) {
 func createTogether(t *testing.T, jobs []NewJob) ([]Result[JobCreated], map[string]int) {
 	var mu sync.Mutex
 	requests := map[string]int{}
-	client := newClient(t, Config{HTTPClient: intercept(func(r *http.Request, send func() (*http.Response, error)) (*http.Response, error) {
-		mu.Lock()
-		requests[path.Base(r.URL.Path)]++
-		mu.Unlock()
-		return send()
-	})})
-	key, busy := createLane{resource: "jobs", queue: rand.Text()}, &lane[*createCall]{senders: laneRequestsMax}
+	client := newClient(
+		t,
+		Config{
+			HTTPClient: intercept(
+				func(r *http.Request, send func() (*http.Response, error)) (*http.Response, error) {
+					mu.Lock()
+					requests[path.Base(r.URL.Path)]++
+					mu.Unlock()
+					return send()
+				},
+			),
+		},
+	)
+	key, busy := createLane{
+		resource: "jobs",
+		queue:    rand.Text(),
+	}, &lane[*createCall]{
+		senders: laneRequestsMax,
+	}
 	client.creates.lanes = map[createLane]*lane[*createCall]{key: busy}
 	results := make([]Result[JobCreated], len(jobs))
 	var calls sync.WaitGroup
@@ -224,7 +246,10 @@ func TestHungRequestsDoNotBlockLaterCalls(t *testing.T) {
 		}
 		io.WriteString(w, "{}")
 	})
-	client := newClient(t, Config{URLs: []string{node}, Timeout: time.Hour, AttemptTimeout: time.Hour})
+	client := newClient(
+		t,
+		Config{URLs: []string{node}, Timeout: time.Hour, AttemptTimeout: time.Hour},
+	)
 	ctx, cancel := context.WithCancel(t.Context())
 	errs := make(chan error)
 	for range laneRequestsMax + 1 {
@@ -271,7 +296,10 @@ func TestCreateJobsKeepsInputOrderAcrossQueues(t *testing.T) {
 		equal(t, must(client.GetJob(t.Context(), result.Created.ID)).Queue, jobs[i].Queue)
 	}
 
-	results, err := client.CreateJobs(t.Context(), []NewJob{{Queue: a}, {Queue: b}, {Queue: b, Delay: -time.Second}})
+	results, err := client.CreateJobs(
+		t.Context(),
+		[]NewJob{{Queue: a}, {Queue: b}, {Queue: b, Delay: -time.Second}},
+	)
 	equal(t, err.(*Error).Field, "jobs[2].delay")
 	check(results[0].Err)
 	is(t, results[1].Err, ErrInvalidRequest)
@@ -284,10 +312,18 @@ func TestCreateTasksRetriesOnlyTransientItems(t *testing.T) {
 		if len(batch.Tasks) == 1 {
 			fmt.Fprintf(w, `{"results": [{"id": %q}]}`, batch.Tasks[0].Name)
 		} else {
-			io.WriteString(w, `{"results": [{"id": "a"}, {"problem": {"code": "not_leader"}}, {"problem": {"code": "conflict"}}]}`)
+			io.WriteString(
+				w,
+				`{"results": [{"id": "a"}, {"problem": {"code": "not_leader"}}, {"problem": {"code": "conflict"}}]}`,
+			)
 		}
 	})
-	results := must(newClient(t, Config{URLs: []string{node}}).CreateTasks(t.Context(), []NewTask{{}, {Name: "b"}, {}}))
+	results := must(
+		newClient(
+			t,
+			Config{URLs: []string{node}},
+		).CreateTasks(t.Context(), []NewTask{{}, {Name: "b"}, {}}),
+	)
 	equal(t, results[1], Result[TaskCreated]{Created: &TaskCreated{ID: "b"}})
 	is(t, results[2].Err, ErrConflict)
 }
@@ -298,7 +334,10 @@ func TestEventStreamResumesAfterLastEvent(t *testing.T) {
 		case "0":
 			io.WriteString(w, ": keepalive\n\ndata: {\"id\": \"1\"}\n\ndata: {\"id\": \"trunc")
 		case "1":
-			io.WriteString(w, "data: {\"id\": \"2\"}\n\nevent: problem\ndata: {\"code\": \"unauthorized\"}\n\n")
+			io.WriteString(
+				w,
+				"data: {\"id\": \"2\"}\n\nevent: problem\ndata: {\"code\": \"unauthorized\"}\n\n",
+			)
 		default:
 			io.WriteString(w, `{"events": [], "next": "0"}`)
 		}
@@ -318,21 +357,53 @@ func TestEventStreamResumesAfterLastEvent(t *testing.T) {
 func TestNodeAcceptsEveryWorkflowField(t *testing.T) {
 	schema, job := object{"type": "object"}, StepDefinition{Handler: "h"}
 	definition := WorkflowDefinition{
-		Description: "d", Input: schema, Output: 1, Events: []string{"e"}, AllowStarter: []string{"cancel"},
-		Concurrency: RunConcurrency{Key: "k", Limit: 2}, Timeout: day, Finally: &job,
+		Description:  "d",
+		Input:        schema,
+		Output:       1,
+		Events:       []string{"e"},
+		AllowStarter: []string{"cancel"},
+		Concurrency:  RunConcurrency{Key: "k", Limit: 2},
+		Timeout:      day,
+		Finally:      &job,
 		Steps: []StepDefinition{
 			{
-				ID: "a", Callback: &StepCallback{URL: "http://a.example", Method: "PUT", Signed: true, HTTP2: true, FollowRedirects: true},
-				Payload: 1, Retry: &RetryPolicy{Attempts: 2, Interval: time.Second}, Timeout: time.Second, Output: schema,
+				ID: "a",
+				Callback: &StepCallback{
+					URL:             "http://a.example",
+					Method:          "PUT",
+					Signed:          true,
+					HTTP2:           true,
+					FollowRedirects: true,
+				},
+				Payload:    1,
+				Retry:      &RetryPolicy{Attempts: 2, Interval: time.Second},
+				Timeout:    time.Second,
+				Output:     schema,
 				Compensate: &StepDefinition{Handler: "h", IncludeFailed: true},
 			},
-			{ID: "b", Callback: &StepCallback{Destination: "d", Path: "/p"}, After: []string{"a"}, When: "all_done", OnFailure: "continue"},
-			{ID: "c", Callback: &StepCallback{URL: "udp://a.example:1", Acknowledge: true}, If: object{"not": false}},
+			{
+				ID:        "b",
+				Callback:  &StepCallback{Destination: "d", Path: "/p"},
+				After:     []string{"a"},
+				When:      "all_done",
+				OnFailure: "continue",
+			},
+			{
+				ID:       "c",
+				Callback: &StepCallback{URL: "udp://a.example:1", Acknowledge: true},
+				If:       object{"not": false},
+			},
 			{
 				ID: "d", ForEach: 2, Limit: 1,
 				Job: StepJob{
-					Queue: "q", Command: Command{Args: []string{"ls"}}, Container: &Container{Image: "i"}, Env: map[string]string{"A": "b"},
-					WorkingDir: "/", User: "u", Priority: 1, Resources: &Resources{CPUMillis: 1},
+					Queue:      "q",
+					Command:    Command{Args: []string{"ls"}},
+					Container:  &Container{Image: "i"},
+					Env:        map[string]string{"A": "b"},
+					WorkingDir: "/",
+					User:       "u",
+					Priority:   1,
+					Resources:  &Resources{CPUMillis: 1},
 				},
 			},
 			{ID: "e", Workflow: &ChildWorkflow{Name: "w", Version: 1}, Input: schema},
@@ -342,12 +413,22 @@ func TestNodeAcceptsEveryWorkflowField(t *testing.T) {
 			{ID: "h", Signal: "s"},
 			{ID: "i", Token: true},
 			{ID: "j", Approval: &Approval{Prompt: "p", Approvers: []string{"admin"}}},
-			{ID: "k", After: []string{"h"}, Children: "{{steps.h.output}}", Templates: map[string]StepDefinition{"t": job}},
+			{
+				ID:        "k",
+				After:     []string{"h"},
+				Children:  "{{steps.h.output}}",
+				Templates: map[string]StepDefinition{"t": job},
+			},
 		},
 	}
 	client := newClient(t, Config{})
 	must(client.PutDestination(t.Context(), "d", NewDestination{URL: "http://a.example"}))
 	defer client.DeleteDestination(t.Context(), "d")
-	_, err := client.PutWorkflow(t.Context(), "all", definition, &PutWorkflowOptions{Secret: "s", ValidateOnly: true})
+	_, err := client.PutWorkflow(
+		t.Context(),
+		"all",
+		definition,
+		&PutWorkflowOptions{Secret: "s", ValidateOnly: true},
+	)
 	equal(t, err, nil)
 }

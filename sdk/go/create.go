@@ -102,7 +102,11 @@ func (i *newItem) size() int { return len(i.body) }
 type creatable interface{ encode() (newItem, error) }
 
 func (t NewTask) encode() (newItem, error) {
-	item := newItem{lane: createLane{resource: "tasks"}, key: t.Key, idempotencyKey: t.IdempotencyKey}
+	item := newItem{
+		lane:           createLane{resource: "tasks"},
+		key:            t.Key,
+		idempotencyKey: t.IdempotencyKey,
+	}
 	if t.IdempotencyKey == "" {
 		// The key only has to outlive this call's retries, and takes disk space on each replica.
 		t.IdempotencyKey, t.IdempotencyTTL = randomKey(), cmp.Or(t.IdempotencyTTL, time.Hour)
@@ -142,7 +146,13 @@ func create[T any](ctx context.Context, c *Client, input creatable) (*T, error) 
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	r := request{method: http.MethodPost, path: "/v1/" + item.lane.resource, body: item.body, resend: idempotent, retries: c.newRetries(0)}
+	r := request{
+		method:  http.MethodPost,
+		path:    "/v1/" + item.lane.resource,
+		body:    item.body,
+		resend:  idempotent,
+		retries: c.newRetries(0),
+	}
 	if item.size() > coalescedBytesMax {
 		return fetch[T](ctx, c, r)
 	}
@@ -197,7 +207,12 @@ func (c *Client) sendCreates(lane createLane, calls []*createCall) {
 		return
 	}
 	// Leave the calls time to retry.
-	r := request{noBackoff: true, timeout: c.config.Timeout / 2, header: traceHeader(lane.traceparent), retries: c.newRetries(0)}
+	r := request{
+		noBackoff: true,
+		timeout:   c.config.Timeout / 2,
+		header:    traceHeader(lane.traceparent),
+		retries:   c.newRetries(0),
+	}
 	results, err := c.sendBatch(context.Background(), r, items)
 	for i, call := range batch {
 		itemErr := err
@@ -213,7 +228,11 @@ func (c *Client) sendCreates(lane createLane, calls []*createCall) {
 }
 
 // sendBatch sends items of one lane, and returns one result for each.
-func (c *Client) sendBatch(ctx context.Context, r request, items []*newItem) ([]json.RawMessage, error) {
+func (c *Client) sendBatch(
+	ctx context.Context,
+	r request,
+	items []*newItem,
+) ([]json.RawMessage, error) {
 	lane := items[0].lane
 	body := []byte("{")
 	if lane.resource == "jobs" {
@@ -233,7 +252,13 @@ func (c *Client) sendBatch(ctx context.Context, r request, items []*newItem) ([]
 		return nil, err
 	}
 	if len(response.Results) != len(items) {
-		return nil, maybeDone(fmt.Errorf("the node returned %d results for %d items", len(response.Results), len(items)))
+		return nil, maybeDone(
+			fmt.Errorf(
+				"the node returned %d results for %d items",
+				len(response.Results),
+				len(items),
+			),
+		)
 	}
 	return response.Results, nil
 }
@@ -255,7 +280,11 @@ func decodeResult[T any](data json.RawMessage) Result[T] {
 	return Result[T]{Created: created}
 }
 
-func createAll[T any, I creatable](ctx context.Context, c *Client, inputs []I) ([]Result[T], error) {
+func createAll[T any, I creatable](
+	ctx context.Context,
+	c *Client,
+	inputs []I,
+) ([]Result[T], error) {
 	results := make([]Result[T], len(inputs))
 	fail := func(err error) ([]Result[T], error) {
 		for i := range results {
@@ -270,7 +299,9 @@ func createAll[T any, I creatable](ctx context.Context, c *Client, inputs []I) (
 	for i, input := range inputs {
 		item, err := input.encode()
 		if err != nil {
-			return fail(fmt.Errorf("boomerang: cannot encode %s[%d]: %w", item.lane.resource, i, err))
+			return fail(
+				fmt.Errorf("boomerang: cannot encode %s[%d]: %w", item.lane.resource, i, err),
+			)
 		}
 		if item.index = i; lanes[item.lane] == nil {
 			order = append(order, item.lane)
@@ -290,7 +321,12 @@ func createAll[T any, I creatable](ctx context.Context, c *Client, inputs []I) (
 }
 
 // createBatch stores the outcome of each item in results, and retries transient failures.
-func createBatch[T any](ctx context.Context, c *Client, items []*newItem, results []Result[T]) error {
+func createBatch[T any](
+	ctx context.Context,
+	c *Client,
+	items []*newItem,
+	results []Result[T],
+) error {
 	state := c.newRetries(0)
 	setError := func(item *newItem, err error) {
 		// After an unknown outcome, a later rejection does not prove that the item was not stored.

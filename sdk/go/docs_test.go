@@ -22,11 +22,18 @@ func codeBlocks(path, language string) (code string) {
 func runInModule(t *testing.T, file, code, command string) (string, error) {
 	directory := t.TempDir()
 	check(os.WriteFile(filepath.Join(directory, file), []byte(code), 0o600))
-	setUp := "go mod init example\ngo mod edit -replace example.com/boomerang=" + must(os.Getwd()) + "\n"
+	setUp := "go mod init example\ngo mod edit -replace example.com/boomerang=" + must(
+		os.Getwd(),
+	) + "\n"
 	install := regexp.MustCompile("go get .*\n").FindString(codeBlocks("README.md", "sh"))
 	script := exec.CommandContext(t.Context(), "sh", "-ec", setUp+install+command)
 	script.Dir = directory
-	script.Env = append(os.Environ(), "GOPROXY=off", "BOOMERANG_URL="+nodeURL, "BOOMERANG_PASSWORD="+testPassword)
+	script.Env = append(
+		os.Environ(),
+		"GOPROXY=off",
+		"BOOMERANG_URL="+nodeURL,
+		"BOOMERANG_PASSWORD="+testPassword,
+	)
 	output, err := script.CombinedOutput()
 	return string(output), err
 }
@@ -62,9 +69,15 @@ func TestGuide(t *testing.T) {
 				t.Fatal(result, err, stored.Payload)
 			}
 		}`
-	code := strings.Replace(codeBlocks("../../docs/guides/go.md", "go"), "package billing", imports, 1) + tests
+	code := strings.Replace(
+		codeBlocks("../../docs/guides/go.md", "go"),
+		"package billing",
+		imports,
+		1,
+	) + tests
 	output, err := runInModule(t, "billing_test.go", code, "go test -v -vet=off .")
-	if err != nil || strings.Count(output, "--- PASS") != 2 || strings.Contains(output, "job failed") {
+	if err != nil || strings.Count(output, "--- PASS") != 2 ||
+		strings.Contains(output, "job failed") {
 		t.Fatalf("%v: %s", err, output)
 	}
 }

@@ -76,17 +76,31 @@ func maybeDone(cause error) *Error {
 		// Do not wrap it, or errors.Is would also report that the request was not executed.
 		detail, cause = "an earlier attempt may have been executed; last error: "+last.Detail, last.cause
 	}
-	return &Error{Problem: Problem{Code: "maybe_done", Detail: detail, Advice: advice}, cause: cause}
+	return &Error{
+		Problem: Problem{Code: "maybe_done", Detail: detail, Advice: advice},
+		cause:   cause,
+	}
 }
 
 func unreachable(cause error) *Error {
 	const advice = "check that the node is running and that its address is correct"
-	return &Error{Problem: Problem{Code: "unreachable", Detail: cause.Error(), Advice: advice}, cause: cause}
+	return &Error{
+		Problem: Problem{Code: "unreachable", Detail: cause.Error(), Advice: advice},
+		cause:   cause,
+	}
 }
 
 // isTransient reports whether resending the request may succeed.
 func isTransient(err error) bool {
-	return isAny(err, ErrMaybeDone, ErrSessionExpired, ErrNotLeader, ErrOverloaded, ErrLimitReached, ErrUnreachable)
+	return isAny(
+		err,
+		ErrMaybeDone,
+		ErrSessionExpired,
+		ErrNotLeader,
+		ErrOverloaded,
+		ErrLimitReached,
+		ErrUnreachable,
+	)
 }
 
 // isNodeDown reports whether err suggests that the node cannot serve requests, and is not just busy.
@@ -110,7 +124,11 @@ func errorFromResponse(response *http.Response) *Error {
 	}
 	// The response may come from a proxy.
 	status := response.StatusCode
-	problem = Problem{Code: "failed", Status: status, Detail: fmt.Sprintf("HTTP status %d: %.200s", status, body)}
+	problem = Problem{
+		Code:   "failed",
+		Status: status,
+		Detail: fmt.Sprintf("HTTP status %d: %.200s", status, body),
+	}
 	switch {
 	case isProblem || status == http.StatusBadGateway || status == http.StatusGatewayTimeout:
 		problem.Code = "maybe_done"

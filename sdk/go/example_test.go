@@ -94,7 +94,12 @@ func ExampleClient_PutWorkflow() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	if err := client.SignalRun(ctx, created.ID, "name", boomerang.RunSignal{Payload: "Ada"}); err != nil {
+	if err := client.SignalRun(
+		ctx,
+		created.ID,
+		"name",
+		boomerang.RunSignal{Payload: "Ada"},
+	); err != nil {
 		log.Fatal(err)
 	}
 	run, err := client.WaitForRun(ctx, created.ID)

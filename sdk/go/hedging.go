@@ -352,7 +352,10 @@ func (h *hedgedCall) addAttempt(n *node) *attempt {
 		a.header.Set("Boomerang-Repeat", "true")
 		a.wait = 0
 	}
-	a.ctx, a.cancel = context.WithTimeout(h.ctx, min(h.attemptTimeout, h.retries.deadline.Sub(a.started)))
+	a.ctx, a.cancel = context.WithTimeout(
+		h.ctx,
+		min(h.attemptTimeout, h.retries.deadline.Sub(a.started)),
+	)
 	if h.resend == unsafeToResend && h.client.config.isHedgingOn() {
 		// Such a request may move on only while it is still connecting. The limit grows, so that a
 		// slow network still connects.
@@ -417,7 +420,11 @@ func (h *hedgedCall) win(winner *attempt) {
 	for _, loser := range h.inFlight[:slices.Index(h.inFlight, winner)] {
 		c.nodes.current.Store(winner.node.Load())
 		// The node may have answered other calls just after this response was due.
-		c.nodes.markSilent(loser.node.Load(), loser.started, loser.started.Add(loser.wait+c.config.HedgeDelay/2))
+		c.nodes.markSilent(
+			loser.node.Load(),
+			loser.started,
+			loser.started.Add(loser.wait+c.config.HedgeDelay/2),
+		)
 	}
 	h.remove(winner)
 }

@@ -69,8 +69,14 @@ func TestAllCallsLeaveSilentNode(t *testing.T) {
 
 func TestHedgesStayWithinBudget(t *testing.T) {
 	const calls = 300
-	node, requests := countedNode(t, func(*http.Request) bool { time.Sleep(100 * time.Millisecond); return true })
-	client := hedgingClient(t, Config{URLs: []string{node, node + "/b"}, HedgeDelay: 20 * time.Millisecond})
+	node, requests := countedNode(
+		t,
+		func(*http.Request) bool { time.Sleep(100 * time.Millisecond); return true },
+	)
+	client := hedgingClient(
+		t,
+		Config{URLs: []string{node, node + "/b"}, HedgeDelay: 20 * time.Millisecond},
+	)
 	// Responses to other calls show that the nodes are slow, and not silent.
 	for _, n := range client.nodes.all {
 		n.respondedAt = time.Now().Add(testTimeout)
@@ -78,7 +84,10 @@ func TestHedgesStayWithinBudget(t *testing.T) {
 	started := time.Now()
 	getQueues(t, client, calls)
 	extra := int(requests.Load()) - calls
-	if limit := tokensMax + calls/10 + int(time.Since(started).Seconds()) + 1; extra == 0 || extra > limit {
+	if limit := tokensMax + calls/10 + int(
+		time.Since(started).Seconds(),
+	) + 1; extra == 0 ||
+		extra > limit {
 		t.Fatalf("got %d extra requests, want 1 to %d", extra, limit)
 	}
 }
@@ -96,13 +105,21 @@ func TestSlowFirstAttemptOutlivesHedges(t *testing.T) {
 		}
 		return true
 	})
-	getQueues(t, hedgingClient(t, Config{URLs: []string{node}, HedgeDelay: 200 * time.Millisecond}), 1)
+	getQueues(
+		t,
+		hedgingClient(t, Config{URLs: []string{node}, HedgeDelay: 200 * time.Millisecond}),
+		1,
+	)
 }
 
 func TestCallIsNotHedgedIfUnsafeOrTurnedOff(t *testing.T) {
 	silent, _ := countedNode(t, never)
 	working, repeated := countedNode(t, always)
-	config := Config{URLs: []string{silent, working}, Timeout: 500 * time.Millisecond, HedgeDelay: 200 * time.Millisecond}
+	config := Config{
+		URLs:       []string{silent, working},
+		Timeout:    500 * time.Millisecond,
+		HedgeDelay: 200 * time.Millisecond,
+	}
 	err := sendUnsafe(t, newClient(t, config))
 	is(t, err, ErrMaybeDone)
 	config.HedgeDelay = -1
@@ -201,7 +218,18 @@ func TestWaitsLengthenAndLeaveSilentNode(t *testing.T) {
 		calls.Add(1)
 		go func() { defer calls.Done(); must(client.WaitForJob(t.Context(), "id")) }()
 	}
-	check(client.do(t.Context(), request{method: http.MethodGet, path: "/", values: url.Values{"wait": {"1h"}}, wait: time.Hour}, nil))
+	check(
+		client.do(
+			t.Context(),
+			request{
+				method: http.MethodGet,
+				path:   "/",
+				values: url.Values{"wait": {"1h"}},
+				wait:   time.Hour,
+			},
+			nil,
+		),
+	)
 	calls.Wait()
 	for _, wait := range []time.Duration{time.Second, 1500 * time.Millisecond} {
 		if _, ok := lengths.Load(wait); !ok {
@@ -212,7 +240,12 @@ func TestWaitsLengthenAndLeaveSilentNode(t *testing.T) {
 
 func TestClaimIsRepeatedFromFirstUnknownOutcome(t *testing.T) {
 	node, sent := scriptedNode(t, "not_leader", "maybe_done", "overloaded", "unauthorized")
-	worker := must(NewWorker(newClient(t, Config{URLs: []string{node}}), WorkerConfig{Handlers: map[string]Handler{"": nil}}))
+	worker := must(
+		NewWorker(
+			newClient(t, Config{URLs: []string{node}}),
+			WorkerConfig{Handlers: map[string]Handler{"": nil}},
+		),
+	)
 	worker.ctx = t.Context()
 	must(worker.sendClaim(worker.request("/poll", nil), nil))
 	equal(t, sent("Boomerang-Repeat"), []string{"", "", "true", "true", "true"})
@@ -246,7 +279,15 @@ func TestUnsafeCallFailsOverWhileConnecting(t *testing.T) {
 	listener := must(net.Listen("tcp", "127.0.0.1:0"))
 	defer listener.Close()
 	working, requests := countedNode(t, always)
-	check(sendUnsafe(t, hedgingClient(t, Config{URLs: []string{"https://" + listener.Addr().String(), working}})))
+	check(
+		sendUnsafe(
+			t,
+			hedgingClient(
+				t,
+				Config{URLs: []string{"https://" + listener.Addr().String(), working}},
+			),
+		),
+	)
 	equal(t, requests.Load(), 1)
 }
 
@@ -257,17 +298,30 @@ func TestRejectedHedgeMovesOnAndKeepsOutcomeUnknown(t *testing.T) {
 	getQueues(t, hedgingClient(t, Config{URLs: []string{silent, cutOff, working}}), 1)
 
 	busy := fakeNode(t, func(w http.ResponseWriter, _ *http.Request) {
-		io.WriteString(w, `{"results": [{"problem": {"code": "overloaded", "retry_after_ms": 3600000}}]}`)
+		io.WriteString(
+			w,
+			`{"results": [{"problem": {"code": "overloaded", "retry_after_ms": 3600000}}]}`,
+		)
 	})
-	results := must(hedgingClient(t, Config{URLs: []string{silent, busy}}).CreateJobs(t.Context(), []NewJob{{}}))
+	results := must(
+		hedgingClient(
+			t,
+			Config{URLs: []string{silent, busy}},
+		).CreateJobs(t.Context(), []NewJob{{}}),
+	)
 	is(t, results[0].Err, ErrMaybeDone)
 }
 
 func TestBatchLeavesNodeThatRejectsItsItems(t *testing.T) {
 	cutOff := fakeNode(t, func(w http.ResponseWriter, _ *http.Request) {
-		io.WriteString(w, `{"results": [{"problem": {"code": "not_leader", "retry_after_ms": 3600000}}]}`)
+		io.WriteString(
+			w,
+			`{"results": [{"problem": {"code": "not_leader", "retry_after_ms": 3600000}}]}`,
+		)
 	})
-	check(must(newClient(t, Config{URLs: []string{cutOff, nodeURL}}).CreateJobs(t.Context(), []NewJob{{Queue: t.Name()}}))[0].Err)
+	check(
+		must(newClient(t, Config{URLs: []string{cutOff, nodeURL}}).CreateJobs(t.Context(), []NewJob{{Queue: t.Name()}}))[0].Err,
+	)
 }
 
 func TestSingleAddressGetsNewConnection(t *testing.T) {
@@ -275,16 +329,18 @@ func TestSingleAddressGetsNewConnection(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			var dead atomic.Value // The client's end of the first connection.
-			server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				switch {
-				case dead.CompareAndSwap(nil, r.RemoteAddr) || dead.Load() != r.RemoteAddr:
-					io.WriteString(w, "{}")
-				case strings.HasSuffix(name, "not_leader"):
-					reject(w, "not_leader")
-				default:
-					<-r.Context().Done()
-				}
-			}))
+			server := httptest.NewUnstartedServer(
+				http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+					switch {
+					case dead.CompareAndSwap(nil, r.RemoteAddr) || dead.Load() != r.RemoteAddr:
+						io.WriteString(w, "{}")
+					case strings.HasSuffix(name, "not_leader"):
+						reject(w, "not_leader")
+					default:
+						<-r.Context().Done()
+					}
+				}),
+			)
 			server.EnableHTTP2 = strings.HasPrefix(name, "HTTP/2")
 			server.StartTLS()
 			t.Cleanup(server.Close)
@@ -293,7 +349,9 @@ func TestSingleAddressGetsNewConnection(t *testing.T) {
 			if name == "HTTP/2" {
 				calls = 200
 			} else if name == "HTTP/2 wrapped" {
-				httpClient = &http.Client{Transport: struct{ http.RoundTripper }{httpClient.Transport}}
+				httpClient = &http.Client{
+					Transport: struct{ http.RoundTripper }{httpClient.Transport},
+				}
 			}
 			client := hedgingClient(t, Config{URLs: []string{server.URL}, HTTPClient: httpClient})
 			getQueues(t, client, 1)
@@ -320,12 +378,18 @@ func TestWorkerKeepsLeaseThroughSilentNode(t *testing.T) {
 	})
 	client := hedgingClient(t, Config{URLs: []string{frozen, nodeURL}})
 	extended := make(chan error)
-	ids, _ := startWorker(t, client, WorkerConfig{HeartbeatInterval: time.Second}, func(ctx context.Context, job *Job, lease *Lease) (any, error) {
-		isFrozen.Store(true)
-		sleep(ctx, lease.Remaining())
-		extended <- ctx.Err()
-		return nil, nil
-	}, NewJob{})
+	ids, _ := startWorker(
+		t,
+		client,
+		WorkerConfig{HeartbeatInterval: time.Second},
+		func(ctx context.Context, job *Job, lease *Lease) (any, error) {
+			isFrozen.Store(true)
+			sleep(ctx, lease.Remaining())
+			extended <- ctx.Err()
+			return nil, nil
+		},
+		NewJob{},
+	)
 	check(<-extended)
 	equal(t, must(client.WaitForJob(t.Context(), ids[0])).State, JobStateSucceeded)
 }
@@ -336,7 +400,10 @@ func TestJobWhoseClaimResponseIsLostRunsOnce(t *testing.T) {
 	proxy := freezableNode(t, func(r *http.Response) {
 		body, _ := io.ReadAll(r.Body)
 		r.Body = io.NopCloser(bytes.NewReader(body))
-		if action := path.Base(r.Request.URL.Path); bytes.Contains(body, []byte(`"valid_for_ms"`)) && action != "heartbeat" {
+		if action := path.Base(
+			r.Request.URL.Path,
+		); bytes.Contains(body, []byte(`"valid_for_ms"`)) &&
+			action != "heartbeat" {
 			if _, wasLost := lost.Swap(action, true); !wasLost {
 				<-r.Request.Context().Done()
 			}
@@ -345,10 +412,17 @@ func TestJobWhoseClaimResponseIsLostRunsOnce(t *testing.T) {
 	var runs atomic.Int32
 	job := NewJob{Retry: &RetryPolicy{Attempts: 1}}
 	client := hedgingClient(t, Config{URLs: []string{proxy}})
-	ids, stop := startWorker(t, client, WorkerConfig{}, func(context.Context, *Job, *Lease) (any, error) {
-		runs.Add(1)
-		return nil, nil
-	}, job, job)
+	ids, stop := startWorker(
+		t,
+		client,
+		WorkerConfig{},
+		func(context.Context, *Job, *Lease) (any, error) {
+			runs.Add(1)
+			return nil, nil
+		},
+		job,
+		job,
+	)
 	for _, id := range ids {
 		equal(t, must(client.WaitForJob(t.Context(), id)).State, JobStateSucceeded)
 	}

@@ -82,7 +82,11 @@ func Release(err error, delay time.Duration, scope ReleaseScope) error {
 	if err == nil {
 		return nil
 	}
-	return &jobFailure{error: err, delay: Ptr(max(delay, 0)), release: cmp.Or(scope, ReleaseScopeJob)}
+	return &jobFailure{
+		error:   err,
+		delay:   Ptr(max(delay, 0)),
+		release: cmp.Or(scope, ReleaseScopeJob),
+	}
 }
 
 // Lease is a worker's claim on a running job. Heartbeats extend it automatically. Its methods are
@@ -220,7 +224,10 @@ func (b *logBuffer) write(data []byte, stderr bool) {
 	}
 	b.written += int64(len(data))
 	for len(data) > 0 {
-		if n := len(b.chunks); n == 0 || b.chunks[n-1].Stderr != stderr || len(b.chunks[n-1].Text.binary) == logChunkBytes {
+		if n := len(
+			b.chunks,
+		); n == 0 || b.chunks[n-1].Stderr != stderr ||
+			len(b.chunks[n-1].Text.binary) == logChunkBytes {
 			b.chunks = append(b.chunks, wireLogChunk{Stderr: stderr})
 		}
 		last := &b.chunks[len(b.chunks)-1].Text.binary
@@ -262,8 +269,22 @@ func (l *Lease) run(steps []JobStep) {
 	defer func() {
 		stack := ""
 		if value := recover(); value != nil {
-			err, stack = &jobFailure{error: fmt.Errorf("%v", value)}, fmt.Sprintf("panic: %.200v\n\n%s", value, debug.Stack())
-			l.worker.logger.Error("job handler panicked", "job", l.jobID, "error", err, "stack", stack)
+			err, stack = &jobFailure{
+				error: fmt.Errorf("%v", value),
+			}, fmt.Sprintf(
+				"panic: %.200v\n\n%s",
+				value,
+				debug.Stack(),
+			)
+			l.worker.logger.Error(
+				"job handler panicked",
+				"job",
+				l.jobID,
+				"error",
+				err,
+				"stack",
+				stack,
+			)
 		}
 		l.finish(result, err, stack)
 	}()
@@ -277,7 +298,11 @@ func (l *Lease) callHandler(job *Job, steps []JobStep) (Value, error) {
 	}
 	handler := l.worker.config.Handlers[job.Handler]
 	if handler == nil {
-		return Value{}, Release(fmt.Errorf("this worker has no handler '%s'", job.Handler), unknownHandlerDelay, ReleaseScopeJob)
+		return Value{}, Release(
+			fmt.Errorf("this worker has no handler '%s'", job.Handler),
+			unknownHandlerDelay,
+			ReleaseScopeJob,
+		)
 	}
 	if err := l.loadSteps(steps); err != nil {
 		return Value{}, err
@@ -312,7 +337,10 @@ func (l *Lease) finish(result Value, err error, stack string) {
 		switch cause := context.Cause(l.handlerCtx); {
 		case errors.As(err, &failure) && failure.release != "":
 			outcome = "release"
-			end.Error, end.Delay, end.Scope = truncate(err.Error(), errorBytesMax), failure.delay, failure.release
+			end.Error, end.Delay, end.Scope = truncate(
+				err.Error(),
+				errorBytesMax,
+			), failure.delay, failure.release
 		case failure != nil:
 			end.Retryable, end.Delay = Ptr(!failure.permanent), failure.delay
 		case cause == ErrShutdown:
@@ -323,13 +351,25 @@ func (l *Lease) finish(result Value, err error, stack string) {
 			l.warn("job handler failed", "error", truncate(err.Error(), errorBytesMax))
 		}
 		if outcome == "fail" {
-			end.Error, end.Stack = truncate(err.Error(), errorBytesMax), truncate(stack, stackBytesMax)
+			end.Error, end.Stack = truncate(
+				err.Error(),
+				errorBytesMax,
+			), truncate(
+				stack,
+				stackBytesMax,
+			)
 		}
 	}
 	end.LogTail = l.flush()
 	// All fields are already known to be encodable.
 	body, _ := end.MarshalJSON()
-	r := &report{JobID: l.jobID, Outcome: outcome, Report: body, lease: l, done: make(chan error, 1)}
+	r := &report{
+		JobID:   l.jobID,
+		Outcome: outcome,
+		Report:  body,
+		lease:   l,
+		done:    make(chan error, 1),
+	}
 	l.worker.reports.add(struct{}{}, r)
 	if err := <-r.done; err != nil {
 		// Retry separately, so that one unavailable shard does not delay the other reports.
@@ -348,7 +388,11 @@ func (l *Lease) flush() string {
 	var timeout <-chan time.Time
 	for {
 		l.mu.Lock()
-		pending, tail := l.progress != nil || l.log.sent < l.log.written, truncate(string(l.log.tail), logTailBytes)
+		pending, tail := l.progress != nil ||
+			l.log.sent < l.log.written, truncate(
+			string(l.log.tail),
+			logTailBytes,
+		)
 		l.mu.Unlock()
 		if !pending || l.Remaining() == 0 {
 			return tail
@@ -385,8 +429,15 @@ func (l *Lease) warnIfStuck() {
 	}
 	stuck := l.worker.stuck.Add(1)
 	defer l.worker.stuck.Add(-1)
-	l.warn("job handler ignores its context, its slot is stuck until it returns",
-		"cause", context.Cause(l.handlerCtx), "stuck_slots", stuck, "slots", l.worker.config.Concurrency)
+	l.warn(
+		"job handler ignores its context, its slot is stuck until it returns",
+		"cause",
+		context.Cause(l.handlerCtx),
+		"stuck_slots",
+		stuck,
+		"slots",
+		l.worker.config.Concurrency,
+	)
 	<-l.handled
 }
 
@@ -436,14 +487,21 @@ func (l *Lease) heartbeat() error {
 	var response wireLeaseExtended
 	sent := time.Now()
 	defer l.flushed.notify()
-	if err := l.send("heartbeat", wireLeaseHeartbeat{Token: l.token, Progress: *cmp.Or(progress, &Value{})}, &response); err != nil {
+	if err := l.send(
+		"heartbeat",
+		wireLeaseHeartbeat{Token: l.token, Progress: *cmp.Or(progress, &Value{})},
+		&response,
+	); err != nil {
 		if l.ctx.Err() == nil && !errors.Is(err, ErrStaleLease) {
 			l.warn("job heartbeat failed", "error", err)
 		}
 		return err
 	}
 	l.mu.Lock()
-	if expires := sent.Add(time.Duration(response.ValidForMS) * time.Millisecond); !l.expires.IsZero() && expires.After(l.expires) {
+	if expires := sent.Add(
+		time.Duration(response.ValidForMS) * time.Millisecond,
+	); !l.expires.IsZero() &&
+		expires.After(l.expires) {
 		l.expires = expires
 	}
 	if l.progress == progress {
@@ -486,7 +544,13 @@ func (l *Lease) backOff(failures int) bool {
 func (l *Lease) requestTimeout() time.Duration { return max(l.duration/4, 500*time.Millisecond) }
 
 func (l *Lease) send(action string, body, result any) error {
-	r := request{method: http.MethodPost, path: "/v1/jobs/%s/" + action, args: []string{l.jobID}, body: body, resend: idempotent}
+	r := request{
+		method: http.MethodPost,
+		path:   "/v1/jobs/%s/" + action,
+		args:   []string{l.jobID},
+		body:   body,
+		resend: idempotent,
+	}
 	r.noBackoff = true
 	r.timeout = l.requestTimeout()
 	err := l.worker.client.do(l.ctx, r, result)

@@ -31,9 +31,15 @@ func (h logHandler) Handle(ctx context.Context, record slog.Record) error {
 }
 
 func (h logHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
-	return logHandler{h.Handler.WithAttrs(attrs), func(w io.Writer) slog.Handler { return h.text(w).WithAttrs(attrs) }}
+	return logHandler{
+		h.Handler.WithAttrs(attrs),
+		func(w io.Writer) slog.Handler { return h.text(w).WithAttrs(attrs) },
+	}
 }
 
 func (h logHandler) WithGroup(name string) slog.Handler {
-	return logHandler{h.Handler.WithGroup(name), func(w io.Writer) slog.Handler { return h.text(w).WithGroup(name) }}
+	return logHandler{
+		h.Handler.WithGroup(name),
+		func(w io.Writer) slog.Handler { return h.text(w).WithGroup(name) },
+	}
 }

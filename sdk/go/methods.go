@@ -27,19 +27,41 @@ func (c *Client) ListTasks(ctx context.Context, opts *ListTasksOptions) iter.Seq
 
 // ListTaskAttempts lists the attempts of a task.
 func (c *Client) ListTaskAttempts(ctx context.Context, id string) ([]TaskAttempt, error) {
-	return fetchList[TaskAttempt](ctx, c, request{method: "GET", path: "/v1/tasks/%s/attempts", args: []string{id}}, "attempts")
+	return fetchList[TaskAttempt](
+		ctx,
+		c,
+		request{method: "GET", path: "/v1/tasks/%s/attempts", args: []string{id}},
+		"attempts",
+	)
 }
 
 // GetTaskHistory gets the history of a task.
 //
 // Also works for a task that has ended, until its history expires.
-func (c *Client) GetTaskHistory(ctx context.Context, id string, opts *GetTaskHistoryOptions) iter.Seq2[*Occurrence, error] {
-	return paginate[Occurrence](ctx, c, request{method: "GET", path: "/v1/tasks/%s/history", args: []string{id}, query: opts}, "occurrences")
+func (c *Client) GetTaskHistory(
+	ctx context.Context,
+	id string,
+	opts *GetTaskHistoryOptions,
+) iter.Seq2[*Occurrence, error] {
+	return paginate[Occurrence](
+		ctx,
+		c,
+		request{method: "GET", path: "/v1/tasks/%s/history", args: []string{id}, query: opts},
+		"occurrences",
+	)
 }
 
 // GetTaskNextTimes lists the next due times of a task.
-func (c *Client) GetTaskNextTimes(ctx context.Context, id string, opts *GetTaskNextTimesOptions) (*NextTimes, error) {
-	return fetch[NextTimes](ctx, c, request{method: "GET", path: "/v1/tasks/%s/next-times", args: []string{id}, query: opts})
+func (c *Client) GetTaskNextTimes(
+	ctx context.Context,
+	id string,
+	opts *GetTaskNextTimesOptions,
+) (*NextTimes, error) {
+	return fetch[NextTimes](
+		ctx,
+		c,
+		request{method: "GET", path: "/v1/tasks/%s/next-times", args: []string{id}, query: opts},
+	)
 }
 
 // CancelTask cancels a task.
@@ -47,7 +69,16 @@ func (c *Client) GetTaskNextTimes(ctx context.Context, id string, opts *GetTaskN
 // No attempt starts afterwards, but in_flight reports one that may still be delivered. Succeeds
 // if the task is already cancelled, and fails with too_late if it has succeeded or failed.
 func (c *Client) CancelTask(ctx context.Context, id string) (*TaskCancelled, error) {
-	return fetch[TaskCancelled](ctx, c, request{method: "POST", path: "/v1/tasks/%s/cancel", args: []string{id}, resend: stateChange})
+	return fetch[TaskCancelled](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/tasks/%s/cancel",
+			args:   []string{id},
+			resend: stateChange,
+		},
+	)
 }
 
 // RetryTask retries a task.
@@ -55,19 +86,51 @@ func (c *Client) CancelTask(ctx context.Context, id string) (*TaskCancelled, err
 // The task keeps its ID, is due immediately and has its full number of attempts. Fails with
 // conflict unless the task has failed and its dead letter is still stored.
 func (c *Client) RetryTask(ctx context.Context, id string) (*TaskRetried, error) {
-	return fetch[TaskRetried](ctx, c, request{method: "POST", path: "/v1/tasks/%s/retry", args: []string{id}, resend: stateChange})
+	return fetch[TaskRetried](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/tasks/%s/retry",
+			args:   []string{id},
+			resend: stateChange,
+		},
+	)
 }
 
 // PauseTask pauses a task.
 //
 // Due times that pass while the task is paused are skipped.
-func (c *Client) PauseTask(ctx context.Context, id string, opts *PauseTaskOptions) (*PauseResult, error) {
-	return fetch[PauseResult](ctx, c, request{method: "POST", path: "/v1/tasks/%s/pause", args: []string{id}, resend: stateChange, query: opts})
+func (c *Client) PauseTask(
+	ctx context.Context,
+	id string,
+	opts *PauseTaskOptions,
+) (*PauseResult, error) {
+	return fetch[PauseResult](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/tasks/%s/pause",
+			args:   []string{id},
+			resend: stateChange,
+			query:  opts,
+		},
+	)
 }
 
 // ResumeTask resumes a task.
 func (c *Client) ResumeTask(ctx context.Context, id string) (*PauseResult, error) {
-	return fetch[PauseResult](ctx, c, request{method: "POST", path: "/v1/tasks/%s/resume", args: []string{id}, resend: stateChange})
+	return fetch[PauseResult](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/tasks/%s/resume",
+			args:   []string{id},
+			resend: stateChange,
+		},
+	)
 }
 
 // TriggerTask triggers a task now.
@@ -75,7 +138,16 @@ func (c *Client) ResumeTask(ctx context.Context, id string) (*PauseResult, error
 // A one-time task becomes due immediately. For a recurring task, a one-time copy of the task is
 // created and delivered immediately, and the regular due times do not change.
 func (c *Client) TriggerTask(ctx context.Context, id string) (*TriggerResult, error) {
-	return fetch[TriggerResult](ctx, c, request{method: "POST", path: "/v1/tasks/%s/trigger", args: []string{id}, resend: stateChange})
+	return fetch[TriggerResult](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/tasks/%s/trigger",
+			args:   []string{id},
+			resend: stateChange,
+		},
+	)
 }
 
 // BackfillTask backfills past occurrences of a task.
@@ -83,23 +155,49 @@ func (c *Client) TriggerTask(ctx context.Context, id string) (*TriggerResult, er
 // Delivers past occurrences of a recurring task again, at most 100 per request. Each delivery
 // identifies itself as the original occurrence, so a receiver can recognize the occurrences
 // that it has already processed.
-func (c *Client) BackfillTask(ctx context.Context, id string, params BackfillRange) (*BackfillResult, error) {
-	return fetch[BackfillResult](ctx, c, request{method: "POST", path: "/v1/tasks/%s/backfill", args: []string{id}, body: params, resend: stateChange})
+func (c *Client) BackfillTask(
+	ctx context.Context,
+	id string,
+	params BackfillRange,
+) (*BackfillResult, error) {
+	return fetch[BackfillResult](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/tasks/%s/backfill",
+			args:   []string{id},
+			body:   params,
+			resend: stateChange,
+		},
+	)
 }
 
 // CancelTasks cancels tasks that match a filter.
 func (c *Client) CancelTasks(ctx context.Context, params TaskBulkRequest) (*BulkChange, error) {
-	return c.bulk(ctx, request{method: "POST", path: "/v1/tasks/cancel", body: params}, params.NoWait)
+	return c.bulk(
+		ctx,
+		request{method: "POST", path: "/v1/tasks/cancel", body: params},
+		params.NoWait,
+	)
 }
 
 // RetryTasks retries tasks that match a filter.
 func (c *Client) RetryTasks(ctx context.Context, params TaskBulkRequest) (*BulkChange, error) {
-	return c.bulk(ctx, request{method: "POST", path: "/v1/tasks/retry", body: params}, params.NoWait)
+	return c.bulk(
+		ctx,
+		request{method: "POST", path: "/v1/tasks/retry", body: params},
+		params.NoWait,
+	)
 }
 
 // GetBulkChange gets the progress of a bulk change.
 func (c *Client) GetBulkChange(ctx context.Context, id string) (*BulkChange, error) {
-	return fetch[BulkChange](ctx, c, request{method: "GET", path: "/v1/bulk/%s", args: []string{id}})
+	return fetch[BulkChange](
+		ctx,
+		c,
+		request{method: "GET", path: "/v1/bulk/%s", args: []string{id}},
+	)
 }
 
 // StopBulkChange stops a bulk change.
@@ -107,7 +205,11 @@ func (c *Client) GetBulkChange(ctx context.Context, id string) (*BulkChange, err
 // Changes already made are not undone. Items are processed in batches of up to 1,000, and the
 // current batch is still completed.
 func (c *Client) StopBulkChange(ctx context.Context, id string) (*BulkChange, error) {
-	return fetch[BulkChange](ctx, c, request{method: "POST", path: "/v1/bulk/%s/stop", args: []string{id}, resend: idempotent})
+	return fetch[BulkChange](
+		ctx,
+		c,
+		request{method: "POST", path: "/v1/bulk/%s/stop", args: []string{id}, resend: idempotent},
+	)
 }
 
 // PutSchedule creates or replaces a schedule.
@@ -118,28 +220,63 @@ func (c *Client) StopBulkChange(ctx context.Context, id string) (*BulkChange, er
 // A different definition replaces the existing one. The due times are kept, unless the timing
 // rules or the time zone change. A paused schedule stays paused, and a delivery in progress
 // finishes with the old definition. The name can be reused after the schedule has ended.
-func (c *Client) PutSchedule(ctx context.Context, name string, params NewSchedule) (*ScheduleStored, error) {
-	return fetch[ScheduleStored](ctx, c, request{method: "PUT", path: "/v1/schedules/%s", args: []string{name}, body: params, resend: stateChange})
+func (c *Client) PutSchedule(
+	ctx context.Context,
+	name string,
+	params NewSchedule,
+) (*ScheduleStored, error) {
+	return fetch[ScheduleStored](
+		ctx,
+		c,
+		request{
+			method: "PUT",
+			path:   "/v1/schedules/%s",
+			args:   []string{name},
+			body:   params,
+			resend: stateChange,
+		},
+	)
 }
 
 // GetSchedule gets a schedule.
 func (c *Client) GetSchedule(ctx context.Context, name string) (*Schedule, error) {
-	return fetch[Schedule](ctx, c, request{method: "GET", path: "/v1/schedules/%s", args: []string{name}})
+	return fetch[Schedule](
+		ctx,
+		c,
+		request{method: "GET", path: "/v1/schedules/%s", args: []string{name}},
+	)
 }
 
 // ListSchedules lists schedules.
 //
 // Sorted by name, unless the filter implies another order. Schedules that have ended are listed
 // only if state or finished selects them.
-func (c *Client) ListSchedules(ctx context.Context, opts *ListSchedulesOptions) iter.Seq2[*Schedule, error] {
-	return paginate[Schedule](ctx, c, request{method: "GET", path: "/v1/schedules", query: opts}, "schedules")
+func (c *Client) ListSchedules(
+	ctx context.Context,
+	opts *ListSchedulesOptions,
+) iter.Seq2[*Schedule, error] {
+	return paginate[Schedule](
+		ctx,
+		c,
+		request{method: "GET", path: "/v1/schedules", query: opts},
+		"schedules",
+	)
 }
 
 // DeleteSchedule deletes a schedule.
 //
 // No attempt starts afterwards, but one that is in flight may still be delivered.
 func (c *Client) DeleteSchedule(ctx context.Context, name string) error {
-	return c.do(ctx, request{method: "DELETE", path: "/v1/schedules/%s", args: []string{name}, resend: stateChange}, nil)
+	return c.do(
+		ctx,
+		request{
+			method: "DELETE",
+			path:   "/v1/schedules/%s",
+			args:   []string{name},
+			resend: stateChange,
+		},
+		nil,
+	)
 }
 
 // PreviewSchedule previews a timetable.
@@ -148,32 +285,95 @@ func (c *Client) DeleteSchedule(ctx context.Context, name string) error {
 // of a schedule named preview. To address such a schedule, percent-encode a letter:
 // /v1/schedules/%70review.
 func (c *Client) PreviewSchedule(ctx context.Context, params PreviewRequest) (*NextTimes, error) {
-	return fetch[NextTimes](ctx, c, request{method: "POST", path: "/v1/schedules/preview", body: params, resend: idempotent})
+	return fetch[NextTimes](
+		ctx,
+		c,
+		request{method: "POST", path: "/v1/schedules/preview", body: params, resend: idempotent},
+	)
 }
 
 // GetScheduleNextTimes lists the next due times of a schedule.
-func (c *Client) GetScheduleNextTimes(ctx context.Context, name string, opts *GetScheduleNextTimesOptions) (*NextTimes, error) {
-	return fetch[NextTimes](ctx, c, request{method: "GET", path: "/v1/schedules/%s/next-times", args: []string{name}, query: opts})
+func (c *Client) GetScheduleNextTimes(
+	ctx context.Context,
+	name string,
+	opts *GetScheduleNextTimesOptions,
+) (*NextTimes, error) {
+	return fetch[NextTimes](
+		ctx,
+		c,
+		request{
+			method: "GET",
+			path:   "/v1/schedules/%s/next-times",
+			args:   []string{name},
+			query:  opts,
+		},
+	)
 }
 
 // GetScheduleHistory gets the history of a schedule.
-func (c *Client) GetScheduleHistory(ctx context.Context, name string, opts *GetScheduleHistoryOptions) iter.Seq2[*Occurrence, error] {
-	return paginate[Occurrence](ctx, c, request{method: "GET", path: "/v1/schedules/%s/history", args: []string{name}, query: opts}, "occurrences")
+func (c *Client) GetScheduleHistory(
+	ctx context.Context,
+	name string,
+	opts *GetScheduleHistoryOptions,
+) iter.Seq2[*Occurrence, error] {
+	return paginate[Occurrence](
+		ctx,
+		c,
+		request{method: "GET", path: "/v1/schedules/%s/history", args: []string{name}, query: opts},
+		"occurrences",
+	)
 }
 
 // BackfillSchedule backfills past occurrences of a schedule.
-func (c *Client) BackfillSchedule(ctx context.Context, name string, params BackfillRange) (*BackfillResult, error) {
-	return fetch[BackfillResult](ctx, c, request{method: "POST", path: "/v1/schedules/%s/backfill", args: []string{name}, body: params, resend: stateChange})
+func (c *Client) BackfillSchedule(
+	ctx context.Context,
+	name string,
+	params BackfillRange,
+) (*BackfillResult, error) {
+	return fetch[BackfillResult](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/schedules/%s/backfill",
+			args:   []string{name},
+			body:   params,
+			resend: stateChange,
+		},
+	)
 }
 
 // PauseSchedule pauses a schedule.
-func (c *Client) PauseSchedule(ctx context.Context, name string, opts *PauseScheduleOptions) (*PauseResult, error) {
-	return fetch[PauseResult](ctx, c, request{method: "POST", path: "/v1/schedules/%s/pause", args: []string{name}, resend: stateChange, query: opts})
+func (c *Client) PauseSchedule(
+	ctx context.Context,
+	name string,
+	opts *PauseScheduleOptions,
+) (*PauseResult, error) {
+	return fetch[PauseResult](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/schedules/%s/pause",
+			args:   []string{name},
+			resend: stateChange,
+			query:  opts,
+		},
+	)
 }
 
 // ResumeSchedule resumes a schedule.
 func (c *Client) ResumeSchedule(ctx context.Context, name string) (*PauseResult, error) {
-	return fetch[PauseResult](ctx, c, request{method: "POST", path: "/v1/schedules/%s/resume", args: []string{name}, resend: stateChange})
+	return fetch[PauseResult](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/schedules/%s/resume",
+			args:   []string{name},
+			resend: stateChange,
+		},
+	)
 }
 
 // TriggerSchedule triggers a schedule now.
@@ -181,44 +381,103 @@ func (c *Client) ResumeSchedule(ctx context.Context, name string) (*PauseResult,
 // Creates a one-time copy of the schedule's task, which is delivered immediately. The regular
 // due times do not change.
 func (c *Client) TriggerSchedule(ctx context.Context, name string) (*TriggerResult, error) {
-	return fetch[TriggerResult](ctx, c, request{method: "POST", path: "/v1/schedules/%s/trigger", args: []string{name}, resend: stateChange})
+	return fetch[TriggerResult](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/schedules/%s/trigger",
+			args:   []string{name},
+			resend: stateChange,
+		},
+	)
 }
 
 // PutDestination creates or replaces a destination.
 //
 // The change also applies to the tasks that already refer to the destination. A paused
 // destination stays paused.
-func (c *Client) PutDestination(ctx context.Context, name string, params NewDestination) (*Destination, error) {
-	return fetch[Destination](ctx, c, request{method: "PUT", path: "/v1/destinations/%s", args: []string{name}, body: params, resend: stateChange})
+func (c *Client) PutDestination(
+	ctx context.Context,
+	name string,
+	params NewDestination,
+) (*Destination, error) {
+	return fetch[Destination](
+		ctx,
+		c,
+		request{
+			method: "PUT",
+			path:   "/v1/destinations/%s",
+			args:   []string{name},
+			body:   params,
+			resend: stateChange,
+		},
+	)
 }
 
 // GetDestination gets a destination.
 func (c *Client) GetDestination(ctx context.Context, name string) (*Destination, error) {
-	return fetch[Destination](ctx, c, request{method: "GET", path: "/v1/destinations/%s", args: []string{name}})
+	return fetch[Destination](
+		ctx,
+		c,
+		request{method: "GET", path: "/v1/destinations/%s", args: []string{name}},
+	)
 }
 
 // ListDestinations lists destinations.
 func (c *Client) ListDestinations(ctx context.Context) ([]Destination, error) {
-	return fetchList[Destination](ctx, c, request{method: "GET", path: "/v1/destinations"}, "destinations")
+	return fetchList[Destination](
+		ctx,
+		c,
+		request{method: "GET", path: "/v1/destinations"},
+		"destinations",
+	)
 }
 
 // DeleteDestination deletes a destination.
 //
 // The attempts of tasks that still refer to it fail and are retried.
 func (c *Client) DeleteDestination(ctx context.Context, name string) error {
-	return c.do(ctx, request{method: "DELETE", path: "/v1/destinations/%s", args: []string{name}, resend: stateChange}, nil)
+	return c.do(
+		ctx,
+		request{
+			method: "DELETE",
+			path:   "/v1/destinations/%s",
+			args:   []string{name},
+			resend: stateChange,
+		},
+		nil,
+	)
 }
 
 // PauseDestination pauses a destination.
 //
 // Tasks that become due wait until it is resumed, without using an attempt.
 func (c *Client) PauseDestination(ctx context.Context, name string) (*Destination, error) {
-	return fetch[Destination](ctx, c, request{method: "POST", path: "/v1/destinations/%s/pause", args: []string{name}, resend: stateChange})
+	return fetch[Destination](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/destinations/%s/pause",
+			args:   []string{name},
+			resend: stateChange,
+		},
+	)
 }
 
 // ResumeDestination resumes a destination.
 func (c *Client) ResumeDestination(ctx context.Context, name string) (*Destination, error) {
-	return fetch[Destination](ctx, c, request{method: "POST", path: "/v1/destinations/%s/resume", args: []string{name}, resend: stateChange})
+	return fetch[Destination](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/destinations/%s/resume",
+			args:   []string{name},
+			resend: stateChange,
+		},
+	)
 }
 
 // ListEvents returns one page of recent events, oldest first. [Client.Events] streams them.
@@ -229,18 +488,86 @@ func (c *Client) ListEvents(ctx context.Context, opts *ListEventsOptions) (*Even
 // ListDeadLetters lists dead letters.
 //
 // Returns the oldest first.
-func (c *Client) ListDeadLetters(ctx context.Context, opts *ListDeadLettersOptions) iter.Seq2[*DeadLetter, error] {
-	return paginate[DeadLetter](ctx, c, request{method: "GET", path: "/v1/dead-letters", query: opts}, "dead_letters")
+func (c *Client) ListDeadLetters(
+	ctx context.Context,
+	opts *ListDeadLettersOptions,
+) iter.Seq2[*DeadLetter, error] {
+	return paginate[DeadLetter](
+		ctx,
+		c,
+		request{method: "GET", path: "/v1/dead-letters", query: opts},
+		"dead_letters",
+	)
 }
 
 // GetDeadLetter gets a dead letter.
 func (c *Client) GetDeadLetter(ctx context.Context, id string) (*DeadLetter, error) {
-	return fetch[DeadLetter](ctx, c, request{method: "GET", path: "/v1/dead-letters/%s", args: []string{id}})
+	return fetch[DeadLetter](
+		ctx,
+		c,
+		request{method: "GET", path: "/v1/dead-letters/%s", args: []string{id}},
+	)
 }
 
 // DeleteDeadLetter deletes a dead letter.
 func (c *Client) DeleteDeadLetter(ctx context.Context, id string) error {
-	return c.do(ctx, request{method: "DELETE", path: "/v1/dead-letters/%s", args: []string{id}, resend: stateChange}, nil)
+	return c.do(
+		ctx,
+		request{
+			method: "DELETE",
+			path:   "/v1/dead-letters/%s",
+			args:   []string{id},
+			resend: stateChange,
+		},
+		nil,
+	)
+}
+
+// ReplayDeadLetter replaies a dead letter.
+//
+// Its task or job becomes due immediately, with its attempt count reset. A job's dead letter is
+// kept if another job holds its key (conflict), or if a quota is reached (limit_reached).
+func (c *Client) ReplayDeadLetter(
+	ctx context.Context,
+	id string,
+	params DeadLetterReplay,
+) (*ReplayedDeadLetter, error) {
+	return fetch[ReplayedDeadLetter](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/dead-letters/%s/replay",
+			args:   []string{id},
+			body:   params,
+		},
+	)
+}
+
+// ReplayDeadLetters replaies dead letters that match a filter.
+//
+// Replays each like POST /v1/dead-letters/{id}/replay, oldest first.
+func (c *Client) ReplayDeadLetters(
+	ctx context.Context,
+	params DeadLetterBulkRequest,
+) (*BulkChange, error) {
+	return c.bulk(
+		ctx,
+		request{method: "POST", path: "/v1/dead-letters/replay", body: params},
+		params.NoWait,
+	)
+}
+
+// PurgeDeadLetters purges dead letters that match a filter.
+func (c *Client) PurgeDeadLetters(
+	ctx context.Context,
+	params DeadLetterBulkRequest,
+) (*BulkChange, error) {
+	return c.bulk(
+		ctx,
+		request{method: "POST", path: "/v1/dead-letters/purge", body: params},
+		params.NoWait,
+	)
 }
 
 // GetJob gets a job.
@@ -262,16 +589,34 @@ func (c *Client) ListJobs(ctx context.Context, opts *ListJobsOptions) iter.Seq2[
 //
 // The last 100 attempts are retained. If the response would be too large, older attempts omit
 // result and log_tail.
-func (c *Client) ListJobAttempts(ctx context.Context, id string, opts *ListJobAttemptsOptions) ([]JobAttempt, error) {
-	return fetchList[JobAttempt](ctx, c, request{method: "GET", path: "/v1/jobs/%s/attempts", args: []string{id}, query: opts}, "attempts")
+func (c *Client) ListJobAttempts(
+	ctx context.Context,
+	id string,
+	opts *ListJobAttemptsOptions,
+) ([]JobAttempt, error) {
+	return fetchList[JobAttempt](
+		ctx,
+		c,
+		request{method: "GET", path: "/v1/jobs/%s/attempts", args: []string{id}, query: opts},
+		"attempts",
+	)
 }
 
 // ListJobSteps lists the steps of a job.
 //
 // Returns them in the order in which they were stored. The worker that holds the job's lease
 // may also list them.
-func (c *Client) ListJobSteps(ctx context.Context, id string, opts *ListJobStepsOptions) iter.Seq2[*JobStep, error] {
-	return paginate[JobStep](ctx, c, request{method: "GET", path: "/v1/jobs/%s/steps", args: []string{id}, query: opts}, "steps")
+func (c *Client) ListJobSteps(
+	ctx context.Context,
+	id string,
+	opts *ListJobStepsOptions,
+) iter.Seq2[*JobStep, error] {
+	return paginate[JobStep](
+		ctx,
+		c,
+		request{method: "GET", path: "/v1/jobs/%s/steps", args: []string{id}, query: opts},
+		"steps",
+	)
 }
 
 // SignalJob sends a signal to a job.
@@ -282,7 +627,17 @@ func (c *Client) SignalJob(ctx context.Context, id string, signal string, params
 	if params.IdempotencyKey == "" {
 		params.IdempotencyKey = randomKey()
 	}
-	return c.do(ctx, request{method: "POST", path: "/v1/jobs/%s/signals/%s", args: []string{id, signal}, body: params, resend: stateChange}, nil)
+	return c.do(
+		ctx,
+		request{
+			method: "POST",
+			path:   "/v1/jobs/%s/signals/%s",
+			args:   []string{id, signal},
+			body:   params,
+			resend: stateChange,
+		},
+		nil,
+	)
 }
 
 // UpdateJob changes a job.
@@ -290,7 +645,17 @@ func (c *Client) SignalJob(ctx context.Context, id string, signal string, params
 // Changes the due time, payload or priority. Fails with too_late if the job is running or has
 // finished.
 func (c *Client) UpdateJob(ctx context.Context, id string, params JobChange) (*Rescheduled, error) {
-	return fetch[Rescheduled](ctx, c, request{method: "PATCH", path: "/v1/jobs/%s", args: []string{id}, body: params, resend: stateChange})
+	return fetch[Rescheduled](
+		ctx,
+		c,
+		request{
+			method: "PATCH",
+			path:   "/v1/jobs/%s",
+			args:   []string{id},
+			body:   params,
+			resend: stateChange,
+		},
+	)
 }
 
 // CancelJob cancels a job.
@@ -299,7 +664,16 @@ func (c *Client) UpdateJob(ctx context.Context, id string, params JobChange) (*R
 // next heartbeat, and no further attempt starts. Succeeds if the job is already cancelled, and
 // fails with too_late if it has succeeded or failed.
 func (c *Client) CancelJob(ctx context.Context, id string) (*JobCancelled, error) {
-	return fetch[JobCancelled](ctx, c, request{method: "POST", path: "/v1/jobs/%s/cancel", args: []string{id}, resend: stateChange})
+	return fetch[JobCancelled](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/jobs/%s/cancel",
+			args:   []string{id},
+			resend: stateChange,
+		},
+	)
 }
 
 // RetryJob retries a job.
@@ -307,12 +681,20 @@ func (c *Client) CancelJob(ctx context.Context, id string) (*JobCancelled, error
 // A failed or cancelled job gets its full number of attempts again, and stops being a dead
 // letter. A retrying job skips its backoff. Fails with conflict in any other state.
 func (c *Client) RetryJob(ctx context.Context, id string) (*JobRetried, error) {
-	return fetch[JobRetried](ctx, c, request{method: "POST", path: "/v1/jobs/%s/retry", args: []string{id}, resend: stateChange})
+	return fetch[JobRetried](
+		ctx,
+		c,
+		request{method: "POST", path: "/v1/jobs/%s/retry", args: []string{id}, resend: stateChange},
+	)
 }
 
 // CancelJobs cancels jobs that match a filter.
 func (c *Client) CancelJobs(ctx context.Context, params JobBulkRequest) (*BulkChange, error) {
-	return c.bulk(ctx, request{method: "POST", path: "/v1/jobs/cancel", body: params}, params.NoWait)
+	return c.bulk(
+		ctx,
+		request{method: "POST", path: "/v1/jobs/cancel", body: params},
+		params.NoWait,
+	)
 }
 
 // RetryJobs retries jobs that match a filter.
@@ -322,7 +704,17 @@ func (c *Client) RetryJobs(ctx context.Context, params JobBulkRequest) (*BulkCha
 
 // PutQueue creates or updates a queue.
 func (c *Client) PutQueue(ctx context.Context, name string, params QueueSettings) (*Queue, error) {
-	return fetch[Queue](ctx, c, request{method: "PUT", path: "/v1/queues/%s", args: []string{name}, body: params, resend: stateChange})
+	return fetch[Queue](
+		ctx,
+		c,
+		request{
+			method: "PUT",
+			path:   "/v1/queues/%s",
+			args:   []string{name},
+			body:   params,
+			resend: stateChange,
+		},
+	)
 }
 
 // GetQueue gets a queue.
@@ -340,7 +732,11 @@ func (c *Client) ListQueues(ctx context.Context) ([]Queue, error) {
 // Fails with conflict if the queue has jobs in any state, including finished jobs that are
 // still retained. Purge it with everything first.
 func (c *Client) DeleteQueue(ctx context.Context, name string) error {
-	return c.do(ctx, request{method: "DELETE", path: "/v1/queues/%s", args: []string{name}, resend: stateChange}, nil)
+	return c.do(
+		ctx,
+		request{method: "DELETE", path: "/v1/queues/%s", args: []string{name}, resend: stateChange},
+		nil,
+	)
 }
 
 // PauseQueue pauses a queue.
@@ -348,60 +744,155 @@ func (c *Client) DeleteQueue(ctx context.Context, name string) error {
 // A paused queue leases no jobs to workers. It still accepts new jobs, and running jobs
 // continue.
 func (c *Client) PauseQueue(ctx context.Context, name string) (*Queue, error) {
-	return fetch[Queue](ctx, c, request{method: "POST", path: "/v1/queues/%s/pause", args: []string{name}, resend: stateChange})
+	return fetch[Queue](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/queues/%s/pause",
+			args:   []string{name},
+			resend: stateChange,
+		},
+	)
 }
 
 // ResumeQueue resumes a queue.
 func (c *Client) ResumeQueue(ctx context.Context, name string) (*Queue, error) {
-	return fetch[Queue](ctx, c, request{method: "POST", path: "/v1/queues/%s/resume", args: []string{name}, resend: stateChange})
+	return fetch[Queue](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/queues/%s/resume",
+			args:   []string{name},
+			resend: stateChange,
+		},
+	)
 }
 
 // ListQueueKeys lists the concurrency keys with the longest backlogs.
-func (c *Client) ListQueueKeys(ctx context.Context, name string, opts *ListQueueKeysOptions) ([]QueueKey, error) {
-	return fetchList[QueueKey](ctx, c, request{method: "GET", path: "/v1/queues/%s/keys", args: []string{name}, query: opts}, "keys")
+func (c *Client) ListQueueKeys(
+	ctx context.Context,
+	name string,
+	opts *ListQueueKeysOptions,
+) ([]QueueKey, error) {
+	return fetchList[QueueKey](
+		ctx,
+		c,
+		request{method: "GET", path: "/v1/queues/%s/keys", args: []string{name}, query: opts},
+		"keys",
+	)
 }
 
 // PutQueueKey overrides the limits of a concurrency key.
 //
 // Replaces any earlier overrides of the key. Running jobs continue.
-func (c *Client) PutQueueKey(ctx context.Context, name string, key string, params KeyOverrides) (*QueueKey, error) {
-	return fetch[QueueKey](ctx, c, request{method: "PUT", path: "/v1/queues/%s/keys/%s", args: []string{name, key}, body: params, resend: stateChange})
+func (c *Client) PutQueueKey(
+	ctx context.Context,
+	name string,
+	key string,
+	params KeyOverrides,
+) (*QueueKey, error) {
+	return fetch[QueueKey](
+		ctx,
+		c,
+		request{
+			method: "PUT",
+			path:   "/v1/queues/%s/keys/%s",
+			args:   []string{name, key},
+			body:   params,
+			resend: stateChange,
+		},
+	)
 }
 
 // DeleteQueueKey removes the overrides of a concurrency key.
 //
 // Also ends a block that a worker has put on the key.
 func (c *Client) DeleteQueueKey(ctx context.Context, name string, key string) error {
-	return c.do(ctx, request{method: "DELETE", path: "/v1/queues/%s/keys/%s", args: []string{name, key}, resend: stateChange}, nil)
+	return c.do(
+		ctx,
+		request{
+			method: "DELETE",
+			path:   "/v1/queues/%s/keys/%s",
+			args:   []string{name, key},
+			resend: stateChange,
+		},
+		nil,
+	)
 }
 
 // DrainWorker drains a worker.
 func (c *Client) DrainWorker(ctx context.Context, id string, opts *DrainWorkerOptions) error {
-	return c.do(ctx, request{method: "POST", path: "/v1/workers/%s/drain", args: []string{id}, resend: stateChange, query: opts}, nil)
+	return c.do(
+		ctx,
+		request{
+			method: "POST",
+			path:   "/v1/workers/%s/drain",
+			args:   []string{id},
+			resend: stateChange,
+			query:  opts,
+		},
+		nil,
+	)
 }
 
 // ResumeWorker stops draining a worker.
 func (c *Client) ResumeWorker(ctx context.Context, id string) error {
-	return c.do(ctx, request{method: "POST", path: "/v1/workers/%s/resume", args: []string{id}, resend: stateChange}, nil)
+	return c.do(
+		ctx,
+		request{
+			method: "POST",
+			path:   "/v1/workers/%s/resume",
+			args:   []string{id},
+			resend: stateChange,
+		},
+		nil,
+	)
 }
 
 // GetWorkflow gets a workflow.
-func (c *Client) GetWorkflow(ctx context.Context, name string, opts *GetWorkflowOptions) (*Workflow, error) {
-	return fetch[Workflow](ctx, c, request{method: "GET", path: "/v1/workflows/%s", args: []string{name}, query: opts})
+func (c *Client) GetWorkflow(
+	ctx context.Context,
+	name string,
+	opts *GetWorkflowOptions,
+) (*Workflow, error) {
+	return fetch[Workflow](
+		ctx,
+		c,
+		request{method: "GET", path: "/v1/workflows/%s", args: []string{name}, query: opts},
+	)
 }
 
 // ListWorkflows lists workflows.
 //
 // Returns the latest version of each workflow, sorted by name.
-func (c *Client) ListWorkflows(ctx context.Context, opts *ListWorkflowsOptions) iter.Seq2[*Workflow, error] {
-	return paginate[Workflow](ctx, c, request{method: "GET", path: "/v1/workflows", query: opts}, "workflows")
+func (c *Client) ListWorkflows(
+	ctx context.Context,
+	opts *ListWorkflowsOptions,
+) iter.Seq2[*Workflow, error] {
+	return paginate[Workflow](
+		ctx,
+		c,
+		request{method: "GET", path: "/v1/workflows", query: opts},
+		"workflows",
+	)
 }
 
 // DeleteWorkflow deletes a workflow.
 //
 // Deletes all its versions. Runs that have already started continue.
 func (c *Client) DeleteWorkflow(ctx context.Context, name string) error {
-	return c.do(ctx, request{method: "DELETE", path: "/v1/workflows/%s", args: []string{name}, resend: stateChange}, nil)
+	return c.do(
+		ctx,
+		request{
+			method: "DELETE",
+			path:   "/v1/workflows/%s",
+			args:   []string{name},
+			resend: stateChange,
+		},
+		nil,
+	)
 }
 
 // CreateRun creates a run.
@@ -411,18 +902,37 @@ func (c *Client) CreateRun(ctx context.Context, params NewRun) (*RunCreated, err
 	if params.IdempotencyKey == "" {
 		params.IdempotencyKey = randomKey()
 	}
-	return fetch[RunCreated](ctx, c, request{method: "POST", path: "/v1/runs", body: params, resend: idempotent})
+	return fetch[RunCreated](
+		ctx,
+		c,
+		request{method: "POST", path: "/v1/runs", body: params, resend: idempotent},
+	)
 }
 
 // PublishWorkflowEvent publishes an event.
 //
 // Starts a run of each workflow whose latest version lists the event in events and was stored
-// by the calling client or by an administrator. The event itself is not stored.
-func (c *Client) PublishWorkflowEvent(ctx context.Context, event string, params WorkflowEvent) ([]WorkflowEventRun, error) {
+// by the calling client, an operator or an administrator. The event itself is not stored.
+func (c *Client) PublishWorkflowEvent(
+	ctx context.Context,
+	event string,
+	params WorkflowEvent,
+) ([]WorkflowEventRun, error) {
 	if params.IdempotencyKey == "" {
 		params.IdempotencyKey = randomKey()
 	}
-	return fetchList[WorkflowEventRun](ctx, c, request{method: "POST", path: "/v1/workflow-events/%s", args: []string{event}, body: params, resend: idempotent}, "runs")
+	return fetchList[WorkflowEventRun](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/workflow-events/%s",
+			args:   []string{event},
+			body:   params,
+			resend: idempotent,
+		},
+		"runs",
+	)
 }
 
 // GetRun gets a run.
@@ -440,22 +950,54 @@ func (c *Client) ListRuns(ctx context.Context, opts *ListRunsOptions) iter.Seq2[
 // ListRunSteps lists the steps of a run.
 //
 // Returns the steps in definition order, and their child steps.
-func (c *Client) ListRunSteps(ctx context.Context, id string, opts *ListRunStepsOptions) iter.Seq2[*RunStep, error] {
-	return paginate[RunStep](ctx, c, request{method: "GET", path: "/v1/runs/%s/steps", args: []string{id}, query: opts}, "steps")
+func (c *Client) ListRunSteps(
+	ctx context.Context,
+	id string,
+	opts *ListRunStepsOptions,
+) iter.Seq2[*RunStep, error] {
+	return paginate[RunStep](
+		ctx,
+		c,
+		request{method: "GET", path: "/v1/runs/%s/steps", args: []string{id}, query: opts},
+		"steps",
+	)
 }
 
 // GetRunHistory gets the history of a run.
 //
 // Returns the oldest entries first.
-func (c *Client) GetRunHistory(ctx context.Context, id string, opts *GetRunHistoryOptions) iter.Seq2[*RunHistoryEntry, error] {
-	return paginate[RunHistoryEntry](ctx, c, request{method: "GET", path: "/v1/runs/%s/history", args: []string{id}, query: opts}, "entries")
+func (c *Client) GetRunHistory(
+	ctx context.Context,
+	id string,
+	opts *GetRunHistoryOptions,
+) iter.Seq2[*RunHistoryEntry, error] {
+	return paginate[RunHistoryEntry](
+		ctx,
+		c,
+		request{method: "GET", path: "/v1/runs/%s/history", args: []string{id}, query: opts},
+		"entries",
+	)
 }
 
 // UpdateRun reschedules a run.
 //
 // Fails with too_late if the run has started or finished.
-func (c *Client) UpdateRun(ctx context.Context, id string, params Reschedule) (*Rescheduled, error) {
-	return fetch[Rescheduled](ctx, c, request{method: "PATCH", path: "/v1/runs/%s", args: []string{id}, body: params, resend: stateChange})
+func (c *Client) UpdateRun(
+	ctx context.Context,
+	id string,
+	params Reschedule,
+) (*Rescheduled, error) {
+	return fetch[Rescheduled](
+		ctx,
+		c,
+		request{
+			method: "PATCH",
+			path:   "/v1/runs/%s",
+			args:   []string{id},
+			body:   params,
+			resend: stateChange,
+		},
+	)
 }
 
 // CancelRun cancels a run or a step.
@@ -463,8 +1005,22 @@ func (c *Client) UpdateRun(ctx context.Context, id string, params Reschedule) (*
 // No cancelled step starts after the response is sent, unless the response has in_progress set.
 // The finally steps still run. Fails with too_late if the run or step has already ended with
 // another outcome.
-func (c *Client) CancelRun(ctx context.Context, id string, params RunCancellation) (*RunCancelled, error) {
-	return fetch[RunCancelled](ctx, c, request{method: "POST", path: "/v1/runs/%s/cancel", args: []string{id}, body: params, resend: stateChange})
+func (c *Client) CancelRun(
+	ctx context.Context,
+	id string,
+	params RunCancellation,
+) (*RunCancelled, error) {
+	return fetch[RunCancelled](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/runs/%s/cancel",
+			args:   []string{id},
+			body:   params,
+			resend: stateChange,
+		},
+	)
 }
 
 // RetryRun retries a run.
@@ -473,12 +1029,26 @@ func (c *Client) CancelRun(ctx context.Context, id string, params RunCancellatio
 // Fails with conflict unless the run has failed or been cancelled. With step, the run may also
 // have succeeded.
 func (c *Client) RetryRun(ctx context.Context, id string, params RunRetry) (*RunRetried, error) {
-	return fetch[RunRetried](ctx, c, request{method: "POST", path: "/v1/runs/%s/retry", args: []string{id}, body: params, resend: stateChange})
+	return fetch[RunRetried](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/runs/%s/retry",
+			args:   []string{id},
+			body:   params,
+			resend: stateChange,
+		},
+	)
 }
 
 // CancelRuns cancels runs that match a filter.
 func (c *Client) CancelRuns(ctx context.Context, params RunBulkRequest) (*BulkChange, error) {
-	return c.bulk(ctx, request{method: "POST", path: "/v1/runs/cancel", body: params}, params.NoWait)
+	return c.bulk(
+		ctx,
+		request{method: "POST", path: "/v1/runs/cancel", body: params},
+		params.NoWait,
+	)
 }
 
 // RetryRuns retries runs that match a filter.
@@ -490,12 +1060,25 @@ func (c *Client) RetryRuns(ctx context.Context, params RunBulkRequest) (*BulkCha
 //
 // No new steps start. Steps that have already started continue.
 func (c *Client) PauseRun(ctx context.Context, id string) (*Run, error) {
-	return fetch[Run](ctx, c, request{method: "POST", path: "/v1/runs/%s/pause", args: []string{id}, resend: stateChange})
+	return fetch[Run](
+		ctx,
+		c,
+		request{method: "POST", path: "/v1/runs/%s/pause", args: []string{id}, resend: stateChange},
+	)
 }
 
 // ResumeRun resumes a run.
 func (c *Client) ResumeRun(ctx context.Context, id string) (*Run, error) {
-	return fetch[Run](ctx, c, request{method: "POST", path: "/v1/runs/%s/resume", args: []string{id}, resend: stateChange})
+	return fetch[Run](
+		ctx,
+		c,
+		request{
+			method: "POST",
+			path:   "/v1/runs/%s/resume",
+			args:   []string{id},
+			resend: stateChange,
+		},
+	)
 }
 
 // SignalRun sends a signal to a run.
@@ -503,23 +1086,63 @@ func (c *Client) ResumeRun(ctx context.Context, id string) (*Run, error) {
 // If no step is waiting for the signal yet, it is stored until one is. If the same signal is
 // sent several times, only the first takes effect.
 func (c *Client) SignalRun(ctx context.Context, id string, signal string, params RunSignal) error {
-	return c.do(ctx, request{method: "POST", path: "/v1/runs/%s/signals/%s", args: []string{id, signal}, body: params, resend: stateChange}, nil)
+	return c.do(
+		ctx,
+		request{
+			method: "POST",
+			path:   "/v1/runs/%s/signals/%s",
+			args:   []string{id, signal},
+			body:   params,
+			resend: stateChange,
+		},
+		nil,
+	)
 }
 
 // ApproveStep approves a step.
 //
 // Fails with conflict if the step is not waiting for approval yet, and with too_late if it has
 // ended.
-func (c *Client) ApproveStep(ctx context.Context, id string, step string, params StepDecision) error {
-	return c.do(ctx, request{method: "POST", path: "/v1/runs/%s/steps/%s/approve", args: []string{id, step}, body: params, resend: stateChange}, nil)
+func (c *Client) ApproveStep(
+	ctx context.Context,
+	id string,
+	step string,
+	params StepDecision,
+) error {
+	return c.do(
+		ctx,
+		request{
+			method: "POST",
+			path:   "/v1/runs/%s/steps/%s/approve",
+			args:   []string{id, step},
+			body:   params,
+			resend: stateChange,
+		},
+		nil,
+	)
 }
 
 // RejectStep rejects a step.
 //
 // Fails with conflict if the step is not waiting for approval yet, and with too_late if it has
 // ended.
-func (c *Client) RejectStep(ctx context.Context, id string, step string, params StepDecision) error {
-	return c.do(ctx, request{method: "POST", path: "/v1/runs/%s/steps/%s/reject", args: []string{id, step}, body: params, resend: stateChange}, nil)
+func (c *Client) RejectStep(
+	ctx context.Context,
+	id string,
+	step string,
+	params StepDecision,
+) error {
+	return c.do(
+		ctx,
+		request{
+			method: "POST",
+			path:   "/v1/runs/%s/steps/%s/reject",
+			args:   []string{id, step},
+			body:   params,
+			resend: stateChange,
+		},
+		nil,
+	)
 }
 
 // CompleteStep completes a step by its token.
@@ -528,7 +1151,11 @@ func (c *Client) RejectStep(ctx context.Context, id string, step string, params 
 // for its result yet, the result is stored until it is. Fails with too_late if the step has
 // ended.
 func (c *Client) CompleteStep(ctx context.Context, params StepCompletion) error {
-	return c.do(ctx, request{method: "POST", path: "/v1/runs/complete", body: params, resend: stateChange}, nil)
+	return c.do(
+		ctx,
+		request{method: "POST", path: "/v1/runs/complete", body: params, resend: stateChange},
+		nil,
+	)
 }
 
 // applyTo copies the fields that are set. The job's Labels must not be nil.

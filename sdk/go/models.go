@@ -143,15 +143,16 @@ type BrokerTls struct {
 	Key string `json:"key,omitzero"`
 }
 
-// BulkChange is an action applied to every task, job or workflow run that matches a filter. The
-// cluster executes it in the background, so it continues even if the client or a node fails.
+// BulkChange is an action applied to every task, job, workflow run or dead letter that matches
+// a filter. The cluster executes it in the background, so it continues even if the client or a
+// node fails.
 type BulkChange struct {
 	ID string `json:"id"`
 	// The client that started the change.
 	Client string `json:"client"`
-	// One of tasks, jobs, runs.
+	// One of tasks, jobs, runs, dead_letters.
 	Resource string `json:"resource"`
-	// One of cancel, pause, resume, trigger, retry.
+	// One of cancel, pause, resume, trigger, retry, replay, purge.
 	Action string `json:"action"`
 	DryRun bool   `json:"dry_run"`
 	// A change starts as running, and ends in any other state. One of running, done, stopped,
@@ -162,7 +163,7 @@ type BulkChange struct {
 	Found int64 `json:"found"`
 	// Number of items changed.
 	Done int64 `json:"done"`
-	// Number of items that ended after they were found but before they could be changed.
+	// Number of items that were found, but ended or were removed before they could be changed.
 	NotFound int64 `json:"not_found"`
 	// Number of items not changed because an attempt may have been in flight.
 	TooLate int64 `json:"too_late"`
@@ -348,6 +349,17 @@ func (v *DeadLetter) UnmarshalJSON(data []byte) error {
 	return err
 }
 
+// Request to apply an action to all dead letters that match a filter.
+type DeadLetterBulkRequest struct {
+	Filter DeadLetterFilter `json:"filter,omitzero"`
+	// Allow an empty filter, which selects all items that the caller may change.
+	All bool `json:"all,omitzero"`
+	// Count the matching items without changing them. The count is reported in found.
+	DryRun bool `json:"dry_run,omitzero"`
+	// Return at once instead of waiting for the change to end. See [Client.GetBulkChange].
+	NoWait bool `json:"-"`
+}
+
 // Selects dead letters in the request's namespace.
 type DeadLetterFilter struct {
 	// Matches dead letters of this client, given by name or by a number such as #17. Selecting
@@ -378,9 +390,9 @@ type DeadLetterFilter struct {
 	// Matches dead letters that have all of these labels. Each is key=value for an exact match, or
 	// key=prefix* for a prefix match.
 	Label []string `json:"label,omitzero"`
-	// Maximum number of dead letters per page or request.
+	// Maximum number of dead letters per page. A bulk change selects only this many of the oldest.
 	Limit int `json:"limit,omitzero"`
-	// next from the previous response; use the same filter.
+	// next from the previous page of a list; use the same filter.
 	Cursor string `json:"cursor,omitzero"`
 }
 
@@ -409,16 +421,9 @@ func (v *DeadLetterFilter) UnmarshalJSON(data []byte) error {
 	return err
 }
 
-// Selects dead letters to replay, by ids, filter or all.
+// Options for replaying a dead letter.
 type DeadLetterReplay struct {
-	IDs    []string          `json:"ids,omitzero"`
-	Filter *DeadLetterFilter `json:"filter,omitzero"`
-	// Allow a request without ids and with an empty filter, which selects every dead letter.
-	All bool `json:"all,omitzero"`
-	// List the dead letters that would be replayed without changing anything.
-	DryRun *bool `json:"dry_run,omitzero"`
-	// Payload to deliver instead of the stored one. Requires exactly one ID. A []byte is sent as
-	// binary data.
+	// Payload to deliver instead of the stored one. A []byte is sent as binary data.
 	Payload any `json:"payload,omitzero"`
 }
 
@@ -447,19 +452,6 @@ func (v *DeadLetterReplay) UnmarshalJSON(data []byte) error {
 		v.Payload = value
 	}
 	return err
-}
-
-// Selects dead letters by ids, filter or all.
-type DeadLetterSelection struct {
-	IDs    []string          `json:"ids,omitzero"`
-	Filter *DeadLetterFilter `json:"filter,omitzero"`
-	// Allow a request without ids and with an empty filter, which selects every dead letter.
-	All bool `json:"all,omitzero"`
-}
-
-type wireDeadLettersPurged struct {
-	Purged int64  `json:"purged"`
-	Next   string `json:"next,omitzero"`
 }
 
 // Destination is a named endpoint of a namespace, without its credentials. Callbacks refer to
@@ -1508,7 +1500,7 @@ type ListDeadLettersOptions struct {
 	// Matches dead letters that have all of these labels. Each is key=value for an exact match, or
 	// key=prefix* for a prefix match.
 	Label []string `json:"label,omitzero"`
-	// Maximum number of dead letters per page or request.
+	// Maximum number of dead letters per page. A bulk change selects only this many of the oldest.
 	Limit int `json:"limit,omitzero"`
 }
 
@@ -2883,22 +2875,14 @@ const (
 	ReleaseScopeKey ReleaseScope = "key"
 )
 
-type wireReplayResult struct {
-	Replayed []ReplayedDeadLetter `json:"replayed"`
-	Next     string               `json:"next,omitzero"`
-}
-
-// ReplayedDeadLetter is the result of replaying one dead letter.
+// ReplayedDeadLetter is the task or job that replaced a dead letter.
 type ReplayedDeadLetter struct {
-	ID string `json:"id"`
-	// ID of the task that delivers the occurrence again. Unset in a dry run, or if the dead letter
-	// no longer existed. A one-time task keeps its ID, unless another task now holds its key.
-	// Deliveries always carry the original task ID and occurrence number.
+	// ID of the task that delivers the occurrence again. A one-time task keeps its ID, unless
+	// another task now holds its key. Deliveries always carry the original task ID and occurrence
+	// number.
 	Task string `json:"task,omitzero"`
 	// Instead of task: the ID of the failed job, which is queued again.
 	Job string `json:"job,omitzero"`
-	// Why a job's dead letter was kept: another job holds its key, or a quota is reached.
-	Error string `json:"error,omitzero"`
 }
 
 // Reschedule is a new due time for a run that has not started. Set exactly one field.

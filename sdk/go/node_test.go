@@ -48,10 +48,27 @@ func startCluster(nodes int, serverFlags ...string) *testCluster {
 	if server == "" {
 		panic(`set BOOMERANG_BIN to the server that "make build" built`)
 	}
-	args := []string{"run", "--nodes", strconv.Itoa(nodes), "--program", server, "--password", testPassword, "--", "--callback-allow", "127.0.0.1"}
-	launcher := exec.Command(filepath.Join(filepath.Dir(server), "cluster"), append(args, serverFlags...)...)
+	args := []string{
+		"run",
+		"--nodes",
+		strconv.Itoa(nodes),
+		"--program",
+		server,
+		"--password",
+		testPassword,
+		"--",
+		"--callback-allow",
+		"127.0.0.1",
+	}
+	launcher := exec.Command(
+		filepath.Join(filepath.Dir(server), "cluster"),
+		append(args, serverFlags...)...)
 	launcher.Stderr = os.Stderr
-	c := &testCluster{launcher: launcher, commands: must(launcher.StdinPipe()), replies: json.NewDecoder(must(launcher.StdoutPipe()))}
+	c := &testCluster{
+		launcher: launcher,
+		commands: must(launcher.StdinPipe()),
+		replies:  json.NewDecoder(must(launcher.StdoutPipe())),
+	}
 	check(launcher.Start())
 	var status struct{ Nodes []struct{ URL string } }
 	if err := c.replies.Decode(&status); err != nil {

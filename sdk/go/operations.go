@@ -32,8 +32,18 @@ const (
 
 // UpdateTask changes the fields that are set. It fails with [ErrTooLate] if the task is running or
 // has finished.
-func (c *Client) UpdateTask(ctx context.Context, id string, params TaskUpdate) (*TaskUpdated, error) {
-	r := request{method: http.MethodPatch, path: "/v1/tasks/%s", args: []string{id}, body: params, resend: stateChange}
+func (c *Client) UpdateTask(
+	ctx context.Context,
+	id string,
+	params TaskUpdate,
+) (*TaskUpdated, error) {
+	r := request{
+		method: http.MethodPatch,
+		path:   "/v1/tasks/%s",
+		args:   []string{id},
+		body:   params,
+		resend: stateChange,
+	}
 	if params.ExpectedVersion != 0 {
 		r.header = http.Header{"If-Match": {fmt.Sprintf(`"v%d"`, params.ExpectedVersion)}}
 	}
@@ -57,23 +67,47 @@ func (c *Client) bulk(ctx context.Context, r request, noWait bool) (*BulkChange,
 // WaitForJob waits until a job has succeeded, failed or been cancelled, or until ctx ends. The
 // result is in LastAttempt.
 func (c *Client) WaitForJob(ctx context.Context, id string) (*Job, error) {
-	return waitFor(ctx, c, "/v1/jobs/%s", id, func(job *Job) (string, string) { return job.ID, string(job.State) })
+	return waitFor(
+		ctx,
+		c,
+		"/v1/jobs/%s",
+		id,
+		func(job *Job) (string, string) { return job.ID, string(job.State) },
+	)
 }
 
 // WaitForRun waits until a run has succeeded, failed or been cancelled, or until ctx ends.
 func (c *Client) WaitForRun(ctx context.Context, id string) (*Run, error) {
-	return waitFor(ctx, c, "/v1/runs/%s", id, func(run *Run) (string, string) { return run.ID, string(run.State) })
+	return waitFor(
+		ctx,
+		c,
+		"/v1/runs/%s",
+		id,
+		func(run *Run) (string, string) { return run.ID, string(run.State) },
+	)
 }
 
-func waitFor[T any](ctx context.Context, c *Client, path, id string, status func(*T) (id, state string)) (*T, error) {
+func waitFor[T any](
+	ctx context.Context,
+	c *Client,
+	path, id string,
+	status func(*T) (id, state string),
+) (*T, error) {
 	for {
-		item, err := longPoll[T](ctx, c, request{method: http.MethodGet, path: path, args: []string{id}, values: url.Values{}})
+		item, err := longPoll[T](
+			ctx,
+			c,
+			request{method: http.MethodGet, path: path, args: []string{id}, values: url.Values{}},
+		)
 		if err != nil {
 			return nil, cmp.Or(ctx.Err(), err)
 		}
 		// Keep waiting for this item, even if another one takes its key.
 		var state string
-		if id, state = status(item); state == "succeeded" || state == "failed" || state == "cancelled" {
+		if id, state = status(
+			item,
+		); state == "succeeded" || state == "failed" ||
+			state == "cancelled" {
 			return item, nil
 		}
 	}
@@ -102,10 +136,19 @@ type LogChunk struct {
 }
 
 // ReadJobLog reads the retained log of one attempt.
-func (c *Client) ReadJobLog(ctx context.Context, id string, opts *ReadJobLogOptions) iter.Seq2[LogChunk, error] {
+func (c *Client) ReadJobLog(
+	ctx context.Context,
+	id string,
+	opts *ReadJobLogOptions,
+) iter.Seq2[LogChunk, error] {
 	opts = cmp.Or(opts, &ReadJobLogOptions{})
 	return func(yield func(LogChunk, error) bool) {
-		r := request{method: http.MethodGet, path: "/v1/jobs/%s/logs", args: []string{id}, values: url.Values{}}
+		r := request{
+			method: http.MethodGet,
+			path:   "/v1/jobs/%s/logs",
+			args:   []string{id},
+			values: url.Values{},
+		}
 		if strings.Contains(id, "key:") {
 			job, err := c.GetJob(ctx, id)
 			if err != nil {
@@ -161,7 +204,12 @@ type EventsOptions struct {
 // responds within [Config.Timeout].
 func (c *Client) Events(ctx context.Context, opts *EventsOptions) iter.Seq2[*Event, error] {
 	opts = cmp.Or(opts, &EventsOptions{})
-	filter := &ListEventsOptions{Event: opts.Event, Client: opts.Client, Task: opts.Task, Label: opts.Label}
+	filter := &ListEventsOptions{
+		Event:  opts.Event,
+		Client: opts.Client,
+		Task:   opts.Task,
+		Label:  opts.Label,
+	}
 	return func(yield func(*Event, error) bool) {
 		after := opts.After
 		if after == "" {
@@ -185,11 +233,17 @@ func (c *Client) Events(ctx context.Context, opts *EventsOptions) iter.Seq2[*Eve
 		}
 		for state, stopped := c.newRetries(0), false; ; {
 			state.node = c.nodes.current.Load()
-			connected, err := c.streamEvents(ctx, state.node, filter, after, func(event *Event) bool {
-				after = event.ID
-				stopped = !yield(event, nil)
-				return !stopped
-			})
+			connected, err := c.streamEvents(
+				ctx,
+				state.node,
+				filter,
+				after,
+				func(event *Event) bool {
+					after = event.ID
+					stopped = !yield(event, nil)
+					return !stopped
+				},
+			)
 			if stopped {
 				return
 			}
@@ -221,7 +275,10 @@ func (c *Client) streamEvents(
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	idle := time.AfterFunc(c.config.AttemptTimeout, func() { cancel(errors.New("the event stream timed out")) })
+	idle := time.AfterFunc(
+		c.config.AttemptTimeout,
+		func() { cancel(errors.New("the event stream timed out")) },
+	)
 	defer idle.Stop()
 	header := c.header.Clone()
 	header.Set("Accept", "text/event-stream")

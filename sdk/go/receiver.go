@@ -105,7 +105,9 @@ func signingKeys(secrets []string) (keys [][]byte, err error) {
 			key, err = base64.StdEncoding.DecodeString(encoded)
 		}
 		if err != nil || len(key) == 0 {
-			return nil, errors.New("boomerang: a secret must not be empty, and 'whsec_' must be followed by base64")
+			return nil, errors.New(
+				"boomerang: a secret must not be empty, and 'whsec_' must be followed by base64",
+			)
 		}
 		keys = append(keys, key)
 	}
@@ -122,7 +124,9 @@ func checkTimestamp(header http.Header, now time.Time, tolerance time.Duration) 
 		return unauthorized("missing or invalid webhook-timestamp header")
 	}
 	if now.Sub(time.Unix(seconds, 0)).Abs() > tolerance {
-		return unauthorized("webhook-timestamp is outside the tolerance: the request is too old or a clock is skewed")
+		return unauthorized(
+			"webhook-timestamp is outside the tolerance: the request is too old or a clock is skewed",
+		)
 	}
 	return nil
 }
@@ -182,7 +186,10 @@ func verifyDelivery(keys [][]byte, header http.Header, body []byte) (*Delivery, 
 		scan("Dead-Attempts", "%d", &d.DeadLetter.Attempts)
 	}
 	if invalid != "" {
-		return nil, &Rejection{Message: "not a Boomerang delivery: missing or invalid header X-Boomerang-" + invalid, Status: http.StatusBadRequest}
+		return nil, &Rejection{
+			Message: "not a Boomerang delivery: missing or invalid header X-Boomerang-" + invalid,
+			Status:  http.StatusBadRequest,
+		}
 	}
 	// The key comes from unsigned headers, which a replay could change to evade deduplication.
 	if d.Key != header.Get("Webhook-Id") {
@@ -241,10 +248,18 @@ func (r *Receiver) ServeHTTP(w http.ResponseWriter, request *http.Request) {
 	}
 	rejection := &Rejection{Message: "the handler failed", Status: http.StatusInternalServerError}
 	if !errors.As(err, &rejection) {
-		r.config.Logger.ErrorContext(request.Context(), "delivery handler failed", "delivery", delivery.Key, "error", err)
+		r.config.Logger.ErrorContext(
+			request.Context(),
+			"delivery handler failed",
+			"delivery",
+			delivery.Key,
+			"error",
+			err,
+		)
 	}
 	if rejection.RetryAfter > 0 {
-		w.Header().Set("Retry-After", strconv.FormatInt(int64((rejection.RetryAfter-1)/time.Second)+1, 10))
+		w.Header().
+			Set("Retry-After", strconv.FormatInt(int64((rejection.RetryAfter-1)/time.Second)+1, 10))
 	}
 	status := rejection.Status
 	if status < 400 || status > 599 {
@@ -262,9 +277,15 @@ func (r *Receiver) read(w http.ResponseWriter, request *http.Request) (*Delivery
 	}
 	body, err := io.ReadAll(http.MaxBytesReader(w, request.Body, deliveryBytesMax))
 	if errors.As(err, new(*http.MaxBytesError)) {
-		return nil, &Rejection{Message: "request body exceeds the 16 MiB payload limit", Status: http.StatusRequestEntityTooLarge}
+		return nil, &Rejection{
+			Message: "request body exceeds the 16 MiB payload limit",
+			Status:  http.StatusRequestEntityTooLarge,
+		}
 	} else if err != nil {
-		return nil, &Rejection{Message: "cannot read the request body: " + err.Error(), Status: http.StatusBadRequest}
+		return nil, &Rejection{
+			Message: "cannot read the request body: " + err.Error(),
+			Status:  http.StatusBadRequest,
+		}
 	}
 	return verifyDelivery(r.keys, request.Header, body)
 }
@@ -274,9 +295,16 @@ func (r *Receiver) handle(ctx context.Context, delivery *Delivery) (err error) {
 	case err != nil || claim == ClaimDone:
 		return err
 	case claim == ClaimStale:
-		return &Rejection{Message: "stale delivery: the same or a newer attempt was already received", Status: http.StatusConflict}
+		return &Rejection{
+			Message: "stale delivery: the same or a newer attempt was already received",
+			Status:  http.StatusConflict,
+		}
 	case claim != ClaimAcquired:
-		return &Rejection{Message: "an earlier attempt is still being handled", Status: http.StatusServiceUnavailable, RetryAfter: time.Second}
+		return &Rejection{
+			Message:    "an earlier attempt is still being handled",
+			Status:     http.StatusServiceUnavailable,
+			RetryAfter: time.Second,
+		}
 	}
 	succeeded := false
 	defer func() {
@@ -285,7 +313,14 @@ func (r *Receiver) handle(ctx context.Context, delivery *Delivery) (err error) {
 		}
 		// Release the claim even if the request was cancelled, or every retry would find it busy.
 		if err := r.config.Store.Done(context.WithoutCancel(ctx), delivery, succeeded); err != nil {
-			r.config.Logger.ErrorContext(ctx, "delivery outcome not stored", "delivery", delivery.Key, "error", err)
+			r.config.Logger.ErrorContext(
+				ctx,
+				"delivery outcome not stored",
+				"delivery",
+				delivery.Key,
+				"error",
+				err,
+			)
 		}
 	}()
 	err = r.config.Handler(ctx, delivery)

@@ -84,7 +84,15 @@ func TestReceiverDeduplicatesAndFences(t *testing.T) {
 	succeed, fail := func() error { return nil }, func() error { return errors.New("failed") }
 	equal(t, deliver("a", 1, func() error { panic("oops") }), "500 []")
 	equal(t, deliver("a", 1, succeed), "409 []")
-	equal(t, deliver("a", 2, func() error { return &Rejection{Status: 429, RetryAfter: 1500 * time.Millisecond} }), "429 [2]")
+	equal(
+		t,
+		deliver(
+			"a",
+			2,
+			func() error { return &Rejection{Status: 429, RetryAfter: 1500 * time.Millisecond} },
+		),
+		"429 [2]",
+	)
 	equal(t, deliver("a", 3, func() error { return &Rejection{Status: 200} }), "422 []")
 	equal(t, deliver("a", 4, func() error {
 		equal(t, deliver("a", 5, succeed), "503 [1]")

@@ -32,7 +32,9 @@ const (
 )
 
 var (
-	errNoJob = errors.New("boomerang: the context belongs to no job: pass the context that the handler got")
+	errNoJob = errors.New(
+		"boomerang: the context belongs to no job: pass the context that the handler got",
+	)
 	// The outcome of an attempt that waits for a pending step.
 	errStepPending = errors.New("a step is pending")
 	errStillBusy   = errors.New("another goroutine still runs a step")
@@ -107,7 +109,12 @@ func (l *Lease) loadSteps(steps []JobStep) error {
 	return nil
 }
 
-func resolveOne(ctx context.Context, kind JobStepKind, name string, fill func(*openStep) error) (*JobStep, error) {
+func resolveOne(
+	ctx context.Context,
+	kind JobStepKind,
+	name string,
+	fill func(*openStep) error,
+) (*JobStep, error) {
 	steps, err := resolve(ctx, kind, name, 1, func(open []*openStep, record func() error) error {
 		if err := fill(open[0]); err != nil {
 			return err
@@ -123,14 +130,25 @@ func resolveOne(ctx context.Context, kind JobStepKind, name string, fill func(*o
 // resolve returns the outcomes of the next count steps with this kind and name, or ErrSuspended if
 // one is pending. If some need arguments, start must complete their requests and call record.
 func resolve(
-	ctx context.Context, kind JobStepKind, name string, count int, start func(open []*openStep, record func() error) error,
+	ctx context.Context,
+	kind JobStepKind,
+	name string,
+	count int,
+	start func(open []*openStep, record func() error) error,
 ) (_ []*JobStep, err error) {
 	l := LeaseFromContext(ctx)
 	if l == nil {
 		return nil, errNoJob
 	}
 	if ctx.Value(insideStepKey{}) != nil || isReentered() {
-		return nil, l.steps.interrupt(Permanent(fmt.Errorf("step %q is inside another step, but steps cannot be nested: move it out", name)))
+		return nil, l.steps.interrupt(
+			Permanent(
+				fmt.Errorf(
+					"step %q is inside another step, but steps cannot be nested: move it out",
+					name,
+				),
+			),
+		)
 	}
 	key := stepName{kind, name}
 	steps, open, err := l.begin(key, count)
@@ -159,7 +177,10 @@ func resolve(
 		// Another goroutine's step may be waiting for this one, so ask whether it is still pending.
 		// Only the stored outcome may end the wait.
 		ctx = context.WithoutCancel(ctx)
-		open = slices.DeleteFunc(open, func(step *openStep) bool { return steps[step.index].State != JobStepStatePending })
+		open = slices.DeleteFunc(
+			open,
+			func(step *openStep) bool { return steps[step.index].State != JobStepStatePending },
+		)
 	}
 }
 
@@ -202,7 +223,11 @@ func (l *Lease) awaitOthers(steps []*JobStep, open []*openStep, patience time.Du
 	}
 	if !isPending {
 		if len(open) > 0 && open[0].err != nil {
-			l.warn("job step failed for the last time", "error", truncate(open[0].err.Error(), errorBytesMax))
+			l.warn(
+				"job step failed for the last time",
+				"error",
+				truncate(open[0].err.Error(), errorBytesMax),
+			)
 		}
 		return nil
 	}
@@ -213,7 +238,12 @@ func (l *Lease) awaitOthers(steps []*JobStep, open []*openStep, patience time.Du
 }
 
 // runOpen executes and records the open steps, and puts their stored states into steps.
-func (l *Lease) runOpen(ctx context.Context, steps []*JobStep, open []*openStep, start func([]*openStep, func() error) error) error {
+func (l *Lease) runOpen(
+	ctx context.Context,
+	steps []*JobStep,
+	open []*openStep,
+	start func([]*openStep, func() error) error,
+) error {
 	l.stopIfDue()
 	if err := cmp.Or(context.Cause(l.handlerCtx), ctx.Err()); err != nil {
 		return err
@@ -244,7 +274,8 @@ func (l *Lease) fail(ctx context.Context, open *openStep, err error, retry *Retr
 		l.steps.suspension = open.err
 		return ErrSuspended
 	}
-	if l.steps.interruption != nil || l.handlerCtx.Err() != nil || ctx.Err() == context.Canceled || errors.Is(err, ErrSuspended) {
+	if l.steps.interruption != nil || l.handlerCtx.Err() != nil || ctx.Err() == context.Canceled ||
+		errors.Is(err, ErrSuspended) {
 		return open.err
 	}
 	if failure.permanent {
@@ -298,8 +329,19 @@ func (l *Lease) requestWakeup() {
 	}
 	body := wireAttemptEnd{Token: l.token, Linger: s.wakeup}
 	go func() {
-		r := request{method: http.MethodPost, path: "/v1/jobs/%s/suspend", args: []string{l.jobID}, body: body, resend: idempotent}
-		if err := l.worker.client.do(l.worker.ctx, r, nil); err != nil && !errors.Is(err, ErrStaleLease) {
+		r := request{
+			method: http.MethodPost,
+			path:   "/v1/jobs/%s/suspend",
+			args:   []string{l.jobID},
+			body:   body,
+			resend: idempotent,
+		}
+		if err := l.worker.client.do(
+			l.worker.ctx,
+			r,
+			nil,
+		); err != nil &&
+			!errors.Is(err, ErrStaleLease) {
 			l.warn("cannot wake the job for a late step", "error", err)
 		}
 	}()
@@ -325,7 +367,15 @@ func (f storedFailure) Unwrap() error { return f.error }
 func failedSteps(err error) (steps []*openStep) {
 	switch err := err.(type) {
 	case storedFailure:
-		return []*openStep{{request: NewJobStep{Kind: err.step.Kind, Name: err.step.Name, Occurrence: err.step.Occurrence}}}
+		return []*openStep{
+			{
+				request: NewJobStep{
+					Kind:       err.step.Kind,
+					Name:       err.step.Name,
+					Occurrence: err.step.Occurrence,
+				},
+			},
+		}
 	case interface{ Unwrap() error }:
 		return failedSteps(err.Unwrap())
 	case interface{ Unwrap() []error }:
@@ -352,7 +402,10 @@ func isReentered() bool {
 	var callers [128]uintptr
 	count := runtime.Callers(2, callers[:])
 	entry := runtime.FuncForPC(callers[0]).Entry()
-	return slices.ContainsFunc(callers[1:count], func(pc uintptr) bool { return runtime.FuncForPC(pc).Entry() == entry })
+	return slices.ContainsFunc(
+		callers[1:count],
+		func(pc uintptr) bool { return runtime.FuncForPC(pc).Entry() == entry },
+	)
 }
 
 // begin numbers the next count steps. If it returns open steps, the caller must call end.
@@ -362,7 +415,10 @@ func (l *Lease) begin(key stepName, count int) (steps []*JobStep, open []*openSt
 	defer s.mu.Unlock()
 	switch {
 	case s.closed && s.suspension == nil:
-		return nil, nil, fmt.Errorf("step %q started after the handler returned: wait for the handler's goroutines", key.name)
+		return nil, nil, fmt.Errorf(
+			"step %q started after the handler returned: wait for the handler's goroutines",
+			key.name,
+		)
 	case s.interruption != nil:
 		return nil, nil, s.interruption
 	case s.suspension != nil:
@@ -372,7 +428,9 @@ func (l *Lease) begin(key stepName, count int) (steps []*JobStep, open []*openSt
 		return nil, nil, ErrSuspended
 	case s.inFlight[key]:
 		// Their order may differ in the next attempt, which would swap their results.
-		s.interruption = Permanent(fmt.Errorf("two steps named %q run at once: give each its own name", key.name))
+		s.interruption = Permanent(
+			fmt.Errorf("two steps named %q run at once: give each its own name", key.name),
+		)
 		return nil, nil, s.interruption
 	case s.uses == nil:
 		s.uses = map[stepName]int{}
@@ -382,8 +440,15 @@ func (l *Lease) begin(key stepName, count int) (steps []*JobStep, open []*openSt
 	steps = make([]*JobStep, count)
 	for i := range steps {
 		s.uses[key]++
-		if steps[i] = s.stored[stepID{key, s.uses[key]}]; steps[i] == nil || steps[i].State == JobStepStatePending {
-			open = append(open, &openStep{index: i, request: NewJobStep{Kind: key.kind, Name: key.name, Occurrence: s.uses[key]}})
+		if steps[i] = s.stored[stepID{key, s.uses[key]}]; steps[i] == nil ||
+			steps[i].State == JobStepStatePending {
+			open = append(
+				open,
+				&openStep{
+					index:   i,
+					request: NewJobStep{Kind: key.kind, Name: key.name, Occurrence: s.uses[key]},
+				},
+			)
 		}
 	}
 	s.active = time.Now()
@@ -432,7 +497,8 @@ func (s *stepState) close(ctx context.Context) {
 func (l *Lease) Suspended() bool {
 	l.steps.mu.Lock()
 	defer l.steps.mu.Unlock()
-	return l.steps.suspension != nil && (l.steps.suspension != errStepPending || l.steps.stepError == nil)
+	return l.steps.suspension != nil &&
+		(l.steps.suspension != errStepPending || l.steps.stepError == nil)
 }
 
 // settle takes the error that a handler returned, and returns the error that fails the attempt. A
@@ -465,7 +531,12 @@ func (s *stepState) checkReplay() error {
 	}
 	for _, step := range s.stored {
 		if step.Kind == JobStepKindRun && step.Occurrence > s.uses[stepName{step.Kind, step.Name}] {
-			return Permanent(fmt.Errorf("a replay did not reach step %q: step names and control flow must not vary", step.Name))
+			return Permanent(
+				fmt.Errorf(
+					"a replay did not reach step %q: step names and control flow must not vary",
+					step.Name,
+				),
+			)
 		}
 	}
 	return nil
@@ -477,7 +548,10 @@ func isOnlySuspension(err error) bool {
 	case interface{ Unwrap() error }:
 		return isOnlySuspension(wrapper.Unwrap())
 	case interface{ Unwrap() []error }:
-		return !slices.ContainsFunc(wrapper.Unwrap(), func(err error) bool { return !isOnlySuspension(err) })
+		return !slices.ContainsFunc(
+			wrapper.Unwrap(),
+			func(err error) bool { return !isOnlySuspension(err) },
+		)
 	}
 	return err == ErrSuspended
 }
@@ -494,7 +568,12 @@ func (l *Lease) suspension() error {
 func (l *Lease) record(open []*openStep, steps []*JobStep) error {
 	name := open[0].request.Name
 	for len(open) > 0 {
-		r := &stepRequest{JobID: l.jobID, Token: l.token, lease: l, done: make(chan *stepResponse, 1)}
+		r := &stepRequest{
+			JobID: l.jobID,
+			Token: l.token,
+			lease: l,
+			done:  make(chan *stepResponse, 1),
+		}
 		for i := range open {
 			data, err := open[i].request.MarshalJSON()
 			if err != nil {
@@ -508,7 +587,11 @@ func (l *Lease) record(open []*openStep, steps []*JobStep) error {
 		}
 		response, err := l.sendSteps(r)
 		if err == nil && len(response.Steps) != len(r.Steps) {
-			err = fmt.Errorf("the node returned %d states for %d steps", len(response.Steps), len(r.Steps))
+			err = fmt.Errorf(
+				"the node returned %d states for %d steps",
+				len(response.Steps),
+				len(r.Steps),
+			)
 		}
 		if err != nil {
 			err = fmt.Errorf("step %q cannot be stored: %w", name, err)
@@ -540,7 +623,8 @@ func (l *Lease) sendSteps(r *stepRequest) (*stepResponse, error) {
 		response := &stepResponse{}
 		err := l.send("steps", &stepRequest{Token: r.Token, Steps: r.Steps}, response)
 		// Heartbeats succeed despite a full quota, so the lease would not end these retries.
-		isOverQuota := errors.Is(err, ErrLimitReached) && time.Since(started) > l.worker.client.config.Timeout
+		isOverQuota := errors.Is(err, ErrLimitReached) &&
+			time.Since(started) > l.worker.client.config.Timeout
 		if !isTransient(err) || isOverQuota || l.handlerCtx.Err() != nil {
 			return response, err
 		}
@@ -569,14 +653,21 @@ type stepResponse struct {
 
 // sendStepBatch sends the requests of several steps or jobs, in one attempt.
 func (w *Worker) sendStepBatch(_ struct{}, requests []*stepRequest) {
-	r := request{method: http.MethodPost, path: "/v1/jobs/steps", body: map[string]any{"requests": requests}, resend: idempotent, noBackoff: true}
+	r := request{
+		method:    http.MethodPost,
+		path:      "/v1/jobs/steps",
+		body:      map[string]any{"requests": requests},
+		resend:    idempotent,
+		noBackoff: true,
+	}
 	for _, item := range requests {
 		r.limitTo(item.lease.requestTimeout())
 	}
 	var response struct{ Results []stepResponse }
 	err := w.client.do(w.ctx, r, &response)
 	for i, item := range requests {
-		if err == nil && len(response.Results) == len(requests) && response.Results[i].Problem == nil {
+		if err == nil && len(response.Results) == len(requests) &&
+			response.Results[i].Problem == nil {
 			item.done <- &response.Results[i]
 		} else {
 			item.done <- nil

@@ -38,7 +38,8 @@ func TestScenarios(t *testing.T) {
 			count++
 			t.Run(name, func(t *testing.T) {
 				// These have short leases, so they run without competition for the CPU.
-				if !strings.Contains(name, "network_partition") && !strings.Contains(name, "heartbeats") {
+				if !strings.Contains(name, "network_partition") &&
+					!strings.Contains(name, "heartbeats") {
 					t.Parallel()
 				}
 				runScenario(t, name, must(fs.ReadFile(files, name)))
@@ -87,8 +88,12 @@ func traceFromContext(ctx context.Context) string {
 
 func runScenario(t *testing.T, name string, data []byte) {
 	s := &scenario{
-		t:          t,
-		config:     Config{URLs: []string{nodeURL}, Password: testPassword, Traceparent: traceFromContext},
+		t: t,
+		config: Config{
+			URLs:        []string{nodeURL},
+			Password:    testPassword,
+			Traceparent: traceFromContext,
+		},
 		deliveries: make(chan *Delivery, 100),
 		messages:   make(chan string, 100),
 		fences:     map[string]Fence{},
@@ -106,10 +111,19 @@ func runScenario(t *testing.T, name string, data []byte) {
 		t.Cleanup(s.cluster.stop)
 		s.config.URLs = s.cluster.urls
 	}
-	s.clients = map[any]*Client{nil: newClient(t, s.config), "wrong_password": newClient(t, Config{Password: "wrong"})}
-	receiver := httptest.NewServer(must(NewReceiver(ReceiverConfig{Secrets: []string{scenarioSecret}, Handler: s.receive})))
+	s.clients = map[any]*Client{
+		nil:              newClient(t, s.config),
+		"wrong_password": newClient(t, Config{Password: "wrong"}),
+	}
+	receiver := httptest.NewServer(
+		must(NewReceiver(ReceiverConfig{Secrets: []string{scenarioSecret}, Handler: s.receive})),
+	)
 	defer receiver.Close()
-	s.variables = map[string]string{"receiver": receiver.URL, "secret": scenarioSecret, "unique": strings.ToLower(rand.Text())}
+	s.variables = map[string]string{
+		"receiver": receiver.URL,
+		"secret":   scenarioSecret,
+		"unique":   strings.ToLower(rand.Text()),
+	}
 	defer func() {
 		if s.worker != nil {
 			s.control("network", nil)
@@ -212,8 +226,16 @@ func (s *scenario) run(text string) error {
 
 func deliveryJSON(d *Delivery) any {
 	fields := object{
-		"task": d.Task, "occurrence": d.Occurrence, "attempt": d.Attempt, "due": d.Due, "client": d.Client, "name": d.Name,
-		"correlation_id": d.CorrelationID, "content_type": d.ContentType, "payload": string(d.Body), "payload_base64": d.Body,
+		"task":           d.Task,
+		"occurrence":     d.Occurrence,
+		"attempt":        d.Attempt,
+		"due":            d.Due,
+		"client":         d.Client,
+		"name":           d.Name,
+		"correlation_id": d.CorrelationID,
+		"content_type":   d.ContentType,
+		"payload":        string(d.Body),
+		"payload_base64": d.Body,
 	}
 	if d.ContentType == "application/json" {
 		fields["payload"] = json.RawMessage(d.Body)
@@ -228,7 +250,10 @@ func (s *scenario) call(step object, within time.Duration) (any, error) {
 		return s.control(name, args)
 	}
 	client := s.clients[step["as"]]
-	ctx, cancel := context.WithTimeout(context.WithValue(s.t.Context(), traceKey{}, pop(args, "traceparent")), 2*testTimeout)
+	ctx, cancel := context.WithTimeout(
+		context.WithValue(s.t.Context(), traceKey{}, pop(args, "traceparent")),
+		2*testTimeout,
+	)
 	defer cancel()
 	adapt(name, args)
 	switch name {
@@ -237,7 +262,11 @@ func (s *scenario) call(step object, within time.Duration) (any, error) {
 		defer cancel()
 		var events []*Event
 		for event, err := range client.Events(ctx, decodeArgument(reflect.TypeFor[*EventsOptions](), args).Interface().(*EventsOptions)) {
-			if events = append(events, event); err != nil || len(events) == len(step["expect"].([]any)) {
+			if events = append(
+				events,
+				event,
+			); err != nil ||
+				len(events) == len(step["expect"].([]any)) {
 				return events, err
 			}
 		}
@@ -330,7 +359,10 @@ func invoke(ctx context.Context, client *Client, name string, args object) (resu
 		return nil, fmt.Errorf("the client has no method for %s", name)
 	}
 	in := []reflect.Value{reflect.ValueOf(ctx)}
-	pathParameters := slices.DeleteFunc([]string{"id", "event", "step", "name", "key"}, func(key string) bool { return args[key] == nil })
+	pathParameters := slices.DeleteFunc(
+		[]string{"id", "event", "step", "name", "key"},
+		func(key string) bool { return args[key] == nil },
+	)
 	for i := 1; i < method.Type().NumIn(); i++ {
 		if parameter := method.Type().In(i); parameter.Kind() == reflect.String {
 			in = append(in, reflect.ValueOf(pop(args, pathParameters[i-1])))
@@ -363,14 +395,16 @@ func decodeArgument(parameter reflect.Type, args object) reflect.Value {
 	}
 	value := reflect.New(parameter).Elem()
 	if encoded := pop(args, "payload_base64"); encoded != "" {
-		value.FieldByName("Payload").Set(reflect.ValueOf(must(base64.StdEncoding.DecodeString(encoded))))
+		value.FieldByName("Payload").
+			Set(reflect.ValueOf(must(base64.StdEncoding.DecodeString(encoded))))
 	}
 	for key, arg := range args {
 		field := value.FieldByNameFunc(func(field string) bool { return sameName(field, key) })
 		if !field.IsValid() {
 			continue
 		}
-		if field.Type() == reflect.TypeFor[time.Duration]() || field.Type() == reflect.TypeFor[*time.Duration]() {
+		if field.Type() == reflect.TypeFor[time.Duration]() ||
+			field.Type() == reflect.TypeFor[*time.Duration]() {
 			arg = parseDuration(arg)
 		}
 		check(json.Unmarshal(must(json.Marshal(arg)), field.Addr().Interface()))
@@ -409,7 +443,9 @@ func convert[T any](value any) (converted T) {
 // parseDuration also accepts long unit names, as in "3 days".
 func parseDuration(value any) time.Duration {
 	text, _ := value.(string)
-	return time.Duration(convert[duration](regexp.MustCompile(` (\w)[a-z]+`).ReplaceAllString(text, "$1")))
+	return time.Duration(
+		convert[duration](regexp.MustCompile(` (\w)[a-z]+`).ReplaceAllString(text, "$1")),
+	)
 }
 
 // match compares recursively, ignoring the fields that expected does not have.
@@ -417,7 +453,8 @@ func match(path string, expected, actual any) error {
 	mismatch := fmt.Errorf("%s is %v, expected %v", path, actual, expected)
 	switch expected := expected.(type) {
 	case object:
-		if text, ok := actual.(string); ok && expected["contains"] != nil && strings.Contains(text, expected["contains"].(string)) {
+		if text, ok := actual.(string); ok && expected["contains"] != nil &&
+			strings.Contains(text, expected["contains"].(string)) {
 			return nil
 		}
 		fields, ok := actual.(object)
@@ -450,7 +487,11 @@ func match(path string, expected, actual any) error {
 		return nil
 	case string:
 		// Go omits trailing zeros from timestamps.
-		if parsed, err := time.Parse(time.RFC3339, expected); err == nil && actual == parsed.Format(time.RFC3339Nano) {
+		if parsed, err := time.Parse(
+			time.RFC3339,
+			expected,
+		); err == nil &&
+			actual == parsed.Format(time.RFC3339Nano) {
 			return nil
 		}
 	}
@@ -465,7 +506,12 @@ func (s *scenario) control(name string, args object) (any, error) {
 	switch name {
 	case "start":
 		config := s.config
-		config.Password, config.HTTPClient = cmp.Or(pop(args, "password"), config.Password), intercept(s.injectFault)
+		config.Password, config.HTTPClient = cmp.Or(
+			pop(args, "password"),
+			config.Password,
+		), intercept(
+			s.injectFault,
+		)
 		args["queues"] = []any{args["queues"]}
 		args["load_max"], args["poll_wait"] = 100, cmp.Or(args["poll_wait"], "100ms")
 		options := decodeArgument(reflect.TypeFor[WorkerConfig](), args).Interface().(WorkerConfig)
@@ -505,7 +551,10 @@ func (s *scenario) control(name string, args object) (any, error) {
 	return nil, nil
 }
 
-func (s *scenario) injectFault(r *http.Request, send func() (*http.Response, error)) (*http.Response, error) {
+func (s *scenario) injectFault(
+	r *http.Request,
+	send func() (*http.Response, error),
+) (*http.Response, error) {
 	s.mu.Lock()
 	faults := s.network
 	i := slices.Index(faults.Lose, path.Base(r.URL.Path))
@@ -576,7 +625,11 @@ func (s *scenario) act(ctx context.Context, job *Job, lease *Lease) (result any,
 			result = []any{job.CorrelationID, convert[object](job)["traceparent"], job.Progress}
 		}
 		if action.Post != "" {
-			post := request{method: http.MethodPost, path: strings.Replace(action.Post, "JOB", job.ID, 1), body: object{"token": lease.Token()}}
+			post := request{
+				method: http.MethodPost,
+				path:   strings.Replace(action.Post, "JOB", job.ID, 1),
+				body:   object{"token": lease.Token()},
+			}
 			check(s.clients[nil].do(s.t.Context(), post, nil))
 		}
 		for start := time.Now(); time.Since(start) < action.SleepMS*time.Millisecond; {
@@ -598,7 +651,11 @@ func (s *scenario) act(ctx context.Context, job *Job, lease *Lease) (result any,
 		case action.Throw != "":
 			panic("TypeError: " + action.Throw)
 		case action.Release != "":
-			return nil, Release(errors.New(action.Release), parseDuration(action.Delay), action.Scope)
+			return nil, Release(
+				errors.New(action.Release),
+				parseDuration(action.Delay),
+				action.Scope,
+			)
 		case action.Permanent:
 			return nil, Permanent(failure)
 		case action.Delay != nil:

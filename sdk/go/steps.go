@@ -43,7 +43,12 @@ func Step[T any](ctx context.Context, name string, fn func(context.Context) (T, 
 }
 
 // StepWithRetry is like [Step], but uses this retry policy unless it is nil.
-func StepWithRetry[T any](ctx context.Context, name string, retry *RetryPolicy, fn func(context.Context) (T, error)) (result T, err error) {
+func StepWithRetry[T any](
+	ctx context.Context,
+	name string,
+	retry *RetryPolicy,
+	fn func(context.Context) (T, error),
+) (result T, err error) {
 	step, err := resolveOne(ctx, JobStepKindRun, name, func(open *openStep) error {
 		step := &open.request
 		started := time.Now()
@@ -57,7 +62,11 @@ func StepWithRetry[T any](ctx context.Context, name string, retry *RetryPolicy, 
 			err = fmt.Errorf("it has %d bytes; the limit is %d", len(data), resultBytesMax)
 		}
 		if err != nil {
-			return LeaseFromContext(ctx).steps.interrupt(Permanent(fmt.Errorf("the result of step %q cannot be stored: %w", name, err)))
+			return LeaseFromContext(
+				ctx,
+			).steps.interrupt(
+				Permanent(fmt.Errorf("the result of step %q cannot be stored: %w", name, err)),
+			)
 		}
 		step.Result = Value{json: data}
 		return nil
@@ -90,7 +99,11 @@ func SleepUntil(ctx context.Context, name string, due time.Time) error {
 // Wait returns the payload of the next signal with this name, which may have arrived earlier. Until
 // there is one, it returns [ErrSuspended]. After the timeout, ok is false. A timeout of 0 means
 // none. To ignore the payload, use the type any.
-func Wait[T any](ctx context.Context, signal string, timeout time.Duration) (payload T, ok bool, err error) {
+func Wait[T any](
+	ctx context.Context,
+	signal string,
+	timeout time.Duration,
+) (payload T, ok bool, err error) {
 	step, err := resolveOne(ctx, JobStepKindWait, signal, func(open *openStep) error {
 		if timeout != 0 {
 			open.request.Delay = Ptr(max(timeout, 0))
@@ -116,33 +129,49 @@ type CallOptions struct {
 // Call starts a child job exactly once, and returns its result. Until the child has finished, it
 // returns [ErrSuspended]. If the child fails or is cancelled, the error wraps a [*JobError], and is
 // permanent if the handler returns it. The child inherits the job's labels.
-func Call[In, Out any](ctx context.Context, child *Definition[In, Out], payload In, opts *CallOptions) (Out, error) {
+func Call[In, Out any](
+	ctx context.Context,
+	child *Definition[In, Out],
+	payload In,
+	opts *CallOptions,
+) (Out, error) {
 	results, err := CallAll(ctx, child, []In{payload}, opts)
 	return results[0], err
 }
 
 // CallAll is like [Call], but starts one child per payload and waits for all of them. It always
 // returns one result per payload. The error joins those of the children that did not succeed.
-func CallAll[In, Out any](ctx context.Context, child *Definition[In, Out], payloads []In, opts *CallOptions) ([]Out, error) {
+func CallAll[In, Out any](
+	ctx context.Context,
+	child *Definition[In, Out],
+	payloads []In,
+	opts *CallOptions,
+) ([]Out, error) {
 	opts = cmp.Or(opts, &CallOptions{})
 	results := make([]Out, len(payloads))
 	name := cmp.Or(opts.Step, child.name)
-	steps, err := resolve(ctx, JobStepKindCall, name, len(payloads), func(open []*openStep, record func() error) (err error) {
-		jobs := make([]NewJob, len(open))
-		for i := range open {
-			job := &jobs[i]
-			if *job, err = child.newJob(payloads[open[i].index]); err != nil {
-				return Permanent(err)
+	steps, err := resolve(
+		ctx,
+		JobStepKindCall,
+		name,
+		len(payloads),
+		func(open []*openStep, record func() error) (err error) {
+			jobs := make([]NewJob, len(open))
+			for i := range open {
+				job := &jobs[i]
+				if *job, err = child.newJob(payloads[open[i].index]); err != nil {
+					return Permanent(err)
+				}
+				job.Key = ""
+				job.IdempotencyKey = ""
+				job.OnConflict = ""
+				job.DeadLetters = nil
+				opts.Job.applyTo(job)
+				open[i].request.Job = job
 			}
-			job.Key = ""
-			job.IdempotencyKey = ""
-			job.OnConflict = ""
-			job.DeadLetters = nil
-			opts.Job.applyTo(job)
-			open[i].request.Job = job
-		}
-		return child.app.submit(ctx, jobs, func(context.Context) error { return record() })
-	})
+			return child.app.submit(ctx, jobs, func(context.Context) error { return record() })
+		},
+	)
 	if err != nil {
 		return results, err
 	}
@@ -169,10 +198,17 @@ func Snooze(ctx context.Context, delay time.Duration, scope ReleaseScope) error 
 
 func stepResult[T any](step *JobStep) (result T, err error) {
 	if step.State == JobStepStateFailed && step.Kind == JobStepKindRun {
-		return result, Permanent(storedFailure{&StepError{step.Name, step.ErrorType, step.Error}, step})
+		return result, Permanent(
+			storedFailure{&StepError{step.Name, step.ErrorType, step.Error}, step},
+		)
 	}
 	if step.State == JobStepStateFailed {
-		return result, Permanent(storedFailure{fmt.Errorf("step %q: %w", step.Name, &JobError{step.Child, step.Error}), step})
+		return result, Permanent(
+			storedFailure{
+				fmt.Errorf("step %q: %w", step.Name, &JobError{step.Child, step.Error}),
+				step,
+			},
+		)
 	}
 	if step.Kind == JobStepKindRun && bytes.ContainsRune(step.Result.json, '{') {
 		// The same code wrote this result, so an unknown field has been renamed or removed since.
@@ -181,7 +217,10 @@ func stepResult[T any](step *JobStep) (result T, err error) {
 		err = decoder.Decode(&result)
 		// If the result has more keys when it is encoded again, a field has been added.
 		keyEnd := []byte(`":`)
-		if again, _ := marshal(result); err == nil && bytes.Count(again, keyEnd) > bytes.Count(step.Result.json, keyEnd) {
+		if again, _ := marshal(
+			result,
+		); err == nil &&
+			bytes.Count(again, keyEnd) > bytes.Count(step.Result.json, keyEnd) {
 			err = fmt.Errorf("%T has a new field without the JSON tag omitzero", result)
 		}
 	} else {

@@ -129,9 +129,18 @@ type duration time.Duration
 const day = 24 * time.Hour
 
 var (
-	durationUnits = []time.Duration{7 * day, day, time.Hour, time.Minute, time.Second, time.Millisecond}
+	durationUnits = []time.Duration{
+		7 * day,
+		day,
+		time.Hour,
+		time.Minute,
+		time.Second,
+		time.Millisecond,
+	}
 	durationNames = []string{"w", "d", "h", "m", "s", "ms"}
-	durationText  = regexp.MustCompile(`^(?:(\d+)w)?(?:(\d+)d)?(?:(\d+)h)?(?:(\d+)m)?(?:(\d+)s)?(?:(\d+)ms)?$`)
+	durationText  = regexp.MustCompile(
+		`^(?:(\d+)w)?(?:(\d+)d)?(?:(\d+)h)?(?:(\d+)m)?(?:(\d+)s)?(?:(\d+)ms)?$`,
+	)
 )
 
 // String rounds up to a millisecond, so that no task fires early. The node rejects a negative

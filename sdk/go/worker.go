@@ -129,8 +129,11 @@ func NewWorker(client *Client, config WorkerConfig) (*Worker, error) {
 	if len(config.Handlers) == 0 {
 		return nil, errors.New("boomerang: Handlers is empty: add at least one handler")
 	}
-	if config.Concurrency < 0 || min(config.HeartbeatInterval, config.PollWait, config.ShutdownGrace) < 0 {
-		return nil, errors.New("boomerang: Concurrency, HeartbeatInterval, PollWait and ShutdownGrace must not be negative")
+	if config.Concurrency < 0 ||
+		min(config.HeartbeatInterval, config.PollWait, config.ShutdownGrace) < 0 {
+		return nil, errors.New(
+			"boomerang: Concurrency, HeartbeatInterval, PollWait and ShutdownGrace must not be negative",
+		)
 	}
 	if config.LoadMax < 0 || config.LoadMax > 100 {
 		return nil, errors.New("boomerang: LoadMax must be a percentage from 1 to 100")
@@ -156,11 +159,19 @@ func NewWorker(client *Client, config WorkerConfig) (*Worker, error) {
 		wakeRun:    make(signal, 1),
 		ready:      make(chan struct{}),
 		leases:     map[*Lease]struct{}{},
-		free:       capacity{config.Concurrency, config.Capacity.CPUMillis, config.Capacity.MemoryBytes},
+		free: capacity{
+			config.Concurrency,
+			config.Capacity.CPUMillis,
+			config.Capacity.MemoryBytes,
+		},
 	}
 	w.reports = coalescer[struct{}, *report]{itemsMax: slotsMax, send: w.sendReports}
 	w.steps = coalescer[struct{}, *stepRequest]{itemsMax: slotsMax, send: w.sendStepBatch}
-	w.loadMeter = loadMeter{proc: os.DirFS("/proc"), percentMax: int64(config.LoadMax), logger: w.logger}
+	w.loadMeter = loadMeter{
+		proc:       os.DirFS("/proc"),
+		percentMax: int64(config.LoadMax),
+		logger:     w.logger,
+	}
 	return w, nil
 }
 
@@ -282,7 +293,8 @@ func (w *Worker) repeat(step func() error) {
 		}
 		failures++
 		delay := backoff(failures, err)
-		if isAny(err, ErrUnauthorized, ErrInvalidRequest, ErrConflict) && w.client.nodes.isConfirmed(err, &rejectedBy) {
+		if isAny(err, ErrUnauthorized, ErrInvalidRequest, ErrConflict) &&
+			w.client.nodes.isConfirmed(err, &rejectedBy) {
 			w.update(func() { w.err = cmp.Or(w.err, err) })
 			w.Stop(w.config.ShutdownGrace)
 		} else {
@@ -294,7 +306,14 @@ func (w *Worker) repeat(step func() error) {
 
 func (w *Worker) request(suffix string, body any) request {
 	path := "/v1/workers/%s" + suffix
-	return request{method: http.MethodPost, path: path, args: []string{w.config.ID}, body: body, resend: idempotent, noBackoff: true}
+	return request{
+		method:    http.MethodPost,
+		path:      path,
+		args:      []string{w.config.ID},
+		body:      body,
+		resend:    idempotent,
+		noBackoff: true,
+	}
 }
 
 // heartbeat registers the worker or sends its heartbeat, and then waits until the next is due.
@@ -393,7 +412,8 @@ func (w *Worker) sendClaim(r request, response any) (sent time.Time, err error) 
 	for failures := 1; ; failures++ {
 		sent = time.Now()
 		err = w.client.do(w.ctx, r, response)
-		if err == nil || !r.claim.isRepeat || (!isTransient(err) && w.client.nodes.isConfirmed(err, &rejectedBy)) {
+		if err == nil || !r.claim.isRepeat ||
+			(!isTransient(err) && w.client.nodes.isConfirmed(err, &rejectedBy)) {
 			return sent, err
 		}
 		limit := max(repeatClaim, 3*w.config.HeartbeatInterval)
@@ -402,7 +422,8 @@ func (w *Worker) sendClaim(r request, response any) (sent time.Time, err error) 
 			limit = repeatClaimWhileStopping
 		}
 		w.mu.Unlock()
-		if time.Since(due) > limit || !sleep(w.ctx, min(backoff(failures, nil), repeatClaimDelayMax)) {
+		if time.Since(due) > limit ||
+			!sleep(w.ctx, min(backoff(failures, nil), repeatClaimDelayMax)) {
 			return sent, err
 		}
 		if failures == 1 {
@@ -422,13 +443,21 @@ func (w *Worker) reserve(finished []*report) *wireWorkerPoll {
 	if w.stopping || !w.registered || w.free.slots <= 0 {
 		return nil
 	}
-	taken := capacity{min(w.free.slots, slotsMax), max(w.free.cpuMillis, 0), max(w.free.memoryBytes, 0)}
+	taken := capacity{
+		min(w.free.slots, slotsMax),
+		max(w.free.cpuMillis, 0),
+		max(w.free.memoryBytes, 0),
+	}
 	if machine := w.loadMeter.read(); machine != nil && machine.isOverloaded {
 		taken = capacity{slots: taken.slots}
 	}
 	w.free.add(taken, -1)
 	w.claimsInFlight++
-	free := &Resources{CPUMillis: taken.cpuMillis, MemoryBytes: taken.memoryBytes, Labels: w.config.Capacity.Labels}
+	free := &Resources{
+		CPUMillis:   taken.cpuMillis,
+		MemoryBytes: taken.memoryBytes,
+		Labels:      w.config.Capacity.Labels,
+	}
 	return &wireWorkerPoll{Queues: w.config.Queues, Slots: taken.slots, Free: free}
 }
 
@@ -506,7 +535,11 @@ func (w *Worker) sendReports(_ struct{}, reports []*report) {
 		err = w.client.do(w.ctx, r, &response)
 	}
 	if err == nil && len(response.Results) != len(reports) {
-		err = fmt.Errorf("boomerang: the node returned %d results for %d reports", len(response.Results), len(reports))
+		err = fmt.Errorf(
+			"boomerang: the node returned %d results for %d reports",
+			len(response.Results),
+			len(reports),
+		)
 	}
 	for i, report := range reports {
 		if err == nil && response.Results[i].Problem != nil {

@@ -16,8 +16,18 @@ import (
 )
 
 // startWorker runs a worker on a new queue. stop cancels it and waits for Run's result.
-func startWorker(t *testing.T, client *Client, config WorkerConfig, handler Handler, jobs ...NewJob) (ids []string, stop func() error) {
-	config.Queues, config.PollWait, config.Handlers = []string{rand.Text()}, 100*time.Millisecond, map[string]Handler{"": handler}
+func startWorker(
+	t *testing.T,
+	client *Client,
+	config WorkerConfig,
+	handler Handler,
+	jobs ...NewJob,
+) (ids []string, stop func() error) {
+	config.Queues, config.PollWait, config.Handlers = []string{
+		rand.Text(),
+	}, 100*time.Millisecond, map[string]Handler{
+		"": handler,
+	}
 	for i := range jobs {
 		jobs[i].Queue = config.Queues[0]
 	}
@@ -35,26 +45,38 @@ func startWorker(t *testing.T, client *Client, config WorkerConfig, handler Hand
 func TestReportsClaimReplacementsWithinConcurrency(t *testing.T) {
 	const jobs, concurrency = 200, 8
 	var polls, singles, running atomic.Int32
-	client := newClient(t, Config{HTTPClient: intercept(func(r *http.Request, send func() (*http.Response, error)) (*http.Response, error) {
-		switch path.Base(r.URL.Path) {
-		case "poll":
-			polls.Add(1)
-		case "complete":
-			singles.Add(1)
-		}
-		return send()
-	})})
+	client := newClient(
+		t,
+		Config{
+			HTTPClient: intercept(
+				func(r *http.Request, send func() (*http.Response, error)) (*http.Response, error) {
+					switch path.Base(r.URL.Path) {
+					case "poll":
+						polls.Add(1)
+					case "complete":
+						singles.Add(1)
+					}
+					return send()
+				},
+			),
+		},
+	)
 	var handled sync.WaitGroup
 	handled.Add(jobs)
-	ids, stop := startWorker(t, client, WorkerConfig{Concurrency: concurrency}, func(context.Context, *Job, *Lease) (any, error) {
-		defer handled.Done()
-		defer running.Add(-1)
-		if count := running.Add(1); count > concurrency {
-			t.Errorf("%d handlers are running", count)
-		}
-		time.Sleep(time.Millisecond)
-		return []byte{0xff}, nil
-	}, make([]NewJob, jobs)...)
+	ids, stop := startWorker(
+		t,
+		client,
+		WorkerConfig{Concurrency: concurrency},
+		func(context.Context, *Job, *Lease) (any, error) {
+			defer handled.Done()
+			defer running.Add(-1)
+			if count := running.Add(1); count > concurrency {
+				t.Errorf("%d handlers are running", count)
+			}
+			time.Sleep(time.Millisecond)
+			return []byte{0xff}, nil
+		},
+		make([]NewJob, jobs)...)
 	handled.Wait()
 	check(stop())
 	job := must(client.GetJob(t.Context(), ids[0]))
@@ -67,14 +89,20 @@ func TestReportsClaimReplacementsWithinConcurrency(t *testing.T) {
 
 func TestCancelledRunGivesGraceThenReleases(t *testing.T) {
 	client, started := newClient(t, Config{}), make(chan struct{})
-	ids, stop := startWorker(t, client, WorkerConfig{ShutdownGrace: 50 * time.Millisecond}, func(ctx context.Context, _ *Job, _ *Lease) (any, error) {
-		close(started)
-		<-ctx.Done()
-		if cause := context.Cause(ctx); cause != ErrShutdown {
-			t.Errorf("stopped by %v", cause)
-		}
-		return nil, ctx.Err()
-	}, NewJob{})
+	ids, stop := startWorker(
+		t,
+		client,
+		WorkerConfig{ShutdownGrace: 50 * time.Millisecond},
+		func(ctx context.Context, _ *Job, _ *Lease) (any, error) {
+			close(started)
+			<-ctx.Done()
+			if cause := context.Cause(ctx); cause != ErrShutdown {
+				t.Errorf("stopped by %v", cause)
+			}
+			return nil, ctx.Err()
+		},
+		NewJob{},
+	)
 	<-started
 	check(stop())
 	equal(t, must(client.GetJob(t.Context(), ids[0])).LastAttempt.State, JobAttemptStateReleased)
@@ -86,19 +114,29 @@ func TestMisbehavingHandlerFailsOnlyItsJob(t *testing.T) {
 	for _, name := range []string{"exited", "nil pointer", "cannot be stored", "éé"} {
 		jobs = append(jobs, NewJob{Name: name, Retry: &RetryPolicy{Attempts: 1}})
 	}
-	ids, _ := startWorker(t, client, WorkerConfig{}, func(_ context.Context, job *Job, _ *Lease) (any, error) {
-		switch job.Name {
-		case "exited":
-			runtime.Goexit()
-		case "nil pointer":
-			return job.Container.Image, nil
-		case "cannot be stored":
-			return func() {}, nil
-		}
-		return nil, errors.New("x" + strings.Repeat("é", 1<<20))
-	}, jobs...)
+	ids, _ := startWorker(
+		t,
+		client,
+		WorkerConfig{},
+		func(_ context.Context, job *Job, _ *Lease) (any, error) {
+			switch job.Name {
+			case "exited":
+				runtime.Goexit()
+			case "nil pointer":
+				return job.Container.Image, nil
+			case "cannot be stored":
+				return func() {}, nil
+			}
+			return nil, errors.New("x" + strings.Repeat("é", 1<<20))
+		},
+		jobs...)
 	for i, id := range ids {
-		if attempt := must(client.WaitForJob(t.Context(), id)).LastAttempt; !strings.Contains(attempt.Error, jobs[i].Name) {
+		if attempt := must(
+			client.WaitForJob(t.Context(), id),
+		).LastAttempt; !strings.Contains(
+			attempt.Error,
+			jobs[i].Name,
+		) {
 			t.Errorf("%s: got %+v", jobs[i].Name, attempt)
 		}
 	}
@@ -106,12 +144,18 @@ func TestMisbehavingHandlerFailsOnlyItsJob(t *testing.T) {
 
 func TestLongLogIsStoredInOrder(t *testing.T) {
 	client, want := newClient(t, Config{}), strings.Repeat("größer\n", 40_000)
-	ids, _ := startWorker(t, client, WorkerConfig{}, func(_ context.Context, _ *Job, lease *Lease) (any, error) {
-		for range 40_000 {
-			lease.Logf("größer")
-		}
-		return nil, nil
-	}, NewJob{})
+	ids, _ := startWorker(
+		t,
+		client,
+		WorkerConfig{},
+		func(_ context.Context, _ *Job, lease *Lease) (any, error) {
+			for range 40_000 {
+				lease.Logf("größer")
+			}
+			return nil, nil
+		},
+		NewJob{},
+	)
 	var log strings.Builder
 	for chunk, err := range client.ReadJobLog(t.Context(), ids[0], &ReadJobLogOptions{Follow: true}) {
 		log.WriteString(must(chunk, err).Text)
@@ -122,7 +166,10 @@ func TestLongLogIsStoredInOrder(t *testing.T) {
 }
 
 func TestOverloadedWorkerOffersNoResourcesUntilItRecovers(t *testing.T) {
-	config := WorkerConfig{Handlers: map[string]Handler{"": nil}, Capacity: Resources{CPUMillis: 1000}}
+	config := WorkerConfig{
+		Handlers: map[string]Handler{"": nil},
+		Capacity: Resources{CPUMillis: 1000},
+	}
 	worker := must(NewWorker(newClient(t, Config{}), config))
 	worker.registered = true
 	// The counters do not advance, so the second measurement finds the CPU idle.
@@ -148,7 +195,11 @@ func TestJobWithUnknownHandlerIsReleased(t *testing.T) {
 	stop := func(context.Context, *Job, *Lease) (any, error) { cancel(); return nil, nil }
 	// A worker whose list of handlers is too long registers none, and so gets every job.
 	handlers := map[string]Handler{"": stop, strings.Repeat("x", handlersBytesMax): stop}
-	config := WorkerConfig{Queues: []string{queue}, Handlers: handlers, PollWait: 100 * time.Millisecond}
+	config := WorkerConfig{
+		Queues:   []string{queue},
+		Handlers: handlers,
+		PollWait: 100 * time.Millisecond,
+	}
 	check(must(NewWorker(client, config)).Run(ctx))
 	attempt := must(client.GetJob(t.Context(), created.ID)).LastAttempt
 	equal(t, attempt.State, JobAttemptStateReleased)

@@ -169,8 +169,20 @@ type PutWorkflowOptions struct {
 }
 
 // PutWorkflow validates a definition, and stores it as a new version if it differs from the latest.
-func (c *Client) PutWorkflow(ctx context.Context, name string, definition WorkflowDefinition, opts *PutWorkflowOptions) (*Workflow, error) {
-	r := request{method: http.MethodPut, path: "/v1/workflows/%s", args: []string{name}, query: opts, body: definition, resend: stateChange}
+func (c *Client) PutWorkflow(
+	ctx context.Context,
+	name string,
+	definition WorkflowDefinition,
+	opts *PutWorkflowOptions,
+) (*Workflow, error) {
+	r := request{
+		method: http.MethodPut,
+		path:   "/v1/workflows/%s",
+		args:   []string{name},
+		query:  opts,
+		body:   definition,
+		resend: stateChange,
+	}
 	if opts != nil && opts.Secret != "" {
 		r.header = http.Header{"Boomerang-Secret": {opts.Secret}}
 	}

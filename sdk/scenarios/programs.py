@@ -58,10 +58,19 @@ class Generator:
 
     def step(self, name: Optional[str] = None, **fields: Any) -> Action:
         key = self.name()
-        return {"step": name or key, "key": key, "fails": self.random.choice([0, 0, 0, 1]), **fields}
+        return {
+            "step": name or key,
+            "key": key,
+            "fails": self.random.choice([0, 0, 0, 1]),
+            **fields,
+        }
 
     def failing_step(self, name: Optional[str] = None) -> Action:
-        return self.step(name, fails=ALWAYS, **self.random.choice([{"permanent": True}, {"attempts": 1}, {"attempts": 2}, {}]))
+        return self.step(
+            name,
+            fails=ALWAYS,
+            **self.random.choice([{"permanent": True}, {"attempts": 1}, {"attempts": 2}, {}]),
+        )
 
     def fallible(self, depth: int) -> list[Action]:
         return [*self.program(depth + 1)[: self.random.randint(0, 1)], self.failing_step()]
@@ -83,17 +92,30 @@ class Generator:
         if kind == "loop":
             return [{"try": [self.step(name)], "catch": []} for _ in range(2)]
         if kind == "retry_loop":
-            return [{"try": [self.failing_step(name)], "catch": [{"try": [self.step(name)], "catch": []}]}]
+            return [
+                {
+                    "try": [self.failing_step(name)],
+                    "catch": [{"try": [self.step(name)], "catch": []}],
+                }
+            ]
         if kind == "catch":
             return [{"try": self.fallible(depth), "catch": self.program(depth + 1)}]
         if kind == "call":
             return [{"call": name, "children": [self.program(depth + 1)]}]
         if kind == "failed_call":
-            return [{"try": [{"call": name, "children": [self.fallible(depth)]}], "catch": [self.step()]}]
+            return [
+                {
+                    "try": [{"call": name, "children": [self.fallible(depth)]}],
+                    "catch": [self.step()],
+                }
+            ]
         if kind == "call_all":
             return [{"call": name, "children": [self.program(depth + 1) for _ in range(2)]}]
         if kind == "branches":
-            bodies = [self.random.choice([self.program(depth + 1), self.fallible(depth)]) for _ in range(2)]
+            bodies = [
+                self.random.choice([self.program(depth + 1), self.fallible(depth)])
+                for _ in range(2)
+            ]
             return [{"branches": [[{"try": body, "catch": []}] for body in bodies]}]
         pause = {"pause": self.random.choice([0, 20, 150])}
         return [{"branches": [[{"wait": name}], [pause, self.step(signals=name)]]}]
@@ -157,7 +179,12 @@ class Model:
 
     def calls_of(self, key: str) -> int:
         step = self.steps[key]
-        return int(min(step["fails"] + 1, 1 if step.get("permanent") else step.get("attempts", JOB_ATTEMPTS)))
+        return int(
+            min(
+                step["fails"] + 1,
+                1 if step.get("permanent") else step.get("attempts", JOB_ATTEMPTS),
+            )
+        )
 
 
 @dataclass
@@ -175,7 +202,9 @@ class Run:
     def violation(self) -> Optional[str]:
         model = self.model
         if self.outcome != model.outcome:
-            return f"its outcome is {json.dumps(self.outcome)}, instead of {json.dumps(model.outcome)}"
+            return (
+                f"its outcome is {json.dumps(self.outcome)}, instead of {json.dumps(model.outcome)}"
+            )
         if different := set(self.calls) ^ set(model.steps):
             return f"it has skipped or added the steps {sorted(different)}"
         if self.point and not (self.is_retried if self.way == "fail" else self.is_interrupted):
@@ -188,8 +217,12 @@ class Run:
         for key, count in Counter(self.calls).items():
             repeats = count - model.calls_of(key)
             # Short leases and timeouts can also end by themselves, and a retry starts a new count.
-            is_unbounded = self.way in ("timeout", "kill") or (self.way == "cancel" and model.steps[key]["fails"])
-            if repeats < 0 or (repeats > (self.way not in ("none", "replay", "fail")) and not is_unbounded):
+            is_unbounded = self.way in ("timeout", "kill") or (
+                self.way == "cancel" and model.steps[key]["fails"]
+            )
+            if repeats < 0 or (
+                repeats > (self.way not in ("none", "replay", "fail")) and not is_unbounded
+            ):
                 return f"step {key} ran {count} times, instead of {model.calls_of(key)}"
         return None
 
@@ -197,16 +230,31 @@ class Run:
 class Node:
     def __init__(self, directory: str, flags: list[str], log: IO[str]) -> None:
         self.log = log
-        self.command = [os.environ["BOOMERANG_BIN"], "dev", "--data-dir", directory, "--shards", "1", "--tcp-addr", "127.0.0.1:0", *flags]
+        self.command = [
+            os.environ["BOOMERANG_BIN"],
+            "dev",
+            "--data-dir",
+            directory,
+            "--shards",
+            "1",
+            "--tcp-addr",
+            "127.0.0.1:0",
+            *flags,
+        ]
         self.address = "127.0.0.1:0"
         self.connections = threading.local()
         self.start()
 
     def start(self) -> None:
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("BOOMERANG_")}
+        environment = {
+            name: value for name, value in os.environ.items() if not name.startswith("BOOMERANG_")
+        }
         command = [*self.command, "--http-addr", self.address, "--failover-timeout", "3s"]
         self.process: Any = subprocess.Popen(
-            command, stdout=subprocess.PIPE, stderr=self.log, env={**environment, "BOOMERANG_LOG": "error"}
+            command,
+            stdout=subprocess.PIPE,
+            stderr=self.log,
+            env={**environment, "BOOMERANG_LOG": "error"},
         )
         self.address = json.loads(self.process.stdout.readline())["http"]
 
@@ -214,14 +262,23 @@ class Node:
         self.process.kill()
         self.process.communicate()
 
-    def call(self, method: str, path: str, body: Any = None, tolerated: tuple[str, ...] = ()) -> Any:
+    def call(
+        self, method: str, path: str, body: Any = None, tolerated: tuple[str, ...] = ()
+    ) -> Any:
         """Repeats the request while the node is unavailable."""
         deadline = time.monotonic() + STALL_SECONDS
         while True:
             if not hasattr(self.connections, "open"):
-                self.connections.open = http.client.HTTPConnection(self.address, timeout=STALL_SECONDS)
+                self.connections.open = http.client.HTTPConnection(
+                    self.address, timeout=STALL_SECONDS
+                )
             try:
-                self.connections.open.request(method, f"/v1/{path}", body and json.dumps(body), {"Content-Type": "application/json"})
+                self.connections.open.request(
+                    method,
+                    f"/v1/{path}",
+                    body and json.dumps(body),
+                    {"Content-Type": "application/json"},
+                )
                 response = self.connections.open.getresponse()
                 reply = json.loads(response.read() or "{}")
                 if response.status < 300 or reply.get("code") in tolerated:
@@ -256,7 +313,14 @@ class Batch:
             "BOOMERANG_URL": f"http://{self.node.address}",
             "HEARTBEAT_SECONDS": str(KILL_HEARTBEAT_SECONDS if self.way == "kill" else 60),
         }
-        worker = subprocess.Popen(self.command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self.log, env=environment, text=True)
+        worker = subprocess.Popen(
+            self.command,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=self.log,
+            env=environment,
+            text=True,
+        )
         self.workers.append(worker)
         threading.Thread(target=self.serve, args=[worker], daemon=True).start()
 
@@ -279,18 +343,32 @@ class Batch:
         run.calls.append(key)
         # A card that was declined works after a manual retry, so that a reopened failure shows.
         fails = run.calls.count(key) <= step["fails"] and not (
-            run.is_retried and run.point and key in run.model.earlier[run.point] and self.way == "fail"
+            run.is_retried
+            and run.point
+            and key in run.model.earlier[run.point]
+            and self.way == "fail"
         )
         if "signals" in step and not fails:
             self.node.call(
-                "POST", f"jobs/{call['job']}/signals/{step['signals']}", {"payload": step["signals"], "idempotency_key": key}, ("too_late",)
+                "POST",
+                f"jobs/{call['job']}/signals/{step['signals']}",
+                {"payload": step["signals"], "idempotency_key": key},
+                ("too_late",),
             )
-        is_point = key == run.point and not run.is_interrupted and not (fails and self.way == "fail")
+        is_point = (
+            key == run.point and not run.is_interrupted and not (fails and self.way == "fail")
+        )
 
         def respond() -> None:
             with self.lock, suppress(OSError, ValueError):
                 print(
-                    json.dumps({"id": call["id"], "fails": fails, "crashes": is_point and self.way == "fail"}),
+                    json.dumps(
+                        {
+                            "id": call["id"],
+                            "fails": fails,
+                            "crashes": is_point and self.way == "fail",
+                        }
+                    ),
                     file=worker.stdin,
                     flush=True,
                 )
@@ -324,9 +402,18 @@ class Batch:
     def execute(self) -> None:
         self.node.call("PUT", "queues/default", {"retry": RETRY, "lease": "3m"})
         self.start_worker()
-        defaults = {"handler": "program", "timeout": f"{JOB_TIMEOUT_SECONDS}s" if self.way == "timeout" else "1h"}
-        jobs = [{**defaults, "payload": {"run": index, "actions": run.model.program}} for index, run in enumerate(self.runs)]
-        for run, result in zip(self.runs, self.node.call("POST", "jobs/batch", {"queue": "default", "jobs": jobs})["results"]):
+        defaults = {
+            "handler": "program",
+            "timeout": f"{JOB_TIMEOUT_SECONDS}s" if self.way == "timeout" else "1h",
+        }
+        jobs = [
+            {**defaults, "payload": {"run": index, "actions": run.model.program}}
+            for index, run in enumerate(self.runs)
+        ]
+        for run, result in zip(
+            self.runs,
+            self.node.call("POST", "jobs/batch", {"queue": "default", "jobs": jobs})["results"],
+        ):
             run.job = result["id"]
         self.created.set()
         unfinished = {run.job: run for run in self.runs}
@@ -339,13 +426,22 @@ class Batch:
                 sys.exit(f"the worker has exited:\n{self.log.read()[-5000:]}")
             if self.held and all(run.is_interrupted for run in unfinished.values()):
                 self.interrupt_all()
-            listed = {job["id"] for job in self.node.call("GET", "jobs?top_level=true&finished=false&limit=1000")["jobs"]}
+            listed = {
+                job["id"]
+                for job in self.node.call("GET", "jobs?top_level=true&finished=false&limit=1000")[
+                    "jobs"
+                ]
+            }
             for id in set(unfinished) - listed:
                 if self.on_end(unfinished[id], self.node.call("GET", f"jobs/{id}")):
                     del unfinished[id]
         for id, run in unfinished.items():
             job = self.node.call("GET", f"jobs/{id}")
-            run.outcome = {"stalled": job["state"], "waiting_on": job.get("waiting_on"), "error": job.get("last_attempt", {}).get("error")}
+            run.outcome = {
+                "stalled": job["state"],
+                "waiting_on": job.get("waiting_on"),
+                "error": job.get("last_attempt", {}).get("error"),
+            }
 
     def on_end(self, run: Run, job: dict[str, Any]) -> bool:
         """Returns whether the job has its outcome."""
@@ -358,7 +454,11 @@ class Batch:
             self.node.call("POST", f"jobs/{run.job}/retry")
             return False
         run.outcome = (
-            job["last_attempt"].get("result") if job["state"] == "succeeded" else "failed" if "declined" in error else [job["state"], error]
+            job["last_attempt"].get("result")
+            if job["state"] == "succeeded"
+            else "failed"
+            if "declined" in error
+            else [job["state"], error]
         )
         return True
 
@@ -367,7 +467,9 @@ class Batch:
         job = self.node.call("GET", f"jobs/{job_id}")
         for part in ("attempts", "steps"):
             job[part] = self.node.call("GET", f"jobs/{job_id}/{part}")[part]
-        job["children"] = [self.describe(step["child"]) for step in job["steps"] if step.get("child")]
+        job["children"] = [
+            self.describe(step["child"]) for step in job["steps"] if step.get("child")
+        ]
         return job
 
     def close(self) -> None:
@@ -382,7 +484,11 @@ def runs_of(models: list[Model], way: str) -> list[Run]:
     if way not in POINT_WAYS:
         return [Run(model, way, None) for model in models]
     # Only a failure that nothing can catch leaves the outcome unchanged.
-    return [Run(model, way, key) for model in models for key in (model.main_keys if way == "fail" else model.steps)]
+    return [
+        Run(model, way, key)
+        for model in models
+        for key in (model.main_keys if way == "fail" else model.steps)
+    ]
 
 
 def run_batch(runs: list[Run], command: list[str]) -> None:
@@ -408,7 +514,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--programs", type=int, default=6, help="default: 6")
     # The default sample has a handled failure before a later step, which most programs lack.
-    parser.add_argument("--seed", type=int, default=17, help="the seed of the first program (default: 17)")
+    parser.add_argument(
+        "--seed", type=int, default=17, help="the seed of the first program (default: 17)"
+    )
     parser.add_argument("--ways", default=",".join(WAYS), help="default: %(default)s")
     parser.add_argument("command", nargs="+", metavar="COMMAND")
     arguments = parser.parse_args()
@@ -426,7 +534,10 @@ def main() -> None:
         for run in failed[:3]:
             print(f"--seed {run.model.seed} --ways {way}, at step {run.point}: {run.violation()}")
             print(f"  program: {json.dumps(run.model.program)}\n  calls: {' '.join(run.calls)}")
-        print(f"{way}: {len(failed)} violations in {len(runs)} runs, {time.monotonic() - started:.0f} s", flush=True)
+        print(
+            f"{way}: {len(failed)} violations in {len(runs)} runs, {time.monotonic() - started:.0f} s",
+            flush=True,
+        )
         violations += len(failed)
     sys.exit(violations > 0)
 

@@ -79,14 +79,25 @@ func (n *Node) launch(directory, clockFlag string, options []Option) error {
 		return err
 	}
 	defer log.Close()
-	server := exec.Command(cmp.Or(os.Getenv("BOOMERANG_BIN"), "boomerang"), "dev", clockFlag,
-		"--data-dir", filepath.Join(directory, "data"), "--tcp-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0", "--keep-jobs")
+	server := exec.Command(
+		cmp.Or(os.Getenv("BOOMERANG_BIN"), "boomerang"),
+		"dev",
+		clockFlag,
+		"--data-dir",
+		filepath.Join(directory, "data"),
+		"--tcp-addr",
+		"127.0.0.1:0",
+		"--http-addr",
+		"127.0.0.1:0",
+		"--keep-jobs",
+	)
 	if !slices.Contains(options, NoReplay) {
 		server.Args = append(server.Args, "--replay-steps")
 	}
 	// Settings that are meant for another node must not apply to this one.
 	server.Env = slices.DeleteFunc(os.Environ(), func(variable string) bool {
-		return strings.HasPrefix(variable, "BOOMERANG_") && !strings.HasPrefix(variable, "BOOMERANG_LOG=")
+		return strings.HasPrefix(variable, "BOOMERANG_") &&
+			!strings.HasPrefix(variable, "BOOMERANG_LOG=")
 	})
 	server.Stderr = log
 	stdout, err := server.StdoutPipe()
@@ -94,7 +105,10 @@ func (n *Node) launch(directory, clockFlag string, options []Option) error {
 		return err
 	}
 	if err := server.Start(); err != nil {
-		return fmt.Errorf("%w; put boomerang on the PATH, or set BOOMERANG_BIN to its location", err)
+		return fmt.Errorf(
+			"%w; put boomerang on the PATH, or set BOOMERANG_BIN to its location",
+			err,
+		)
 	}
 	n.t.Cleanup(func() {
 		_ = server.Process.Kill()
@@ -165,7 +179,9 @@ func (n *Node) StartApp(app *boomerang.App, config boomerang.WorkerConfig) *boom
 			appsInUse.Delete(app)
 		})
 	case node != n:
-		n.t.Fatal("boomerangtest: the app is connected to another node: remove t.Parallel, or create an app per test")
+		n.t.Fatal(
+			"boomerangtest: the app is connected to another node: remove t.Parallel, or create an app per test",
+		)
 	}
 	return n.startWorker(config, app.NewWorker)
 }
@@ -180,13 +196,21 @@ func Result[Out any](n *Node, handle *boomerang.Handle[Out]) (Out, error) {
 		n.fail("cannot get the job", err)
 	}
 	if job.Ended.IsZero() {
-		n.t.Fatalf("boomerangtest: job %s is still %s: advance the clock or send its signal\nwaiting on: %+v\nlast error: %s",
-			job.ID, job.State, job.WaitingOn, cmp.Or(job.LastAttempt, &boomerang.JobAttempt{}).Error)
+		n.t.Fatalf(
+			"boomerangtest: job %s is still %s: advance the clock or send its signal\nwaiting on: %+v\nlast error: %s",
+			job.ID,
+			job.State,
+			job.WaitingOn,
+			cmp.Or(job.LastAttempt, &boomerang.JobAttempt{}).Error,
+		)
 	}
 	return handle.Result(n.t.Context())
 }
 
-func (n *Node) startWorker(config boomerang.WorkerConfig, create func(boomerang.WorkerConfig) (*boomerang.Worker, error)) *boomerang.Worker {
+func (n *Node) startWorker(
+	config boomerang.WorkerConfig,
+	create func(boomerang.WorkerConfig) (*boomerang.Worker, error),
+) *boomerang.Worker {
 	n.t.Helper()
 	config.PollWait = cmp.Or(config.PollWait, 50*time.Millisecond)
 	config.ShutdownGrace = cmp.Or(config.ShutdownGrace, time.Second)
@@ -206,7 +230,10 @@ func (n *Node) startWorker(config boomerang.WorkerConfig, create func(boomerang.
 	case <-ended:
 		n.fail("cannot start the worker", runErr)
 	case <-time.After(startTimeout):
-		n.fail("cannot start the worker", fmt.Errorf("it has not registered after %v", startTimeout))
+		n.fail(
+			"cannot start the worker",
+			fmt.Errorf("it has not registered after %v", startTimeout),
+		)
 	}
 	return worker
 }
@@ -236,7 +263,11 @@ func (n *Node) AdvanceTo(to time.Time) time.Time {
 func (n *Node) advance(field, value string) time.Time {
 	n.t.Helper()
 	timeout := duration(cmp.Or(n.AdvanceTimeout, time.Minute))
-	return n.clock(http.MethodPost, "/v1/clock/advance", fmt.Sprintf(`{%q: %q, "timeout": %q}`, field, value, timeout))
+	return n.clock(
+		http.MethodPost,
+		"/v1/clock/advance",
+		fmt.Sprintf(`{%q: %q, "timeout": %q}`, field, value, timeout),
+	)
 }
 
 // duration rounds up to the node's resolution, as the client does for delays.
@@ -275,5 +306,10 @@ func (n *Node) clock(method, path, body string) time.Time {
 func (n *Node) fail(action string, err error) {
 	n.t.Helper()
 	log, _ := os.ReadFile(n.logPath)
-	n.t.Fatalf("boomerangtest: %s: %v\nnode log:\n%s", action, err, bytes.TrimSpace(log[max(0, len(log)-16<<10):]))
+	n.t.Fatalf(
+		"boomerangtest: %s: %v\nnode log:\n%s",
+		action,
+		err,
+		bytes.TrimSpace(log[max(0, len(log)-16<<10):]),
+	)
 }

@@ -79,9 +79,18 @@ func TestAdvanceWaitsForJobAndItsRetry(t *testing.T) {
 func TestReplayNamesStepThatChanges(t *testing.T) {
 	app := &boomerang.App{}
 	var attempts atomic.Int32
-	careless := boomerang.Define(app, "careless", func(ctx context.Context, _ struct{}) (int, error) {
-		return boomerang.Step(ctx, fmt.Sprint("send ", attempts.Add(1)), func(context.Context) (int, error) { return 1, nil })
-	}, nil)
+	careless := boomerang.Define(
+		app,
+		"careless",
+		func(ctx context.Context, _ struct{}) (int, error) {
+			return boomerang.Step(
+				ctx,
+				fmt.Sprint("send ", attempts.Add(1)),
+				func(context.Context) (int, error) { return 1, nil },
+			)
+		},
+		nil,
+	)
 	node := boomerangtest.Start(t)
 	node.StartApp(app, boomerang.WorkerConfig{})
 	job, err := careless.Enqueue(t.Context(), struct{}{}, nil)
@@ -96,15 +105,25 @@ func TestReplayNamesStepThatChanges(t *testing.T) {
 func TestAppSleepsAndRunsSchedulesOnVirtualClock(t *testing.T) {
 	app := &boomerang.App{}
 	var ticks atomic.Int32
-	tick := boomerang.Define(app, "tick", func(context.Context, struct{}) (int32, error) { return ticks.Add(1), nil }, nil)
+	tick := boomerang.Define(
+		app,
+		"tick",
+		func(context.Context, struct{}) (int32, error) { return ticks.Add(1), nil },
+		nil,
+	)
 	tick.Schedule("weekly", struct{}{}, boomerang.NewSchedule{Cron: "0 9 * * MON"})
 	start := time.Date(2027, 3, 2, 0, 0, 0, 0, time.UTC)
-	late := boomerang.Define(app, "late", func(ctx context.Context, days time.Duration) (int32, error) {
-		if err := boomerang.SleepUntil(ctx, "", start.Add(days*day)); err != nil {
-			return 0, err
-		}
-		return boomerang.Call(ctx, tick, struct{}{}, nil)
-	}, nil)
+	late := boomerang.Define(
+		app,
+		"late",
+		func(ctx context.Context, days time.Duration) (int32, error) {
+			if err := boomerang.SleepUntil(ctx, "", start.Add(days*day)); err != nil {
+				return 0, err
+			}
+			return boomerang.Call(ctx, tick, struct{}{}, nil)
+		},
+		nil,
+	)
 	node := boomerangtest.StartAt(t, start)
 	node.StartApp(app, boomerang.WorkerConfig{})
 	handle, err := late.Enqueue(t.Context(), 15, nil)
@@ -133,7 +152,12 @@ func runChild(t *testing.T, script string) (output, temporary string) {
 		t.Fatal(err)
 	}
 	child := exec.Command(os.Args[0], "-test.run=^TestChild$")
-	child.Env = append(os.Environ(), "BOOMERANGTEST_CHILD=1", "BOOMERANG_BIN="+server, "TMPDIR="+temporary)
+	child.Env = append(
+		os.Environ(),
+		"BOOMERANGTEST_CHILD=1",
+		"BOOMERANG_BIN="+server,
+		"TMPDIR="+temporary,
+	)
 	data, err := child.CombinedOutput()
 	if err == nil {
 		t.Fatalf("the child passed: %s", data)
@@ -143,7 +167,10 @@ func runChild(t *testing.T, script string) (output, temporary string) {
 
 func TestFailedStartShowsLog(t *testing.T) {
 	output, temporary := runChild(t, "echo disk on fire >&2; exit 1")
-	if files, _ := os.ReadDir(temporary); !strings.Contains(output, "disk on fire") || len(files) != 0 {
+	if files, _ := os.ReadDir(
+		temporary,
+	); !strings.Contains(output, "disk on fire") ||
+		len(files) != 0 {
 		t.Fatalf("left %v, printed %s", files, output)
 	}
 }
@@ -151,7 +178,10 @@ func TestFailedStartShowsLog(t *testing.T) {
 func TestCrashedTestLeavesNothingBehind(t *testing.T) {
 	// The fake server keeps recreating this file while it is alive.
 	alive := filepath.Join(t.TempDir(), "alive")
-	_, temporary := runChild(t, fmt.Sprintf(`echo '{"http": "127.0.0.1:1"}'; while : >%q; do sleep 0.05; done`, alive))
+	_, temporary := runChild(
+		t,
+		fmt.Sprintf(`echo '{"http": "127.0.0.1:1"}'; while : >%q; do sleep 0.05; done`, alive),
+	)
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(50 * time.Millisecond) {
 		if files, _ := os.ReadDir(temporary); len(files) == 0 {
 			break
@@ -169,15 +199,24 @@ func TestCrashedTestLeavesNothingBehind(t *testing.T) {
 func TestReplayWaitsForSlowGoroutine(t *testing.T) {
 	app := &boomerang.App{}
 	var attempts atomic.Int32
-	branches := boomerang.Define(app, "branches", func(ctx context.Context, _ struct{}) (int, error) {
-		slept := make(chan error)
-		go func() { slept <- boomerang.Sleep(ctx, "", time.Hour) }()
-		if attempts.Add(1) > 1 {
-			time.Sleep(500 * time.Millisecond)
-		}
-		result, err := boomerang.Step(ctx, "work", func(context.Context) (int, error) { return 1, nil })
-		return result, errors.Join(err, <-slept)
-	}, nil)
+	branches := boomerang.Define(
+		app,
+		"branches",
+		func(ctx context.Context, _ struct{}) (int, error) {
+			slept := make(chan error)
+			go func() { slept <- boomerang.Sleep(ctx, "", time.Hour) }()
+			if attempts.Add(1) > 1 {
+				time.Sleep(500 * time.Millisecond)
+			}
+			result, err := boomerang.Step(
+				ctx,
+				"work",
+				func(context.Context) (int, error) { return 1, nil },
+			)
+			return result, errors.Join(err, <-slept)
+		},
+		nil,
+	)
 	node := boomerangtest.Start(t)
 	node.StartApp(app, boomerang.WorkerConfig{})
 	job, err := branches.Enqueue(t.Context(), struct{}{}, nil)

@@ -18,13 +18,18 @@ def create_app(url: str, queue: str) -> Any:
         broker_url=url,
         task_acks_late=True,
         task_default_queue=queue,
-        task_queues=[Queue(queue), Queue(f"{queue}.video", Exchange(f"{queue}.media", "topic"), "video.#")],
+        task_queues=[
+            Queue(queue),
+            Queue(f"{queue}.video", Exchange(f"{queue}.media", "topic"), "video.#"),
+        ],
     )
 
     @app.task(name="record", bind=True, shared=False)
     def record(self: Any, name: str, retries: int = 0, wait_for: str = ".") -> None:
         with open("runs", "a") as runs:
-            runs.write(json.dumps({"name": name, "at": time.time(), **self.request.delivery_info}) + "\n")
+            runs.write(
+                json.dumps({"name": name, "at": time.time(), **self.request.delivery_info}) + "\n"
+            )
         if self.request.retries < retries:
             raise self.retry(countdown=0.2)
         while not Path(wait_for).exists():

@@ -29,7 +29,12 @@ def certificate(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("tls")
     command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test -keyout key -out cert"
     subprocess.run(
-        [*command.split(), "-addext", "subjectAltName=IP:127.0.0.1,DNS:node.test"], cwd=directory, check=True, capture_output=True
+        [*command.split(), "-addext", "subjectAltName=IP:127.0.0.1,DNS:node.test"],
+        cwd=directory,
+        check=True,
+        capture_output=True,
     )
-    (directory / "both").write_text((directory / "cert").read_text() + (directory / "key").read_text())
+    (directory / "both").write_text(
+        (directory / "cert").read_text() + (directory / "key").read_text()
+    )
     return directory / "both"

@@ -13,7 +13,9 @@ from boomerang_sdk._protocol import Response
 Client = TypeVar("Client", bound=Union[Boomerang, AsyncBoomerang])
 
 
-def to_request(method: str, url: str, target: str, headers: Mapping[str, str], body: bytes = b"", *_: object) -> httpx.Request:
+def to_request(
+    method: str, url: str, target: str, headers: Mapping[str, str], body: bytes = b"", *_: object
+) -> httpx.Request:
     return httpx.Request(method, url + target, headers=headers, content=body)
 
 
@@ -28,7 +30,11 @@ def mocked(client: Client, respond: Callable[[httpx.Request], httpx.Response]) -
         response = respond(to_request("GET", url, target, headers))
         chunks = response.iter_bytes()
         socket = SimpleNamespace(close=lambda: None, interrupt=lambda: None)
-        connection = SimpleNamespace(read=adapt(lambda _: next(chunks, b"")), read_all=adapt(lambda _: b"".join(chunks)), socket=socket)
+        connection = SimpleNamespace(
+            read=adapt(lambda _: next(chunks, b"")),
+            read_all=adapt(lambda _: b"".join(chunks)),
+            socket=socket,
+        )
         return Response(response.status_code, dict(response.headers)), connection
 
     def adapt(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -41,8 +47,13 @@ def mocked(client: Client, respond: Callable[[httpx.Request], httpx.Response]) -
     return client
 
 
-def intercepted(client: Client, intercept: Callable[[httpx.Request, Callable[[], Any]], Union[Response, Awaitable[Response]]]) -> Client:
+def intercepted(
+    client: Client,
+    intercept: Callable[[httpx.Request, Callable[[], Any]], Union[Response, Awaitable[Response]]],
+) -> Client:
     """Calls `intercept` with each request, and with a function that really sends it."""
     send: Any = client._http.request
-    vars(client._http).update(request=lambda *arguments: intercept(to_request(*arguments), lambda: send(*arguments)))
+    vars(client._http).update(
+        request=lambda *arguments: intercept(to_request(*arguments), lambda: send(*arguments))
+    )
     return client

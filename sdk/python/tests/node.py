@@ -20,7 +20,11 @@ from boomerang_sdk import AsyncBoomerang, AsyncEvents, Event, Receiver
 PASSWORD = "swordfish"
 TIMEOUT = 60
 """Seconds to wait for anything that must happen."""
-CLIENT_OPTIONS: dict[str, Any] = {"timeout": f"{2 * TIMEOUT}s", "attempt_timeout": f"{TIMEOUT}s", "hedge_delay": None}
+CLIENT_OPTIONS: dict[str, Any] = {
+    "timeout": f"{2 * TIMEOUT}s",
+    "attempt_timeout": f"{TIMEOUT}s",
+    "hedge_delay": None,
+}
 """With these, a slow response neither fails a call nor repeats its request."""
 ADMIN: dict[str, Any] = {**CLIENT_OPTIONS, "client": "admin", "password": PASSWORD}
 
@@ -30,9 +34,20 @@ class Cluster:
 
     def __init__(self, nodes: int, *server_flags: str) -> None:
         server = os.environ["BOOMERANG_BIN"]
-        command = [str(Path(server).with_name("cluster")), "run", "--nodes", str(nodes), "--program", server, "--password", PASSWORD]
+        command = [
+            str(Path(server).with_name("cluster")),
+            "run",
+            "--nodes",
+            str(nodes),
+            "--program",
+            server,
+            "--password",
+            PASSWORD,
+        ]
         command += ["--", "--callback-allow", "127.0.0.1", *server_flags]
-        self.launcher: Any = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self.launcher: Any = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        )
         self.urls: list[str] = [node["url"] for node in self.read_status()["nodes"]]
 
     def read_status(self) -> Any:
@@ -53,13 +68,21 @@ class Cluster:
 def environment(url: str) -> dict[str, str]:
     """Returns the environment of a Python process whose `App()` uses the node at `url`."""
     source = str(Path(__file__).parents[1] / "src")
-    return {**os.environ, "PYTHONPATH": source, "BOOMERANG_URL": url, "BOOMERANG_CLIENT": "admin", "BOOMERANG_PASSWORD": PASSWORD}
+    return {
+        **os.environ,
+        "PYTHONPATH": source,
+        "BOOMERANG_URL": url,
+        "BOOMERANG_CLIENT": "admin",
+        "BOOMERANG_PASSWORD": PASSWORD,
+    }
 
 
 @contextmanager
 def worker_command(url: str, directory: Path, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
     command = [sys.executable, "-B", "-m", "boomerang_sdk", "worker", *arguments]
-    with subprocess.Popen(command, cwd=directory, env=environment(url), start_new_session=True) as process:
+    with subprocess.Popen(
+        command, cwd=directory, env=environment(url), start_new_session=True
+    ) as process:
         try:
             yield process
         finally:

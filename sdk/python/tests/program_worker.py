@@ -50,21 +50,38 @@ class Attempt:
             id = next(call_ids)
             future = responses[id] = Future()
             print(
-                json.dumps({"id": id, "run": self.run, "key": action["key"], "job": self.ctx.job.id, "token": self.ctx.token}), flush=True
+                json.dumps(
+                    {
+                        "id": id,
+                        "run": self.run,
+                        "key": action["key"],
+                        "job": self.ctx.job.id,
+                        "token": self.ctx.token,
+                    }
+                ),
+                flush=True,
             )
         return future
 
     def result(self, action: Action, response: dict[str, Any]) -> str:
         self.crashes |= response["crashes"]
         if response["fails"]:
-            raise JobFailure("declined", permanent=True) if action.get("permanent") else ConnectionError("declined")
+            raise (
+                JobFailure("declined", permanent=True)
+                if action.get("permanent")
+                else ConnectionError("declined")
+            )
         return str(action["key"])
 
     def start(self, action: Action, job: Any, function: Any) -> Any:
         """Returns the outcome of a step, sleep, wait or call, or a coroutine for it."""
         duration = timedelta(milliseconds=action["ms"]) if "ms" in action else None
         if "step" in action:
-            steps = self.ctx.with_retry({"attempts": action["attempts"], "interval": "10ms"}) if "attempts" in action else self.ctx
+            steps = (
+                self.ctx.with_retry({"attempts": action["attempts"], "interval": "10ms"})
+                if "attempts" in action
+                else self.ctx
+            )
             return steps.step(action["step"], function)
         if "sleep" in action:
             return self.ctx.sleep(duration, name=action["sleep"])
@@ -106,7 +123,12 @@ def serve() -> None:
                 return [future.result() for future in futures]
         if "pause" in action:
             return time.sleep(action["pause"] / 1_000)
-        return attempt.value(action, attempt.start(action, program, lambda: attempt.result(action, attempt.request(action).result())))
+        return attempt.value(
+            action,
+            attempt.start(
+                action, program, lambda: attempt.result(action, attempt.request(action).result())
+            ),
+        )
 
     worker = app.worker(**OPTIONS)
     signal.signal(signal.SIGTERM, lambda *_: worker.stop("0s"))

@@ -50,7 +50,11 @@ def one() -> int:
 
 def current_actions(job: Job, actions: list[Action]) -> list[Action]:
     assert job.last_attempt
-    return [action for action in actions if action.get("claim", job.last_attempt.claim) == job.last_attempt.claim]
+    return [
+        action
+        for action in actions
+        if action.get("claim", job.last_attempt.claim) == job.last_attempt.claim
+    ]
 
 
 class ScenarioWorker:
@@ -76,11 +80,19 @@ class ScenarioWorker:
         client = client_class(**self.client_options | {"password": password})
         if self.is_async:
             self.worker = AsyncWorker(
-                intercepted(client, self.send_async), {"act": self.act_async, **self.async_steps_app(client)._handlers()}, **options
+                intercepted(client, self.send_async),
+                {"act": self.act_async, **self.async_steps_app(client)._handlers()},
+                **options,
             )
-            self.running = self.executor.submit(self.loop.run_until_complete, self.run_async(client))
+            self.running = self.executor.submit(
+                self.loop.run_until_complete, self.run_async(client)
+            )
         else:
-            self.worker = Worker(intercepted(client, self.send), {"act": self.act, **self.steps_app(client)._handlers()}, **options)
+            self.worker = Worker(
+                intercepted(client, self.send),
+                {"act": self.act, **self.steps_app(client)._handlers()},
+                **options,
+            )
             self.running = self.executor.submit(self.run, client)
 
     def run(self, client: Boomerang) -> None:
@@ -194,7 +206,9 @@ class ScenarioWorker:
                 return ctx.wait("never", timeout=timedelta(milliseconds=-action["overdue_ms"]))
             if "steps" in action:
                 with ThreadPoolExecutor(len(action["steps"])) as threads:
-                    return list(threads.map(lambda name: ctx.step(name, str, name), action["steps"]))
+                    return list(
+                        threads.map(lambda name: ctx.step(name, str, name), action["steps"])
+                    )
             try:
                 return self.value_of(action, self.start_step(ctx, steps, action))
             except ChildFailed:
@@ -214,13 +228,19 @@ class ScenarioWorker:
         async def perform(ctx: AsyncContext, action: Action) -> Any:
             if "outlast" in action:
                 with suppress(BaseException):
-                    return await ctx.step(action["outlast"], asyncio.to_thread, outlast, ctx, action)
+                    return await ctx.step(
+                        action["outlast"], asyncio.to_thread, outlast, ctx, action
+                    )
                 return "caught"
             if "overdue_ms" in action:
                 await ctx.sleep(timedelta(milliseconds=-action["overdue_ms"]))
-                return await ctx.wait("never", timeout=timedelta(milliseconds=-action["overdue_ms"]))
+                return await ctx.wait(
+                    "never", timeout=timedelta(milliseconds=-action["overdue_ms"])
+                )
             if "steps" in action:
-                return await asyncio.gather(*(ctx.step(name, str, name) for name in action["steps"]))
+                return await asyncio.gather(
+                    *(ctx.step(name, str, name) for name in action["steps"])
+                )
             try:
                 return self.value_of(action, await self.start_step(ctx, steps, action))
             except ChildFailed:
@@ -235,7 +255,9 @@ class ScenarioWorker:
 
         def run() -> Any:
             self.post_message(action["step"])
-            return action["returns"] * action["times"] if "times" in action else action.get("returns")
+            return (
+                action["returns"] * action["times"] if "times" in action else action.get("returns")
+            )
 
         if "step" in action:
             return ctx.step(action["step"], run)
@@ -269,7 +291,11 @@ class ScenarioWorker:
         """
         for action in current_actions(job, job.payload):
             self.post_message(action.get("message"))
-            for name, emit in [("log", lease.log), ("progress", lease.progress), ("result", result)]:
+            for name, emit in [
+                ("log", lease.log),
+                ("progress", lease.progress),
+                ("result", result),
+            ]:
                 if name in action:
                     emit(action[name] * action["times"] if "times" in action else action[name])
             if "stderr" in action:
@@ -278,14 +304,26 @@ class ScenarioWorker:
                 result([job.correlation_id, job.traceparent, job.progress])
             if "post" in action:
                 url = self.client_options["url"][0] + action["post"].replace("JOB", job.id)
-                httpx.post(url, json={"token": lease.token}, auth=("admin", PASSWORD), timeout=TIMEOUT, verify=False).raise_for_status()
+                httpx.post(
+                    url,
+                    json={"token": lease.token},
+                    auth=("admin", PASSWORD),
+                    timeout=TIMEOUT,
+                    verify=False,
+                ).raise_for_status()
             for _ in range(action.get("sleep_ms", 0) // 10):
-                assert lease.remaining <= timedelta(milliseconds=action["remaining_ms_max"]), f"too high: {lease.remaining}"
+                assert lease.remaining <= timedelta(milliseconds=action["remaining_ms_max"]), (
+                    f"too high: {lease.remaining}"
+                )
                 yield 0.01
             if "gate" in action:
                 yield action["gate"]
             if "fail" in action:
-                raise JobFailure(action["fail"], permanent=action.get("permanent", False), delay=action.get("delay"))
+                raise JobFailure(
+                    action["fail"],
+                    permanent=action.get("permanent", False),
+                    delay=action.get("delay"),
+                )
             if "release" in action:
                 raise JobRelease(action["release"], delay=action["delay"], scope=action["scope"])
             if "throw" in action:

@@ -78,7 +78,9 @@ async def until_suspending(ctx: AsyncContext) -> None:
         await asyncio.sleep(0.001)
 
 
-def after_first_attempt(dev: DevNode, queue: str, handler: Callable[[AsyncContext, None], Any]) -> tuple[Job, list[str]]:
+def after_first_attempt(
+    dev: DevNode, queue: str, handler: Callable[[AsyncContext, None], Any]
+) -> tuple[Job, list[str]]:
     """Runs an async handler. Returns its job and the names of its steps."""
     app = AsyncApp()
     job = app.job(queue=queue, retry={"attempts": 2, "interval": "1h"})(handler)
@@ -100,7 +102,12 @@ def log_of(dev: DevNode, id: str) -> str:
 def test_declaration_binds_types_and_defaults(dev: DevNode, queue: str) -> None:
     app = App()
 
-    @app.job(queue=queue, labels={"team": "a"}, key=lambda invoice: invoice.customer, concurrency_key=lambda invoice: invoice.customer)
+    @app.job(
+        queue=queue,
+        labels={"team": "a"},
+        key=lambda invoice: invoice.customer,
+        concurrency_key=lambda invoice: invoice.customer,
+    )
     def collect(ctx: Context, invoice: Invoice) -> Invoice:
         logger.info("collecting %s", invoice.total)
         return doubled(ctx.step("double", doubled, invoice))
@@ -108,7 +115,11 @@ def test_declaration_binds_types_and_defaults(dev: DevNode, queue: str) -> None:
     with dev.serve(app):
         job = collect.enqueue(INVOICE, labels={"invoice": "1"}, delay="1d")
         stored = collect.handle("key:ada").get()
-        assert (stored.id, stored.concurrency_key, stored.labels) == (job.id, "ada", {"team": "a", "invoice": "1"})
+        assert (stored.id, stored.concurrency_key, stored.labels) == (
+            job.id,
+            "ada",
+            {"team": "a", "invoice": "1"},
+        )
         with pytest.raises(TimeoutError):
             job.result(timeout="0s")
         dev.advance("1d")
@@ -120,11 +131,18 @@ def test_declaration_binds_types_and_defaults(dev: DevNode, queue: str) -> None:
         assert "was cancelled" in error_of(first)
         with pytest.raises(EnqueueFailed) as raised:
             collect.enqueue_many([INVOICE, Invoice("eve", Decimal(1))], on_conflict="reject")
-        assert [type(result).__name__ for result in raised.value.results] == ["Conflict", "JobHandle"]
+        assert [type(result).__name__ for result in raised.value.results] == [
+            "Conflict",
+            "JobHandle",
+        ]
         second.cancel()
 
-        foreign = dev.client.create_job({"customer": "ada", "total": []}, queue=queue, handler="collect")
-        assert "invalid payload.total: expected Decimal, got list" in error_of(collect.handle(foreign.id))
+        foreign = dev.client.create_job(
+            {"customer": "ada", "total": []}, queue=queue, handler="collect"
+        )
+        assert "invalid payload.total: expected Decimal, got list" in error_of(
+            collect.handle(foreign.id)
+        )
 
 
 @pytest.mark.parametrize("value", [None, "", "17", "null", 17, False, [], {"a": None}])
@@ -161,7 +179,9 @@ def test_mistakes_are_rejected_before_any_request() -> None:
         "execute middleware: an AsyncApp needs": lambda: async_app.execute_middleware(collect),
         "enqueue middleware: an App cannot": lambda: app.enqueue_middleware(coroutine),
         "all jobs one key": lambda: job.enqueue_many([INVOICE], key="a"),
-        "payload.totl: Invoice has no such field": lambda: job.enqueue({"customer": "ada", "totl": 1}),
+        "payload.totl: Invoice has no such field": lambda: job.enqueue(
+            {"customer": "ada", "totl": 1}
+        ),
     }
     for message, mistake in mistakes.items():
         with pytest.raises((TypeError, ValueError, ValidationError), match=message):
@@ -203,7 +223,10 @@ def test_failed_step_keeps_its_error_and_siblings(dev: DevNode, queue: str) -> N
 
     @app.job(queue=queue)
     def parent(ctx: Context, _: None) -> list[str]:
-        return [result.message if isinstance(result, ChildFailed) else str(result) for result in ctx.call_all_settled(child, [True, False])]
+        return [
+            result.message if isinstance(result, ChildFailed) else str(result)
+            for result in ctx.call_all_settled(child, [True, False])
+        ]
 
     with dev.serve(app):
         job = parent.enqueue(None)
@@ -215,7 +238,9 @@ def test_failed_step_keeps_its_error_and_siblings(dev: DevNode, queue: str) -> N
         assert 'raise ConnectionError("declined")' in log_of(dev, failed.id)
 
 
-def test_retry_reopens_the_failure_that_escaped_but_not_a_handled_one(dev: DevNode, queue: str) -> None:
+def test_retry_reopens_the_failure_that_escaped_but_not_a_handled_one(
+    dev: DevNode, queue: str
+) -> None:
     app = App()
     calls: list[str] = []
 
@@ -289,17 +314,24 @@ def test_misused_step_fails_the_job_even_if_caught(dev: DevNode, queue: str) -> 
 
     with dev.serve(app):
         assert "step 'sleep' is nested in step 'outer'" in error_of(misuse.enqueue(True))
-        assert "step 'outer' does not fit its type: result: Invoice is not a JSON value" in error_of(misuse.enqueue(False))
+        assert (
+            "step 'outer' does not fit its type: result: Invoice is not a JSON value"
+            in error_of(misuse.enqueue(False))
+        )
 
 
 def test_middleware_wraps_children_in_order(dev: DevNode, queue: str) -> None:
     app = App()
     for name in "ab":
 
-        def wrap(jobs: list[NewJob], call_next: Callable[[list[NewJob]], Any], name: str = name) -> Any:
+        def wrap(
+            jobs: list[NewJob], call_next: Callable[[list[NewJob]], Any], name: str = name
+        ) -> Any:
             return call_next([{**job, "payload": {name: job["payload"]}} for job in jobs])
 
-        def unwrap(ctx: Context, payload: Any, call_next: Callable[[Any], Any], name: str = name) -> Any:
+        def unwrap(
+            ctx: Context, payload: Any, call_next: Callable[[Any], Any], name: str = name
+        ) -> Any:
             return call_next(payload["b" if name == "a" else "a"])
 
         app.enqueue_middleware(wrap)
@@ -375,7 +407,9 @@ def test_stuck_slot_is_reported_and_not_refilled(
         second.result(timeout="1m")
 
 
-def test_concurrent_async_steps_share_requests_and_outlive_a_suspension(dev: DevNode, queue: str) -> None:
+def test_concurrent_async_steps_share_requests_and_outlive_a_suspension(
+    dev: DevNode, queue: str
+) -> None:
     app = AsyncApp()
     batch_sizes: list[int] = []
 
@@ -389,7 +423,9 @@ def test_concurrent_async_steps_share_requests_and_outlive_a_suspension(dev: Dev
             await ctx.step("draft", slow, 0)
             return await ctx.step("request", slow, 1)
 
-        numbers = await asyncio.gather(*(ctx.step(f"step-{number}", Decimal, number) for number in range(20)))
+        numbers = await asyncio.gather(
+            *(ctx.step(f"step-{number}", Decimal, number) for number in range(20))
+        )
         signal, requested = await asyncio.gather(ctx.wait("approved"), request_approval())
         await asyncio.to_thread(logger.info, "from a thread")
         assert signal
@@ -421,10 +457,16 @@ def test_step_is_retried_although_another_branch_waits(dev: DevNode, queue: str)
             await until_suspending(ctx)
             raise OSError("mail is down")
 
-        await asyncio.gather(ctx.wait("approved"), ctx.step("request", request), return_exceptions=True)
+        await asyncio.gather(
+            ctx.wait("approved"), ctx.step("request", request), return_exceptions=True
+        )
 
     job, _ = after_first_attempt(dev, queue, handler)
-    assert job.state == "retrying" and job.last_attempt and "mail is down" in str(job.last_attempt.error)
+    assert (
+        job.state == "retrying"
+        and job.last_attempt
+        and "mail is down" in str(job.last_attempt.error)
+    )
 
 
 def test_branches_cannot_share_a_name(dev: DevNode, queue: str) -> None:
@@ -475,7 +517,9 @@ def test_snooze_overrides_a_concurrent_wait(dev: DevNode, queue: str) -> None:
     assert job.last_attempt and job.last_attempt.state == "released"
 
 
-def test_step_after_the_attempt_is_reported(dev: DevNode, queue: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_step_after_the_attempt_is_reported(
+    dev: DevNode, queue: str, caplog: pytest.LogCaptureFixture
+) -> None:
     app = App()
     contexts: list[Context] = []
 

@@ -32,7 +32,9 @@ class Deployment(ExitStack):
         super().__init__()
         self.directory = directory
         self.queue = directory.name
-        self.broker = ";".join(url.replace("http://", f"boomerang://admin:{PASSWORD}@") for url in urls)
+        self.broker = ";".join(
+            url.replace("http://", f"boomerang://admin:{PASSWORD}@") for url in urls
+        )
         self.app = self.enter_context(celery_app.create_app(self.broker, self.queue))
         self.record = self.app.tasks["record"]
         self.client = self.enter_context(Boomerang(urls, **ADMIN))
@@ -46,7 +48,9 @@ class Deployment(ExitStack):
         command = [sys.executable, "-B", celery_app.__file__, "worker", "--logfile", "log", *flags]
         variables = {**environment(""), "TEST_BROKER": self.broker, "TEST_QUEUE": self.queue}
         with open(self.directory / "output", "a") as output:
-            worker = subprocess.Popen(command, cwd=self.directory, env=variables, stdout=output, start_new_session=True)
+            worker = subprocess.Popen(
+                command, cwd=self.directory, env=variables, stdout=output, start_new_session=True
+            )
         self.enter_context(worker)
         self.callback(kill, worker)
         return worker
@@ -95,7 +99,9 @@ def test_default_worker_handles_priorities_delays_retries_and_routes(site: Deplo
 
     (waiting,) = site.jobs(label=f"task_id={tomorrow.id}")
     assert (waiting.name, waiting.state, waiting.last_attempt) == ("record", "scheduled", None)
-    assert json.loads(json.loads(site.client.get_job(waiting.id).payload)["body"])[0] == ["tomorrow"]
+    assert json.loads(json.loads(site.client.get_job(waiting.id).payload)["body"])[0] == [
+        "tomorrow"
+    ]
     assert site.app.control.purge() == 1
     worker.terminate()
     assert worker.wait(TIMEOUT) == 0
@@ -119,7 +125,10 @@ def test_leases_are_extended_and_shutdown_uses_no_attempt(site: Deployment, pool
     finished = len(site.runs())
     # The threads pool can run all of its prefetched tasks before it notices the shutdown.
     assert finished < 3 or pool == "threads"
-    assert sorted((job.state, job.attempt) for job in site.jobs()) == [("queued", 1)] * (3 - finished) + [("succeeded", 1)] * finished
+    assert (
+        sorted((job.state, job.attempt) for job in site.jobs())
+        == [("queued", 1)] * (3 - finished) + [("succeeded", 1)] * finished
+    )
 
 
 def test_tasks_of_killed_worker_are_redelivered(site: Deployment) -> None:
@@ -132,7 +141,11 @@ def test_tasks_of_killed_worker_are_redelivered(site: Deployment) -> None:
     (site.directory / "go").touch()
     site.start_worker("--concurrency", "1")
     site.wait_for_successes(2)
-    assert sorted((run["name"], run["redelivered"]) for run in site.runs()) == [("prefetched", True), ("running", False), ("running", True)]
+    assert sorted((run["name"], run["redelivered"]) for run in site.runs()) == [
+        ("prefetched", True),
+        ("running", False),
+        ("running", True),
+    ]
 
 
 def test_drain_with_terminate_stops_worker(site: Deployment) -> None:
@@ -153,7 +166,9 @@ def test_failover_loses_nothing(tmp_path: Path) -> None:
         site.wait_for_successes(1)
         with ThreadPoolExecutor(1) as thread:
             # Each node fails once, so the queue's leader and the connected node are among them.
-            faults = thread.submit(list, map(cluster.run, ["kill 1", "start", "kill 2", "start", "kill 3", "start"]))
+            faults = thread.submit(
+                list, map(cluster.run, ["kill 1", "start", "kill 2", "start", "kill 3", "start"])
+            )
             sent = ["first"]
             while not faults.done():
                 sent.append(str(len(sent)))
@@ -165,7 +180,9 @@ def test_failover_loses_nothing(tmp_path: Path) -> None:
         assert len(site.jobs()) == len(sent)
 
 
-def test_repeated_publish_creates_one_job(site: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_publish_creates_one_job(
+    site: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
     create_job = Boomerang.create_job
 
     def lose_response(*arguments: Any, **options: Any) -> None:
@@ -186,7 +203,9 @@ def test_requeue_uses_no_attempt_and_rejects_become_dead_letters(site: Deploymen
         message = queue.get(timeout=TIMEOUT)
         assert message.body == b"\xff"
         message.reject()
-    assert [(job.state, job.attempt, bool(job.dead_letter)) for job in site.jobs()] == [("failed", 1, True)] * 2
+    assert [(job.state, job.attempt, bool(job.dead_letter)) for job in site.jobs()] == [
+        ("failed", 1, True)
+    ] * 2
 
 
 def test_unsupported_requests_raise(site: Deployment) -> None:
@@ -195,7 +214,9 @@ def test_unsupported_requests_raise(site: Deployment) -> None:
     with pytest.raises(NotImplementedError, match="no temporary queues"):
         site.app.control.inspect().ping()
     with pytest.raises(LookupError, match="no queue is bound"):
-        site.record.apply_async(["lost"], exchange=f"{site.queue}.media", routing_key="audio.encode")
+        site.record.apply_async(
+            ["lost"], exchange=f"{site.queue}.media", routing_key="audio.encode"
+        )
     with pytest.raises(Unauthorized):
         Connection(site.broker.replace(PASSWORD, "wrong"), transport=Transport).connect()
     with pytest.raises(InvalidRequest, match="queue"), site.app.connection() as connection:
@@ -204,12 +225,18 @@ def test_unsupported_requests_raise(site: Deployment) -> None:
 
 
 def test_tls_api_key_and_namespace(certificate: Path) -> None:
-    with closing(Cluster(1, "--tls-cert", str(certificate), "--tls-key", str(certificate))) as cluster:
+    with closing(
+        Cluster(1, "--tls-cert", str(certificate), "--tls-key", str(certificate))
+    ) as cluster:
         address = cluster.urls[0].removeprefix("http://")
         context = ssl.create_default_context(cafile=certificate)
         with Boomerang(f"https://{address}", ssl_context=context, **ADMIN) as admin:
             admin._request("PUT", "/v1/namespaces/shop", {})
-            admin._request("PUT", "/v1/clients/celery", {"password": PASSWORD, "roles": ["producer", "producer@shop", "worker@shop"]})
+            admin._request(
+                "PUT",
+                "/v1/clients/celery",
+                {"password": PASSWORD, "roles": ["producer", "producer@shop", "worker@shop"]},
+            )
             key = admin._request("POST", "/v1/keys", {"client": "celery"})["key"]
         url = f"boomerang://:{key}@{address}/shop"
         # Only `shop` lets the client claim jobs.
@@ -225,7 +252,9 @@ def test_tls_api_key_and_namespace(certificate: Path) -> None:
 
 
 def test_worker_exits_with_error_once_its_client_is_deleted(site: Deployment) -> None:
-    site.client._request("PUT", "/v1/clients/deleted", {"password": PASSWORD, "roles": ["producer", "worker"]})
+    site.client._request(
+        "PUT", "/v1/clients/deleted", {"password": PASSWORD, "roles": ["producer", "worker"]}
+    )
     site.broker = site.broker.replace("admin:", "deleted:")
     site.record.delay("first")
     worker = site.start_worker("--concurrency", "1")
@@ -246,7 +275,9 @@ def test_producer_role_publishes_one_message_to_two_queues(site: Deployment) -> 
             app.send_task("record", exchange=exchange.name, routing_key="video.encode")
         # A new connection declares queues that now exist.
         with app.connection() as connection:
-            app.send_task("record", exchange=exchange.name, routing_key="video.encode", connection=connection)
+            app.send_task(
+                "record", exchange=exchange.name, routing_key="video.encode", connection=connection
+            )
     assert [len(site.jobs(queue=f"{site.queue}.{name}")) for name in ("video", "all")] == [3, 3]
 
 

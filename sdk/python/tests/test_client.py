@@ -33,7 +33,13 @@ from boomerang_sdk import (
     _requests,
 )
 
-CREATED = {"id": "a", "due": "2030-01-31T08:00:00.250Z", "state": "scheduled", "duplicate": False, "replaced": False}
+CREATED = {
+    "id": "a",
+    "due": "2030-01-31T08:00:00.250Z",
+    "state": "scheduled",
+    "duplicate": False,
+    "replaced": False,
+}
 
 MockResult = Union[httpx.Response, Exception]
 
@@ -57,7 +63,10 @@ class MockNode:
 
     def route(self) -> list[tuple[str, bool]]:
         """Returns each request's host, and whether it had the `Prefer: redirect` header."""
-        return [(request.url.host, request.headers.get("Prefer") == "redirect") for request in self.requests]
+        return [
+            (request.url.host, request.headers.get("Prefer") == "redirect")
+            for request in self.requests
+        ]
 
     def bodies(self) -> list[Any]:
         return [json.loads(request.content) for request in self.requests]
@@ -65,7 +74,15 @@ class MockNode:
 
 def problem(status: int, code: str, detail: str = "mock detail", **extra: Any) -> httpx.Response:
     headers = {"Content-Type": "application/problem+json", "Retry-After": "9"}
-    body = {"type": "", "title": "", "status": status, "detail": detail, "code": code, "advice": "mock advice", **extra}
+    body = {
+        "type": "",
+        "title": "",
+        "status": status,
+        "detail": detail,
+        "code": code,
+        "advice": "mock advice",
+        **extra,
+    }
     return httpx.Response(status, headers=headers, json=body)
 
 
@@ -84,14 +101,22 @@ def sleeps(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 def test_retries_reuse_idempotency_key_and_honor_retry_after(sleeps: list[float]) -> None:
-    node = MockNode(MaybeDone("lost"), problem(503, "overloaded", retry_after_ms=1300), httpx.Response(201, json=CREATED))
+    node = MockNode(
+        MaybeDone("lost"),
+        problem(503, "overloaded", retry_after_ms=1300),
+        httpx.Response(201, json=CREATED),
+    )
     task = node.client().create_task("x", delay=timedelta(seconds=1.5))
     due = datetime(2030, 1, 31, 8, 0, 0, 250_000, timezone.utc)
     assert task == Created(id="a", state="scheduled", due=due, duplicate=False, replaced=False)
     first, second, third = node.bodies()
-    assert first == second == third and first["idempotency_key"], "every attempt must send the same body and idempotency key"
+    assert first == second == third and first["idempotency_key"], (
+        "every attempt must send the same body and idempotency key"
+    )
     assert first["delay"] == "1500ms"
-    assert len(sleeps) == 2 and sleeps[1] == 1.3, f"expected the node's retry delay of 1.3 s, got {sleeps}"
+    assert len(sleeps) == 2 and sleeps[1] == 1.3, (
+        f"expected the node's retry delay of 1.3 s, got {sleeps}"
+    )
 
 
 def test_failover_is_immediate_and_sticky(sleeps: list[float]) -> None:
@@ -99,21 +124,32 @@ def test_failover_is_immediate_and_sticky(sleeps: list[float]) -> None:
     client = node.client("http://one", "http://two/")
     client.delete_queue("a")
     client.delete_queue("b")
-    assert [str(request.url) for request in node.requests] == ["http://one/v1/queues/a", "http://two/v1/queues/a", "http://two/v1/queues/b"]
+    assert [str(request.url) for request in node.requests] == [
+        "http://one/v1/queues/a",
+        "http://two/v1/queues/a",
+        "http://two/v1/queues/b",
+    ]
     assert sleeps == [0]
 
 
 def test_redirect_resends_same_request_without_delay(sleeps: list[float]) -> None:
     node = MockNode(redirect("http://three"), httpx.Response(201, json=CREATED))
-    node.client("http://one", "http://two", "http://three", redirects=True, key="k", namespace="shop").create_task("x")
+    node.client(
+        "http://one", "http://two", "http://three", redirects=True, key="k", namespace="shop"
+    ).create_task("x")
     first, second = node.bodies()
-    assert first == second and first["idempotency_key"], "the leader must get the same body and idempotency key"
+    assert first == second and first["idempotency_key"], (
+        "the leader must get the same body and idempotency key"
+    )
     assert node.requests[1].url == "http://three/v1/tasks?namespace=shop"
     assert node.requests[1].headers["Authorization"] == "Bearer k"
     assert sleeps == []
 
 
-@pytest.mark.parametrize("target", ["https://other", "http://two", "https://two:1", "https://two.other", "https://two@other", ""])
+@pytest.mark.parametrize(
+    "target",
+    ["https://other", "http://two", "https://two:1", "https://two.other", "https://two@other", ""],
+)
 def test_redirect_to_unknown_address_is_not_followed(target: str) -> None:
     node = MockNode(redirect(target), httpx.Response(204))
     node.client("https://one", "https://two", redirects=True, key="k").delete_queue("a")
@@ -121,7 +157,9 @@ def test_redirect_to_unknown_address_is_not_followed(target: str) -> None:
 
 
 def test_request_is_forwarded_after_three_redirects() -> None:
-    node = MockNode(redirect("http://two"), redirect("http://one"), redirect("http://two"), httpx.Response(204))
+    node = MockNode(
+        redirect("http://two"), redirect("http://one"), redirect("http://two"), httpx.Response(204)
+    )
     node.client("http://one", "http://two", redirects=True).delete_queue("a")
     assert node.route() == [("one", True), ("two", True), ("one", True), ("two", False)]
 
@@ -183,7 +221,14 @@ def test_error_is_raised_when_retries_time_out(
 
 def test_errors_expose_detail_field_status_and_advice() -> None:
     with pytest.raises(InvalidRequest) as caught:
-        MockNode(problem(400, "invalid_request", "callback.url: must begin with http://", field="callback.url")).client().create_task("x")
+        MockNode(
+            problem(
+                400,
+                "invalid_request",
+                "callback.url: must begin with http://",
+                field="callback.url",
+            )
+        ).client().create_task("x")
     error = caught.value
     assert (error.field, error.status, error.advice) == ("callback.url", 400, "mock advice")
     assert str(error) == "callback.url: must begin with http:// (mock advice)"
@@ -211,7 +256,9 @@ def test_create_tasks_splits_batches_by_count_and_size() -> None:
     assert len(keys) == 1003, "each task must have its own idempotency key"
 
 
-def test_generated_keys_change_their_slot_after_50_ms_or_1000_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_generated_keys_change_their_slot_after_50_ms_or_1000_keys(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def slots(count: int) -> set[int]:
         return {int(_requests.random_key().split("~")[1]) for _ in range(count)}
 
@@ -228,21 +275,48 @@ def test_generated_keys_change_their_slot_after_50_ms_or_1000_keys(monkeypatch: 
 
 def test_create_tasks_retries_only_transient_failures(sleeps: list[float]) -> None:
     def rejected(code: str) -> dict[str, Any]:
-        return {"problem": {"type": "", "title": "", "status": 503, "detail": "", "code": code, "advice": ""}}
+        return {
+            "problem": {
+                "type": "",
+                "title": "",
+                "status": 503,
+                "detail": "",
+                "code": code,
+                "advice": "",
+            }
+        }
 
-    rounds = [[rejected("overloaded"), CREATED, rejected("invalid_request"), rejected("maybe_done")], [CREATED, rejected("not_leader")]]
-    node = MockNode(*(httpx.Response(200, json={"results": results, "rejected": 1}) for results in [*rounds, [CREATED]]))
+    rounds = [
+        [rejected("overloaded"), CREATED, rejected("invalid_request"), rejected("maybe_done")],
+        [CREATED, rejected("not_leader")],
+    ]
+    node = MockNode(
+        *(
+            httpx.Response(200, json={"results": results, "rejected": 1})
+            for results in [*rounds, [CREATED]]
+        )
+    )
     results = node.client().create_tasks({"payload": n} for n in range(4))
-    assert [[task["payload"] for task in body["tasks"]] for body in node.bodies()] == [[0, 1, 2, 3], [0, 3], [3]]
+    assert [[task["payload"] for task in body["tasks"]] for body in node.bodies()] == [
+        [0, 1, 2, 3],
+        [0, 3],
+        [3],
+    ]
     assert [type(result) for result in results] == [Created, Created, InvalidRequest, Created]
-    busy = MockNode(httpx.Response(200, json={"results": [CREATED, rejected("overloaded")], "rejected": 1}))
+    busy = MockNode(
+        httpx.Response(200, json={"results": [CREATED, rejected("overloaded")], "rejected": 1})
+    )
     results = busy.client(timeout="0s").create_tasks([{"payload": 1}, {"payload": 2}])
-    assert [type(result) for result in results] == [Created, Overloaded], "the error must be returned after the timeout"
+    assert [type(result) for result in results] == [Created, Overloaded], (
+        "the error must be returned after the timeout"
+    )
 
 
 def test_create_tasks_reports_unknown_outcome_of_any_attempt(sleeps: list[float]) -> None:
     def rejected(code: str, **extra: Any) -> httpx.Response:
-        return httpx.Response(200, json={"results": [{"problem": problem(503, code, **extra).json()}], "rejected": 1})
+        return httpx.Response(
+            200, json={"results": [{"problem": problem(503, code, **extra).json()}], "rejected": 1}
+        )
 
     for node in (
         MockNode(rejected("overloaded"), *[problem(504, "maybe_done", retry_after_ms=60_000)] * 3),
@@ -252,15 +326,21 @@ def test_create_tasks_reports_unknown_outcome_of_any_attempt(sleeps: list[float]
 
 
 @pytest.mark.parametrize("kind", ["task", "job", "run"])
-def test_create_with_key_is_retried_with_one_idempotency_key(kind: str, sleeps: list[float]) -> None:
+def test_create_with_key_is_retried_with_one_idempotency_key(
+    kind: str, sleeps: list[float]
+) -> None:
     node = MockNode(MaybeDone("lost"), httpx.Response(200, json={**CREATED, "version": 1}))
-    getattr(node.client(), f"create_{kind}")("x", key="order-17", on_conflict="replace", idempotency_key=None)
+    getattr(node.client(), f"create_{kind}")(
+        "x", key="order-17", on_conflict="replace", idempotency_key=None
+    )
     first, second = node.bodies()
     assert first == second and first["idempotency_key"]
 
 
 @pytest.mark.parametrize("kind", ["task", "job", "run"])
-def test_lost_cancellation_by_key_is_retried_with_one_request_id(kind: str, sleeps: list[float]) -> None:
+def test_lost_cancellation_by_key_is_retried_with_one_request_id(
+    kind: str, sleeps: list[float]
+) -> None:
     node = MockNode(MaybeDone("lost"), problem(404, "not_found"))
     with pytest.raises(NotFound):
         getattr(node.client(), f"cancel_{kind}")("key:order-17")
@@ -268,9 +348,21 @@ def test_lost_cancellation_by_key_is_retried_with_one_request_id(kind: str, slee
 
 
 def test_bulk_change_is_started_once_and_polled(sleeps: list[float]) -> None:
-    counts = dict.fromkeys(["found", "done", "not_found", "too_late", "rejected", "started", "updated"], 0)
-    change = {"id": "b", "client": "c", "resource": "jobs", "action": "cancel", "dry_run": False, **counts}
-    node = MockNode(MaybeDone("lost"), *(httpx.Response(200, json={**change, "state": state}) for state in ("running", "done")))
+    counts = dict.fromkeys(
+        ["found", "done", "not_found", "too_late", "rejected", "started", "updated"], 0
+    )
+    change = {
+        "id": "b",
+        "client": "c",
+        "resource": "jobs",
+        "action": "cancel",
+        "dry_run": False,
+        **counts,
+    }
+    node = MockNode(
+        MaybeDone("lost"),
+        *(httpx.Response(200, json={**change, "state": state}) for state in ("running", "done")),
+    )
     assert node.client().cancel_jobs({"label": "a=b"}).state == "done"
     first, second, poll = node.requests
     assert first.headers["Idempotency-Key"] == second.headers["Idempotency-Key"]
@@ -302,20 +394,41 @@ def test_duration_without_unit_is_rejected(call: Callable[[Any, Any], object]) -
 
 
 def test_local_durations_use_the_syntax_of_the_api() -> None:
-    assert JobFailure("x", delay="3 days 1 min 5ms").delay == timedelta(days=3, minutes=1, milliseconds=5)
+    assert JobFailure("x", delay="3 days 1 min 5ms").delay == timedelta(
+        days=3, minutes=1, milliseconds=5
+    )
     for invalid in ("", "3600", "1s1h", "1 month"):
         with pytest.raises(ValueError, match="delay="):
             JobFailure("x", delay=invalid)
 
 
 def test_results_decode_known_fields_and_ignore_others() -> None:
-    fields = {"name": "s", "id": "a", "client": "c", "state": "paused", "version": 1, "labels": {}, "occurrence": 0, "attempt": 1}
-    job = {"payload_base64": "AP8=", "env": {"lease": "x"}, "resources": {"cpu_millis": 5, "future": 1}, "user": None, "future": 1}
+    fields = {
+        "name": "s",
+        "id": "a",
+        "client": "c",
+        "state": "paused",
+        "version": 1,
+        "labels": {},
+        "occurrence": 0,
+        "attempt": 1,
+    }
+    job = {
+        "payload_base64": "AP8=",
+        "env": {"lease": "x"},
+        "resources": {"cpu_millis": 5, "future": 1},
+        "user": None,
+        "future": 1,
+    }
     wire = {**fields, "created": "1970-01-01T00:00:01.000Z", "every": "1h", "job": job, "future": 1}
     schedule = MockNode(httpx.Response(200, json=wire)).client().get_schedule("s")
     assert schedule.created == datetime(1970, 1, 1, 0, 0, 1, tzinfo=timezone.utc)
     assert schedule.timetable == {"every": "1h"}
-    assert schedule.job == {"payload": b"\x00\xff", "env": {"lease": "x"}, "resources": {"cpu_millis": 5}}
+    assert schedule.job == {
+        "payload": b"\x00\xff",
+        "env": {"lease": "x"},
+        "resources": {"cpu_millis": 5},
+    }
 
 
 def test_pages_are_fetched_lazily() -> None:
@@ -330,10 +443,16 @@ def test_pages_are_fetched_lazily() -> None:
         "attempt": 1,
         "every": "1h30m",
     }
-    pages = [{"tasks": [{"id": "a", **task}], "next": "n"}, {"tasks": [], "next": "m"}, {"tasks": [{"id": "b", **task}]}]
+    pages = [
+        {"tasks": [{"id": "a", **task}], "next": "n"},
+        {"tasks": [], "next": "m"},
+        {"tasks": [{"id": "b", **task}]},
+    ]
     node = MockNode(*(httpx.Response(200, json=page) for page in pages))
     due = datetime(1970, 1, 1, 0, 0, 1, tzinfo=timezone.utc)
-    tasks = node.client(namespace="shop").list_tasks({"due_after": due, "recurring": True, "label": ["a=b", "c=d*"]}, page_size=1)
+    tasks = node.client(namespace="shop").list_tasks(
+        {"due_after": due, "recurring": True, "label": ["a=b", "c=d*"]}, page_size=1
+    )
     first = next(tasks)
     assert (first.id, first.every, len(node.requests)) == ("a", timedelta(minutes=90), 1)
     assert [task.id for task in tasks] == ["b"]
@@ -344,11 +463,18 @@ def test_pages_are_fetched_lazily() -> None:
 
 
 def test_schedule_names_are_escaped_and_validated() -> None:
-    node = MockNode(httpx.Response(200, json={"id": "a", "change": "unchanged"}), httpx.Response(204))
-    assert node.client().put_schedule("a/b?é", payload=1, every="1h") == ScheduleStored(id="a", due=None, change="unchanged")
+    node = MockNode(
+        httpx.Response(200, json={"id": "a", "change": "unchanged"}), httpx.Response(204)
+    )
+    assert node.client().put_schedule("a/b?é", payload=1, every="1h") == ScheduleStored(
+        id="a", due=None, change="unchanged"
+    )
     assert node.bodies() == [{"payload": 1, "every": "1h"}]
     node.client().delete_schedule("100%")
-    assert [request.url.raw_path for request in node.requests] == [b"/v1/schedules/a%2Fb%3F%C3%A9", b"/v1/schedules/100%25"]
+    assert [request.url.raw_path for request in node.requests] == [
+        b"/v1/schedules/a%2Fb%3F%C3%A9",
+        b"/v1/schedules/100%25",
+    ]
     for name in ("", ".", ".."):
         with pytest.raises(ValueError, match="name"):
             node.client().delete_schedule(name)
@@ -363,7 +489,11 @@ def test_purge_rejects_unset_filter_field() -> None:
 
 @pytest.mark.parametrize(
     ("options", "header"),
-    [({"client": "orders", "password": "é"}, "Basic b3JkZXJzOsOp"), ({"key": "k"}, "Bearer k"), ({}, None)],
+    [
+        ({"client": "orders", "password": "é"}, "Basic b3JkZXJzOsOp"),
+        ({"key": "k"}, "Bearer k"),
+        ({}, None),
+    ],
 )
 def test_credentials_set_authorization_header(options: dict[str, str], header: str | None) -> None:
     node = MockNode(problem(404, "not_found"))
@@ -391,7 +521,15 @@ def test_invalid_arguments_raise_before_sending(invalid_call: Callable[[], objec
 
 def test_read_job_log_decodes_character_split_across_chunks() -> None:
     def log_page(encoded: str, end: int) -> httpx.Response:
-        return httpx.Response(200, json={"claim": 3, "chunks": [{"text_base64": encoded}], "next_offset": end, "ended": end == 2})
+        return httpx.Response(
+            200,
+            json={
+                "claim": 3,
+                "chunks": [{"text_base64": encoded}],
+                "next_offset": end,
+                "ended": end == 2,
+            },
+        )
 
     node = MockNode(log_page("ww==", 1), log_page("tg==", 2))
     assert "".join(chunk.text for chunk in node.client().read_job_log("a")) == "ö"

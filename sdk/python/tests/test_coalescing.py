@@ -55,7 +55,9 @@ class Recorder:
         return response
 
     def create(self, payload: Any = "", **options: Any) -> asyncio.Task[Created]:
-        return asyncio.create_task(self.client.create_job(payload, **{"queue": self.queue, **options}))
+        return asyncio.create_task(
+            self.client.create_job(payload, **{"queue": self.queue, **options})
+        )
 
     async def payloads(self) -> list[Any]:
         return sorted([job.payload async for job in self.client.list_jobs({"queue": self.queue})])
@@ -112,9 +114,16 @@ async def test_sequential_calls_start_no_task(recorder: Recorder) -> None:
 
 
 @with_recorder
-async def test_concurrent_calls_share_a_request_and_get_their_own_results(recorder: Recorder) -> None:
+async def test_concurrent_calls_share_a_request_and_get_their_own_results(
+    recorder: Recorder,
+) -> None:
     jobs = await asyncio.gather(*(recorder.create(n) for n in range(5)))
-    tasks = await asyncio.gather(*(recorder.client.create_task(n, delay="1h", callback="http://127.0.0.1:1") for n in range(3)))
+    tasks = await asyncio.gather(
+        *(
+            recorder.client.create_task(n, delay="1h", callback="http://127.0.0.1:1")
+            for n in range(3)
+        )
+    )
     assert recorder.sizes == [5, 3]
     assert [(await recorder.client.get_job(job.id)).payload for job in jobs] == [0, 1, 2, 3, 4]
     assert [(await recorder.client.get_task(task.id)).payload for task in tasks] == [0, 1, 2]
@@ -128,7 +137,10 @@ async def test_queues_and_traces_are_not_mixed(recorder: Recorder) -> None:
         recorder.create(queue=f"{recorder.queue}-2"),
         recorder.create(traceparent=f"00-{trace}-b7ad6b7169203331-01"),
     ]
-    jobs = [await recorder.client.get_job(job.id) for job in await asyncio.gather(*calls, recorder.create())]
+    jobs = [
+        await recorder.client.get_job(job.id)
+        for job in await asyncio.gather(*calls, recorder.create())
+    ]
     assert recorder.sizes == [2, 1, 1]
     assert [trace in (job.traceparent or "") for job in jobs] == [False, False, True, False]
 
@@ -136,7 +148,9 @@ async def test_queues_and_traces_are_not_mixed(recorder: Recorder) -> None:
 @with_recorder
 async def test_errors_match_those_of_lone_calls(recorder: Recorder) -> None:
     def task(**options: Any) -> Awaitable[Created]:
-        return recorder.client.create_task(**{"delay": "1h", "callback": "http://127.0.0.1:1", **options})
+        return recorder.client.create_task(
+            **{"delay": "1h", "callback": "http://127.0.0.1:1", **options}
+        )
 
     await recorder.create(key="taken")
     cases: list[tuple[Any, dict[str, Any]]] = [
@@ -150,7 +164,9 @@ async def test_errors_match_those_of_lone_calls(recorder: Recorder) -> None:
     for create, options in cases:
         with pytest.raises(BoomerangError) as lone:
             await create(**options)
-        results: Any = await asyncio.gather(create(), create(**options), create(), return_exceptions=True)
+        results: Any = await asyncio.gather(
+            create(), create(**options), create(), return_exceptions=True
+        )
         before, error, after = results
         assert (type(error), vars(error)) == (type(lone.value), vars(lone.value))
         assert not before.duplicate and not after.duplicate
@@ -158,14 +174,23 @@ async def test_errors_match_those_of_lone_calls(recorder: Recorder) -> None:
 
 def test_call_is_not_rejected_with_the_error_of_another_item() -> None:
     def respond(request: httpx.Request) -> httpx.Response:
-        problem = {"code": "invalid_request", "detail": "jobs[1].priority: too high", "advice": "", "status": 400}
+        problem = {
+            "code": "invalid_request",
+            "detail": "jobs[1].priority: too high",
+            "advice": "",
+            "status": 400,
+        }
         if request.url.path.endswith("/batch"):
             return httpx.Response(200, json={"results": [{"problem": problem}] * 2})
-        return httpx.Response(201, json={"id": "a", "state": "queued", "duplicate": False, "replaced": False})
+        return httpx.Response(
+            201, json={"id": "a", "state": "queued", "duplicate": False, "replaced": False}
+        )
 
     async def run() -> None:
         client = mocked(AsyncBoomerang(), respond)
-        assert [job.id for job in await asyncio.gather(client.create_job(), client.create_job())] == ["a", "a"]
+        assert [
+            job.id for job in await asyncio.gather(client.create_job(), client.create_job())
+        ] == ["a", "a"]
 
     asyncio.run(run())
 
@@ -178,10 +203,14 @@ async def test_calls_with_one_key_behave_as_if_sent_separately(recorder: Recorde
     creators: list[Any] = [recorder.create, task]
     for create in creators:
         for name in ("key", "idempotency_key"):
-            first, second = await asyncio.gather(*(create(**{name: recorder.queue}) for _ in range(2)))
+            first, second = await asyncio.gather(
+                *(create(**{name: recorder.queue}) for _ in range(2))
+            )
             assert first.id == second.id and (first.duplicate, second.duplicate) == (False, True)
         key = f"{recorder.queue}-2"
-        results = await asyncio.gather(*(create(key=key, on_conflict="reject") for _ in range(2)), return_exceptions=True)
+        results = await asyncio.gather(
+            *(create(key=key, on_conflict="reject") for _ in range(2)), return_exceptions=True
+        )
         assert [type(result) for result in results] == [Created, Conflict]
         results = await asyncio.gather(*(create(key=key, on_conflict="replace") for _ in range(2)))
         assert [result.replaced for result in results] == [True, True]
@@ -226,13 +255,17 @@ async def test_slow_requests_do_not_block_later_calls(recorder: Recorder) -> Non
 @with_recorder
 async def test_batches_are_limited_by_count_and_size(recorder: Recorder) -> None:
     await asyncio.gather(*(recorder.create() for _ in range(260)))
-    await asyncio.gather(*(recorder.create("x" * size) for size in (100_000, 100_000, 100_000, 400_000)))
+    await asyncio.gather(
+        *(recorder.create("x" * size) for size in (100_000, 100_000, 100_000, 400_000))
+    )
     assert recorder.sizes == [250, 10, 2, 1, 1]
 
 
 @pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("interrupt", [False, True])
-def test_threads_share_a_request_and_survive_its_senders_interruption(busy_node: str, interrupt: bool) -> None:
+def test_threads_share_a_request_and_survive_its_senders_interruption(
+    busy_node: str, interrupt: bool
+) -> None:
     paths: list[str] = []
     released = threading.Event()
 
@@ -248,19 +281,36 @@ def test_threads_share_a_request_and_survive_its_senders_interruption(busy_node:
     with client, ThreadPoolExecutor(5) as threads:
         for _ in range(5):
             calls.append(threads.submit(client.create_job, queue=queue))
-            wait_until(lambda: paths and len(paths) + sum(len(batch.calls) for batch in [*client._coalescer._open.values()]) == len(calls))
+            wait_until(
+                lambda: paths
+                and len(paths)
+                + sum(len(batch.calls) for batch in [*client._coalescer._open.values()])
+                == len(calls)
+            )
         released.set()
-        assert [call.exception(60) is not None for call in calls] == [False, False, interrupt, False, False]
+        assert [call.exception(60) is not None for call in calls] == [
+            False,
+            False,
+            interrupt,
+            False,
+            False,
+        ]
         assert paths == ["/v1/jobs", "/v1/jobs", "/v1/jobs/batch", *["/v1/jobs"] * 2 * interrupt]
 
 
 def test_create_jobs_keeps_input_order_across_queues(busy_node: str) -> None:
     queues = [str(uuid.uuid4()), str(uuid.uuid4())]
     with Boomerang(busy_node, **ADMIN) as client:
-        results: list[Any] = client.create_jobs({"payload": n, "queue": queues[n % 2]} for n in range(4))
-        assert [(job.payload, job.queue) for job in (client.get_job(result.id) for result in results)] == list(enumerate(queues * 2))
+        results: list[Any] = client.create_jobs(
+            {"payload": n, "queue": queues[n % 2]} for n in range(4)
+        )
+        assert [
+            (job.payload, job.queue) for job in (client.get_job(result.id) for result in results)
+        ] == list(enumerate(queues * 2))
         with pytest.raises(InvalidRequest) as caught:
-            client.create_jobs([{"queue": queues[0]}, {"queue": queues[1]}, {"queue": queues[0], "priority": 99}])
+            client.create_jobs(
+                [{"queue": queues[0]}, {"queue": queues[1]}, {"queue": queues[0], "priority": 99}]
+            )
         assert caught.value.field == "jobs[2].priority"
 
 
@@ -274,7 +324,11 @@ def test_forked_child_does_not_join_its_parents_batch(busy_node: str) -> None:
         return send()
 
     def started_calls() -> int:
-        return sum(client._coalescer._in_flight.values()) + len(client._coalescer._open) if client._coalescer else 0
+        return (
+            sum(client._coalescer._in_flight.values()) + len(client._coalescer._open)
+            if client._coalescer
+            else 0
+        )
 
     client: Any = intercepted(Boomerang(busy_node, **ADMIN), hold_in_parent)
     with client, ThreadPoolExecutor(3) as threads:

@@ -46,7 +46,9 @@ class Order:
     stock: dict[int, tuple[date, float]] = field(default_factory=dict)
 
 
-ORDER = Order(datetime(2030, 1, 2, 3, 4, 5, 6, timezone.utc), [Line(Sku("tea"), Decimal("1.10"))], Color.RED)
+ORDER = Order(
+    datetime(2030, 1, 2, 3, 4, 5, 6, timezone.utc), [Line(Sku("tea"), Decimal("1.10"))], Color.RED
+)
 CUSTOMER = Customer(customerId=uuid4(), limits=[Decimal("0.10")])
 
 
@@ -57,7 +59,10 @@ CUSTOMER = Customer(customerId=uuid4(), limits=[Decimal("0.10")])
         (list[Customer], [CUSTOMER]),
         (dict[UUID, set[Color]], {uuid4(): {Color.RED}}),
         (tuple[bytes, ...], (b"\x00\xff", b"")),
-        (list[Union[Line, Literal["none"], timedelta]], [ORDER.lines[0], "none", timedelta(days=1, microseconds=1)]),
+        (
+            list[Union[Line, Literal["none"], timedelta]],
+            [ORDER.lines[0], "none", timedelta(days=1, microseconds=1)],
+        ),
         (Address, {"city": "Oslo"}),
         (Any, {"a": [1, 2.5, None, True]}),
         (dict, {"a": []}),
@@ -70,13 +75,25 @@ def test_value_survives_json(hint: Any, value: Any) -> None:
 @pytest.mark.parametrize(
     ("hint", "value", "message"),
     [
-        (Order, {**vars(ORDER), "lines": [{"sku": "a", "price": 1.1}]}, "payload.lines[0].price: expected Decimal, got float"),
+        (
+            Order,
+            {**vars(ORDER), "lines": [{"sku": "a", "price": 1.1}]},
+            "payload.lines[0].price: expected Decimal, got float",
+        ),
         (Order, {**vars(ORDER), "colour": None}, "payload.colour: Order has no such field"),
         (Order, {"lines": []}, "payload.created: missing"),
         (Order, ORDER.lines[0], "payload: expected Order, got Line"),
         (Address, {"city": "Oslo", "zip": 1}, "payload.zip: Address has no such field"),
-        (Customer, {"customerId": uuid4(), "limit": 1}, "payload.limit: Customer has no such field"),
-        (Customer, CUSTOMER.model_copy(update={"limits": ["much"]}), "payload.limits[0]: Input should be a valid decimal"),
+        (
+            Customer,
+            {"customerId": uuid4(), "limit": 1},
+            "payload.limit: Customer has no such field",
+        ),
+        (
+            Customer,
+            CUSTOMER.model_copy(update={"limits": ["much"]}),
+            "payload.limits[0]: Input should be a valid decimal",
+        ),
         (int, True, "payload: expected int, got bool"),
         (float, float("nan"), "payload: JSON cannot represent NaN"),
         (tuple[int, int], (1,), "payload: expected 2 items, got 1"),
@@ -107,7 +124,12 @@ def test_decoding_error_names_the_field(change: dict[str, Any], message: str) ->
 
 
 def test_decoding_accepts_other_producers() -> None:
-    wire = {"created": "2030-01-02T03:04:05.000006Z", "lines": [{"sku": "tea", "price": 1.1}], "color": "red", "new_field": 1}
+    wire = {
+        "created": "2030-01-02T03:04:05.000006Z",
+        "lines": [{"sku": "tea", "price": 1.1}],
+        "color": "red",
+        "new_field": 1,
+    }
     assert codec(Order).decode(wire) == ORDER
 
 
@@ -119,7 +141,14 @@ def test_result_type_comes_from_the_annotation() -> None:
         def __call__(self) -> Order:
             return ORDER
 
-    for function in (find, partial(find, 1), wraps(find)(lambda: None), Finder(), Finder().__call__, Order):
+    for function in (
+        find,
+        partial(find, 1),
+        wraps(find)(lambda: None),
+        Finder(),
+        Finder().__call__,
+        Order,
+    ):
         assert annotated(function) is codec(Order)
     assert annotated(lambda: 1) is annotated(len) is codec(Any)
     with pytest.raises(TypeError, match="annotations of find: name 'NotImported'"):

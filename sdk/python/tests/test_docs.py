@@ -29,7 +29,14 @@ def examples(path: str, heading: str) -> list[str]:
 
 
 def run_python(url: str, directory: Path, *arguments: str) -> str:
-    run = subprocess.run([sys.executable, *arguments], cwd=directory, env=environment(url), capture_output=True, text=True, timeout=TIMEOUT)
+    run = subprocess.run(
+        [sys.executable, *arguments],
+        cwd=directory,
+        env=environment(url),
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT,
+    )
     assert run.returncode == 0, run.stdout + run.stderr
     return run.stdout
 
@@ -39,10 +46,17 @@ def test_project_readme(node: str, tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(app.replace('"2s"', '"100ms"'))
     (tmp_path / "test_app.py").write_text(test)
     # Once packages are published, only the second page installs from the clone.
-    pages = "".join((ROOT / page).read_text(encoding="utf-8") for page in ["README.md", "docs/getting-started.md"])
+    pages = "".join(
+        (ROOT / page).read_text(encoding="utf-8")
+        for page in ["README.md", "docs/getting-started.md"]
+    )
     install = re.findall(r"```sh\n([^`]*\./sdk/python[^`]*)```", pages)[0]
     # hatchling and pytest come from this environment, not a registry. To pip, "0" means no isolation.
-    env = environment(node) | {"PYTHONPATH": sysconfig.get_path("purelib"), "PIP_NO_INDEX": "1", "PIP_NO_BUILD_ISOLATION": "0"}
+    env = environment(node) | {
+        "PYTHONPATH": sysconfig.get_path("purelib"),
+        "PIP_NO_INDEX": "1",
+        "PIP_NO_BUILD_ISOLATION": "0",
+    }
     (tmp_path / "sdk").symlink_to(ROOT / "sdk")
     (tmp_path / "target").mkdir()
     (tmp_path / "target/debug").symlink_to(Path(env.pop("BOOMERANG_BIN")).parent)
@@ -52,7 +66,9 @@ def test_project_readme(node: str, tmp_path: Path) -> None:
 
 
 def test_readme(node: str, tmp_path: Path) -> None:
-    (tmp_path / "hello.py").write_text(examples("sdk/python/README.md", "Boomerang for Python")[0].replace('"3s"', '"100ms"'))
+    (tmp_path / "hello.py").write_text(
+        examples("sdk/python/README.md", "Boomerang for Python")[0].replace('"3s"', '"100ms"')
+    )
     with worker_command(node, tmp_path, "hello:app"):
         assert run_python(node, tmp_path, "hello.py") == "hello, future me\n"
 
@@ -68,31 +84,46 @@ def test_first_job_and_its_test(node: str, tmp_path: Path) -> None:
 
 def test_celery_guide(node: str, tmp_path: Path) -> None:
     shop, producer = examples("docs/guides/celery.md", "Change the broker")
-    (tmp_path / "shop.py").write_text(shop.replace("127.0.0.1:9974", f"admin:{PASSWORD}@{node.removeprefix('http://')}"))
+    (tmp_path / "shop.py").write_text(
+        shop.replace("127.0.0.1:9974", f"admin:{PASSWORD}@{node.removeprefix('http://')}")
+    )
     # The tests use the source tree, so write the entry point that installing the SDK would write.
     project = (ROOT / "sdk/python/pyproject.toml").read_text()
-    entry_point = project.split('[project.entry-points."kombu.serializers"]\n')[1].splitlines()[0].replace('"', "")
+    entry_point = (
+        project.split('[project.entry-points."kombu.serializers"]\n')[1]
+        .splitlines()[0]
+        .replace('"', "")
+    )
     metadata = tmp_path / "boomerang_sdk-0.dist-info"
     metadata.mkdir()
     (metadata / "entry_points.txt").write_text(f"[kombu.serializers]\n{entry_point}\n")
     run_python(node, tmp_path, "-c", producer)
     with Boomerang(node, **ADMIN) as client:
         jobs = client.list_jobs({"queue": "celery"})
-        assert sorted((job.name, job.state) for job in jobs) == [("shop.remind", "queued"), ("shop.remind", "scheduled")]
+        assert sorted((job.name, job.state) for job in jobs) == [
+            ("shop.remind", "queued"),
+            ("shop.remind", "scheduled"),
+        ]
 
 
 def test_schedule_and_middleware(boomerang_node: DevNode) -> None:
     errors: list[Exception] = []
     cipher = SimpleNamespace(encrypt=base64.b64encode, decrypt=base64.b64decode)
     shop: dict[str, Any] = {"cipher": cipher, "capture_exception": errors.append}
-    for code in [examples(GUIDE, "Your first job")[0], *examples(GUIDE, "Schedule a job"), *examples(GUIDE, "Middleware")]:
+    for code in [
+        examples(GUIDE, "Your first job")[0],
+        *examples(GUIDE, "Schedule a job"),
+        *examples(GUIDE, "Middleware"),
+    ]:
         exec(compile(code, GUIDE, "exec", dont_inherit=True), shop)
     client = boomerang_node.client
     with boomerang_node.serve(shop["app"]):
         job = shop["fulfil"].enqueue(shop["Order"](17, Decimal("9.90")))
         boomerang_node.advance("1d")
         report = next(client.list_jobs({"handler": "report"}))
-        assert "report for europe, due 2" in "".join(chunk.text for chunk in client.read_job_log(report.id))
+        assert "report for europe, due 2" in "".join(
+            chunk.text for chunk in client.read_job_log(report.id)
+        )
         job.signal("shipped")
         assert job.result(timeout="1m") == "shipped with receipt-17"
     assert cipher.decrypt(job.get().payload) == b'{"id": 17, "total": "9.90"}'

@@ -47,7 +47,9 @@ def sleeps(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return sleeps
 
 
-def mock_client(*results: Union[httpx.Response, Exception]) -> tuple[Boomerang, list[httpx.Request]]:
+def mock_client(
+    *results: Union[httpx.Response, Exception],
+) -> tuple[Boomerang, list[httpx.Request]]:
     """Returns a client whose mock node produces `results` in order, and the recorded requests."""
     requests: list[httpx.Request] = []
 
@@ -65,7 +67,12 @@ def test_reconnect_neither_loses_nor_repeats_events(sleeps: list[float]) -> None
     client, requests = mock_client(
         httpx.Response(200, json={"events": [], "next": "0"}),
         stream(b"retry: 500\n\n:\n\n"),
-        stream(sse_event("1")[:30], sse_event("1")[30:], sse_event("2") + sse_event("3")[:40], MaybeDone("connection reset")),
+        stream(
+            sse_event("1")[:30],
+            sse_event("1")[30:],
+            sse_event("2") + sse_event("3")[:40],
+            MaybeDone("connection reset"),
+        ),
         Unreachable("connection refused"),
         stream(sse_problem("overloaded")),
         stream(sse_event("3") + sse_event("4"), sse_problem("unauthorized")),
@@ -75,14 +82,29 @@ def test_reconnect_neither_loses_nor_repeats_events(sleeps: list[float]) -> None
         for event in client.events({"event": ["failed", "retried"], "label": "team=blue"}):
             seen.append((event.id, event.name))
     assert seen == [("1", NAME), ("2", NAME), ("3", NAME), ("4", NAME)]
-    assert [request.headers.get("Last-Event-ID") for request in requests] == [None, "0", "0", "2", "2", "2"]
-    assert requests[1].url.params.multi_items() == [("event", "failed"), ("event", "retried"), ("label", "team=blue")]
+    assert [request.headers.get("Last-Event-ID") for request in requests] == [
+        None,
+        "0",
+        "0",
+        "2",
+        "2",
+        "2",
+    ]
+    assert requests[1].url.params.multi_items() == [
+        ("event", "failed"),
+        ("event", "retried"),
+        ("label", "team=blue"),
+    ]
     assert len(sleeps) == 4 and min(sleeps) > 0, f"every reconnect must be delayed: {sleeps}"
 
 
 def test_new_iteration_resumes_after_last_event() -> None:
     page = {"events": [json.loads(sse_event("1").split(b"data: ")[1])], "next": "7"}
-    client, requests = mock_client(httpx.Response(200, json=page), stream(sse_event("2"), sse_event("3")), stream(sse_event("3")))
+    client, requests = mock_client(
+        httpx.Response(200, json=page),
+        stream(sse_event("2"), sse_event("3")),
+        stream(sse_event("3")),
+    )
     events = client.events({"task": "t"}, include_past=True)
     assert [next(iter(events)).id for _ in range(3)] == ["1", "2", "3"]
     assert [request.headers.get("Last-Event-ID") for request in requests] == [None, "1", "2"]

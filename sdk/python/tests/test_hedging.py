@@ -20,7 +20,15 @@ import httpx
 import pytest
 from node import ADMIN, PASSWORD, TIMEOUT, wait_until
 
-from boomerang_sdk import AsyncBoomerang, AsyncWorker, Boomerang, MaybeDone, Unauthorized, Worker, _retries
+from boomerang_sdk import (
+    AsyncBoomerang,
+    AsyncWorker,
+    Boomerang,
+    MaybeDone,
+    Unauthorized,
+    Worker,
+    _retries,
+)
 
 Reply = Optional[tuple[int, bytes]]
 """A status and a body. `None` stays silent until the client closes the connection."""
@@ -30,7 +38,15 @@ IDLE: Reply = (200, b'{"terminate":false,"leases":[]}')
 
 
 def problem(code: str, retry_after_ms: int = 600_000) -> Reply:
-    return 503, json.dumps({"status": 503, "code": code, "detail": code, "advice": "", "retry_after_ms": retry_after_ms}).encode()
+    return 503, json.dumps(
+        {
+            "status": 503,
+            "code": code,
+            "detail": code,
+            "advice": "",
+            "retry_after_ms": retry_after_ms,
+        }
+    ).encode()
 
 
 class Request(NamedTuple):
@@ -51,7 +67,11 @@ class Handler(BaseHTTPRequestHandler):
 
     def respond(self) -> None:
         request = Request(
-            self.command, self.path, self.rfile.read(int(self.headers["Content-Length"] or 0)), self.client_address[1], self.headers
+            self.command,
+            self.path,
+            self.rfile.read(int(self.headers["Content-Length"] or 0)),
+            self.client_address[1],
+            self.headers,
         )
         self.server.requests.append(request)
         reply = self.server.reply(request)
@@ -63,7 +83,8 @@ class Handler(BaseHTTPRequestHandler):
             status, body = reply
             kind = b"problem+json" if status >= 400 and body else b"json"
             self.wfile.write(
-                b"HTTP/1.1 %d -\r\nContent-Type: application/%b\r\nContent-Length: %d\r\n\r\n%b" % (status, kind, len(body), body)
+                b"HTTP/1.1 %d -\r\nContent-Type: application/%b\r\nContent-Length: %d\r\n\r\n%b"
+                % (status, kind, len(body), body)
             )
 
     do_GET = do_POST = do_PUT = do_DELETE = respond
@@ -167,7 +188,9 @@ def test_call_leaves_a_node_without_a_quorum_even_for_a_silent_one(harness: Harn
     assert len(cut_off.requests) == 2
 
 
-def test_prompt_calls_start_no_thread_or_task(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prompt_calls_start_no_thread_or_task(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name in ("Executor", "AsyncExecutor"):
         monkeypatch.delattr(f"boomerang_sdk._concurrency.{name}.start")
     harness.call(harness.client(harness.script(NOW).url, hedge_delay="30s").get_clock)
@@ -204,8 +227,12 @@ def test_rejection_is_retried_at_once_despite_retry_after(harness: Harness, code
 
 
 @pytest.mark.parametrize("rejection", [problem("not_leader"), problem("overloaded", 1)])
-def test_rejected_hedge_does_not_wait_for_the_silent_node(harness: Harness, rejection: Reply) -> None:
-    harness.call(harness.client(harness.script(None).url, harness.script(rejection, NOW).url).get_clock)
+def test_rejected_hedge_does_not_wait_for_the_silent_node(
+    harness: Harness, rejection: Reply
+) -> None:
+    harness.call(
+        harness.client(harness.script(None).url, harness.script(rejection, NOW).url).get_clock
+    )
 
 
 def test_overload_stops_hedging_and_leaves_the_outcome_unknown(harness: Harness) -> None:
@@ -279,9 +306,16 @@ def test_copies_of_a_state_change_share_a_request_id(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize("status", [502, 503, 504])
-def test_proxy_error_is_retried_at_once(harness: Harness, status: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proxy_error_is_retried_at_once(
+    harness: Harness, status: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delattr(_retries, "backoff")
-    harness.call(harness.client(harness.script((status, b""), (status, b""), NOW).url, hedge_delay=None).delete_queue, "a")
+    harness.call(
+        harness.client(
+            harness.script((status, b""), (status, b""), NOW).url, hedge_delay=None
+        ).delete_queue,
+        "a",
+    )
 
 
 @pytest.mark.usefixtures("no_refill")
@@ -295,36 +329,56 @@ def test_waits_lengthen_with_their_number_and_leave_a_silent_node(harness: Harne
     silent = harness.script(None)
     opened = threading.Event()
     healthy = harness.serve(
-        lambda request: (200, b'{"state":"succeeded"}') if "wait=0ms" in request.path and opened.wait(TIMEOUT) else None
+        lambda request: (200, b'{"state":"succeeded"}')
+        if "wait=0ms" in request.path and opened.wait(TIMEOUT)
+        else None
     )
     client = harness.client(silent.url, healthy.url)
-    calls = [harness.start(client._request, "GET", "/v1/jobs/a", query={"wait": "3600000ms"}, wait=3_600)]
+    calls = [
+        harness.start(client._request, "GET", "/v1/jobs/a", query={"wait": "3600000ms"}, wait=3_600)
+    ]
     calls += [harness.start(client._wait_for, "jobs", "a", {}, None) for _ in range(150)]
     wait_until(lambda: len(silent.requests) >= len(calls))
     opened.set()
     for call in calls:
         call.result(TIMEOUT / 2)
-    waits = sorted(int(request.path.partition("wait=")[2].removesuffix("ms")) for request in silent.requests if "=0ms" not in request.path)
+    waits = sorted(
+        int(request.path.partition("wait=")[2].removesuffix("ms"))
+        for request in silent.requests
+        if "=0ms" not in request.path
+    )
     assert waits[0] == 1_000 < waits[-2] <= 1_500
 
 
 def test_claim_is_repeated_from_its_first_unknown_outcome(harness: Harness) -> None:
     codes = ["not_leader", "maybe_done", "overloaded", "unauthorized"]
     server = harness.script(*(problem(code, 1) for code in codes), IDLE)
-    harness.call(harness.worker(harness.client(server.url, hedge_delay=None))._api._send_claim, "/poll", {}, TIMEOUT)
+    harness.call(
+        harness.worker(harness.client(server.url, hedge_delay=None))._api._send_claim,
+        "/poll",
+        {},
+        TIMEOUT,
+    )
     id = server.requests[0].claim[0]
-    assert id and [request.claim for request in server.requests] == [(id, None)] * 2 + [(id, "true")] * 3
+    assert (
+        id
+        and [request.claim for request in server.requests] == [(id, None)] * 2 + [(id, "true")] * 3
+    )
 
 
 @pytest.mark.parametrize("addresses", [1, 2])
 def test_only_a_confirmed_rejection_ends_a_worker(harness: Harness, addresses: int) -> None:
     rejection = problem("unauthorized", 1)
     replies = [rejection] * (3 - addresses) + [IDLE]
-    servers = [harness.serve(lambda _: replies.pop(0) if replies else rejection) for _ in range(addresses)]
+    servers = [
+        harness.serve(lambda _: replies.pop(0) if replies else rejection) for _ in range(addresses)
+    ]
     worker = harness.worker(harness.client(*(server.url for server in servers), hedge_delay=None))
     with pytest.raises(Unauthorized):
         harness.call(worker.run)
-    registrations = [request.port for server in servers for request in server.requests if request.method == "PUT"]
+    registrations = [
+        request.port for server in servers for request in server.requests if request.method == "PUT"
+    ]
     assert worker._lifecycle.registered and len(set(registrations)) == 4 - addresses
 
 
@@ -341,7 +395,9 @@ def test_unsafe_call_fails_over_while_connecting(harness: Harness, certificate: 
         slow = harness.serve(slowly(0.6))
         other = harness.script(NOW)
         context = ssl.create_default_context(cafile=certificate)
-        client = harness.client(f"https://127.0.0.1:{frozen.getsockname()[1]}", slow.url, other.url, ssl_context=context)
+        client = harness.client(
+            f"https://127.0.0.1:{frozen.getsockname()[1]}", slow.url, other.url, ssl_context=context
+        )
         harness.call(client.suspend_job, "a", "1.1")
     assert (len(slow.requests), other.requests) == (1, [])
 
@@ -366,16 +422,24 @@ def test_request_larger_than_the_socket_buffers_is_hedged_and_resumed(harness: H
 @pytest.fixture
 def cluster(harness: Harness, busy_node: str) -> Iterator[Any]:
     """A worker with one slot that reaches a real node through two proxies. The first can freeze."""
-    http = harness.stack.enter_context(httpx.Client(base_url=busy_node, auth=("admin", PASSWORD), trust_env=False, timeout=TIMEOUT))
+    http = harness.stack.enter_context(
+        httpx.Client(base_url=busy_node, auth=("admin", PASSWORD), trust_env=False, timeout=TIMEOUT)
+    )
     admin = harness.stack.enter_context(Boomerang(busy_node, **ADMIN))
     queue = str(uuid.uuid4())
-    state = SimpleNamespace(admin=admin, queue=queue, started=[], freezes=lambda request, response: False)
+    state = SimpleNamespace(
+        admin=admin, queue=queue, started=[], freezes=lambda request, response: False
+    )
     state.frozen = threading.Event()
     state.thawed = threading.Event()
     state.may_finish = threading.Event()
 
     def forward(request: Request) -> Any:
-        headers = {name: value for name, value in request.headers.items() if name.startswith(("Boomerang-", "Content-Type"))}
+        headers = {
+            name: value
+            for name, value in request.headers.items()
+            if name.startswith(("Boomerang-", "Content-Type"))
+        }
         response = http.request(request.method, request.path, content=request.body, headers=headers)
         return response.status_code, response.content
 
@@ -397,12 +461,21 @@ def cluster(harness: Harness, busy_node: str) -> Iterator[Any]:
         await asyncio.to_thread(handle, job, lease)
 
     state.healthy = harness.serve(forward)
-    client = harness.client(harness.serve(forward_until_frozen).url, state.healthy.url, hedge_delay="1s")
+    client = harness.client(
+        harness.serve(forward_until_frozen).url, state.healthy.url, hedge_delay="1s"
+    )
     options: Any = {"queues": queue, "poll_wait": "200ms", "heartbeat_interval": "1m"}
-    worker: Any = AsyncWorker(client, {"": handle_async}, **options) if harness.is_async else Worker(client, {"": handle}, **options)
+    worker: Any = (
+        AsyncWorker(client, {"": handle_async}, **options)
+        if harness.is_async
+        else Worker(client, {"": handle}, **options)
+    )
     running = harness.start(worker.run)
     state.create = lambda **options: admin.create_job(queue=queue, **{"lease": "10m", **options}).id
-    state.first_attempt_succeeded = lambda id: (job := admin.wait_for_job(id, timeout="30s")).state == "succeeded" and job.attempt == 1
+    state.first_attempt_succeeded = (
+        lambda id: (job := admin.wait_for_job(id, timeout="30s")).state == "succeeded"
+        and job.attempt == 1
+    )
     yield state
     state.thawed.set()
     state.may_finish.set()
@@ -416,12 +489,16 @@ def test_worker_keeps_its_lease_and_resumes_polling(cluster: Any) -> None:
     cluster.frozen.set()
     wait_until(lambda: sum(running in request.path for request in cluster.healthy.requests) >= 3)
     cluster.may_finish.set()
-    assert cluster.first_attempt_succeeded(running) and cluster.first_attempt_succeeded(cluster.create())
+    assert cluster.first_attempt_succeeded(running) and cluster.first_attempt_succeeded(
+        cluster.create()
+    )
 
 
 @pytest.mark.parametrize("action", ["/poll", "/report"])
 def test_job_whose_claim_response_is_lost_runs_once(cluster: Any, action: str) -> None:
-    cluster.freezes = lambda request, response: request.path.endswith(action) and b'"token"' in response
+    cluster.freezes = (
+        lambda request, response: request.path.endswith(action) and b'"token"' in response
+    )
     ids = [cluster.create(retry={"attempts": 1}) for _ in range(2)]
     cluster.may_finish.set()
     assert all(map(cluster.first_attempt_succeeded, ids))

@@ -17,7 +17,15 @@ from typing import Any, Callable, Iterator, Optional
 import pytest
 from node import ADMIN, CLIENT_OPTIONS, TIMEOUT, BlockingClient
 
-from boomerang_sdk import AsyncBoomerang, Boomerang, InvalidRequest, MaybeDone, Unreachable, _http, _http_async
+from boomerang_sdk import (
+    AsyncBoomerang,
+    Boomerang,
+    InvalidRequest,
+    MaybeDone,
+    Unreachable,
+    _http,
+    _http_async,
+)
 from boomerang_sdk._protocol import Route
 
 BODY = b'{"now":0}'
@@ -34,7 +42,9 @@ class Server(socketserver.ThreadingTCPServer):
     def __init__(self, responses: list[bytes], tls: Optional[ssl.SSLContext], tunnel: bool) -> None:
         super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
         self.responses, self.tls, self.tunnel = responses, tls, tunnel
-        self.url = f"{'https' if tls and not tunnel else 'http'}://127.0.0.1:{self.server_address[1]}"
+        self.url = (
+            f"{'https' if tls and not tunnel else 'http'}://127.0.0.1:{self.server_address[1]}"
+        )
         self.heads: list[str] = []
         self.connections = 0
         self.closed: queue.Queue[None] = queue.Queue()
@@ -67,7 +77,9 @@ class Server(socketserver.ThreadingTCPServer):
 
 
 @contextmanager
-def serving(*responses: bytes, tls: Optional[ssl.SSLContext] = None, tunnel: bool = False) -> Iterator[Server]:
+def serving(
+    *responses: bytes, tls: Optional[ssl.SSLContext] = None, tunnel: bool = False
+) -> Iterator[Server]:
     with Server(list(responses), tls, tunnel) as server:
         threading.Thread(target=server.serve_forever, args=[0.01]).start()
         try:
@@ -93,7 +105,9 @@ def get_once(client: Any, timeout: float = TIMEOUT) -> Any:
     return client._attempt(attempts, "GET", "/v1/clock", b"", {})
 
 
-def tls_context(certificate: Path, purpose: ssl.Purpose = ssl.Purpose.SERVER_AUTH) -> ssl.SSLContext:
+def tls_context(
+    certificate: Path, purpose: ssl.Purpose = ssl.Purpose.SERVER_AUTH
+) -> ssl.SSLContext:
     context = ssl.create_default_context(purpose, cafile=certificate)
     context.load_cert_chain(certificate)
     context.verify_mode = ssl.CERT_REQUIRED
@@ -105,18 +119,25 @@ def tls_context(certificate: Path, purpose: ssl.Purpose = ssl.Purpose.SERVER_AUT
     [
         (OK, 1),
         (b"HTTP/1.1 100 Continue\r\n\r\n" + OK, 1),
-        (b'HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2;a=b\r\n{"\r\n7\r\nnow":0}\r\n0\r\nTrailer: x\r\n\r\n', 1),
+        (
+            b'HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2;a=b\r\n{"\r\n7\r\nnow":0}\r\n0\r\nTrailer: x\r\n\r\n',
+            1,
+        ),
         (OK.replace(b"OK", b"OK\r\nConnection: Close"), 2),
         (OK.replace(b"1.1", b"1.0"), 2),
         (b"HTTP/1.1 200 OK\r\n\r\n" + BODY + CLOSE, 2),
     ],
 )
-def test_response_framing_and_keep_alive(connect: Connect, response: bytes, connections: int) -> None:
+def test_response_framing_and_keep_alive(
+    connect: Connect, response: bytes, connections: int
+) -> None:
     with serving(response, OK) as server:
         client = connect(f"{server.url}/prefix/")
         assert get_once(client) == get_once(client) == {"now": 0}
         assert server.connections == connections
-        assert server.heads[0].startswith(f"GET /prefix/v1/clock HTTP/1.1\r\nHost: {server.url[7:]}\r\n")
+        assert server.heads[0].startswith(
+            f"GET /prefix/v1/clock HTTP/1.1\r\nHost: {server.url[7:]}\r\n"
+        )
 
 
 def test_connection_closed_while_idle_is_not_reused(connect: Connect) -> None:
@@ -146,10 +167,18 @@ def test_broken_response_is_maybe_done(connect: Connect, response: bytes) -> Non
 
 @pytest.mark.parametrize(
     ("start", "repeated", "timeout", "error"),
-    [(b"HTTP/1.1 200 OK\r\n\r\n", b" ", TIMEOUT, "larger than 1 MiB"), (b"", b"HTTP/1.1 100 Continue\r\n\r\n", 0.1, "timed out")],
+    [
+        (b"HTTP/1.1 200 OK\r\n\r\n", b" ", TIMEOUT, "larger than 1 MiB"),
+        (b"", b"HTTP/1.1 100 Continue\r\n\r\n", 0.1, "timed out"),
+    ],
 )
 def test_endless_response_fails(
-    connect: Connect, monkeypatch: pytest.MonkeyPatch, start: bytes, repeated: bytes, timeout: float, error: str
+    connect: Connect,
+    monkeypatch: pytest.MonkeyPatch,
+    start: bytes,
+    repeated: bytes,
+    timeout: float,
+    error: str,
 ) -> None:
     for module in (_http, _http_async):
         monkeypatch.setattr(module, "_BODY_BYTES_MAX", 1 << 20)
@@ -189,7 +218,9 @@ def test_oversized_request_returns_the_nodes_error(connect: Connect, node: str) 
 
 def test_ipv6_address_is_bracketed_only_in_headers() -> None:
     route = Route("http://[::1]:9974", "")
-    assert route.address == ("::1", 9974) and b"\r\nHost: [::1]:9974\r\n" in route.format_request("GET", "/", {}, b"")
+    assert route.address == ("::1", 9974) and b"\r\nHost: [::1]:9974\r\n" in route.format_request(
+        "GET", "/", {}, b""
+    )
 
 
 def test_header_injection_is_rejected(connect: Connect) -> None:
@@ -197,14 +228,21 @@ def test_header_injection_is_rejected(connect: Connect) -> None:
         connect("http://one").create_job(traceparent="a\r\nHost: other")
 
 
-def test_tls_verifies_server_and_sends_client_certificate(connect: Connect, certificate: Path) -> None:
+def test_tls_verifies_server_and_sends_client_certificate(
+    connect: Connect, certificate: Path
+) -> None:
     with serving(OK, OK, tls=tls_context(certificate, ssl.Purpose.CLIENT_AUTH)) as server:
         client = connect(server.url, ssl_context=tls_context(certificate))
         assert get_once(client) == get_once(client) == {"now": 0} and server.connections == 1
         with pytest.raises(Unreachable, match="CERTIFICATE_VERIFY_FAILED"):
             get_once(connect(server.url))
         with pytest.raises(Unreachable, match="mismatch"):
-            get_once(connect(server.url.replace("127.0.0.1", "localhost"), ssl_context=tls_context(certificate)))
+            get_once(
+                connect(
+                    server.url.replace("127.0.0.1", "localhost"),
+                    ssl_context=tls_context(certificate),
+                )
+            )
 
 
 def test_proxy_is_taken_from_environment(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -215,15 +253,29 @@ def test_proxy_is_taken_from_environment(connect: Connect, monkeypatch: pytest.M
         get_once(connect(direct.url))
         monkeypatch.setenv("no_proxy", "other")
         get_once(connect(direct.url, proxy=""))
-        assert proxy.heads[0].startswith("GET http://node.test:1/v1/clock ") and "Proxy-Authorization: Basic YTpiQA==" in proxy.heads[0]
+        assert (
+            proxy.heads[0].startswith("GET http://node.test:1/v1/clock ")
+            and "Proxy-Authorization: Basic YTpiQA==" in proxy.heads[0]
+        )
         assert len(direct.heads) == 2 and "Proxy" not in "".join(direct.heads)
 
 
 def test_https_is_tunneled_through_proxy(connect: Connect, certificate: Path) -> None:
     with serving(OK, tls=tls_context(certificate, ssl.Purpose.CLIENT_AUTH), tunnel=True) as proxy:
-        get_once(connect("https://node.test", key="k", ssl_context=tls_context(certificate), proxy=proxy.url.replace("//", "//a:b@")))
+        get_once(
+            connect(
+                "https://node.test",
+                key="k",
+                ssl_context=tls_context(certificate),
+                proxy=proxy.url.replace("//", "//a:b@"),
+            )
+        )
         tunnel, request = proxy.heads
-        assert tunnel.startswith("CONNECT node.test:443 ") and "Proxy-Authorization" in tunnel and "Bearer" not in tunnel
+        assert (
+            tunnel.startswith("CONNECT node.test:443 ")
+            and "Proxy-Authorization" in tunnel
+            and "Bearer" not in tunnel
+        )
         assert request.startswith("GET /v1/clock ") and "Proxy-Authorization" not in request
 
 
@@ -252,7 +304,9 @@ def test_busy_connections_delay_calls_but_not_heartbeats(monkeypatch: pytest.Mon
                 await asyncio.sleep(0.01)
             with pytest.raises(Unreachable, match="connections"):
                 await get_once(client, timeout=0.05)
-            await client._request("GET", "/v1/clock", traffic="heartbeats", single_attempt_timeout=TIMEOUT)
+            await client._request(
+                "GET", "/v1/clock", traffic="heartbeats", single_attempt_timeout=TIMEOUT
+            )
             # Cancelling a request closes its connection and frees its place.
             waiting = asyncio.ensure_future(get_once(client))
             hung.cancel()

@@ -29,7 +29,9 @@ def test_reminder_is_delivered_after_30_days(request: pytest.FixtureRequest) -> 
     receiver = Receiver(deliveries.append, secrets=SECRET)
     with webhook_server(lambda _: receiver) as url:
         start = boomerang_node.now()
-        boomerang_node.client.create_task("renew", delay="30d", callback={"url": url, "secret": SECRET})
+        boomerang_node.client.create_task(
+            "renew", delay="30d", callback={"url": url, "secret": SECRET}
+        )
         boomerang_node.advance("29d")
         assert deliveries == []
         assert boomerang_node.advance(timedelta(days=1)) >= start + timedelta(days=30)
@@ -38,7 +40,9 @@ def test_reminder_is_delivered_after_30_days(request: pytest.FixtureRequest) -> 
 
 def test_advance_stops_at_its_timeout(boomerang_node: DevNode) -> None:
     with socket.create_server(("127.0.0.1", 0)) as hung, pytest.raises(Conflict):
-        boomerang_node.client.create_task(delay="1d", callback=f"http://127.0.0.1:{hung.getsockname()[1]}")
+        boomerang_node.client.create_task(
+            delay="1d", callback=f"http://127.0.0.1:{hung.getsockname()[1]}"
+        )
         boomerang_node.advance("2d", timeout="200ms")
 
 
@@ -52,8 +56,15 @@ def test_async_advance_lets_the_event_loop_receive(boomerang_node: DevNode) -> N
         writer.close()
 
     async def run() -> None:
-        async with await asyncio.start_server(receive, "127.0.0.1", 0) as server, boomerang_node.async_client() as client:
-            await client.create_task("renew", delay="30d", callback=f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        async with (
+            await asyncio.start_server(receive, "127.0.0.1", 0) as server,
+            boomerang_node.async_client() as client,
+        ):
+            await client.create_task(
+                "renew",
+                delay="30d",
+                callback=f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}",
+            )
             await boomerang_node.advance_to_async(datetime(2100, 3, 30, tzinfo=timezone.utc))
             assert not received
             assert (await boomerang_node.advance_async("2d")).month == 4
@@ -74,7 +85,9 @@ def test_close_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyP
 def test_node_does_not_outlive_a_killed_process(tmp_path: Path) -> None:
     script = "import os, boomerang_sdk.testing as t; node = t.DevNode(); print(node.url, flush=True); os.kill(os.getpid(), 9)"
     environment = {**os.environ, "PYTHONPATH": str(SDK / "src"), "TMPDIR": str(tmp_path)}
-    url = subprocess.run([sys.executable, "-c", script], env=environment, stdout=subprocess.PIPE, text=True).stdout
+    url = subprocess.run(
+        [sys.executable, "-c", script], env=environment, stdout=subprocess.PIPE, text=True
+    ).stdout
     wait_until(lambda: not list(tmp_path.iterdir()))
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", int(url.rsplit(":", 1)[1])))
@@ -103,19 +116,25 @@ def install(environment: Path, name: str, version: str, *files: str) -> None:
     (info / "RECORD").write_text("".join(f"{file},,\n" for file in files))
 
 
-def install_packages(environment: Path, monkeypatch: pytest.MonkeyPatch, *, sdk: str, server: str) -> Path:
+def install_packages(
+    environment: Path, monkeypatch: pytest.MonkeyPatch, *, sdk: str, server: str
+) -> Path:
     """Returns the server, which reports the given version and is not on `PATH`."""
     install(environment, "boomerang_sdk", sdk)
     install(environment, "boomerang_server", server, "../boomerang")
     program = environment / "boomerang"
-    program.write_text(f'#!/bin/sh\n[ "$1" != --version ] || exec echo boomerang {server}\necho packaged >&2\nexec "{SERVER}" "$@"\n')
+    program.write_text(
+        f'#!/bin/sh\n[ "$1" != --version ] || exec echo boomerang {server}\necho packaged >&2\nexec "{SERVER}" "$@"\n'
+    )
     program.chmod(0o755)
     monkeypatch.syspath_prepend(environment / "lib")
     monkeypatch.delenv("BOOMERANG_BIN")
     return program
 
 
-def test_packaged_server_is_found_without_configuration(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_packaged_server_is_found_without_configuration(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     install_packages(tmp_path, monkeypatch, sdk="1.2.3b4", server="1.2.3-beta.4")
     with DevNode() as node:
         assert node.log.startswith("packaged")
@@ -123,7 +142,9 @@ def test_packaged_server_is_found_without_configuration(tmp_path: Path, monkeypa
 
 def test_version_mismatch_names_the_fix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = install_packages(tmp_path, monkeypatch, sdk="1.2.3", server="1.0.0")
-    mismatch = re.escape(f"{program} has version 1.0.0, but boomerang-sdk has 1.2.3: install boomerang-server==1.2.3")
+    mismatch = re.escape(
+        f"{program} has version 1.0.0, but boomerang-sdk has 1.2.3: install boomerang-server==1.2.3"
+    )
     with pytest.raises(RuntimeError, match=mismatch):
         DevNode()
     monkeypatch.setenv("BOOMERANG_BIN", str(program))

@@ -23,7 +23,9 @@ from boomerang_sdk.delivery import signing_key, verify
 SECRET = "whsec_c2VjcmV0"
 
 
-def signed_headers(body: bytes = b'{"order": 17}', secret: str = SECRET, age: int = 0, **extra: str) -> dict[str, str]:
+def signed_headers(
+    body: bytes = b'{"order": 17}', secret: str = SECRET, age: int = 0, **extra: str
+) -> dict[str, str]:
     """Builds the headers of a delivery, signed as a node would sign them."""
     headers = {
         "Content-Type": "application/json",
@@ -38,7 +40,9 @@ def signed_headers(body: bytes = b'{"order": 17}', secret: str = SECRET, age: in
         **{name.replace("_", "-"): value for name, value in extra.items()},
     }
     text = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode() + body
-    signature = base64.b64encode(hmac.new(signing_key(secret), text, hashlib.sha256).digest()).decode()
+    signature = base64.b64encode(
+        hmac.new(signing_key(secret), text, hashlib.sha256).digest()
+    ).decode()
     return {"webhook-signature": f"v1,{signature}", **headers}
 
 
@@ -68,18 +72,35 @@ def test_standard_webhooks_test_vector_verifies() -> None:
         (lambda: signed_headers(age=-330), BODY, 401),
         (signed_headers, BODY + b" ", 401),
         (lambda: signed_headers(secret="whsec_b3RoZXI="), BODY, 401),
-        (lambda: {**signed_headers(), "webhook-id": "t.1", "X-Boomerang-Occurrence": "1"}, BODY, 401),
+        (
+            lambda: {**signed_headers(), "webhook-id": "t.1", "X-Boomerang-Occurrence": "1"},
+            BODY,
+            401,
+        ),
         (lambda: signed_headers(X_Boomerang_Task_Id="u"), BODY, 401),
         (lambda: signed_headers(X_Boomerang_Occurrence="1"), BODY, 401),
-        (lambda: signed_headers(X_Boomerang_Dead_Letter="t@5", X_Boomerang_Dead_Attempts="3"), BODY, 401),
+        (
+            lambda: signed_headers(X_Boomerang_Dead_Letter="t@5", X_Boomerang_Dead_Attempts="3"),
+            BODY,
+            401,
+        ),
         (lambda: {**signed_headers(), "webhook-signature": "v1,é"}, BODY, 401),
-        (lambda: {**signed_headers(), "webhook-signature": "v1,x " + signed_headers()["webhook-signature"]}, BODY, 204),
+        (
+            lambda: {
+                **signed_headers(),
+                "webhook-signature": "v1,x " + signed_headers()["webhook-signature"],
+            },
+            BODY,
+            204,
+        ),
         (dict, BODY, 401),
         (lambda: signed_headers(X_Boomerang_Fence="1"), BODY, 400),
         (lambda: signed_headers(X_Boomerang_Attempt="x"), BODY, 400),
     ],
 )
-def test_only_correctly_signed_deliveries_are_accepted(sign: Callable[[], dict[str, str]], body: bytes, status: int) -> None:
+def test_only_correctly_signed_deliveries_are_accepted(
+    sign: Callable[[], dict[str, str]], body: bytes, status: int
+) -> None:
     seen: list[Delivery] = []
     response = Receiver(seen.append, secrets=["plain text", SECRET]).handle(sign(), body)
     assert response.status == status, response.body
@@ -97,8 +118,18 @@ def test_delivery_is_parsed_from_headers() -> None:
         "webhook_id": "t@5",
     }
     delivery = Receiver(print, secrets=SECRET).verify(signed_headers(**extra), BODY)
-    assert (delivery.task, delivery.occurrence, delivery.attempt, delivery.fence) == ("t", 0, 1, Fence(1, 1))
-    assert (delivery.client, delivery.name, delivery.correlation_id, delivery.traceparent) == ("orders", "café 100%", "c", "00-1-2-01")
+    assert (delivery.task, delivery.occurrence, delivery.attempt, delivery.fence) == (
+        "t",
+        0,
+        1,
+        Fence(1, 1),
+    )
+    assert (delivery.client, delivery.name, delivery.correlation_id, delivery.traceparent) == (
+        "orders",
+        "café 100%",
+        "c",
+        "00-1-2-01",
+    )
     assert delivery.due.timestamp() == 1 and delivery.payload == {"order": 17}
     assert delivery.dead_letter and (delivery.dead_letter.attempts, delivery.key) == (3, "t@5")
 
@@ -110,7 +141,9 @@ def test_invalid_secrets_are_rejected(secrets: Any) -> None:
 
 
 def delivery(fence: int, task: str = "t") -> Delivery:
-    headers = signed_headers(X_Boomerang_Fence=f"1.{fence}", X_Boomerang_Task_Id=task, webhook_id=f"{task}.0")
+    headers = signed_headers(
+        X_Boomerang_Fence=f"1.{fence}", X_Boomerang_Task_Id=task, webhook_id=f"{task}.0"
+    )
     return Receiver(print, secrets=SECRET).verify(headers, BODY)
 
 
@@ -141,11 +174,19 @@ def test_store_evicts_oldest_finished_delivery() -> None:
     for task in "abc":
         store.claim(delivery(1, task))
         store.done(delivery(1, task), True)
-    assert [store.claim(delivery(2, task)) for task in ("a", "b", "c", "busy")] == ["acquired", "done", "done", "busy"]
+    assert [store.claim(delivery(2, task)) for task in ("a", "b", "c", "busy")] == [
+        "acquired",
+        "done",
+        "done",
+        "busy",
+    ]
 
 
 def test_handler_is_retried_after_failure_but_not_after_success() -> None:
-    failures: list[Exception] = [RuntimeError("a secret"), Rejected("no such order", status=503, retry_after="7s")]
+    failures: list[Exception] = [
+        RuntimeError("a secret"),
+        Rejected("no such order", status=503, retry_after="7s"),
+    ]
     effects: list[Delivery] = []
 
     def handler(delivery: Delivery) -> None:
@@ -154,9 +195,14 @@ def test_handler_is_retried_after_failure_but_not_after_success() -> None:
         effects.append(delivery)
 
     receiver = Receiver(handler, secrets=SECRET)
-    responses = [receiver.handle(signed_headers(X_Boomerang_Fence=f"1.{fence}"), BODY) for fence in (2, 1, 3, 4, 5)]
+    responses = [
+        receiver.handle(signed_headers(X_Boomerang_Fence=f"1.{fence}"), BODY)
+        for fence in (2, 1, 3, 4, 5)
+    ]
     assert [response.status for response in responses] == [500, 409, 503, 204, 204]
-    assert responses[0].body == "the handler failed: RuntimeError", "the exception's message must not leak"
+    assert responses[0].body == "the handler failed: RuntimeError", (
+        "the exception's message must not leak"
+    )
     assert (responses[2].body, responses[2].headers["Retry-After"]) == ("no such order", "7")
     assert len(effects) == 1
 
@@ -181,16 +227,20 @@ def test_cancelled_async_handler_releases_its_claim(store: Store) -> None:
             await proceed.wait()
 
         receiver = Receiver(handler, secrets=SECRET, store=store)
-        first = asyncio.create_task(receiver.handle_async(signed_headers(X_Boomerang_Fence="1.1"), BODY))
-        await started.wait()
-        assert (await receiver.handle_async(signed_headers(X_Boomerang_Fence="1.2"), BODY)).status == 503, (
-            "the first attempt is still running"
+        first = asyncio.create_task(
+            receiver.handle_async(signed_headers(X_Boomerang_Fence="1.1"), BODY)
         )
+        await started.wait()
+        assert (
+            await receiver.handle_async(signed_headers(X_Boomerang_Fence="1.2"), BODY)
+        ).status == 503, "the first attempt is still running"
         first.cancel()
         with pytest.raises(asyncio.CancelledError):
             await first
         proceed.set()
-        assert (await receiver.handle_async(signed_headers(X_Boomerang_Fence="1.3"), BODY)).status == 204
+        assert (
+            await receiver.handle_async(signed_headers(X_Boomerang_Fence="1.3"), BODY)
+        ).status == 204
 
     asyncio.run(run())
 
@@ -207,7 +257,9 @@ def test_blocking_receiver_raises_on_async_handler() -> None:
 
 def test_readme_integrations_for_fastapi_flask_and_wsgi() -> None:
     seen: list[Any] = []
-    receiver = Receiver(lambda delivery: seen.append(delivery.payload), secrets=SECRET, store=MemoryStore(0))
+    receiver = Receiver(
+        lambda delivery: seen.append(delivery.payload), secrets=SECRET, store=MemoryStore(0)
+    )
 
     app = fastapi.FastAPI()
 
@@ -224,10 +276,14 @@ def test_readme_integrations_for_fastapi_flask_and_wsgi() -> None:
     def view() -> Any:
         return receiver.handle(flask.request.headers, flask.request.get_data())
 
-    assert flask_app.test_client().post("/due", headers=signed_headers(), data=BODY).status_code == 204
+    assert (
+        flask_app.test_client().post("/due", headers=signed_headers(), data=BODY).status_code == 204
+    )
     assert flask_app.test_client().post("/due", data=BODY).status_code == 401
 
-    environ = flask.testing.EnvironBuilder(flask_app, "/due", method="POST", headers=signed_headers(), data=BODY).get_environ()
+    environ = flask.testing.EnvironBuilder(
+        flask_app, "/due", method="POST", headers=signed_headers(), data=BODY
+    ).get_environ()
     setup_testing_defaults(environ)
     statuses: list[str] = []
     receiver.wsgi(environ, lambda status, _: statuses.append(status))
@@ -239,5 +295,7 @@ def test_readme_integrations_for_fastapi_flask_and_wsgi() -> None:
 def test_wsgi_rejects_invalid_length_without_reading(length: int, status: str) -> None:
     body = io.BytesIO(BODY)
     statuses: list[str] = []
-    Receiver(print, secrets=SECRET).wsgi({"CONTENT_LENGTH": str(length), "wsgi.input": body}, lambda line, _: statuses.append(line))
+    Receiver(print, secrets=SECRET).wsgi(
+        {"CONTENT_LENGTH": str(length), "wsgi.input": body}, lambda line, _: statuses.append(line)
+    )
     assert (statuses[0][:3], body.tell()) == (status, 0)

@@ -20,7 +20,16 @@ import pytest
 from node import ADMIN, BlockingClient, Cluster, webhook_server
 from scenario_worker import ScenarioWorker
 
-from boomerang_sdk import Boomerang, BoomerangError, Delivery, Event, Fence, Receiver, Rejected, Workflow
+from boomerang_sdk import (
+    Boomerang,
+    BoomerangError,
+    Delivery,
+    Event,
+    Fence,
+    Receiver,
+    Rejected,
+    Workflow,
+)
 from boomerang_sdk._times import to_seconds
 
 SCENARIOS = sorted((Path(__file__).parents[2] / "scenarios").rglob("*.json"))
@@ -71,13 +80,19 @@ def cases() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize(("path", "client_class"), list(cases()))
-def test_scenario(node: str, receiver: str, client_class: Any, path: Path, request: pytest.FixtureRequest) -> None:
+def test_scenario(
+    node: str, receiver: str, client_class: Any, path: Path, request: pytest.FixtureRequest
+) -> None:
     unique = str(uuid.uuid4())
     inbox = INBOXES[f"/{unique}"] = Inbox()
     cluster = Cluster(3, "--shards", "1") if path.parent.name == "cluster" else None
     if cluster:
         request.addfinalizer(cluster.close)
-    options: dict[str, Any] = {**ADMIN, "url": cluster.urls, "hedge_delay": "400ms"} if cluster else {**ADMIN, "url": [node]}
+    options: dict[str, Any] = (
+        {**ADMIN, "url": cluster.urls, "hedge_delay": "400ms"}
+        if cluster
+        else {**ADMIN, "url": [node]}
+    )
     clients = {
         "admin": client_class(**options),
         "wrong_password": client_class(**options | {"password": "wrong"}),
@@ -95,7 +110,13 @@ def test_scenario(node: str, receiver: str, client_class: Any, path: Path, reque
     assert inbox.deliveries.empty(), f"unexpected delivery: {inbox.deliveries.get()}"
 
 
-def run_step(step: dict[str, Any], clients: dict[str, Any], inbox: Inbox, variables: dict[str, Any], cluster: Optional[Cluster]) -> None:
+def run_step(
+    step: dict[str, Any],
+    clients: dict[str, Any],
+    inbox: Inbox,
+    variables: dict[str, Any],
+    cluster: Optional[Cluster],
+) -> None:
     if "cluster" in step:
         assert cluster, "only the scenarios in cluster/ can control nodes"
         cluster.run(step["cluster"])
@@ -114,12 +135,22 @@ def run_step(step: dict[str, Any], clients: dict[str, Any], inbox: Inbox, variab
     deadline = time.monotonic() + within
     while True:
         try:
-            client, arguments = clients[step.get("as", "admin")], substitute(step.get("with", {}), variables)
+            client, arguments = (
+                clients[step.get("as", "admin")],
+                substitute(step.get("with", {}), variables),
+            )
             if step["do"] == "events":
-                result = {"expect": to_api_json(first_events(client.events(**arguments), len(step["expect"]), within))}
+                result = {
+                    "expect": to_api_json(
+                        first_events(client.events(**arguments), len(step["expect"]), within)
+                    )
+                }
             else:
                 result = call(client, step["do"], arguments)
-            expected = {"problem": None, **{name: step[name] for name in ("expect", "problem") if name in step}}
+            expected = {
+                "problem": None,
+                **{name: step[name] for name in ("expect", "problem") if name in step},
+            }
             assert_matches(substitute(expected, variables), result, step["do"])
             break
         except AssertionError:
@@ -138,7 +169,11 @@ def run_step(step: dict[str, Any], clients: dict[str, Any], inbox: Inbox, variab
 def call(client: Any, method: str, arguments: dict[str, Any]) -> dict[str, Any]:
     try:
         result = getattr(client, method)(
-            **(put_workflow_arguments(**arguments) if method == "put_workflow" else to_python_arguments(arguments))
+            **(
+                put_workflow_arguments(**arguments)
+                if method == "put_workflow"
+                else to_python_arguments(arguments)
+            )
         )
         return {"expect": to_api_json(list(result) if inspect.isgenerator(result) else result)}
     except BoomerangError as error:
@@ -155,7 +190,9 @@ def first_events(events: Any, count: int, within: float) -> list[Event]:
         timer.cancel()
 
 
-def put_workflow_arguments(name: str, steps: list[Any], output: Any = None, secret: Any = None, **options: Any) -> dict[str, Any]:
+def put_workflow_arguments(
+    name: str, steps: list[Any], output: Any = None, secret: Any = None, **options: Any
+) -> dict[str, Any]:
     workflow = Workflow(name, **options)
     for step in steps:
         workflow.step(**step)
@@ -170,7 +207,10 @@ def to_python_arguments(arguments: Any) -> Any:
         return [to_python_arguments(item) for item in arguments]
     if isinstance(arguments, dict) and "payload_base64" in arguments:
         payload = base64.b64decode(arguments["payload_base64"])
-        return {"payload": payload, **{name: value for name, value in arguments.items() if name != "payload_base64"}}
+        return {
+            "payload": payload,
+            **{name: value for name, value in arguments.items() if name != "payload_base64"},
+        }
     if isinstance(arguments, dict) and "from" in arguments:
         return {f"{name}_" if name == "from" else name: value for name, value in arguments.items()}
     return arguments
@@ -181,12 +221,16 @@ def to_api_json(value: Any) -> Any:
     if isinstance(value, list):
         return [to_api_json(item) for item in value]
     if isinstance(value, BoomerangError):
-        return {"problem": {"code": value.code, "field": getattr(value, "field", None), **vars(value)}}
+        return {
+            "problem": {"code": value.code, "field": getattr(value, "field", None), **vars(value)}
+        }
     if isinstance(value, datetime):
         return value.isoformat(timespec="milliseconds").replace("+00:00", "Z")
     if not dataclasses.is_dataclass(value):
         return value
-    fields = {field.name: to_api_json(getattr(value, field.name)) for field in dataclasses.fields(value)}
+    fields = {
+        field.name: to_api_json(getattr(value, field.name)) for field in dataclasses.fields(value)
+    }
     if isinstance(value, Event):
         fields["event"] = fields.pop("kind")
     if isinstance(value, Delivery):
@@ -201,7 +245,11 @@ def substitute(value: Any, variables: dict[str, Any]) -> Any:
         return re.sub(r"(?<!\{)\{(\w+)\}", lambda name: str(variables[name[1]]), value)
     if isinstance(value, list):
         return [substitute(item, variables) for item in value]
-    return {name: substitute(item, variables) for name, item in value.items()} if isinstance(value, dict) else value
+    return (
+        {name: substitute(item, variables) for name, item in value.items()}
+        if isinstance(value, dict)
+        else value
+    )
 
 
 def assert_matches(expected: Any, actual: Any, path: str) -> None:
@@ -212,7 +260,9 @@ def assert_matches(expected: Any, actual: Any, path: str) -> None:
         for name, item in expected.items():
             assert_matches(item, actual.get(name), f"{path}.{name}")
     elif isinstance(expected, list) and isinstance(actual, list):
-        assert len(actual) == len(expected), f"{path} has {len(actual)} items, expected {len(expected)}: {actual}"
+        assert len(actual) == len(expected), (
+            f"{path} has {len(actual)} items, expected {len(expected)}: {actual}"
+        )
         for number, item in enumerate(expected):
             assert_matches(item, actual[number], f"{path}.{number}")
     else:

@@ -40,8 +40,12 @@ def test_json_body_verifies_unless_tampered_with(node: str) -> None:
         Webhook(SECRET).verify(body.replace(b"17", b"18"), headers)
 
 
-@pytest.mark.parametrize(("payload", "sent"), [("grüß dich", "grüß dich".encode()), (b"\xff\x00\x80", b"\xff\x00\x80")])
-def test_text_and_binary_bodies_verify_without_json_parsing(node: str, payload: Union[str, bytes], sent: bytes) -> None:
+@pytest.mark.parametrize(
+    ("payload", "sent"), [("grüß dich", "grüß dich".encode()), (b"\xff\x00\x80", b"\xff\x00\x80")]
+)
+def test_text_and_binary_bodies_verify_without_json_parsing(
+    node: str, payload: Union[str, bytes], sent: bytes
+) -> None:
     body, headers = capture_delivery(node, payload, SECRET)
     assert body == sent
     Webhook(SECRET).verify(body, headers, json_parse=False)

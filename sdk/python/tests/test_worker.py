@@ -51,7 +51,10 @@ class Harness:
 
         async def stop_when_done(worker: Any) -> None:
             try:
-                await asyncio.to_thread(wait_until, lambda: self.client.get_queue(self.queue).counts.succeeded == len(payloads))
+                await asyncio.to_thread(
+                    wait_until,
+                    lambda: self.client.get_queue(self.queue).counts.succeeded == len(payloads),
+                )
             finally:
                 worker.stop()
 
@@ -109,9 +112,13 @@ def test_reports_claim_replacements_within_concurrency(harness: Harness) -> None
     reports = harness.bodies("workers/report")
     assert sum(len(body["reports"]) for body in reports) == 100
     assert all(body.get("claim", {}).get("slots", 0) <= 4 for body in reports)
-    assert not [action for action, _ in harness.requests if action.startswith("jobs/")], "quick jobs need no requests of their own"
+    assert not [action for action, _ in harness.requests if action.startswith("jobs/")], (
+        "quick jobs need no requests of their own"
+    )
     first_report_of_last_jobs = harness.requests.index(("workers/report", reports[-8]))
-    assert [action for action, _ in harness.requests[:first_report_of_last_jobs]].count("workers/poll") < 10
+    assert [action for action, _ in harness.requests[:first_report_of_last_jobs]].count(
+        "workers/poll"
+    ) < 10
     assert len(harness.threads) < 20, "handler threads must be reused"
 
 
@@ -119,18 +126,28 @@ def test_report_does_not_claim_slots_of_a_waiting_poll(harness: Harness) -> None
     harness.work([0.3], concurrency=4, poll_wait="1s")
     assert harness.bodies("workers/poll")[1]["slots"] == 3
     # The report claims all four only if it happens to be sent between two polls.
-    assert harness.bodies("workers/report")[0]["claim"]["slots"] == 1 or len(harness.bodies("workers/poll")) > 2
+    assert (
+        harness.bodies("workers/report")[0]["claim"]["slots"] == 1
+        or len(harness.bodies("workers/poll")) > 2
+    )
 
 
 def test_claims_do_not_overcommit_resources(harness: Harness) -> None:
-    harness.work([0.002, 0.01] * 5, job={"resources": {"cpu_millis": 400}}, concurrency=8, capacity={"cpu_millis": 1_000})
+    harness.work(
+        [0.002, 0.01] * 5,
+        job={"resources": {"cpu_millis": 400}},
+        concurrency=8,
+        capacity={"cpu_millis": 1_000},
+    )
     assert harness.running_max <= 2
 
 
 def test_rejected_report_is_resent_for_each_job(harness: Harness) -> None:
     harness.reject_reports = 1
     assert {job.attempt for job in harness.work([0] * 6, concurrency=3)} == {1}
-    assert len(harness.bodies("jobs/complete")) == len(harness.bodies("workers/report")[0]["reports"])
+    assert len(harness.bodies("jobs/complete")) == len(
+        harness.bodies("workers/report")[0]["reports"]
+    )
 
 
 def test_large_reports_are_split(harness: Harness) -> None:
@@ -139,18 +156,28 @@ def test_large_reports_are_split(harness: Harness) -> None:
     assert not harness.bodies("jobs/complete")
 
 
-def test_overloaded_worker_offers_no_resources_until_it_recovers(harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overloaded_worker_offers_no_resources_until_it_recovers(
+    harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(_load, "PROC_DIR", tmp_path)
     (tmp_path / "meminfo").write_text("MemTotal: 1000 kB\nMemAvailable: 600 kB\n")
     # The counters do not advance, so the second measurement finds the CPU idle.
     (tmp_path / "stat").write_text("cpu  95 0 0 5 0 0 0 0 0 0\ncpu0 0\ncpu1 0\n")
-    harness.work([0], job={"resources": {"cpu_millis": 1}}, capacity={"cpu_millis": 1_000}, load_max=90, heartbeat_interval="900ms")
+    harness.work(
+        [0],
+        job={"resources": {"cpu_millis": 1}},
+        capacity={"cpu_millis": 1_000},
+        load_max=90,
+        heartbeat_interval="900ms",
+    )
     offers = [body["free"]["cpu_millis"] for body in harness.bodies("workers/poll")]
     assert offers[0] == 0 and 1_000 in offers
     assert harness.bodies("workers/heartbeat")[0]["memory_bytes"] == 400 << 10
 
 
-def test_job_with_unknown_handler_is_released(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_with_unknown_handler_is_released(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # A worker with too many handlers registers none, and so gets every job.
     monkeypatch.setattr("boomerang_sdk._worker._HANDLERS_BYTES_MAX", 0)
     monkeypatch.setattr("boomerang_sdk._worker_async._HANDLERS_BYTES_MAX", 0)
@@ -158,4 +185,7 @@ def test_job_with_unknown_handler_is_released(harness: Harness, monkeypatch: pyt
     harness.work([0])
     job = harness.client.get_job(id)
     assert job.attempt == 1 and job.last_attempt
-    assert (job.last_attempt.state, job.last_attempt.error) == ("released", "this worker has no handler 'new'")
+    assert (job.last_attempt.state, job.last_attempt.error) == (
+        "released",
+        "this worker has no handler 'new'",
+    )

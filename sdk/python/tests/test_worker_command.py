@@ -104,8 +104,12 @@ def test_hung_and_crashed_handlers_affect_no_other_job(harness: Harness) -> None
     wait_until(lambda: not any(map(is_running, pids)))
 
     crashed = harness.enqueue("crash")
-    assert harness.finished(crashed).state == "failed" and "exited with status 3" in harness.error(crashed)
-    assert [chunk.text for chunk in harness.client.read_job_log(crashed)] == ["INFO root: doing crash\n"]
+    assert harness.finished(crashed).state == "failed" and "exited with status 3" in harness.error(
+        crashed
+    )
+    assert [chunk.text for chunk in harness.client.read_job_log(crashed)] == [
+        "INFO root: doing crash\n"
+    ]
     idle_pid = harness.finished(harness.enqueue("steps")).result
     os.kill(idle_pid, signal.SIGKILL)
     wait_until(lambda: not Path(f"/proc/{idle_pid}").exists())
@@ -117,11 +121,17 @@ def test_hung_and_crashed_handlers_affect_no_other_job(harness: Harness) -> None
 
 
 def test_shutdown_finishes_or_releases_jobs(harness: Harness) -> None:
-    worker = harness.start("apps:app", "--processes", "3", "--grace", "10m", "--kill-after", "100ms")
+    worker = harness.start(
+        "apps:app", "--processes", "3", "--grace", "10m", "--kill-after", "100ms"
+    )
     finishing = harness.enqueue("gate")
     hung = harness.enqueue("hang")
     pids = harness.pids(finishing) + harness.pids(hung)
-    children = [int(pid) for path in Path(f"/proc/{worker.pid}/task").glob("*/children") for pid in path.read_text().split()]
+    children = [
+        int(pid)
+        for path in Path(f"/proc/{worker.pid}/task").glob("*/children")
+        for pid in path.read_text().split()
+    ]
     # A service manager signals every process.
     for pid in [worker.pid, pids[0]]:
         os.kill(pid, signal.SIGTERM)
@@ -144,7 +154,9 @@ def test_killed_command_leaves_no_process(harness: Harness) -> None:
 @pytest.mark.parametrize("mode", ["--processes", "--concurrency"])
 @pytest.mark.parametrize("app", ["app", "async_app"])
 def test_handler_that_obeys_a_stop_keeps_its_process(harness: Harness, app: str, mode: str) -> None:
-    worker = harness.start(f"apps:{app}", mode, "1", *(["--kill-after", "20s"] if mode == "--processes" else []))
+    worker = harness.start(
+        f"apps:{app}", mode, "1", *(["--kill-after", "20s"] if mode == "--processes" else [])
+    )
     cancelled = harness.enqueue("gate")
     (pid,) = harness.pids(cancelled)
     harness.client.cancel_job(cancelled)

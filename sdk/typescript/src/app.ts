@@ -1,7 +1,14 @@
 // The job framework: enqueues typed jobs, and runs their handlers on a `Worker`.
 import { Boomerang, type CallOptions, checkCall } from "./client.js";
 import { Attempt, type JobContext, type Submit, permanentFailure } from "./context.js";
-import { ENQUEUE_OPTIONS, type EnqueueOptions, JOB_SETTINGS, type JobDefinition, type JobSettings, newJob } from "./definition.js";
+import {
+  ENQUEUE_OPTIONS,
+  type EnqueueOptions,
+  JOB_SETTINGS,
+  type JobDefinition,
+  type JobSettings,
+  newJob,
+} from "./definition.js";
 import { BoomerangError } from "./errors.js";
 import * as known from "./fields.js";
 import type { ActiveLease, Handler } from "./lease.js";
@@ -14,7 +21,10 @@ import { decode, encode } from "./schema.js";
 import type { Duration } from "./times.js";
 import { PREPARE, WORKER_OPTIONS, Worker, type WorkerOptions } from "./worker.js";
 
-export type JobHandler<Payload, Result> = (context: JobContext, payload: Payload) => Result | PromiseLike<Result>;
+export type JobHandler<Payload, Result> = (
+  context: JobContext,
+  payload: Payload,
+) => Result | PromiseLike<Result>;
 
 /** How a handler ended, unless it failed. */
 export interface Execution {
@@ -31,7 +41,11 @@ export interface Middleware {
    */
   enqueue?<T>(jobs: NewJob[], next: (jobs: NewJob[]) => Promise<T>): Promise<T>;
   /** Called for each attempt, with the JSON payload before it is validated. */
-  execute?(context: JobContext, payload: unknown, next: (payload: unknown) => Promise<Execution>): Promise<Execution>;
+  execute?(
+    context: JobContext,
+    payload: unknown,
+    next: (payload: unknown) => Promise<Execution>,
+  ): Promise<Execution>;
 }
 
 export interface AppWorkerOptions extends WorkerOptions {
@@ -50,7 +64,9 @@ export class JobFailed extends Error {
   override readonly name = "JobFailed";
 
   constructor(readonly job: Job) {
-    super(`job ${job.id} ${job.state === "cancelled" ? "was cancelled" : `failed: ${job.lastAttempt?.error ?? "no attempt started"}`}`);
+    super(
+      `job ${job.id} ${job.state === "cancelled" ? "was cancelled" : `failed: ${job.lastAttempt?.error ?? "no attempt started"}`}`,
+    );
   }
 }
 
@@ -70,7 +86,9 @@ export class EnqueueFailed extends Error {
   /** @param results A handle or an error for each payload. */
   constructor(readonly results: (JobHandle<unknown> | BoomerangError)[]) {
     const errors = results.filter((result) => result instanceof BoomerangError);
-    super(`could not enqueue ${errors.length} of ${results.length} jobs: ${errors[0]?.message}`, { cause: errors[0] });
+    super(`could not enqueue ${errors.length} of ${results.length} jobs: ${errors[0]?.message}`, {
+      cause: errors[0],
+    });
   }
 }
 
@@ -87,7 +105,12 @@ export class JobHandle<Result> {
   /** Set only for a key. */
   readonly #queue: string | undefined;
 
-  constructor(client: Boomerang, definition: JobDefinition<any, any, any, Result>, job: Pick<Created, "id" | "duplicate">, queue?: string) {
+  constructor(
+    client: Boomerang,
+    definition: JobDefinition<any, any, any, Result>,
+    job: Pick<Created, "id" | "duplicate">,
+    queue?: string,
+  ) {
     this.id = job.id;
     this.duplicate = job.duplicate;
     this.#client = client;
@@ -97,17 +120,32 @@ export class JobHandle<Result> {
 
   /** Waits for the result. Rejects with `JobFailed`, or after `timeout` with `ResultTimeout`. */
   async result(options: CallOptions & { timeout?: Duration } = {}): Promise<Result> {
-    const job = await this.#client.waitForJob(this.id, { ...checkCall(options, "timeout"), queue: this.#queue });
+    const job = await this.#client.waitForJob(this.id, {
+      ...checkCall(options, "timeout"),
+      queue: this.#queue,
+    });
     const { name, options: declared } = this.#definition;
-    if (job.handler !== name) throw new TypeError(`job ${job.id} has the handler "${job.handler}", not "${name}"; check the ID or key`);
+    if (job.handler !== name)
+      throw new TypeError(
+        `job ${job.id} has the handler "${job.handler}", not "${name}"; check the ID or key`,
+      );
     if (job.state === "failed" || job.state === "cancelled") throw new JobFailed(job);
     if (job.state !== "succeeded") throw new ResultTimeout(job);
-    return decode(declared.result, job.result, (problem) => typeError(`invalid result of job ${job.id}: ${problem}`));
+    return decode(declared.result, job.result, (problem) =>
+      typeError(`invalid result of job ${job.id}: ${problem}`),
+    );
   }
 
   /** Sends a signal for `JobContext.wait`. See `Boomerang.signalJob`. */
-  async signal(name: string, payload?: unknown, options: CallOptions & { idempotencyKey?: string } = {}): Promise<void> {
-    await this.#client.signalJob(this.id, name, payload, { ...checkCall(options, "idempotencyKey"), queue: this.#queue });
+  async signal(
+    name: string,
+    payload?: unknown,
+    options: CallOptions & { idempotencyKey?: string } = {},
+  ): Promise<void> {
+    await this.#client.signalJob(this.id, name, payload, {
+      ...checkCall(options, "idempotencyKey"),
+      queue: this.#queue,
+    });
   }
 
   /** Cancels the job and its unfinished children. See `Boomerang.cancelJob`. */
@@ -122,7 +160,10 @@ export class JobHandle<Result> {
 
 /** Enqueues the jobs that `defineJob` declares, and holds their handlers and schedules. */
 export class App {
-  readonly #handlers = new Map<string, { definition: JobDefinition; handler: JobHandler<unknown, unknown> }>();
+  readonly #handlers = new Map<
+    string,
+    { definition: JobDefinition; handler: JobHandler<unknown, unknown> }
+  >();
   readonly #schedules = new Map<string, (call: CallOptions) => Promise<unknown>>();
   readonly #enqueueMiddleware: NonNullable<Middleware["enqueue"]>[] = [];
   readonly #executeMiddleware: NonNullable<Middleware["execute"]>[] = [];
@@ -132,7 +173,8 @@ export class App {
    * `BOOMERANG_TOKEN`, or `BOOMERANG_CLIENT` and `BOOMERANG_PASSWORD`.
    */
   constructor(public client: Boomerang = clientFromEnvironment()) {
-    if (!(client instanceof Boomerang)) throw new TypeError("App takes a client, not options; pass new Boomerang(options)");
+    if (!(client instanceof Boomerang))
+      throw new TypeError("App takes a client, not options; pass new Boomerang(options)");
   }
 
   /** Adds middleware. The first one that is added is the outermost. */
@@ -143,9 +185,16 @@ export class App {
   }
 
   /** Sets a job's handler, for the workers that are created afterwards. */
-  job<Result, Payload>(definition: JobDefinition<any, Result, Payload, any>, handler: NoInfer<JobHandler<Payload, Result>>): void {
-    if (this.#handlers.has(definition.name)) throw new TypeError(`job "${definition.name}" already has a handler`);
-    this.#handlers.set(definition.name, { definition, handler: handler as JobHandler<unknown, unknown> });
+  job<Result, Payload>(
+    definition: JobDefinition<any, Result, Payload, any>,
+    handler: NoInfer<JobHandler<Payload, Result>>,
+  ): void {
+    if (this.#handlers.has(definition.name))
+      throw new TypeError(`job "${definition.name}" already has a handler`);
+    this.#handlers.set(definition.name, {
+      definition,
+      handler: handler as JobHandler<unknown, unknown>,
+    });
   }
 
   /** Resolves once a quorum of nodes has the job on disk. Concurrent calls share requests. */
@@ -156,7 +205,9 @@ export class App {
   ): Promise<JobHandle<Result>> {
     const { signal, ...settings } = checkOptions(options, ENQUEUE_OPTIONS, "signal");
     const job = await newJob(definition, payload, settings, typeError);
-    const created = await this.#submit([job], (jobs) => this.client.createJob(jobs[0]!, { signal }));
+    const created = await this.#submit([job], (jobs) =>
+      this.client.createJob(jobs[0]!, { signal }),
+    );
     return new JobHandle(this.client, definition, created);
   }
 
@@ -171,30 +222,56 @@ export class App {
   ): Promise<JobHandle<Result>[]> {
     const { key: _key, idempotencyKey: _idempotencyKey, ...names } = ENQUEUE_OPTIONS;
     const { signal, ...settings } = checkOptions(options, names, "signal");
-    const jobs = await Promise.all(Array.from(payloads, (payload) => newJob(definition, payload, settings, typeError)));
+    const jobs = await Promise.all(
+      Array.from(payloads, (payload) => newJob(definition, payload, settings, typeError)),
+    );
     const results = await this.#submit(jobs, (jobs) => this.client.createJobs(jobs, { signal }));
-    const handles = results.map((result) => (result instanceof BoomerangError ? result : new JobHandle(this.client, definition, result)));
+    const handles = results.map((result) =>
+      result instanceof BoomerangError ? result : new JobHandle(this.client, definition, result),
+    );
     if (handles.every((handle) => handle instanceof JobHandle)) return handles;
     throw new EnqueueFailed(handles);
   }
 
   /** Takes a job ID, or `key:` and a key. The default `queue` is that of the definition. */
-  handle<Result>(definition: JobDefinition<any, any, any, Result>, id: string, options: { queue?: string } = {}): JobHandle<Result> {
+  handle<Result>(
+    definition: JobDefinition<any, any, any, Result>,
+    id: string,
+    options: { queue?: string } = {},
+  ): JobHandle<Result> {
     const { queue = definition.options.queue } = checkOptions(options, "queue");
-    return new JobHandle(this.client, definition, { id, duplicate: false }, isKey(id) ? queue : undefined);
+    return new JobHandle(
+      this.client,
+      definition,
+      { id, duplicate: false },
+      isKey(id) ? queue : undefined,
+    );
   }
 
   /** Declares a schedule that enqueues a job. A starting worker or `putSchedules` stores it. */
-  schedule<Payload>(name: string, definition: JobDefinition<Payload, any, any, any>, payload: NoInfer<Payload>, options: ScheduleOptions): void {
+  schedule<Payload>(
+    name: string,
+    definition: JobDefinition<Payload, any, any, any>,
+    payload: NoInfer<Payload>,
+    options: ScheduleOptions,
+  ): void {
     checkOptions(options, known.Timetable, JOB_SETTINGS);
     if (this.#schedules.has(name)) throw new TypeError(`schedule "${name}" is already declared`);
     const timetable = pick(options, Object.keys(known.Timetable) as (keyof Timetable)[]);
     const settings = pick(options, Object.keys(JOB_SETTINGS) as (keyof JobSettings)[]);
     this.#schedules.set(name, async (call) => {
-      const { key: _key, onConflict: _onConflict, ...job } = await newJob(definition, payload, settings, typeError);
+      const {
+        key: _key,
+        onConflict: _onConflict,
+        ...job
+      } = await newJob(definition, payload, settings, typeError);
       return this.#submit([job], (jobs) => {
         const { retry, expiresAfter, deadLetters, ...template } = jobs[0]!;
-        return this.client.putSchedule(name, { ...timetable, retry, expiresAfter, deadLetters, job: template }, call);
+        return this.client.putSchedule(
+          name,
+          { ...timetable, retry, expiresAfter, deadLetters, job: template },
+          call,
+        );
       });
     });
   }
@@ -207,61 +284,93 @@ export class App {
 
   /** Creates a worker for this app's handlers. Its `run` first stores the schedules. */
   worker(options: AppWorkerOptions = {}): Worker {
-    const { captureConsole = true, handlers: untyped, ...workerOptions } = checkOptions(options, WORKER_OPTIONS, "captureConsole", "handlers");
-    if (!this.#handlers.size) throw new TypeError("the app has no handlers; call app.job before app.worker");
+    const {
+      captureConsole = true,
+      handlers: untyped,
+      ...workerOptions
+    } = checkOptions(options, WORKER_OPTIONS, "captureConsole", "handlers");
+    if (!this.#handlers.size)
+      throw new TypeError("the app has no handlers; call app.job before app.worker");
     const scope = captureConsole ? platform.scope : undefined;
     if (scope) platform.captureConsole?.();
     const handlers: Record<string, Handler> = { ...untyped };
     const queues = new Set<string>();
     for (const [name, { definition, handler }] of this.#handlers) {
-      if (Object.hasOwn(handlers, name)) throw new TypeError(`job "${name}" also has a handler in the option handlers`);
+      if (Object.hasOwn(handlers, name))
+        throw new TypeError(`job "${name}" also has a handler in the option handlers`);
       queues.add(definition.options.queue ?? "default");
       const run = (lease: ActiveLease) => this.#runAttempt(lease, definition, handler);
-      handlers[name] = (_, lease) => (scope ? scope.run({ log: lease.log }, () => run(lease as ActiveLease)) : run(lease as ActiveLease));
+      handlers[name] = (_, lease) =>
+        scope
+          ? scope.run({ log: lease.log }, () => run(lease as ActiveLease))
+          : run(lease as ActiveLease);
     }
-    const worker = new Worker(this.client, handlers, { ...workerOptions, queues: workerOptions.queues ?? [...queues] });
+    const worker = new Worker(this.client, handlers, {
+      ...workerOptions,
+      queues: workerOptions.queues ?? [...queues],
+    });
     worker[PREPARE] = () => this.putSchedules();
     return worker;
   }
 
   readonly #submit: Submit = (jobs, send) => {
     const callFrom = (index: number, changed: NewJob[]): ReturnType<typeof send> => {
-      if (changed?.length !== jobs.length) throw new TypeError("enqueue middleware must pass as many jobs to next as it received");
+      if (changed?.length !== jobs.length)
+        throw new TypeError("enqueue middleware must pass as many jobs to next as it received");
       const middleware = this.#enqueueMiddleware[index];
-      return middleware ? middleware(changed, async (next) => callFrom(index + 1, next)) : send(changed);
+      return middleware
+        ? middleware(changed, async (next) => callFrom(index + 1, next))
+        : send(changed);
     };
     return callFrom(0, jobs);
   };
 
-  async #runAttempt(lease: ActiveLease, { name, options }: JobDefinition, handler: JobHandler<unknown, unknown>): Promise<unknown> {
+  async #runAttempt(
+    lease: ActiveLease,
+    { name, options }: JobDefinition,
+    handler: JobHandler<unknown, unknown>,
+  ): Promise<unknown> {
     const { job } = lease;
     const steps = lease.steps.length < job.stepCount ? await this.#readSteps(lease) : lease.steps;
     const attempt = new Attempt(lease, steps, this.#submit);
-    const invalid = (part: string) => (problem: string) => permanentFailure(`invalid ${part} for job "${name}": ${problem}`);
+    const invalid = (part: string) => (problem: string) =>
+      permanentFailure(`invalid ${part} for job "${name}": ${problem}`);
     const execute = async (json: unknown) => {
       const decoded = decode(options.payload, json, invalid("payload"));
       const payload = decoded instanceof Promise ? await decoded : decoded;
-      return encode(options.result, await attempt.run(() => handler(attempt, payload)), invalid("result"));
+      return encode(
+        options.result,
+        await attempt.run(() => handler(attempt, payload)),
+        invalid("result"),
+      );
     };
     // The server returns an absent payload as an empty string without a content type.
     const json = job.payload === "" && !job.contentType ? null : (job.payload ?? null);
-    return await (this.#executeMiddleware.length ? this.#executeInMiddleware(attempt, json, execute) : execute(json));
+    return await (this.#executeMiddleware.length
+      ? this.#executeInMiddleware(attempt, json, execute)
+      : execute(json));
   }
 
   async #readSteps({ job, signal }: ActiveLease): Promise<JobStep[]> {
     const steps: JobStep[] = [];
-    for await (const step of this.client.listJobSteps(job.id, { pageSize: 1_000, signal })) steps.push(step);
+    for await (const step of this.client.listJobSteps(job.id, { pageSize: 1_000, signal }))
+      steps.push(step);
     return steps;
   }
 
   /** Hides a suspension from the middleware, and throws it again afterwards. */
-  async #executeInMiddleware(context: JobContext, json: unknown, execute: (payload: unknown) => Promise<unknown>): Promise<unknown> {
+  async #executeInMiddleware(
+    context: JobContext,
+    json: unknown,
+    execute: (payload: unknown) => Promise<unknown>,
+  ): Promise<unknown> {
     let suspension: Suspended | JobRelease | undefined;
     const callFrom = async (index: number, payload: unknown): Promise<Execution> => {
       const middleware = this.#executeMiddleware[index];
       if (middleware) {
         const execution = await middleware(context, payload, (next) => callFrom(index + 1, next));
-        if (typeof execution?.suspended !== "boolean") throw new TypeError("execute middleware must return the result of next");
+        if (typeof execution?.suspended !== "boolean")
+          throw new TypeError("execute middleware must return the result of next");
         return execution;
       }
       try {
@@ -282,5 +391,9 @@ function clientFromEnvironment(): Boomerang {
   const read = (name: string) => platform.environment?.[`BOOMERANG_${name}`] || undefined;
   const key = read("TOKEN");
   const credentials = key ? { key } : { client: read("CLIENT"), password: read("PASSWORD") };
-  return new Boomerang({ url: read("URL")?.split(","), namespace: read("NAMESPACE"), ...credentials });
+  return new Boomerang({
+    url: read("URL")?.split(","),
+    namespace: read("NAMESPACE"),
+    ...credentials,
+  });
 }

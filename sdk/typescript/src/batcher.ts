@@ -44,7 +44,8 @@ export class Batcher<Item extends { json: string }> {
    */
   split(items: Item[]): void {
     const size = Math.ceil(items.length / PARTS_MAX);
-    for (let start = 0; start < items.length; start += size) this.#parts.push(items.slice(start, start + size));
+    for (let start = 0; start < items.length; start += size)
+      this.#parts.push(items.slice(start, start + size));
     this.#schedule();
   }
 
@@ -59,7 +60,8 @@ export class Batcher<Item extends { json: string }> {
 
   #flush(): void {
     while (this.#parts.length && this.#inFlight.size < PARTS_MAX) this.#start(this.#parts.shift()!);
-    while (this.#waiting.length && this.#inFlight.size < IN_FLIGHT_MAX) this.#start(this.#takeBatch());
+    while (this.#waiting.length && this.#inFlight.size < IN_FLIGHT_MAX)
+      this.#start(this.#takeBatch());
     if (!this.#parts.length && !this.#waiting.length) return;
     this.#stallTimer ??= setTimeout(() => {
       this.#inFlight.clear();
@@ -70,7 +72,10 @@ export class Batcher<Item extends { json: string }> {
   #takeBatch(): Item[] {
     const waiting = this.#waiting;
     // Callers that wait for their results would otherwise move in lockstep, in a single batch.
-    const share = !this.#inFlight.size && waiting.length >= HALVE_ITEMS_MIN ? Math.ceil(waiting.length / 2) : waiting.length;
+    const share =
+      !this.#inFlight.size && waiting.length >= HALVE_ITEMS_MIN
+        ? Math.ceil(waiting.length / 2)
+        : waiting.length;
     const countMax = Math.min(share, this.itemsMax);
     let count = 0;
     for (let chars = 0; count < countMax; count++) {

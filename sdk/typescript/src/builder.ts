@@ -156,7 +156,13 @@ const ACTION_OPTIONS: NamesOf<StepAction> = {
   output: true,
 };
 const FINALLY_OPTIONS: NamesOf<FinallyOptions> = { ...ACTION_OPTIONS, if: true, onFailure: true };
-const FAN_OUT_OPTIONS: NamesOf<FanOutOptions> = { ...FINALLY_OPTIONS, forEach: true, children: true, templates: true, limit: true };
+const FAN_OUT_OPTIONS: NamesOf<FanOutOptions> = {
+  ...FINALLY_OPTIONS,
+  forEach: true,
+  children: true,
+  templates: true,
+  limit: true,
+};
 const COMPENSATION_OPTIONS: NamesOf<Compensation> = { ...FAN_OUT_OPTIONS, includeFailed: true };
 
 function reference(source: string, path?: string): string {
@@ -172,7 +178,9 @@ export class Workflow {
   readonly handlers: Record<string, Handler> = {};
 
   constructor(name: string, options: WorkflowOptions = {}) {
-    checkOptions(options, "description", "events", "allowStarter", "input", "timeout", { concurrency: { key: true, limit: true } });
+    checkOptions(options, "description", "events", "allowStarter", "input", "timeout", {
+      concurrency: { key: true, limit: true },
+    });
     this.name = name;
     this.definition = { ...toWire(options), steps: [] };
   }
@@ -184,14 +192,19 @@ export class Workflow {
 
   /** Adds a step. A step without `after` starts when the run starts. */
   step(id: string, options: StepOptions): Step {
-    checkOptions(options, FAN_OUT_OPTIONS, "after", "when", "originalId", { compensate: COMPENSATION_OPTIONS });
+    checkOptions(options, FAN_OUT_OPTIONS, "after", "when", "originalId", {
+      compensate: COMPENSATION_OPTIONS,
+    });
     this.definition.steps.push({ id, ...this.#serializeStep(id, options) });
     return { id, output: (path) => reference(`steps.${id}.output`, path) };
   }
 
   /** Sets the step that runs last, regardless of the run's outcome. */
   finally(options: FinallyOptions): void {
-    this.definition.finally = this.#serializeStep("finally", checkOptions(options, FINALLY_OPTIONS));
+    this.definition.finally = this.#serializeStep(
+      "finally",
+      checkOptions(options, FINALLY_OPTIONS),
+    );
   }
 
   /** Sets the run's output: a JSON value that may contain references. */
@@ -199,11 +212,16 @@ export class Workflow {
     this.definition.output = value;
   }
 
-  #serializeStep(stepId: string, { originalId, after, templates, handler, compensate, ...options }: StepOptions): object {
+  #serializeStep(
+    stepId: string,
+    { originalId, after, templates, handler, compensate, ...options }: StepOptions,
+  ): object {
     const id = originalId ?? stepId;
     const name = `${this.name}.${id}`;
     if (typeof handler === "function" && (this.handlers[name] ??= handler) !== handler) {
-      throw new TypeError(`two steps have the handler name '${name}'; give one another id or originalId`);
+      throw new TypeError(
+        `two steps have the handler name '${name}'; give one another id or originalId`,
+      );
     }
     const serializedTemplates = Object.entries(templates ?? {}).map(([key, action]) => [
       key,

@@ -22,7 +22,11 @@ export function utf8Length(text: string): number {
 export function toBase64(bytes: Uint8Array): string {
   let text = "";
   for (let start = 0; start < bytes.length; start += BYTES_PER_CALL) {
-    text += Reflect.apply(String.fromCharCode, undefined, bytes.subarray(start, start + BYTES_PER_CALL));
+    text += Reflect.apply(
+      String.fromCharCode,
+      undefined,
+      bytes.subarray(start, start + BYTES_PER_CALL),
+    );
   }
   return btoa(text);
 }
@@ -48,7 +52,11 @@ export function webCrypto(): Crypto {
 export function randomKey(): string {
   const now = performance.now();
   if (now >= slotWindow.endsAt || slotWindow.keysLeft === 0) {
-    slotWindow = { prefix: `~${Math.floor(Math.random() * SLOTS)}~`, endsAt: now + SLOT_WINDOW_MS, keysLeft: KEYS_PER_SLOT };
+    slotWindow = {
+      prefix: `~${Math.floor(Math.random() * SLOTS)}~`,
+      endsAt: now + SLOT_WINDOW_MS,
+      keysLeft: KEYS_PER_SLOT,
+    };
   }
   slotWindow.keysLeft--;
   unusedKeys ||= toBase64(webCrypto().getRandomValues(new Uint8Array(KEY_BYTES * KEYS_PER_FETCH)));
@@ -56,4 +64,3 @@ export function randomKey(): string {
   unusedKeys = unusedKeys.slice(KEY_CHARS);
   return slotWindow.prefix + key;
 }
-

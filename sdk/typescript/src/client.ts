@@ -288,24 +288,46 @@ export class Boomerang {
 
   constructor(options: BoomerangOptions = {}) {
     checkOptions(options, "url", CLIENT_OPTIONS);
-    const { url = "http://127.0.0.1:9974", namespace, timeout = "30s", attemptTimeout = "10s", hedgeDelay = "400ms" } = options;
-    this.#nodes = new NodeList(typeof url === "string" ? [url] : url, (url) => this.#transport.closeIdleConnections?.(url));
+    const {
+      url = "http://127.0.0.1:9974",
+      namespace,
+      timeout = "30s",
+      attemptTimeout = "10s",
+      hedgeDelay = "400ms",
+    } = options;
+    this.#nodes = new NodeList(typeof url === "string" ? [url] : url, (url) =>
+      this.#transport.closeIdleConnections?.(url),
+    );
     this.#headers = { "Content-Type": "application/json", ...authorization(options) };
     this.#namespace = namespace;
     this.#namespaceQuery = queryString({ namespace });
-    this.#timeouts = { timeout: toMillis(timeout, "timeout"), attemptTimeout: toMillis(attemptTimeout, "attemptTimeout") };
-    this.#renewableKey = typeof options.key === "function" ? new RenewableKey(options.key, this.#headers, this.#timeouts.attemptTimeout) : undefined;
+    this.#timeouts = {
+      timeout: toMillis(timeout, "timeout"),
+      attemptTimeout: toMillis(attemptTimeout, "attemptTimeout"),
+    };
+    this.#renewableKey =
+      typeof options.key === "function"
+        ? new RenewableKey(options.key, this.#headers, this.#timeouts.attemptTimeout)
+        : undefined;
     this.#redirects = options.redirects ?? false;
     this.#hedging = {
       nodes: this.#nodes,
       budget: new HedgeBudget(),
       delay: hedgeDelay === false ? Infinity : toMillis(hedgeDelay, "hedgeDelay"),
-      onRetry: options.onRetry ?? (({ detail }, delay) => console.warn(`${detail}; retrying in ${Math.round(delay)} ms`)),
+      onRetry:
+        options.onRetry ??
+        (({ detail }, delay) => console.warn(`${detail}; retrying in ${Math.round(delay)} ms`)),
       longPolls: new Set(),
     };
-    if (!(this.#hedging.delay > 0)) throw new RangeError("hedgeDelay must be greater than 0; to turn hedging off, set it to false");
+    if (!(this.#hedging.delay > 0))
+      throw new RangeError(
+        "hedgeDelay must be greater than 0; to turn hedging off, set it to false",
+      );
     const builtIn = options.fetch ? undefined : platform.transport?.(options.tls);
-    if (options.tls && !builtIn) throw new TypeError("tls requires Node.js and no fetch option; configure certificates in fetch instead");
+    if (options.tls && !builtIn)
+      throw new TypeError(
+        "tls requires Node.js and no fetch option; configure certificates in fetch instead",
+      );
     this.#transport = builtIn ?? new FetchTransport(options.fetch);
     this.#creator = new Creator({
       post: (path, request) => this.#send("POST", path, request),
@@ -321,7 +343,10 @@ export class Boomerang {
    */
   async createTask(task: NewTask, call: CallOptions = {}): Promise<Created> {
     checkOptions(task, known.NewTask);
-    return await this.#creator.createOne(encodeTask(task, activeTraceparent(this[OPENTELEMETRY])), checkCall(call).signal);
+    return await this.#creator.createOne(
+      encodeTask(task, activeTraceparent(this[OPENTELEMETRY])),
+      checkCall(call).signal,
+    );
   }
 
   /**
@@ -333,10 +358,17 @@ export class Boomerang {
    * `InvalidRequest`; earlier batches remain stored. To be able to repeat the call without storing
    * those tasks twice, give each task your own `idempotencyKey`.
    */
-  async createTasks(tasks: Iterable<NewTask>, call: CallOptions = {}): Promise<(Created | BoomerangError)[]> {
+  async createTasks(
+    tasks: Iterable<NewTask>,
+    call: CallOptions = {},
+  ): Promise<(Created | BoomerangError)[]> {
     checkCall(call);
     const traceparent = activeTraceparent(this[OPENTELEMETRY]);
-    return this.#creator.createMany(tasks, (task) => encodeTask(checkOptions(task, known.NewTask), traceparent), call.signal);
+    return this.#creator.createMany(
+      tasks,
+      (task) => encodeTask(checkOptions(task, known.NewTask), traceparent),
+      call.signal,
+    );
   }
 
   /** Returns a task's current state. A finished task is retained for one day by default. */
@@ -347,7 +379,9 @@ export class Boomerang {
   /** Returns the last ten attempts of the latest occurrence that has any, newest first. */
   async listTaskAttempts(id: string, call: CallOptions = {}): Promise<TaskAttempt[]> {
     checkCall(call);
-    return (await this.#send<Wire["TaskAttempts"]>("GET", `${pathTo("tasks", id)}/attempts`, call)).attempts.map(parseTaskAttempt);
+    return (
+      await this.#send<Wire["TaskAttempts"]>("GET", `${pathTo("tasks", id)}/attempts`, call)
+    ).attempts.map(parseTaskAttempt);
   }
 
   /**
@@ -357,7 +391,9 @@ export class Boomerang {
    */
   async getTaskHistory(id: string, call: CallOptions = {}): Promise<Occurrence[]> {
     checkCall(call);
-    return (await this.#send<Wire["TaskHistory"]>("GET", `${pathTo("tasks", id)}/history`, call)).occurrences.map(parseOccurrence);
+    return (
+      await this.#send<Wire["TaskHistory"]>("GET", `${pathTo("tasks", id)}/history`, call)
+    ).occurrences.map(parseOccurrence);
   }
 
   /**
@@ -365,17 +401,28 @@ export class Boomerang {
    *
    * `limit` is 1 to 1,000. Default: 10.
    */
-  async getTaskNextTimes(id: string, options: CallOptions & { limit?: number } = {}): Promise<Date[]> {
+  async getTaskNextTimes(
+    id: string,
+    options: CallOptions & { limit?: number } = {},
+  ): Promise<Date[]> {
     const { limit = 10, ...call } = checkCall(options, "limit");
-    const { times } = await this.#send<Wire["NextTimes"]>("GET", `${pathTo("tasks", id)}/next-times`, { ...call, query: { limit } });
+    const { times } = await this.#send<Wire["NextTimes"]>(
+      "GET",
+      `${pathTo("tasks", id)}/next-times`,
+      { ...call, query: { limit } },
+    );
     return times.map((time) => new Date(time));
   }
 
   /** Lists tasks, including finished ones unless the filter excludes them. Pages load lazily. */
-  async *listTasks(filter: TaskFilter = {}, options: ListOptions = {}): AsyncGenerator<Task, void, undefined> {
+  async *listTasks(
+    filter: TaskFilter = {},
+    options: ListOptions = {},
+  ): AsyncGenerator<Task, void, undefined> {
     checkOptions(filter, known.TaskFilter);
     checkCall(options, "pageSize");
-    for await (const page of this.#pages<Wire["Tasks"]>("/v1/tasks", filter, options)) yield* page.tasks.map(parseTask);
+    for await (const page of this.#pages<Wire["Tasks"]>("/v1/tasks", filter, options))
+      yield* page.tasks.map(parseTask);
   }
 
   /**
@@ -383,11 +430,18 @@ export class Boomerang {
    *
    * With `expectedVersion`, rejects with `Conflict` unless the task still has that version.
    */
-  async updateTask(id: string, fields: TaskUpdate, options: CallOptions & { expectedVersion?: number } = {}): Promise<Updated> {
+  async updateTask(
+    id: string,
+    fields: TaskUpdate,
+    options: CallOptions & { expectedVersion?: number } = {},
+  ): Promise<Updated> {
     checkOptions(fields, known.TaskUpdate);
     const { expectedVersion, ...call } = checkCall(options, "expectedVersion");
-    const headers: Record<string, string> = expectedVersion === undefined ? {} : { "If-Match": `"v${expectedVersion}"` };
-    return parseUpdated(await this.#send("PATCH", pathTo("tasks", id), { ...call, headers, body: toWire(fields) }));
+    const headers: Record<string, string> =
+      expectedVersion === undefined ? {} : { "If-Match": `"v${expectedVersion}"` };
+    return parseUpdated(
+      await this.#send("PATCH", pathTo("tasks", id), { ...call, headers, body: toWire(fields) }),
+    );
   }
 
   /**
@@ -395,7 +449,9 @@ export class Boomerang {
    * `TooLate` if the task has already succeeded or failed.
    */
   async cancelTask(id: string, call: CallOptions = {}): Promise<Cancelled> {
-    return parseCancelled(await this.#send("POST", `${pathTo("tasks", id)}/cancel`, checkCall(call)));
+    return parseCancelled(
+      await this.#send("POST", `${pathTo("tasks", id)}/cancel`, checkCall(call)),
+    );
   }
 
   /** Makes a failed task due now, with its attempts reset. Rejects with `Conflict` otherwise. */
@@ -427,7 +483,9 @@ export class Boomerang {
 
   /** Delivers a task now. The regular occurrences of a recurring task are not affected. */
   async triggerTask(id: string, call: CallOptions = {}): Promise<Triggered> {
-    return parseTriggered(await this.#send("POST", `${pathTo("tasks", id)}/trigger`, checkCall(call)));
+    return parseTriggered(
+      await this.#send("POST", `${pathTo("tasks", id)}/trigger`, checkCall(call)),
+    );
   }
 
   /**
@@ -439,9 +497,16 @@ export class Boomerang {
    * the range has more than 100 occurrences, none is delivered and the call rejects with
    * `InvalidRequest`.
    */
-  async backfillTask(id: string, from: Instant, until: Instant, call: CallOptions = {}): Promise<number> {
+  async backfillTask(
+    id: string,
+    from: Instant,
+    until: Instant,
+    call: CallOptions = {},
+  ): Promise<number> {
     const request = { ...checkCall(call), body: { from, until } };
-    return (await this.#send<Wire["BackfillResult"]>("POST", `${pathTo("tasks", id)}/backfill`, request)).occurrences;
+    return (
+      await this.#send<Wire["BackfillResult"]>("POST", `${pathTo("tasks", id)}/backfill`, request)
+    ).occurrences;
   }
 
   /**
@@ -450,10 +515,16 @@ export class Boomerang {
    *
    * @param name Up to 128 bytes. Names are scoped to the client.
    */
-  async putSchedule(name: string, schedule: NewSchedule, call: CallOptions = {}): Promise<ScheduleStored> {
+  async putSchedule(
+    name: string,
+    schedule: NewSchedule,
+    call: CallOptions = {},
+  ): Promise<ScheduleStored> {
     checkOptions(schedule, known.NewSchedule);
     checkCall(call);
-    return parseScheduleStored(await this.#send("PUT", pathTo("schedules", name), { ...call, body: toWire(schedule) }));
+    return parseScheduleStored(
+      await this.#send("PUT", pathTo("schedules", name), { ...call, body: toWire(schedule) }),
+    );
   }
 
   async getSchedule(name: string, call: CallOptions = {}): Promise<Schedule> {
@@ -461,10 +532,14 @@ export class Boomerang {
   }
 
   /** Lists schedules, ordered by name unless the filter implies another order. */
-  async *listSchedules(filter: TaskFilter = {}, options: ListOptions = {}): AsyncGenerator<Schedule, void, undefined> {
+  async *listSchedules(
+    filter: TaskFilter = {},
+    options: ListOptions = {},
+  ): AsyncGenerator<Schedule, void, undefined> {
     checkOptions(filter, known.TaskFilter);
     checkCall(options, "pageSize");
-    for await (const page of this.#pages<Wire["Schedules"]>("/v1/schedules", filter, options)) yield* page.schedules.map(parseSchedule);
+    for await (const page of this.#pages<Wire["Schedules"]>("/v1/schedules", filter, options))
+      yield* page.schedules.map(parseSchedule);
   }
 
   /** Deletes a schedule. An attempt that is in flight may still be delivered. */
@@ -477,22 +552,42 @@ export class Boomerang {
    * values of `H` and `~` in cron expressions, are derived from the schedule's name. Pass `name` to
    * preview the times that a schedule with that name would get.
    */
-  async previewSchedule(timetable: Timetable, options: PreviewOptions & { name?: string; limit?: number } = {}): Promise<Preview> {
+  async previewSchedule(
+    timetable: Timetable,
+    options: PreviewOptions & { name?: string; limit?: number } = {},
+  ): Promise<Preview> {
     checkOptions(timetable, known.Timetable);
     const { signal, ...params } = checkCall(options, "from", "viewerZone", "name", "limit");
     const body = toWire({ ...timetable, ...params });
-    return parsePreview(await this.#send("POST", "/v1/schedules/preview", { signal, body, idempotent: true }));
+    return parsePreview(
+      await this.#send("POST", "/v1/schedules/preview", { signal, body, idempotent: true }),
+    );
   }
 
   /** Like `previewSchedule`, but for a stored schedule. */
-  async getScheduleNextTimes(name: string, options: PreviewOptions & { limit?: number } = {}): Promise<Preview> {
+  async getScheduleNextTimes(
+    name: string,
+    options: PreviewOptions & { limit?: number } = {},
+  ): Promise<Preview> {
     const { signal, limit = 10, ...params } = checkCall(options, "from", "viewerZone", "limit");
-    return parsePreview(await this.#send("GET", `${pathTo("schedules", name)}/next-times`, { signal, query: { ...params, limit } }));
+    return parsePreview(
+      await this.#send("GET", `${pathTo("schedules", name)}/next-times`, {
+        signal,
+        query: { ...params, limit },
+      }),
+    );
   }
 
   /** Lists the outcome of each past due time, newest first, with the reason for any skip. */
-  async *getScheduleHistory(name: string, options: ListOptions = {}): AsyncGenerator<Occurrence, void, undefined> {
-    const pages = this.#pages<Wire["TaskHistory"]>(`${pathTo("schedules", name)}/history`, {}, checkCall(options, "pageSize"));
+  async *getScheduleHistory(
+    name: string,
+    options: ListOptions = {},
+  ): AsyncGenerator<Occurrence, void, undefined> {
+    const pages = this.#pages<Wire["TaskHistory"]>(
+      `${pathTo("schedules", name)}/history`,
+      {},
+      checkCall(options, "pageSize"),
+    );
     for await (const page of pages) yield* page.occurrences.map(parseOccurrence);
   }
 
@@ -500,27 +595,47 @@ export class Boomerang {
    * Like `backfillTask`, but by schedule name. A schedule can backfill up to 100,000 occurrences,
    * which are delivered one at a time.
    */
-  async backfillSchedule(name: string, from: Instant, until: Instant, call: CallOptions = {}): Promise<number> {
+  async backfillSchedule(
+    name: string,
+    from: Instant,
+    until: Instant,
+    call: CallOptions = {},
+  ): Promise<number> {
     const request = { ...checkCall(call), body: { from, until } };
-    return (await this.#send<Wire["BackfillResult"]>("POST", `${pathTo("schedules", name)}/backfill`, request)).occurrences;
+    return (
+      await this.#send<Wire["BackfillResult"]>(
+        "POST",
+        `${pathTo("schedules", name)}/backfill`,
+        request,
+      )
+    ).occurrences;
   }
 
   /**
    * Pauses a schedule, skipping the occurrences that fall due until it is resumed. `note` is
    * returned as `pauseNote` in the meantime.
    */
-  async pauseSchedule(name: string, options: CallOptions & { note?: string } = {}): Promise<Paused> {
+  async pauseSchedule(
+    name: string,
+    options: CallOptions & { note?: string } = {},
+  ): Promise<Paused> {
     const { note, ...call } = checkCall(options, "note");
-    return parsePaused(await this.#send("POST", `${pathTo("schedules", name)}/pause`, { ...call, query: { note } }));
+    return parsePaused(
+      await this.#send("POST", `${pathTo("schedules", name)}/pause`, { ...call, query: { note } }),
+    );
   }
 
   async resumeSchedule(name: string, call: CallOptions = {}): Promise<Paused> {
-    return parsePaused(await this.#send("POST", `${pathTo("schedules", name)}/resume`, checkCall(call)));
+    return parsePaused(
+      await this.#send("POST", `${pathTo("schedules", name)}/resume`, checkCall(call)),
+    );
   }
 
   /** Runs the schedule's target once, now. Its regular occurrences are not affected. */
   async triggerSchedule(name: string, call: CallOptions = {}): Promise<Triggered> {
-    return parseTriggered(await this.#send("POST", `${pathTo("schedules", name)}/trigger`, checkCall(call)));
+    return parseTriggered(
+      await this.#send("POST", `${pathTo("schedules", name)}/trigger`, checkCall(call)),
+    );
   }
 
   /**
@@ -529,10 +644,16 @@ export class Boomerang {
    * Omitted `secrets` and `headers` are kept, unless the origin of `url` changes, which requires
    * passing them again. Other omitted settings are reset to their defaults.
    */
-  async putDestination(name: string, settings: DestinationSettings, call: CallOptions = {}): Promise<Destination> {
+  async putDestination(
+    name: string,
+    settings: DestinationSettings,
+    call: CallOptions = {},
+  ): Promise<Destination> {
     checkOptions(settings, known.DestinationSettings);
     checkCall(call);
-    return parseDestination(await this.#send("PUT", pathTo("destinations", name), { ...call, body: toWire(settings) }));
+    return parseDestination(
+      await this.#send("PUT", pathTo("destinations", name), { ...call, body: toWire(settings) }),
+    );
   }
 
   async getDestination(name: string, call: CallOptions = {}): Promise<Destination> {
@@ -540,7 +661,9 @@ export class Boomerang {
   }
 
   async listDestinations(call: CallOptions = {}): Promise<Destination[]> {
-    return (await this.#send<Wire["Destinations"]>("GET", "/v1/destinations", checkCall(call))).destinations.map(parseDestination);
+    return (
+      await this.#send<Wire["Destinations"]>("GET", "/v1/destinations", checkCall(call))
+    ).destinations.map(parseDestination);
   }
 
   /** Deletes a destination. Attempts of the tasks that still refer to it fail. */
@@ -550,11 +673,15 @@ export class Boomerang {
 
   /** Makes due tasks wait, without using an attempt, until the destination is resumed. */
   async pauseDestination(name: string, call: CallOptions = {}): Promise<Destination> {
-    return parseDestination(await this.#send("POST", `${pathTo("destinations", name)}/pause`, checkCall(call)));
+    return parseDestination(
+      await this.#send("POST", `${pathTo("destinations", name)}/pause`, checkCall(call)),
+    );
   }
 
   async resumeDestination(name: string, call: CallOptions = {}): Promise<Destination> {
-    return parseDestination(await this.#send("POST", `${pathTo("destinations", name)}/resume`, checkCall(call)));
+    return parseDestination(
+      await this.#send("POST", `${pathTo("destinations", name)}/resume`, checkCall(call)),
+    );
   }
 
   /**
@@ -563,7 +690,10 @@ export class Boomerang {
    * If the connection closes or fails, the client reconnects and resumes after the last event. It
    * throws if no node responds within the client's `timeout`.
    */
-  async *events(filter: EventFilter = {}, options: EventOptions = {}): AsyncGenerator<Event, void, undefined> {
+  async *events(
+    filter: EventFilter = {},
+    options: EventOptions = {},
+  ): AsyncGenerator<Event, void, undefined> {
     checkOptions(filter, known.EventFilter);
     const { includePast, signal } = checkCall(options, "after", "includePast");
     let { after } = options;
@@ -585,14 +715,27 @@ export class Boomerang {
       const timer = abortAfter(retries.timeout, signal);
       try {
         const common = (await this.#renewableKey?.headers()) ?? this.#headers;
-        const headers: Record<string, string> = { ...common, Accept: "text/event-stream", "Last-Event-ID": after };
-        const response: Response = await this.#transport.stream(url + target, headers, timer.signal);
+        const headers: Record<string, string> = {
+          ...common,
+          Accept: "text/event-stream",
+          "Last-Event-ID": after,
+        };
+        const response: Response = await this.#transport.stream(
+          url + target,
+          headers,
+          timer.signal,
+        );
         if (response.status === 401 && this.#renewableKey && !hasRenewedKey) {
           this.#renewableKey.discard(headers);
           hasRenewedKey = true;
           continue;
         }
-        if (!response.ok) throw errorFromResponse({ status: response.status, headers: response.headers, text: await response.text() });
+        if (!response.ok)
+          throw errorFromResponse({
+            status: response.status,
+            headers: response.headers,
+            text: await response.text(),
+          });
         connected = true;
         hasRenewedKey = false;
         const body = response.body!.getReader();
@@ -627,16 +770,31 @@ export class Boomerang {
    *
    * `after` is the previous page's `next`, or an event ID. `limit` is 1 to 1,000. Default: 100.
    */
-  async listEvents(filter: EventFilter = {}, options: CallOptions & { after?: string; limit?: number } = {}): Promise<EventPage> {
+  async listEvents(
+    filter: EventFilter = {},
+    options: CallOptions & { after?: string; limit?: number } = {},
+  ): Promise<EventPage> {
     checkOptions(filter, known.EventFilter);
     const { after: cursor, limit = 100, ...call } = checkCall(options, "after", "limit");
-    return parseEventPage(await this.#send("GET", "/v1/events", { ...call, query: { ...filterToWire(filter), cursor, limit } }));
+    return parseEventPage(
+      await this.#send("GET", "/v1/events", {
+        ...call,
+        query: { ...filterToWire(filter), cursor, limit },
+      }),
+    );
   }
 
   /** Lists dead letters (occurrences that exhausted their attempts), oldest first. */
-  async *listDeadLetters(filter: DeadLetterFilter = {}, options: ListOptions = {}): AsyncGenerator<DeadLetter, void, undefined> {
+  async *listDeadLetters(
+    filter: DeadLetterFilter = {},
+    options: ListOptions = {},
+  ): AsyncGenerator<DeadLetter, void, undefined> {
     checkCall(options, "pageSize");
-    const pages = this.#pages<Wire["DeadLetters"]>("/v1/dead-letters", checkOptions(filter, known.DeadLetterFilter), options);
+    const pages = this.#pages<Wire["DeadLetters"]>(
+      "/v1/dead-letters",
+      checkOptions(filter, known.DeadLetterFilter),
+      options,
+    );
     for await (const page of pages) yield* page.dead_letters.map(parseDeadLetter);
   }
 
@@ -650,17 +808,30 @@ export class Boomerang {
 
   /** Turns a dead letter back into a task or job that is due now, with its attempts reset. */
   async replayDeadLetter(id: string, call: CallOptions = {}): Promise<Replayed> {
-    return parseReplayed(await this.#send("POST", `${pathTo("dead-letters", id)}/replay`, checkCall(call)));
+    return parseReplayed(
+      await this.#send("POST", `${pathTo("dead-letters", id)}/replay`, checkCall(call)),
+    );
   }
 
   /** Replays the matching dead letters. Check the result's `state` and counts. */
-  async replayDeadLetters(filter: DeadLetterFilter, options: BulkOptions = {}): Promise<BulkChange> {
-    return this.#bulk("/v1/dead-letters/replay", checkOptions(filter, known.DeadLetterFilter), options);
+  async replayDeadLetters(
+    filter: DeadLetterFilter,
+    options: BulkOptions = {},
+  ): Promise<BulkChange> {
+    return this.#bulk(
+      "/v1/dead-letters/replay",
+      checkOptions(filter, known.DeadLetterFilter),
+      options,
+    );
   }
 
   /** Deletes the matching dead letters. Check the result's `state` and counts. */
   async purgeDeadLetters(filter: DeadLetterFilter, options: BulkOptions = {}): Promise<BulkChange> {
-    return this.#bulk("/v1/dead-letters/purge", checkOptions(filter, known.DeadLetterFilter), options);
+    return this.#bulk(
+      "/v1/dead-letters/purge",
+      checkOptions(filter, known.DeadLetterFilter),
+      options,
+    );
   }
 
   /**
@@ -669,17 +840,27 @@ export class Boomerang {
    */
   async createJob(job: NewJob, call: CallOptions = {}): Promise<Created> {
     checkCall(call);
-    return await this.#creator.createOne(encodeJob(checkOptions(job, known.NewJob), activeTraceparent(this[OPENTELEMETRY])), call.signal);
+    return await this.#creator.createOne(
+      encodeJob(checkOptions(job, known.NewJob), activeTraceparent(this[OPENTELEMETRY])),
+      call.signal,
+    );
   }
 
   /**
    * Creates many jobs, with the same results and errors as `createTasks`. The jobs can belong to
    * different queues. Each batch holds the jobs of one queue and `traceparent`, in input order.
    */
-  async createJobs(jobs: Iterable<NewJob>, call: CallOptions = {}): Promise<(Created | BoomerangError)[]> {
+  async createJobs(
+    jobs: Iterable<NewJob>,
+    call: CallOptions = {},
+  ): Promise<(Created | BoomerangError)[]> {
     checkCall(call);
     const traceparent = activeTraceparent(this[OPENTELEMETRY]);
-    return this.#creator.createMany(jobs, (job) => encodeJob(checkOptions(job, known.NewJob), traceparent), call.signal);
+    return this.#creator.createMany(
+      jobs,
+      (job) => encodeJob(checkOptions(job, known.NewJob), traceparent),
+      call.signal,
+    );
   }
 
   /**
@@ -694,38 +875,81 @@ export class Boomerang {
    * Waits until the job finishes and returns it with its `result`. If `timeout` elapses first,
    * returns the unfinished job, so check `state`.
    */
-  async waitForJob(id: string, options: JobCallOptions & { timeout?: Duration } = {}): Promise<Job> {
+  async waitForJob(
+    id: string,
+    options: JobCallOptions & { timeout?: Duration } = {},
+  ): Promise<Job> {
     const { timeout, queue, signal } = checkCall(options, "queue", "timeout");
-    return parseJob(await this.#waitFor<Wire["Job"]>("jobs", id, timeout, { signal, query: { queue } }));
+    return parseJob(
+      await this.#waitFor<Wire["Job"]>("jobs", id, timeout, { signal, query: { queue } }),
+    );
   }
 
   /** Lists jobs, newest first, without their results. */
-  async *listJobs(filter: JobFilter = {}, options: ListOptions = {}): AsyncGenerator<Job, void, undefined> {
+  async *listJobs(
+    filter: JobFilter = {},
+    options: ListOptions = {},
+  ): AsyncGenerator<Job, void, undefined> {
     checkOptions(filter, known.JobFilter);
-    for await (const page of this.#pages<Wire["Jobs"]>("/v1/jobs", filter, checkCall(options, "pageSize"))) yield* page.jobs.map(parseJob);
+    for await (const page of this.#pages<Wire["Jobs"]>(
+      "/v1/jobs",
+      filter,
+      checkCall(options, "pageSize"),
+    ))
+      yield* page.jobs.map(parseJob);
   }
 
   /** Returns a job's attempts, newest first. */
   async listJobAttempts(id: string, options: JobCallOptions = {}): Promise<JobAttempt[]> {
     const { queue, signal } = checkCall(options, "queue");
-    const { attempts } = await this.#send<Wire["JobAttempts"]>("GET", `${pathTo("jobs", id)}/attempts`, { signal, query: { queue } });
+    const { attempts } = await this.#send<Wire["JobAttempts"]>(
+      "GET",
+      `${pathTo("jobs", id)}/attempts`,
+      { signal, query: { queue } },
+    );
     return attempts.map(parseJobAttempt);
   }
 
   /** Lists a job's durable steps, in the order in which they were recorded. */
-  async *listJobSteps(id: string, options: ListOptions & JobCallOptions & { withoutResults?: boolean } = {}): AsyncGenerator<JobStep, void, undefined> {
-    const { queue, signal, withoutResults = false } = checkCall(options, "pageSize", "queue", "withoutResults");
+  async *listJobSteps(
+    id: string,
+    options: ListOptions & JobCallOptions & { withoutResults?: boolean } = {},
+  ): AsyncGenerator<JobStep, void, undefined> {
+    const {
+      queue,
+      signal,
+      withoutResults = false,
+    } = checkCall(options, "pageSize", "queue", "withoutResults");
     if (isKey(id)) id = (await this.getJob(id, { queue, signal })).id;
-    for await (const page of this.#pages<Wire["JobSteps"]>(`${pathTo("jobs", id)}/steps`, { withoutResults }, options)) yield* page.steps.map(parseJobStep);
+    for await (const page of this.#pages<Wire["JobSteps"]>(
+      `${pathTo("jobs", id)}/steps`,
+      { withoutResults },
+      options,
+    ))
+      yield* page.steps.map(parseJobStep);
   }
 
   /**
    * Stores the steps that do not exist yet, under the lease `token`, and returns the stored state
    * of all of them. The handlers of an `App` use their context instead.
    */
-  async recordJobSteps(id: string, token: string, steps: Iterable<NewJobStep>, call: CallOptions = {}): Promise<StepsRecorded> {
-    const body = { token, steps: Array.from(steps, (step) => toWire(checkOptions(step, known.NewJobStep))) };
-    return parseStepsRecorded(await this.#send("POST", `${pathTo("jobs", id)}/steps`, { ...checkCall(call), body, idempotent: true }));
+  async recordJobSteps(
+    id: string,
+    token: string,
+    steps: Iterable<NewJobStep>,
+    call: CallOptions = {},
+  ): Promise<StepsRecorded> {
+    const body = {
+      token,
+      steps: Array.from(steps, (step) => toWire(checkOptions(step, known.NewJobStep))),
+    };
+    return parseStepsRecorded(
+      await this.#send("POST", `${pathTo("jobs", id)}/steps`, {
+        ...checkCall(call),
+        body,
+        idempotent: true,
+      }),
+    );
   }
 
   /**
@@ -733,7 +957,10 @@ export class Boomerang {
    * does this if its handler throws `Suspended`.
    */
   async suspendJob(id: string, token: string, call: CallOptions = {}): Promise<void> {
-    await this.#send("POST", `${pathTo("jobs", id)}/suspend`, { ...checkCall(call), body: { token } });
+    await this.#send("POST", `${pathTo("jobs", id)}/suspend`, {
+      ...checkCall(call),
+      body: { token },
+    });
   }
 
   /**
@@ -742,17 +969,40 @@ export class Boomerang {
    *
    * Signals with the same `idempotencyKey` count as one. Default: a new random key for each call.
    */
-  async signalJob(id: string, name: string, payload?: unknown, options: JobCallOptions & { idempotencyKey?: string } = {}): Promise<void> {
-    const { queue, signal, idempotencyKey = randomKey() } = checkCall(options, "queue", "idempotencyKey");
-    const request = { signal, query: { queue }, body: { payload, idempotency_key: idempotencyKey } };
+  async signalJob(
+    id: string,
+    name: string,
+    payload?: unknown,
+    options: JobCallOptions & { idempotencyKey?: string } = {},
+  ): Promise<void> {
+    const {
+      queue,
+      signal,
+      idempotencyKey = randomKey(),
+    } = checkCall(options, "queue", "idempotencyKey");
+    const request = {
+      signal,
+      query: { queue },
+      body: { payload, idempotency_key: idempotencyKey },
+    };
     await this.#send("POST", `${pathTo("jobs", id)}/signals/${pathSegment(name)}`, request);
   }
 
   /** Updates the given fields. Rejects with `TooLate` if the job is running or has finished. */
-  async updateJob(id: string, fields: JobChange, options: JobCallOptions = {}): Promise<Rescheduled> {
+  async updateJob(
+    id: string,
+    fields: JobChange,
+    options: JobCallOptions = {},
+  ): Promise<Rescheduled> {
     checkOptions(fields, known.JobChange);
     const { queue, signal } = checkCall(options, "queue");
-    return parseRescheduled(await this.#send("PATCH", pathTo("jobs", id), { signal, query: { queue }, body: toWire(fields) }));
+    return parseRescheduled(
+      await this.#send("PATCH", pathTo("jobs", id), {
+        signal,
+        query: { queue },
+        body: toWire(fields),
+      }),
+    );
   }
 
   /**
@@ -761,7 +1011,9 @@ export class Boomerang {
    */
   async cancelJob(id: string, options: JobCallOptions = {}): Promise<Cancelled> {
     const { queue, signal } = checkCall(options, "queue");
-    return parseCancelled(await this.#send("POST", `${pathTo("jobs", id)}/cancel`, { signal, query: { queue } }));
+    return parseCancelled(
+      await this.#send("POST", `${pathTo("jobs", id)}/cancel`, { signal, query: { queue } }),
+    );
   }
 
   /**
@@ -770,7 +1022,9 @@ export class Boomerang {
    */
   async retryJob(id: string, options: JobCallOptions = {}): Promise<Retried> {
     const { queue, signal } = checkCall(options, "queue");
-    return parseRetried(await this.#send("POST", `${pathTo("jobs", id)}/retry`, { signal, query: { queue } }));
+    return parseRetried(
+      await this.#send("POST", `${pathTo("jobs", id)}/retry`, { signal, query: { queue } }),
+    );
   }
 
   /** Cancels the matching jobs. Check the result's `state` and counts. */
@@ -798,7 +1052,11 @@ export class Boomerang {
     const [out, err] = [new TextDecoder(), new TextDecoder()];
     for (;;) {
       const wait = follow ? this.#longPollWait() : 0;
-      const page = await this.#send<Wire["JobLog"]>("GET", `${pathTo("jobs", id)}/logs`, { ...call, query: { ...query, wait: `${wait}ms` }, wait });
+      const page = await this.#send<Wire["JobLog"]>("GET", `${pathTo("jobs", id)}/logs`, {
+        ...call,
+        query: { ...query, wait: `${wait}ms` },
+        wait,
+      });
       for (const { text, text_base64: base64, stderr = false } of page.chunks) {
         const data = base64 ? fromBase64(base64) : new TextEncoder().encode(text ?? "");
         yield { text: (stderr ? err : out).decode(data, { stream: true }), stderr };
@@ -809,9 +1067,18 @@ export class Boomerang {
   }
 
   /** Creates a queue, or updates the given settings of an existing one. */
-  async putQueue(name: string, settings: QueueSettings = {}, call: CallOptions = {}): Promise<Queue> {
+  async putQueue(
+    name: string,
+    settings: QueueSettings = {},
+    call: CallOptions = {},
+  ): Promise<Queue> {
     checkOptions(settings, known.QueueSettings);
-    return parseQueue(await this.#send("PUT", pathTo("queues", name), { ...checkCall(call), body: toWire(settings) }));
+    return parseQueue(
+      await this.#send("PUT", pathTo("queues", name), {
+        ...checkCall(call),
+        body: toWire(settings),
+      }),
+    );
   }
 
   async getQueue(name: string, call: CallOptions = {}): Promise<Queue> {
@@ -827,16 +1094,31 @@ export class Boomerang {
    * Returns a queue's concurrency keys, with the longest backlog first. `key` selects one key, and
    * `overridden` those that have overrides. `limit` is 1 to 1,000. Default: 100.
    */
-  async listQueueKeys(name: string, options: CallOptions & { key?: string; overridden?: boolean; limit?: number } = {}): Promise<QueueKey[]> {
+  async listQueueKeys(
+    name: string,
+    options: CallOptions & { key?: string; overridden?: boolean; limit?: number } = {},
+  ): Promise<QueueKey[]> {
     const { signal, ...query } = checkCall(options, "key", "overridden", "limit");
-    return (await this.#send<Wire["QueueKeys"]>("GET", `${pathTo("queues", name)}/keys`, { signal, query })).keys.map(parseQueueKey);
+    return (
+      await this.#send<Wire["QueueKeys"]>("GET", `${pathTo("queues", name)}/keys`, {
+        signal,
+        query,
+      })
+    ).keys.map(parseQueueKey);
   }
 
   /** Overrides the queue's limits for one concurrency key. Replaces its earlier overrides. */
-  async putQueueKey(name: string, key: string, overrides: KeyOverrides, call: CallOptions = {}): Promise<QueueKey> {
+  async putQueueKey(
+    name: string,
+    key: string,
+    overrides: KeyOverrides,
+    call: CallOptions = {},
+  ): Promise<QueueKey> {
     checkOptions(overrides, known.KeyOverrides);
     checkCall(call);
-    return parseQueueKey(await this.#send("PUT", pathToQueueKey(name, key), { ...call, body: toWire(overrides) }));
+    return parseQueueKey(
+      await this.#send("PUT", pathToQueueKey(name, key), { ...call, body: toWire(overrides) }),
+    );
   }
 
   /** Removes a concurrency key's overrides, and ends a block that a worker has put on it. */
@@ -848,7 +1130,10 @@ export class Boomerang {
    * Drains a worker: it finishes its running jobs and receives no new ones. With `terminate`, it
    * then exits.
    */
-  async drainWorker(id: string, options: CallOptions & { terminate?: boolean } = {}): Promise<void> {
+  async drainWorker(
+    id: string,
+    options: CallOptions & { terminate?: boolean } = {},
+  ): Promise<void> {
     const { terminate, ...call } = checkCall(options, "terminate");
     await this.#send("POST", `${pathTo("workers", id)}/drain`, { ...call, query: { terminate } });
   }
@@ -862,22 +1147,33 @@ export class Boomerang {
    * Validates a workflow definition and stores it as a new version if it differs from the latest.
    * `secret` is used to sign the callbacks that are marked `signed`.
    */
-  async putWorkflow(workflow: Workflow, options: CallOptions & { secret?: string; validateOnly?: boolean } = {}): Promise<StoredWorkflow> {
+  async putWorkflow(
+    workflow: Workflow,
+    options: CallOptions & { secret?: string; validateOnly?: boolean } = {},
+  ): Promise<StoredWorkflow> {
     const { secret, validateOnly, ...call } = checkCall(options, "secret", "validateOnly");
     const headers: Record<string, string> = secret ? { "Boomerang-Secret": secret } : {};
     const request = { ...call, body: workflow.definition, headers, query: { validateOnly } };
-    return parseStoredWorkflow(await this.#send("PUT", pathTo("workflows", workflow.name), request));
+    return parseStoredWorkflow(
+      await this.#send("PUT", pathTo("workflows", workflow.name), request),
+    );
   }
 
-  async getWorkflow(name: string, options: CallOptions & { version?: number } = {}): Promise<StoredWorkflow> {
+  async getWorkflow(
+    name: string,
+    options: CallOptions & { version?: number } = {},
+  ): Promise<StoredWorkflow> {
     const { version, ...call } = checkCall(options, "version");
-    return parseStoredWorkflow(await this.#send("GET", pathTo("workflows", name), { ...call, query: { version } }));
+    return parseStoredWorkflow(
+      await this.#send("GET", pathTo("workflows", name), { ...call, query: { version } }),
+    );
   }
 
   /** Lists the latest version of each workflow, ordered by name. */
   async *listWorkflows(options: ListOptions = {}): AsyncGenerator<StoredWorkflow, void, undefined> {
     checkCall(options, "pageSize");
-    for await (const page of this.#pages<Wire["Workflows"]>("/v1/workflows", {}, options)) yield* page.workflows.map(parseStoredWorkflow);
+    for await (const page of this.#pages<Wire["Workflows"]>("/v1/workflows", {}, options))
+      yield* page.workflows.map(parseStoredWorkflow);
   }
 
   /** Deletes all versions of a workflow. Runs that already started continue. */
@@ -888,14 +1184,30 @@ export class Boomerang {
   /** Creates a run of a stored workflow. Resolves once a quorum of nodes has it on disk. */
   async createRun(run: NewRun, call: CallOptions = {}): Promise<RunCreated> {
     checkOptions(run, known.NewRun);
-    return parseRunCreated(await this.#send("POST", "/v1/runs", { ...checkCall(call), body: withIdempotencyKey(run), idempotent: true }));
+    return parseRunCreated(
+      await this.#send("POST", "/v1/runs", {
+        ...checkCall(call),
+        body: withIdempotencyKey(run),
+        idempotent: true,
+      }),
+    );
   }
 
   /** Starts a run of every workflow whose `events` include this event. */
-  async publishWorkflowEvent(event: string, input?: unknown, options: CallOptions & { idempotencyKey?: string } = {}): Promise<EventRun[]> {
+  async publishWorkflowEvent(
+    event: string,
+    input?: unknown,
+    options: CallOptions & { idempotencyKey?: string } = {},
+  ): Promise<EventRun[]> {
     const { idempotencyKey, signal } = checkCall(options, "idempotencyKey");
-    const request = { signal, body: withIdempotencyKey({ input, idempotencyKey }), idempotent: true };
-    return (await this.#send<Wire["WorkflowEventRuns"]>("POST", pathTo("workflow-events", event), request)).runs.map(parseEventRun);
+    const request = {
+      signal,
+      body: withIdempotencyKey({ input, idempotencyKey }),
+      idempotent: true,
+    };
+    return (
+      await this.#send<Wire["WorkflowEventRuns"]>("POST", pathTo("workflow-events", event), request)
+    ).runs.map(parseEventRun);
   }
 
   async getRun(id: string, options: RunCallOptions = {}): Promise<Run> {
@@ -907,15 +1219,28 @@ export class Boomerang {
    * Waits until the run finishes and returns it with its `output`. If `timeout` elapses first,
    * returns the unfinished run, so check `state`.
    */
-  async waitForRun(id: string, options: RunCallOptions & { timeout?: Duration } = {}): Promise<Run> {
+  async waitForRun(
+    id: string,
+    options: RunCallOptions & { timeout?: Duration } = {},
+  ): Promise<Run> {
     const { timeout, workflow, signal } = checkCall(options, "workflow", "timeout");
-    return parseRun(await this.#waitFor<Wire["Run"]>("runs", id, timeout, { signal, query: { workflow } }));
+    return parseRun(
+      await this.#waitFor<Wire["Run"]>("runs", id, timeout, { signal, query: { workflow } }),
+    );
   }
 
   /** Lists workflow runs, newest first. */
-  async *listRuns(filter: RunFilter = {}, options: ListOptions = {}): AsyncGenerator<Run, void, undefined> {
+  async *listRuns(
+    filter: RunFilter = {},
+    options: ListOptions = {},
+  ): AsyncGenerator<Run, void, undefined> {
     checkOptions(filter, known.RunFilter);
-    for await (const page of this.#pages<Wire["Runs"]>("/v1/runs", filter, checkCall(options, "pageSize"))) yield* page.runs.map(parseRun);
+    for await (const page of this.#pages<Wire["Runs"]>(
+      "/v1/runs",
+      filter,
+      checkCall(options, "pageSize"),
+    ))
+      yield* page.runs.map(parseRun);
   }
 
   async *listRunSteps(
@@ -924,31 +1249,57 @@ export class Boomerang {
     options: ListOptions & RunCallOptions = {},
   ): AsyncGenerator<RunStep, void, undefined> {
     checkCall(options, "pageSize", "workflow");
-    const pages = this.#pages<Wire["Steps"]>(`${await this.#runPath(id, options)}/steps`, checkOptions(filter, known.StepFilter), options);
+    const pages = this.#pages<Wire["Steps"]>(
+      `${await this.#runPath(id, options)}/steps`,
+      checkOptions(filter, known.StepFilter),
+      options,
+    );
     for await (const page of pages) yield* page.steps.map(parseRunStep);
   }
 
   /** Lists the history entries of a run, oldest first. */
-  async *getRunHistory(id: string, options: ListOptions & RunCallOptions = {}): AsyncGenerator<RunHistoryEntry, void, undefined> {
+  async *getRunHistory(
+    id: string,
+    options: ListOptions & RunCallOptions = {},
+  ): AsyncGenerator<RunHistoryEntry, void, undefined> {
     checkCall(options, "pageSize", "workflow");
-    const pages = this.#pages<Wire["RunHistory"]>(`${await this.#runPath(id, options)}/history`, {}, options);
+    const pages = this.#pages<Wire["RunHistory"]>(
+      `${await this.#runPath(id, options)}/history`,
+      {},
+      options,
+    );
     for await (const page of pages) yield* page.entries.map(parseRunHistoryEntry);
   }
 
   /** Changes a run's due time. Rejects with `TooLate` once the run has started. */
-  async updateRun(id: string, fields: Reschedule, options: RunCallOptions = {}): Promise<Rescheduled> {
+  async updateRun(
+    id: string,
+    fields: Reschedule,
+    options: RunCallOptions = {},
+  ): Promise<Rescheduled> {
     checkOptions(fields, { delay: true, due: true });
     const { workflow, signal } = checkCall(options, "workflow");
-    return parseRescheduled(await this.#send("PATCH", pathTo("runs", id), { signal, query: { workflow }, body: toWire(fields) }));
+    return parseRescheduled(
+      await this.#send("PATCH", pathTo("runs", id), {
+        signal,
+        query: { workflow },
+        body: toWire(fields),
+      }),
+    );
   }
 
   /**
    * Cancels a run, or only the given `step`. Compensations and the `finally` step still run.
    * Rejects with `TooLate` if the run already finished with another outcome.
    */
-  async cancelRun(id: string, options: RunCallOptions & { step?: string; reason?: string } = {}): Promise<RunCancelled> {
+  async cancelRun(
+    id: string,
+    options: RunCallOptions & { step?: string; reason?: string } = {},
+  ): Promise<RunCancelled> {
     const { step, reason, ...call } = checkCall(options, "workflow", "step", "reason");
-    return parseRunCancelled(await this.#controlRun(id, "cancel", { ...call, body: { step, reason } }));
+    return parseRunCancelled(
+      await this.#controlRun(id, "cancel", { ...call, body: { step, reason } }),
+    );
   }
 
   /**
@@ -983,25 +1334,50 @@ export class Boomerang {
    * Sends a signal to a run. `payload` becomes the output of the step that waits for the signal,
    * even if that step starts later. Only the first signal with a given name takes effect.
    */
-  async signalRun(id: string, name: string, payload?: unknown, call: RunCallOptions = {}): Promise<void> {
+  async signalRun(
+    id: string,
+    name: string,
+    payload?: unknown,
+    call: RunCallOptions = {},
+  ): Promise<void> {
     checkCall(call, "workflow");
-    await this.#controlRun(id, `signals/${encodeURIComponent(name)}`, { ...call, body: { payload } });
+    await this.#controlRun(id, `signals/${encodeURIComponent(name)}`, {
+      ...call,
+      body: { payload },
+    });
   }
 
   /** Approves a step. Rejects with `Conflict` if the step is not waiting for approval yet. */
-  async approveStep(id: string, step: string, options: RunCallOptions & { comment?: string } = {}): Promise<void> {
+  async approveStep(
+    id: string,
+    step: string,
+    options: RunCallOptions & { comment?: string } = {},
+  ): Promise<void> {
     const { comment, ...call } = checkCall(options, "workflow", "comment");
-    await this.#controlRun(id, `steps/${encodeURIComponent(step)}/approve`, { ...call, body: { comment } });
+    await this.#controlRun(id, `steps/${encodeURIComponent(step)}/approve`, {
+      ...call,
+      body: { comment },
+    });
   }
 
   /** Fails a step that is waiting for approval. */
-  async rejectStep(id: string, step: string, options: RunCallOptions & { comment?: string } = {}): Promise<void> {
+  async rejectStep(
+    id: string,
+    step: string,
+    options: RunCallOptions & { comment?: string } = {},
+  ): Promise<void> {
     const { comment, ...call } = checkCall(options, "workflow", "comment");
-    await this.#controlRun(id, `steps/${encodeURIComponent(step)}/reject`, { ...call, body: { comment } });
+    await this.#controlRun(id, `steps/${encodeURIComponent(step)}/reject`, {
+      ...call,
+      body: { comment },
+    });
   }
 
   /** Completes the step that is waiting for this token. If `error` is set, the step fails. */
-  async completeStep(token: string, options: CallOptions & { output?: unknown; error?: string } = {}): Promise<void> {
+  async completeStep(
+    token: string,
+    options: CallOptions & { output?: unknown; error?: string } = {},
+  ): Promise<void> {
     const { signal, ...result } = checkCall(options, "output", "error");
     await this.#send("POST", "/v1/runs/complete", { signal, body: { token, ...result } });
   }
@@ -1012,7 +1388,12 @@ export class Boomerang {
 
   /** Stops a bulk change. Changes that it has already made are not undone. */
   async stopBulkChange(id: string, call: CallOptions = {}): Promise<BulkChange> {
-    return parseBulkChange(await this.#send("POST", `${pathTo("bulk", id)}/stop`, { ...checkCall(call), idempotent: true }));
+    return parseBulkChange(
+      await this.#send("POST", `${pathTo("bulk", id)}/stop`, {
+        ...checkCall(call),
+        idempotent: true,
+      }),
+    );
   }
 
   [SEND]<T>(method: string, path: string, request: RequestOptions): Promise<T> {
@@ -1027,8 +1408,13 @@ export class Boomerang {
     const { all, dryRun, wait = true, signal } = checkCall(options, "all", "dryRun", "wait");
     const wire = filterToWire(filter);
     if (typeof wire["label"] === "string") wire["label"] = [wire["label"]];
-    const [body, headers] = [{ filter: wire, all, dry_run: dryRun }, { "Idempotency-Key": randomKey() }];
-    let change = parseBulkChange(await this.#send("POST", path, { signal, body, headers, idempotent: true }));
+    const [body, headers] = [
+      { filter: wire, all, dry_run: dryRun },
+      { "Idempotency-Key": randomKey() },
+    ];
+    let change = parseBulkChange(
+      await this.#send("POST", path, { signal, body, headers, idempotent: true }),
+    );
     while (wait && change.state === "running") {
       await sleep(BULK_POLL_MS, signal);
       change = await this.getBulkChange(change.id, { signal });
@@ -1041,24 +1427,55 @@ export class Boomerang {
     return pathTo("runs", isKey(id) ? (await this.getRun(id, { workflow, signal })).id : id);
   }
 
-  #controlRun<T>(id: string, action: string, { workflow, ...request }: RunCallOptions & RequestOptions): Promise<T> {
-    return this.#send("POST", `${pathTo("runs", id)}/${action}`, { ...request, query: { workflow } });
+  #controlRun<T>(
+    id: string,
+    action: string,
+    { workflow, ...request }: RunCallOptions & RequestOptions,
+  ): Promise<T> {
+    return this.#send("POST", `${pathTo("runs", id)}/${action}`, {
+      ...request,
+      query: { workflow },
+    });
   }
 
-  async #waitFor<T extends Wire["Job" | "Run"]>(kind: "jobs" | "runs", id: string, timeout: Duration | undefined, request: RequestOptions) {
-    const deadline = timeout === undefined ? Infinity : performance.now() + toMillis(timeout, "timeout");
+  async #waitFor<T extends Wire["Job" | "Run"]>(
+    kind: "jobs" | "runs",
+    id: string,
+    timeout: Duration | undefined,
+    request: RequestOptions,
+  ) {
+    const deadline =
+      timeout === undefined ? Infinity : performance.now() + toMillis(timeout, "timeout");
     for (;;) {
-      const wait = Math.ceil(Math.max(0, Math.min(this.#longPollWait(), deadline - performance.now())));
-      const item = await this.#send<T>("GET", pathTo(kind, id), { ...request, query: { ...request.query, wait: `${wait}ms` }, wait });
-      if (["succeeded", "failed", "cancelled"].includes(item.state) || performance.now() >= deadline) return item;
+      const wait = Math.ceil(
+        Math.max(0, Math.min(this.#longPollWait(), deadline - performance.now())),
+      );
+      const item = await this.#send<T>("GET", pathTo(kind, id), {
+        ...request,
+        query: { ...request.query, wait: `${wait}ms` },
+        wait,
+      });
+      if (
+        ["succeeded", "failed", "cancelled"].includes(item.state) ||
+        performance.now() >= deadline
+      )
+        return item;
       // Keep waiting for this item, even if another one takes its key.
       id = item.id;
     }
   }
 
-  async *#pages<Page extends { next?: string | null }>(path: string, filter: object, options: ListOptions): AsyncGenerator<Page> {
+  async *#pages<Page extends { next?: string | null }>(
+    path: string,
+    filter: object,
+    options: ListOptions,
+  ): AsyncGenerator<Page> {
     const { pageSize = 100, signal } = options;
-    const query = { ...filterToWire(filter), limit: pageSize, cursor: undefined as string | undefined };
+    const query = {
+      ...filterToWire(filter),
+      limit: pageSize,
+      cursor: undefined as string | undefined,
+    };
     do {
       const page: Page = await this.#send("GET", path, { signal, query });
       yield page;
@@ -1077,13 +1494,20 @@ export class Boomerang {
       new RetryState(this.#nodes, {
         idempotent,
         redirects: this.#redirects,
-        timeout: Math.min(this.#timeouts.timeout + wait, isStateChange ? STATE_CHANGE_TIMEOUT_MAX_MS : Infinity),
+        timeout: Math.min(
+          this.#timeouts.timeout + wait,
+          isStateChange ? STATE_CHANGE_TIMEOUT_MAX_MS : Infinity,
+        ),
         attemptTimeout: this.#timeouts.attemptTimeout + wait,
       });
     if (request.redirects === false) retries.stopRedirects();
     if (singleAttemptTimeout !== undefined) retries.limitToOneAttempt(singleAttemptTimeout);
-    const target = path + (query ? queryString({ ...query, namespace: this.#namespace }) : this.#namespaceQuery);
-    const body = typeof request.body === "string" || request.body === undefined ? request.body : JSON.stringify(request.body);
+    const target =
+      path + (query ? queryString({ ...query, namespace: this.#namespace }) : this.#namespaceQuery);
+    const body =
+      typeof request.body === "string" || request.body === undefined
+        ? request.body
+        : JSON.stringify(request.body);
     const { traceparent = activeTraceparent(this[OPENTELEMETRY]) } = request;
     const send = async (attempt: NodeAttempt): Promise<T> => {
       for (let hasRenewedKey = false; ; attempt.timeout = retries.timeout) {
@@ -1091,14 +1515,30 @@ export class Boomerang {
         if (attempt.isCancelled) throw new Error("the attempt was cancelled");
         const { prefersRedirect } = retries;
         if (traceparent || request.headers || prefersRedirect) {
-          headers = { ...headers, ...(traceparent && { traceparent }), ...request.headers, ...(prefersRedirect && { Prefer: "redirect" }) };
+          headers = {
+            ...headers,
+            ...(traceparent && { traceparent }),
+            ...request.headers,
+            ...(prefersRedirect && { Prefer: "redirect" }),
+          };
         }
         if (requestId) headers = { ...headers, "Boomerang-Request-Id": requestId };
         if (claim?.isRepeat) headers["Boomerang-Repeat"] = "true";
         const { url } = attempt.node;
-        const sentTarget = attempt.wait < wait ? target.replace(/([?&]wait=)\w+/, (_, name) => `${name}0ms`) : target;
+        const sentTarget =
+          attempt.wait < wait
+            ? target.replace(/([?&]wait=)\w+/, (_, name) => `${name}0ms`)
+            : target;
         // The transport would resend a claim without marking it as a repeat.
-        const response = await this.#transport.send({ method, url, target: sentTarget, headers, body, idempotent: idempotent && !claim, attempt });
+        const response = await this.#transport.send({
+          method,
+          url,
+          target: sentTarget,
+          headers,
+          body,
+          idempotent: idempotent && !claim,
+          attempt,
+        });
         if (prefersRedirect && response.status === 307) {
           // Browsers hide the location of a redirect. The node then has to forward the request.
           attempt.node = retries.follow(response.headers.get("Location") ?? "") ?? attempt.node;
@@ -1112,19 +1552,32 @@ export class Boomerang {
         }
       }
     };
-    return await new Promise((resolve, reject) => new HedgedCall(this.#hedging, retries, request, send, resolve, reject).run());
+    return await new Promise((resolve, reject) =>
+      new HedgedCall(this.#hedging, retries, request, send, resolve, reject).run(),
+    );
   }
 
   /** Starts the retry state of an idempotent call. */
   #newRetries(redirects = false, startedAt?: number): RetryState {
-    return new RetryState(this.#nodes, { idempotent: true, redirects, ...this.#timeouts }, startedAt);
+    return new RetryState(
+      this.#nodes,
+      { idempotent: true, redirects, ...this.#timeouts },
+      startedAt,
+    );
   }
 
   #longPollWait(): number {
-    return Math.min(LONG_POLL_MAX_MS, Math.max(LONG_POLL_MIN_MS, this.#hedging.longPolls.size * LONG_POLL_MS_PER_WAIT));
+    return Math.min(
+      LONG_POLL_MAX_MS,
+      Math.max(LONG_POLL_MIN_MS, this.#hedging.longPolls.size * LONG_POLL_MS_PER_WAIT),
+    );
   }
 
-  async #backOff(error: BoomerangError, retries: RetryState, signal: AbortSignal | undefined): Promise<void> {
+  async #backOff(
+    error: BoomerangError,
+    retries: RetryState,
+    signal: AbortSignal | undefined,
+  ): Promise<void> {
     const milliseconds = retries.delayAfter(error);
     if (milliseconds === undefined) throw retries.final(error);
     this.#hedging.onRetry(error, milliseconds);

@@ -6,7 +6,15 @@ import * as known from "./fields.js";
 import type { ActiveLease, Lease, StepId } from "./lease.js";
 import type { Job, JobStep, NewJob, Retry } from "./models.js";
 import { checkOptions } from "./options.js";
-import { JobFailure, JobRelease, RESULT_BYTES_MAX, Suspended, encodeField, stackOf, stepFailure } from "./output.js";
+import {
+  JobFailure,
+  JobRelease,
+  RESULT_BYTES_MAX,
+  Suspended,
+  encodeField,
+  stackOf,
+  stepFailure,
+} from "./output.js";
 import { platform } from "./platform.js";
 import { toWire } from "./requests.js";
 import { type Jsonified, type Schema, decode, encode } from "./schema.js";
@@ -65,7 +73,11 @@ export interface JobContext extends Omit<Lease, "sleep"> {
     options: WaitOptions<Payload, Parsed>,
   ): Promise<{ payload: NoInfer<Parsed> } | undefined>;
   /** Starts a child job once, and resolves to its result or rejects with `ChildFailed`. */
-  call<Payload, Result>(job: JobDefinition<Payload, any, any, Result>, payload: NoInfer<Payload>, options?: CallStepOptions): Promise<Result>;
+  call<Payload, Result>(
+    job: JobDefinition<Payload, any, any, Result>,
+    payload: NoInfer<Payload>,
+    options?: CallStepOptions,
+  ): Promise<Result>;
   /** Starts a child for each payload, and waits for all of them, even if one fails. */
   callAll<Payload, Result>(
     job: JobDefinition<Payload, any, any, Result>,
@@ -100,7 +112,9 @@ export class StepFailed extends JobFailure {
   readonly errorMessage: string;
 
   constructor(step: JobStep) {
-    super([`${describe(step)} failed`, step.errorType, step.error].filter(Boolean).join(": "), { permanent: true });
+    super([`${describe(step)} failed`, step.errorType, step.error].filter(Boolean).join(": "), {
+      permanent: true,
+    });
     failedSteps.set(this, [{ kind: step.kind, name: step.name, occurrence: step.occurrence }]);
     this.step = step.name;
     this.errorType = step.errorType;
@@ -132,16 +146,22 @@ interface Uses {
 export const permanentFailure = (message: string) => new JobFailure(message, { permanent: true });
 
 const keyOf = ({ kind, name, occurrence }: StepId) => `${kind} ${occurrence} ${name}`;
-const describe = ({ kind, name, occurrence }: StepId) => `${kind === "run" ? "step" : kind} "${name}"${occurrence > 1 ? ` #${occurrence}` : ""}`;
+const describe = ({ kind, name, occurrence }: StepId) =>
+  `${kind === "run" ? "step" : kind} "${name}"${occurrence > 1 ? ` #${occurrence}` : ""}`;
 
 function timeFields(time: Duration | Date | undefined, option: string): object {
   if (time === undefined) return {};
   if (time instanceof Date) return { due: time.toISOString() };
-  return { delay: typeof time !== "string" && toMillis(time, option) < 0 ? "0s" : durationToWire(time, option) };
+  return {
+    delay:
+      typeof time !== "string" && toMillis(time, option) < 0 ? "0s" : durationToWire(time, option),
+  };
 }
 
 function decodeStep<T>(schema: Schema<unknown, T> | undefined, step: JobStep): T | Promise<T> {
-  return decode(schema, step.result, (problem) => permanentFailure(`the stored result of ${describe(step)} does not fit its schema: ${problem}`));
+  return decode(schema, step.result, (problem) =>
+    permanentFailure(`the stored result of ${describe(step)} does not fit its schema: ${problem}`),
+  );
 }
 
 /** The promise of a context call. It reports how it is used, and is never unhandled. */
@@ -181,7 +201,10 @@ class StepPromise<T> extends Promise<T> {
     this.#reject(error);
   }
 
-  override then<A, B>(onValue?: ((value: T) => A | PromiseLike<A>) | null, onError?: ((error: any) => B | PromiseLike<B>) | null): Promise<A | B> {
+  override then<A, B>(
+    onValue?: ((value: T) => A | PromiseLike<A>) | null,
+    onError?: ((error: any) => B | PromiseLike<B>) | null,
+  ): Promise<A | B> {
     if (onValue && onError) this.onThen(onValue);
     return super.then(onValue, onError);
   }
@@ -282,11 +305,14 @@ export class Attempt implements JobContext {
       return step.state === "timed_out" ? undefined : { payload: await decodeStep(payload, step) };
     });
 
-  readonly call: JobContext["call"] = (job, payload, options = {}) => this.#callAll(job, [payload], options, (results) => valuesOf(results)[0]!);
+  readonly call: JobContext["call"] = (job, payload, options = {}) =>
+    this.#callAll(job, [payload], options, (results) => valuesOf(results)[0]!);
 
-  readonly callAll: JobContext["callAll"] = (job, payloads, options = {}) => this.#callAll(job, payloads, options, valuesOf);
+  readonly callAll: JobContext["callAll"] = (job, payloads, options = {}) =>
+    this.#callAll(job, payloads, options, valuesOf);
 
-  readonly callAllSettled: JobContext["callAllSettled"] = (job, payloads, options = {}) => this.#callAll(job, payloads, options, (results) => results);
+  readonly callAllSettled: JobContext["callAllSettled"] = (job, payloads, options = {}) =>
+    this.#callAll(job, payloads, options, (results) => results);
 
   readonly defer: JobContext["defer"] = (cleanUp) => {
     // A branch that is late may have acquired something after the attempt ended.
@@ -321,29 +347,43 @@ export class Attempt implements JobContext {
     }
     this.#isCleanedUp = true;
     if (this.#cleanUps.length) await this.#cleanUp();
-    const escaped = thrown?.error instanceof Error && (failedSteps.get(thrown.error) ?? failedSteps.get(thrown.error.cause as Error));
+    const escaped =
+      thrown?.error instanceof Error &&
+      (failedSteps.get(thrown.error) ?? failedSteps.get(thrown.error.cause as Error));
     // Other steps may have followed this failure, but a retry of the job must reopen it.
-    if (escaped && !this.#fatalError) await this.#record(escaped[0]!, escaped.map((id) => JSON.stringify(id)));
+    if (escaped && !this.#fatalError)
+      await this.#record(
+        escaped[0]!,
+        escaped.map((id) => JSON.stringify(id)),
+      );
     if (this.#fatalError) throw this.#fatalError;
-    const unreached = (!thrown || thrown.error instanceof Suspended) && !this.#snooze && this.#unreachedStep();
-    if (unreached) throw permanentFailure(`a replay did not reach ${describe(unreached)}: step names and control flow must not vary`);
+    const unreached =
+      (!thrown || thrown.error instanceof Suspended) && !this.#snooze && this.#unreachedStep();
+    if (unreached)
+      throw permanentFailure(
+        `a replay did not reach ${describe(unreached)}: step names and control flow must not vary`,
+      );
     if (thrown) throw thrown.error;
     if (this.#snooze) throw this.#snooze;
     if (this.#stepError) throw this.#stepError.error;
     if (this.#active) this.check();
     for (const { promise, error } of this.#failed) if (!promise.isAwaited) throw error;
-    if (this.#pending.some(({ isAwaited }) => !isAwaited)) throw permanentFailure("the handler returned without awaiting a sleep, wait or call");
+    if (this.#pending.some(({ isAwaited }) => !isAwaited))
+      throw permanentFailure("the handler returned without awaiting a sleep, wait or call");
     return result;
   }
 
   /** On a test node, a stored step that this attempt has not reached. */
   #unreachedStep(): JobStep | undefined {
     if (!this.#lease.replays) return undefined;
-    return [...this.#stored.values()].find((step) => step.kind === "run" && step.occurrence > (this.#uses.get(`run ${step.name}`)?.count ?? 0));
+    return [...this.#stored.values()].find(
+      (step) =>
+        step.kind === "run" && step.occurrence > (this.#uses.get(`run ${step.name}`)?.count ?? 0),
+    );
   }
 
   async #cleanUp(): Promise<void> {
-    for (let cleanUp; (cleanUp = this.#cleanUps.pop()); ) {
+    for (let cleanUp; (cleanUp = this.#cleanUps.pop());) {
       try {
         await cleanUp();
       } catch (error) {
@@ -393,7 +433,8 @@ export class Attempt implements JobContext {
       (error: unknown) => {
         if (error === PENDING) return finish();
         // An interrupted step can fail with any error. The stop is then the attempt's outcome.
-        if (this.stopped && !(error instanceof JobFailure || error instanceof JobRelease)) this.#fatalError ??= error ?? this.signal.reason;
+        if (this.stopped && !(error instanceof JobFailure || error instanceof JobRelease))
+          this.#fatalError ??= error ?? this.signal.reason;
         this.#failed.push({ promise, error });
         finish(() => promise.reject(error));
       },
@@ -405,7 +446,9 @@ export class Attempt implements JobContext {
   readonly #rejectRace = (callback: Function): void => {
     if (callback === this.#lastCallback && !callback.name) {
       const advice = "use the timeout of a wait, or race inside one step";
-      throw (this.#fatalError ??= permanentFailure(`Promise.race or Promise.any over steps could pick another winner in the next attempt; ${advice}`));
+      throw (this.#fatalError ??= permanentFailure(
+        `Promise.race or Promise.any over steps could pick another winner in the next attempt; ${advice}`,
+      ));
     }
     this.#lastCallback = callback;
   };
@@ -415,7 +458,12 @@ export class Attempt implements JobContext {
     if (this.#ending || (this.#active && platform.scope)) return;
     if (!this.#held.length && !this.#pending.some(({ isAwaited }) => isAwaited)) return;
     const onIdle = () => {
-      if (this.#active) return this.#lease.warn(new Error("a step is still running; if it contains a sleep, wait or call, it never ends, so move that out"));
+      if (this.#active)
+        return this.#lease.warn(
+          new Error(
+            "a step is still running; if it contains a sleep, wait or call, it never ends, so move that out",
+          ),
+        );
       if (this.#held.length) {
         this.#held.shift()!();
         return this.#scheduleSuspension();
@@ -426,20 +474,33 @@ export class Attempt implements JobContext {
     };
     const lingerMs = Math.max(this.#lease.lingerMs, this.#unreachedStep() ? REPLAY_LINGER_MS : 0);
     // The timer lets the branches whose steps have just ended start their next ones.
-    this.#suspensionTimer = setTimeout(onIdle, this.#active ? NESTING_WARNING_MS : this.#held.length ? 0 : lingerMs);
+    this.#suspensionTimer = setTimeout(
+      onIdle,
+      this.#active ? NESTING_WARNING_MS : this.#held.length ? 0 : lingerMs,
+    );
   };
 
   /** Numbers a step, or throws if no step may start. */
   #nextId(kind: StepId["kind"], name: string): StepId {
     const step = platform.scope?.getStore()?.step;
     const outer = step?.attempt === this ? step.id : this.#executing;
-    if (outer) throw (this.#fatalError ??= permanentFailure(`${describe(outer)} uses another step, sleep, wait or call; move that out of its function`));
-    if (typeof name !== "string") throw new TypeError(`the name of a step or signal must be a string, but is of type ${typeof name}`);
+    if (outer)
+      throw (this.#fatalError ??= permanentFailure(
+        `${describe(outer)} uses another step, sleep, wait or call; move that out of its function`,
+      ));
+    if (typeof name !== "string")
+      throw new TypeError(
+        `the name of a step or signal must be a string, but is of type ${typeof name}`,
+      );
     if (this.#fatalError || this.#snooze) throw this.#fatalError ?? this.#snooze;
     if (this.#ending) {
       if (this.#ending === "suspended") this.#wake();
       else if (this.#ending === "returned") {
-        this.#lease.warn(new Error(`${describe({ kind, name, occurrence: 1 })} was reached after the handler had returned, and does not run; add the missing await`));
+        this.#lease.warn(
+          new Error(
+            `${describe({ kind, name, occurrence: 1 })} was reached after the handler had returned, and does not run; add the missing await`,
+          ),
+        );
       }
       throw PENDING;
     }
@@ -448,8 +509,11 @@ export class Attempt implements JobContext {
     const uses = this.#uses.get(`${kind} ${name}`) ?? { count: 0, unsettled: 0, turn: this.#turn };
     // Calls in one turn, as from `items.map`, have the same order in every attempt.
     if (uses.unsettled && uses.turn !== this.#turn) {
-      const problem = "is used by concurrent branches, whose results could be swapped in the next attempt; give each its own name";
-      throw (this.#fatalError ??= permanentFailure(`${describe({ kind, name, occurrence: 1 })} ${problem}`));
+      const problem =
+        "is used by concurrent branches, whose results could be swapped in the next attempt; give each its own name";
+      throw (this.#fatalError ??= permanentFailure(
+        `${describe({ kind, name, occurrence: 1 })} ${problem}`,
+      ));
     }
     uses.count += 1;
     uses.unsettled += 1;
@@ -472,7 +536,11 @@ export class Attempt implements JobContext {
   }
 
   /** Calls a step's function and records its outcome. Resolves to what it has thrown, if anything. */
-  async #execute(id: StepId, run: () => unknown, retry: Retry | undefined): Promise<{ error: unknown } | undefined> {
+  async #execute(
+    id: StepId,
+    run: () => unknown,
+    retry: Retry | undefined,
+  ): Promise<{ error: unknown } | undefined> {
     const startedAt = performance.now();
     let value: unknown;
     let thrown: { error: unknown } | undefined;
@@ -487,11 +555,21 @@ export class Attempt implements JobContext {
     }
     let outcome: object;
     try {
-      outcome = thrown ? stepFailure(thrown.error, retry) : encodeField("result", encode(undefined, value, permanentFailure), RESULT_BYTES_MAX);
+      outcome = thrown
+        ? stepFailure(thrown.error, retry)
+        : encodeField("result", encode(undefined, value, permanentFailure), RESULT_BYTES_MAX);
     } catch (error) {
-      throw (this.#fatalError ??= permanentFailure(`${describe(id)} cannot be stored: ${(error as Error).message}`));
+      throw (this.#fatalError ??= permanentFailure(
+        `${describe(id)} cannot be stored: ${(error as Error).message}`,
+      ));
     }
-    await this.#record(id, [JSON.stringify({ ...id, ...outcome, elapsed: `${Math.round(performance.now() - startedAt)}ms` })]);
+    await this.#record(id, [
+      JSON.stringify({
+        ...id,
+        ...outcome,
+        elapsed: `${Math.round(performance.now() - startedAt)}ms`,
+      }),
+    ]);
     if (!this.#outcome(id)) this.#stepError ??= thrown;
     else if (thrown) this.#lease.warn(thrown.error);
     return thrown;
@@ -501,39 +579,65 @@ export class Attempt implements JobContext {
     const { scope } = platform;
     this.#executing = id;
     try {
-      return scope ? scope.run({ log: scope.getStore()?.log, step: { attempt: this, id } }, run) : run();
+      return scope
+        ? scope.run({ log: scope.getStore()?.log, step: { attempt: this, id } }, run)
+        : run();
     } finally {
       this.#executing = undefined;
     }
   }
 
   /** Resolves to the outcome of a sleep or wait, if it has ended. */
-  async #timed(id: StepId, time: Duration | Date | undefined, option: string): Promise<JobStep | undefined> {
-    if (!this.#outcome(id)) await this.#record(id, [JSON.stringify({ ...id, ...(!this.#isStarted(id) && timeFields(time, option)) })]);
+  async #timed(
+    id: StepId,
+    time: Duration | Date | undefined,
+    option: string,
+  ): Promise<JobStep | undefined> {
+    if (!this.#outcome(id))
+      await this.#record(id, [
+        JSON.stringify({ ...id, ...(!this.#isStarted(id) && timeFields(time, option)) }),
+      ]);
     return this.#outcome(id);
   }
 
-  #callAll<T>(definition: JobDefinition, payloads: Iterable<unknown>, options: CallStepOptions, read: (results: PromiseSettledResult<any>[]) => T): Promise<T> {
+  #callAll<T>(
+    definition: JobDefinition,
+    payloads: Iterable<unknown>,
+    options: CallStepOptions,
+    read: (results: PromiseSettledResult<any>[]) => T,
+  ): Promise<T> {
     return this.#start(async (failures) => {
       const { name = definition.name, ...settings } = checkOptions(options, CHILD_OPTIONS, "name");
       const calls = [...payloads].map((payload) => ({ id: this.#nextId("call", name), payload }));
       const open = calls.filter(({ id }) => !this.#outcome(id));
       const unstarted = open.filter(({ id }) => !this.#isStarted(id));
       const record = async (children: NewJob[]) => {
-        const jobs = new Map(unstarted.map(({ id }, index) => [id, toWire({ queue: "default", ...children[index] })]));
-        for (const request of splitBySize(open.map(({ id }) => JSON.stringify({ ...id, job: jobs.get(id) })))) {
+        const jobs = new Map(
+          unstarted.map(({ id }, index) => [id, toWire({ queue: "default", ...children[index] })]),
+        );
+        for (const request of splitBySize(
+          open.map(({ id }) => JSON.stringify({ ...id, job: jobs.get(id) })),
+        )) {
           this.check();
           await this.#record(open[0]!.id, request);
         }
       };
       if (unstarted.length) {
-        const jobs = await Promise.all(unstarted.map(({ payload }) => newJob(definition, payload, settings, permanentFailure)));
-        await this.#submit(jobs.map(({ key: _key, onConflict: _onConflict, deadLetters: _deadLetters, ...child }) => child), record);
+        const jobs = await Promise.all(
+          unstarted.map(({ payload }) => newJob(definition, payload, settings, permanentFailure)),
+        );
+        await this.#submit(
+          jobs.map(
+            ({ key: _key, onConflict: _onConflict, deadLetters: _deadLetters, ...child }) => child,
+          ),
+          record,
+        );
       } else if (open.length) await record([]);
       if (calls.some(({ id }) => !this.#outcome(id))) return PENDING;
       const settle = async ({ id }: { id: StepId }): Promise<PromiseSettledResult<unknown>> => {
         const step = this.#outcome(id)!;
-        if (step.state !== "failed") return { status: "fulfilled", value: await decodeStep(definition.options.result, step) };
+        if (step.state !== "failed")
+          return { status: "fulfilled", value: await decodeStep(definition.options.result, step) };
         failures.push(id);
         return { status: "rejected", reason: new ChildFailed(step) };
       };
@@ -547,16 +651,23 @@ export class Attempt implements JobContext {
       for (const step of await this.#lease.recordSteps(steps)) this.#stored.set(keyOf(step), step);
     } catch (error) {
       const isPermanent = error instanceof InvalidRequest;
-      throw (this.#fatalError ??= isPermanent ? permanentFailure(`${describe(id)} cannot be stored: ${error.detail}`) : error);
+      throw (this.#fatalError ??= isPermanent
+        ? permanentFailure(`${describe(id)} cannot be stored: ${error.detail}`)
+        : error);
     }
   }
 }
 
 /** Throws the first failure, which then stands for all of them. */
 function valuesOf<T>(results: PromiseSettledResult<T>[]): T[] {
-  const failures: ChildFailed[] = results.flatMap((result) => (result.status === "rejected" ? [result.reason] : []));
+  const failures: ChildFailed[] = results.flatMap((result) =>
+    result.status === "rejected" ? [result.reason] : [],
+  );
   if (!failures[0]) return results.map((result) => (result as PromiseFulfilledResult<T>).value);
-  failedSteps.set(failures[0], failures.flatMap((failure) => failedSteps.get(failure)!));
+  failedSteps.set(
+    failures[0],
+    failures.flatMap((failure) => failedSteps.get(failure)!),
+  );
   throw failures[0];
 }
 

@@ -1,7 +1,13 @@
 // Creating tasks and jobs: encoding them, and sending them alone or in batches.
 import { BATCH_BYTES_MAX, Batcher, jsonArray } from "./batcher.js";
 import { randomKey, utf8Length } from "./bytes.js";
-import { BoomerangError, InvalidRequest, MaybeDone, errorFromProblem, isRetryable } from "./errors.js";
+import {
+  BoomerangError,
+  InvalidRequest,
+  MaybeDone,
+  errorFromProblem,
+  isRetryable,
+} from "./errors.js";
 import type { Created, NewJob, NewTask } from "./models.js";
 import type { components } from "./openapi.js";
 import { type RequestOptions, toWire, withIdempotencyKey } from "./requests.js";
@@ -40,7 +46,12 @@ export function encodeJob(job: NewJob, traceparent: string | undefined): NewItem
   const wire = withIdempotencyKey(job);
   // The trace context is sent as a header.
   if ("traceparent" in wire) wire["traceparent"] = undefined;
-  return { collection: "jobs", queue: job.queue, traceparent: job.traceparent || traceparent, json: JSON.stringify(wire) };
+  return {
+    collection: "jobs",
+    queue: job.queue,
+    traceparent: job.traceparent || traceparent,
+    json: JSON.stringify(wire),
+  };
 }
 
 function groupOf({ collection, queue = "default", traceparent }: NewItem): string {
@@ -55,7 +66,11 @@ export interface Sender {
   /** Starts the retry state of an idempotent call that began at this `performance.now()` value. */
   retries(startedAt: number): RetryState;
   /** Waits before the next attempt. Rejects if the call must not be retried. */
-  backOff(error: BoomerangError, retries: RetryState, signal: AbortSignal | undefined): Promise<void>;
+  backOff(
+    error: BoomerangError,
+    retries: RetryState,
+    signal: AbortSignal | undefined,
+  ): Promise<void>;
 }
 
 /** One call of `createTask` or `createJob`. */
@@ -111,7 +126,11 @@ export class Creator {
   }
 
   /** Creates items in sequential batches. See `Boomerang.createTasks`. */
-  async createMany<T>(inputs: Iterable<T>, encode: (input: T) => NewItem, signal: AbortSignal | undefined): Promise<Result[]> {
+  async createMany<T>(
+    inputs: Iterable<T>,
+    encode: (input: T) => NewItem,
+    signal: AbortSignal | undefined,
+  ): Promise<Result[]> {
     const results: Result[] = [];
     // Encode all inputs first, so that an unknown option in a later one stops the whole call.
     for (const { items, indexes } of batches(Array.from(inputs, encode))) {
@@ -145,8 +164,18 @@ export class Creator {
     const { item, signal } = call;
     const retries = (call.retries ??= this.sender.retries(call.startedAt));
     try {
-      const request = { body: item.json, traceparent: item.traceparent ?? null, idempotent: true, retries, signal };
-      call.resolve(parseCreated(await this.sender.post(item.collection === "jobs" ? "/v1/jobs" : "/v1/tasks", request)));
+      const request = {
+        body: item.json,
+        traceparent: item.traceparent ?? null,
+        idempotent: true,
+        retries,
+        signal,
+      };
+      call.resolve(
+        parseCreated(
+          await this.sender.post(item.collection === "jobs" ? "/v1/jobs" : "/v1/tasks", request),
+        ),
+      );
     } catch (error) {
       call.reject(error);
     }
@@ -158,7 +187,10 @@ export class Creator {
     const attempts = this.sender.retries(newestStart);
     let results: Result[];
     try {
-      results = await this.#postBatch(calls[0]!.item, calls, { retries: attempts, singleAttemptTimeout: Infinity });
+      results = await this.#postBatch(calls[0]!.item, calls, {
+        retries: attempts,
+        singleAttemptTimeout: Infinity,
+      });
     } catch (error) {
       // Any one item can be the cause, such as an invalid one or one that needs a permission.
       if (!isRetryable(error)) return batcher.split(calls);
@@ -184,15 +216,24 @@ export class Creator {
       return call.reject(error);
     }
     // The next batch may contain newer calls, and so outlast this call's deadline.
-    const timedOut = () => new MaybeDone(`the call timed out; an earlier attempt failed: ${error.detail}`, { cause: error });
-    if (retries.isLastAttempt) call.deadlineTimer = setTimeout(() => call.reject(timedOut()), retries.timeout);
+    const timedOut = () =>
+      new MaybeDone(`the call timed out; an earlier attempt failed: ${error.detail}`, {
+        cause: error,
+      });
+    if (retries.isLastAttempt)
+      call.deadlineTimer = setTimeout(() => call.reject(timedOut()), retries.timeout);
     this.#enqueue(call);
   }
 
   async #createBatch(batch: NewItem[], signal: AbortSignal | undefined): Promise<Result[]> {
     let attempts!: RetryState;
-    const send = (items: NewItem[]) => this.#postBatch(batch[0]!, items, { signal, retries: (attempts = this.sender.retries(performance.now())) });
-    const final = (result: Result) => (result instanceof BoomerangError ? attempts.final(result) : result);
+    const send = (items: NewItem[]) =>
+      this.#postBatch(batch[0]!, items, {
+        signal,
+        retries: (attempts = this.sender.retries(performance.now())),
+      });
+    const final = (result: Result) =>
+      result instanceof BoomerangError ? attempts.final(result) : result;
     const latest = await send(batch);
     const results = latest.map(final);
     const retries = this.sender.retries(performance.now());
@@ -222,13 +263,29 @@ export class Creator {
   }
 
   /** Sends `items`, which are in the same group as the first argument, in one batch request. */
-  async #postBatch({ collection, queue, traceparent }: NewItem, items: { json: string }[], options: RequestOptions): Promise<Result[]> {
+  async #postBatch(
+    { collection, queue, traceparent }: NewItem,
+    items: { json: string }[],
+    options: RequestOptions,
+  ): Promise<Result[]> {
     const body = `{${queue === undefined ? "" : `"queue":${JSON.stringify(queue)},`}"${collection}":${jsonArray(items)}}`;
     // The items can belong to shards with different leaders, so a redirect would not help.
-    const request = { ...options, body, traceparent: traceparent ?? null, idempotent: true, redirects: false };
-    const response = await this.sender.post<Wire["TaskBatchResult" | "JobBatchResult"]>(`/v1/${collection}/batch`, request);
-    if (response?.results?.length !== items.length) throw new MaybeDone("the response does not have a result for each item of the batch");
-    return response.results.map((result) => ("problem" in result ? errorFromProblem(result.problem) : parseCreated(result)));
+    const request = {
+      ...options,
+      body,
+      traceparent: traceparent ?? null,
+      idempotent: true,
+      redirects: false,
+    };
+    const response = await this.sender.post<Wire["TaskBatchResult" | "JobBatchResult"]>(
+      `/v1/${collection}/batch`,
+      request,
+    );
+    if (response?.results?.length !== items.length)
+      throw new MaybeDone("the response does not have a result for each item of the batch");
+    return response.results.map((result) =>
+      "problem" in result ? errorFromProblem(result.problem) : parseCreated(result),
+    );
   }
 }
 
@@ -258,9 +315,12 @@ function* batches(items: NewItem[]): Generator<Batch> {
 
 /** Makes the index in a batch's error, as in `tasks[3].delay`, refer to the caller's input. */
 function withInputIndex(error: InvalidRequest, indexes: number[]): InvalidRequest {
-  const convert = (text: string) => text.replace(/^(tasks|jobs)\[(\d+)\]/, (_, name, position) => `${name}[${indexes[position]}]`);
+  const convert = (text: string) =>
+    text.replace(/^(tasks|jobs)\[(\d+)\]/, (_, name, position) => `${name}[${indexes[position]}]`);
   const { detail, field, advice, status } = error;
-  return Object.assign(new InvalidRequest(convert(detail), { advice, status }), { field: field && convert(field) });
+  return Object.assign(new InvalidRequest(convert(detail), { advice, status }), {
+    field: field && convert(field),
+  });
 }
 
 /**

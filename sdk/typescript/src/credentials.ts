@@ -12,9 +12,19 @@ export type KeyProvider = () => ProvidedKey | Promise<ProvidedKey>;
 
 type HeaderMap = Record<string, string>;
 
-export function authorization({ client, password, key }: { client?: string; password?: string; key?: string | KeyProvider }): HeaderMap {
-  if ((client === undefined) !== (password === undefined)) throw new TypeError("client and password must be set together");
-  if (key !== undefined && client !== undefined) throw new TypeError("set either client and password, or key, but not both");
+export function authorization({
+  client,
+  password,
+  key,
+}: {
+  client?: string;
+  password?: string;
+  key?: string | KeyProvider;
+}): HeaderMap {
+  if ((client === undefined) !== (password === undefined))
+    throw new TypeError("client and password must be set together");
+  if (key !== undefined && client !== undefined)
+    throw new TypeError("set either client and password, or key, but not both");
   if (typeof key === "string") return { Authorization: `Bearer ${key}` };
   if (client === undefined) return {};
   return { Authorization: `Basic ${toBase64(new TextEncoder().encode(`${client}:${password}`))}` };
@@ -48,10 +58,15 @@ export class RenewableKey {
     this.#renewAt = Infinity;
     this.#authorization = undefined;
     let timer: ReturnType<typeof setTimeout> | undefined;
-    const timeout = new Promise<never>((_, reject) => (timer = setTimeout(reject, this.timeoutMs, new Error("timed out"))));
+    const timeout = new Promise<never>(
+      (_, reject) => (timer = setTimeout(reject, this.timeoutMs, new Error("timed out"))),
+    );
     try {
       const provided = await Promise.race([this.provider(), timeout]);
-      const { key, expires } = typeof provided === "string" ? { key: provided, expires: undefined } : checkOptions(provided, "key", "expires");
+      const { key, expires } =
+        typeof provided === "string"
+          ? { key: provided, expires: undefined }
+          : checkOptions(provided, "key", "expires");
       const expiresAt = expires === undefined ? jwtExpiry(key) : new Date(expires).getTime();
       this.#renewAt = expiresAt - Math.min(RENEW_EARLY_MS, (expiresAt - Date.now()) / 2);
       this.#authorization = `Bearer ${key}`;

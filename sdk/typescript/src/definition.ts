@@ -3,9 +3,26 @@ import type { NewJob } from "./models.js";
 import { type OptionNames, checkOptions, pick } from "./options.js";
 import { type Jsonified, type Rejection, type Schema, encode } from "./schema.js";
 
-const SETTINGS = ["queue", "labels", "priority", "resources", "retry", "lease", "timeout", "expiresAfter"] as const;
+const SETTINGS = [
+  "queue",
+  "labels",
+  "priority",
+  "resources",
+  "retry",
+  "lease",
+  "timeout",
+  "expiresAfter",
+] as const;
 const CHILD_FIELDS = [...SETTINGS, "concurrencyKey", "correlationId", "delay", "due"] as const;
-const ENQUEUE_FIELDS = [...CHILD_FIELDS, "name", "key", "onConflict", "idempotencyKey", "deadLetters", "traceparent"] as const;
+const ENQUEUE_FIELDS = [
+  ...CHILD_FIELDS,
+  "name",
+  "key",
+  "onConflict",
+  "idempotencyKey",
+  "deadLetters",
+  "traceparent",
+] as const;
 const DEFAULT_FIELDS = [...SETTINGS, "onConflict", "deadLetters"] as const;
 
 export const JOB_SETTINGS: OptionNames = pick(known.NewJob, SETTINGS);
@@ -18,7 +35,10 @@ export type ChildOptions = Pick<NewJob, (typeof CHILD_FIELDS)[number]>;
 /** Overrides the defaults of the job's definition. `labels` are added to its labels. */
 export type EnqueueOptions = Pick<NewJob, (typeof ENQUEUE_FIELDS)[number]>;
 
-export interface JobOptions<Payload, Result, ParsedPayload, ParsedResult> extends Pick<NewJob, (typeof DEFAULT_FIELDS)[number]> {
+export interface JobOptions<Payload, Result, ParsedPayload, ParsedResult> extends Pick<
+  NewJob,
+  (typeof DEFAULT_FIELDS)[number]
+> {
   /** Validates the payload when the job is enqueued, and again before its handler runs. */
   payload?: Schema<Payload, ParsedPayload>;
   /** Validates the result when the handler returns, and again when it is read. */
@@ -33,7 +53,12 @@ export interface JobOptions<Payload, Result, ParsedPayload, ParsedResult> extend
  * handler receives as a `ParsedPayload`. The handler returns a `Result`, which its caller receives
  * as a `ParsedResult`.
  */
-export interface JobDefinition<Payload = any, Result = any, ParsedPayload = Jsonified<Payload>, ParsedResult = Jsonified<Result>> {
+export interface JobDefinition<
+  Payload = any,
+  Result = any,
+  ParsedPayload = Jsonified<Payload>,
+  ParsedResult = Jsonified<Result>,
+> {
   /** The handler name. Jobs in the queue refer to it, so it must not change. */
   readonly name: string;
   readonly options: Readonly<JobOptions<Payload, Result, ParsedPayload, ParsedResult>>;
@@ -44,23 +69,47 @@ export interface JobDefinition<Payload = any, Result = any, ParsedPayload = Json
  * types come from the type arguments, as in `defineJob<Invoice, string>("collect")`, or from the
  * `payload` and `result` schemas. Only a schema is checked at run time.
  */
-export function defineJob<Payload = void, Result = void, ParsedPayload = Jsonified<Payload>, ParsedResult = Jsonified<Result>>(
+export function defineJob<
+  Payload = void,
+  Result = void,
+  ParsedPayload = Jsonified<Payload>,
+  ParsedResult = Jsonified<Result>,
+>(
   name: string,
   options: JobOptions<Payload, Result, ParsedPayload, ParsedResult> = {},
 ): NoInfer<JobDefinition<Payload, Result, ParsedPayload, ParsedResult>> {
-  checkOptions(options, pick(known.NewJob, DEFAULT_FIELDS), "payload", "result", "key", "concurrencyKey");
-  if (typeof name !== "string" || !name) throw new TypeError("the first argument of defineJob must be the job's name");
+  checkOptions(
+    options,
+    pick(known.NewJob, DEFAULT_FIELDS),
+    "payload",
+    "result",
+    "key",
+    "concurrencyKey",
+  );
+  if (typeof name !== "string" || !name)
+    throw new TypeError("the first argument of defineJob must be the job's name");
   for (const option of ["payload", "result"] as const) {
-    if (options[option] && !options[option]["~standard"]) throw new TypeError(`job "${name}": ${option} must be a Standard Schema validator`);
+    if (options[option] && !options[option]["~standard"])
+      throw new TypeError(`job "${name}": ${option} must be a Standard Schema validator`);
   }
   return { name, options };
 }
 
 /** Combines a definition with a caller's payload and options, which the caller has checked. */
-export async function newJob(definition: JobDefinition, payload: unknown, options: EnqueueOptions, reject: Rejection): Promise<NewJob> {
+export async function newJob(
+  definition: JobDefinition,
+  payload: unknown,
+  options: EnqueueOptions,
+  reject: Rejection,
+): Promise<NewJob> {
   const defaults = definition.options;
-  const encoded = encode(defaults.payload, payload, (problem) => reject(`invalid payload for job "${definition.name}": ${problem}`));
-  const job: NewJob = { handler: definition.name, payload: defaults.payload ? await encoded : encoded };
+  const encoded = encode(defaults.payload, payload, (problem) =>
+    reject(`invalid payload for job "${definition.name}": ${problem}`),
+  );
+  const job: NewJob = {
+    handler: definition.name,
+    payload: defaults.payload ? await encoded : encoded,
+  };
   copyDefined(job, defaults, DEFAULT_FIELDS);
   copyDefined(job, options, Object.keys(options));
   if (defaults.labels && options.labels) job.labels = { ...defaults.labels, ...options.labels };
@@ -69,6 +118,10 @@ export async function newJob(definition: JobDefinition, payload: unknown, option
   return job;
 }
 
-function copyDefined(target: Record<string, any>, source: Record<string, any>, names: readonly string[]): void {
+function copyDefined(
+  target: Record<string, any>,
+  source: Record<string, any>,
+  names: readonly string[],
+): void {
   for (const name of names) if (source[name] !== undefined) target[name] = source[name];
 }

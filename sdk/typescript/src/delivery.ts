@@ -19,7 +19,10 @@ export class Rejected extends Error {
     super(message);
     const { status = 422, retryAfter } = checkOptions(options, "status", "retryAfter");
     this.status = status;
-    this.headers = retryAfter === undefined ? {} : { "Retry-After": String(Math.ceil(toMillis(retryAfter, "retryAfter") / 1_000)) };
+    this.headers =
+      retryAfter === undefined
+        ? {}
+        : { "Retry-After": String(Math.ceil(toMillis(retryAfter, "retryAfter") / 1_000)) };
   }
 }
 
@@ -74,12 +77,16 @@ export class Delivery {
     const required = (name: string, pattern: RegExp) => {
       const value = headers.get(`x-boomerang-${name}`) ?? "";
       if (!pattern.test(value)) {
-        throw new Rejected(`missing or invalid header X-Boomerang-${name}: "${value}"`, { status: 400 });
+        throw new Rejected(`missing or invalid header X-Boomerang-${name}: "${value}"`, {
+          status: 400,
+        });
       }
       return value;
     };
     const number = (name: string) => Number(required(name, /^\d+$/));
-    const [term, seq] = required("fence", /^\d+\.\d+$/).split(".").map(Number);
+    const [term, seq] = required("fence", /^\d+\.\d+$/)
+      .split(".")
+      .map(Number);
     const deadLetterId = text("dead-letter");
     this.task = required("task-id", /./);
     this.occurrence = number("occurrence");
@@ -92,7 +99,9 @@ export class Delivery {
     this.traceparent = headers.get("traceparent") ?? undefined;
     this.contentType = headers.get("content-type") ?? "application/octet-stream";
     this.deadLetter =
-      deadLetterId === undefined ? undefined : { id: deadLetterId, attempts: number("dead-attempts"), error: text("dead-error") ?? "" };
+      deadLetterId === undefined
+        ? undefined
+        : { id: deadLetterId, attempts: number("dead-attempts"), error: text("dead-error") ?? "" };
   }
 
   /** Idempotency key. It is the same for all attempts of an occurrence or dead letter copy. */
@@ -137,25 +146,51 @@ export async function verify(
   body: Uint8Array,
   { now, tolerance }: { now: number; tolerance: number },
 ): Promise<void> {
-  const [id, timestamp, signatures] = ["id", "timestamp", "signature"].map((name) => headers.get(`webhook-${name}`));
+  const [id, timestamp, signatures] = ["id", "timestamp", "signature"].map((name) =>
+    headers.get(`webhook-${name}`),
+  );
   if (!id || !signatures || !/^\d+$/.test(timestamp ?? "")) {
-    throw new Rejected("missing or invalid webhook-id, webhook-timestamp or webhook-signature header", { status: 401 });
+    throw new Rejected(
+      "missing or invalid webhook-id, webhook-timestamp or webhook-signature header",
+      { status: 401 },
+    );
   }
   if (Math.abs(now - Number(timestamp) * 1_000) > tolerance) {
-    throw new Rejected("webhook-timestamp is outside the tolerance; check the sender's and receiver's clocks", { status: 401 });
+    throw new Rejected(
+      "webhook-timestamp is outside the tolerance; check the sender's and receiver's clocks",
+      { status: 401 },
+    );
   }
   const prefix = new TextEncoder().encode(`${id}.${timestamp}.`);
   const signed = new Uint8Array(prefix.length + body.length);
   signed.set(prefix);
   signed.set(body, prefix.length);
   const { subtle } = webCrypto();
-  const candidates = signatures.split(" ").filter((signature) => /^v1,[A-Za-z0-9+/]{43}=$/.test(signature));
+  const candidates = signatures
+    .split(" ")
+    .filter((signature) => /^v1,[A-Za-z0-9+/]{43}=$/.test(signature));
   for (const key of keys) {
-    const imported = await subtle.importKey("raw", new Uint8Array(key), { name: "HMAC", hash: "SHA-256" }, false, ["verify"]);
+    const imported = await subtle.importKey(
+      "raw",
+      new Uint8Array(key),
+      { name: "HMAC", hash: "SHA-256" },
+      false,
+      ["verify"],
+    );
     for (const signature of candidates) {
       // `subtle.verify` compares in constant time.
-      if (await subtle.verify("HMAC", imported, new Uint8Array(fromBase64(signature.slice(3))), signed)) return;
+      if (
+        await subtle.verify(
+          "HMAC",
+          imported,
+          new Uint8Array(fromBase64(signature.slice(3))),
+          signed,
+        )
+      )
+        return;
     }
   }
-  throw new Rejected("webhook-signature does not match any of the receiver's secrets", { status: 401 });
+  throw new Rejected("webhook-signature does not match any of the receiver's secrets", {
+    status: 401,
+  });
 }

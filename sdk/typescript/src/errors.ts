@@ -22,7 +22,13 @@ export class BoomerangError extends Error {
   readonly retryAfterMs: number | undefined;
 
   constructor(detail: string, options: ErrorOptions = {}) {
-    const { advice, status, retryAfterMs, cause } = checkOptions(options, "advice", "status", "retryAfterMs", "cause");
+    const { advice, status, retryAfterMs, cause } = checkOptions(
+      options,
+      "advice",
+      "status",
+      "retryAfterMs",
+      "cause",
+    );
     super(advice ? `${detail} (${advice})` : detail, { cause });
     this.name = new.target.name;
     this.detail = detail;
@@ -128,7 +134,9 @@ const ERROR_CLASSES: Record<string, ErrorClass> = {
  * retried after such an error.
  */
 export function isTransientRejection(error: BoomerangError): boolean {
-  return ["session_expired", "not_leader", "overloaded", "limit_reached", "unreachable"].includes(error.code);
+  return ["session_expired", "not_leader", "overloaded", "limit_reached", "unreachable"].includes(
+    error.code,
+  );
 }
 
 /** Whether the error suggests that the node cannot serve requests, and is not just busy. */
@@ -138,12 +146,18 @@ export function isNodeDown({ code }: { code: string }): boolean {
 
 /** Whether retrying an idempotent request may succeed. */
 export function isRetryable(error: unknown): boolean {
-  return error instanceof MaybeDone || (error instanceof BoomerangError && isTransientRejection(error));
+  return (
+    error instanceof MaybeDone || (error instanceof BoomerangError && isTransientRejection(error))
+  );
 }
 
 export function errorFromProblem(problem: components["schemas"]["Problem"]): BoomerangError {
   const { detail, advice, status, retry_after_ms: retryAfterMs } = problem;
-  const error = new (ERROR_CLASSES[problem.code] ?? BoomerangError)(detail, { advice, status, retryAfterMs: retryAfterMs ?? undefined });
+  const error = new (ERROR_CLASSES[problem.code] ?? BoomerangError)(detail, {
+    advice,
+    status,
+    retryAfterMs: retryAfterMs ?? undefined,
+  });
   if (error instanceof InvalidRequest) error.field = problem.field ?? undefined;
   if (error instanceof TooLate) {
     error.occurrence = problem.occurrence ?? undefined;
@@ -154,7 +168,19 @@ export function errorFromProblem(problem: components["schemas"]["Problem"]): Boo
 }
 
 /** Converts an error response that has no RFC 9457 problem body, such as one from a proxy. */
-export function errorFromStatus(status: number, text: string, retryAfterMs?: number): BoomerangError {
-  const classes: Record<number, ErrorClass> = { 429: Overloaded, 503: Unreachable, 502: MaybeDone, 504: MaybeDone };
-  return new (classes[status] ?? BoomerangError)(`HTTP status ${status}: ${text.slice(0, 200)}`, { status, retryAfterMs });
+export function errorFromStatus(
+  status: number,
+  text: string,
+  retryAfterMs?: number,
+): BoomerangError {
+  const classes: Record<number, ErrorClass> = {
+    429: Overloaded,
+    503: Unreachable,
+    502: MaybeDone,
+    504: MaybeDone,
+  };
+  return new (classes[status] ?? BoomerangError)(`HTTP status ${status}: ${text.slice(0, 200)}`, {
+    status,
+    retryAfterMs,
+  });
 }

@@ -86,7 +86,9 @@ export class HedgedCall<T> {
 
   get #mayLeaveSilentNode(): boolean {
     const newest = this.#inFlight.at(-1);
-    return !this.#hasLeftSilentNode && newest !== undefined && newest.node.silentAt > newest.startedAt;
+    return (
+      !this.#hasLeftSilentNode && newest !== undefined && newest.node.silentAt > newest.startedAt
+    );
   }
 
   /** Called when the caller's signal aborts. */
@@ -106,7 +108,9 @@ export class HedgedCall<T> {
       // The limit grows, so that a slow network still connects.
       connectTimeout: retries.idempotent ? Infinity : hedging.delay * 2 ** retries.failures,
       // After a node was found silent, its pool has only newer connections.
-      newConnection: this.#inFlight.some((other) => other.node === node && other.startedAt > node.silentAt),
+      newConnection: this.#inFlight.some(
+        (other) => other.node === node && other.startedAt > node.silentAt,
+      ),
       isCancelled: false,
       abort: undefined,
     };
@@ -153,7 +157,14 @@ export class HedgedCall<T> {
   #startAfter(previous: Node): void {
     const { nodes } = this.hedging;
     this.retries.stopRedirects();
-    this.#start(this.#inFlight.length ? nodes.next(previous, this.#inFlight.map(({ node }) => node)) : nodes.current);
+    this.#start(
+      this.#inFlight.length
+        ? nodes.next(
+            previous,
+            this.#inFlight.map(({ node }) => node),
+          )
+        : nodes.current,
+    );
   }
 
   #onError(attempt: NodeAttempt, error: unknown): void {
@@ -168,10 +179,13 @@ export class HedgedCall<T> {
     const isWaiting = this.#inFlight.length > 0;
     const delay = this.retries.delayAfter(error);
     if (this.request.claim) this.request.claim.isRepeat ||= this.retries.maybeDone;
-    if (!isWaiting && (delay === undefined || (isSingle && delay > 0))) return this.#fail(this.retries.final(error));
+    if (!isWaiting && (delay === undefined || (isSingle && delay > 0)))
+      return this.#fail(this.retries.final(error));
     if (delay === undefined) return this.#clearTimer();
     // During an overload, a request in addition to one in flight must fit in the budget.
-    this.#schedule(delay, () => (isWaiting && !isNodeDown(error) ? this.#hedge() : this.#startAfter(attempt.node)));
+    this.#schedule(delay, () =>
+      isWaiting && !isNodeDown(error) ? this.#hedge() : this.#startAfter(attempt.node),
+    );
     try {
       if (!isSingle) this.hedging.onRetry(error, delay);
     } catch (error) {
@@ -183,13 +197,18 @@ export class HedgedCall<T> {
     const { nodes, budget, delay, longPolls } = this.hedging;
     if (!this.#tokensSpent && !this.#hasLeftSilentNode) budget.add(TOKENS_PER_CALL);
     // In an overload, a hedge is as slow as the request before it.
-    else if (winner !== this.#inFlight[0] && performance.now() < winner.startedAt + delay) budget.add(this.#tokensSpent);
+    else if (winner !== this.#inFlight[0] && performance.now() < winner.startedAt + delay)
+      budget.add(this.#tokensSpent);
     longPolls.delete(this);
     for (const loser of this.#inFlight) {
       if (loser === winner) break;
       nodes.current = winner.node;
       // The node may have answered other calls just after this response was due.
-      if (loser.node.silentAt > loser.startedAt || loser.node.respondedAt >= loser.startedAt + loser.wait + delay / 2) continue;
+      if (
+        loser.node.silentAt > loser.startedAt ||
+        loser.node.respondedAt >= loser.startedAt + loser.wait + delay / 2
+      )
+        continue;
       nodes.markSilent(loser.node);
       for (const call of longPolls) call.leaveSilentNode();
     }

@@ -1,7 +1,21 @@
 export { App, EnqueueFailed, JobFailed, ResultTimeout } from "./app.js";
-export type { AppWorkerOptions, Execution, JobHandle, JobHandler, Middleware, ScheduleOptions } from "./app.js";
+export type {
+  AppWorkerOptions,
+  Execution,
+  JobHandle,
+  JobHandler,
+  Middleware,
+  ScheduleOptions,
+} from "./app.js";
 export { Workflow } from "./builder.js";
-export type { Compensation, FinallyOptions, Step, StepAction, StepOptions, WorkflowOptions } from "./builder.js";
+export type {
+  Compensation,
+  FinallyOptions,
+  Step,
+  StepAction,
+  StepOptions,
+  WorkflowOptions,
+} from "./builder.js";
 export { Boomerang } from "./client.js";
 export type {
   BoomerangOptions,
@@ -15,9 +29,22 @@ export type {
   Reschedule,
   RunCallOptions,
 } from "./client.js";
-export { type CallStepOptions, ChildFailed, type JobContext, StepFailed, type WaitOptions } from "./context.js";
+export {
+  type CallStepOptions,
+  ChildFailed,
+  type JobContext,
+  StepFailed,
+  type WaitOptions,
+} from "./context.js";
 export type { KeyProvider, ProvidedKey } from "./credentials.js";
-export { type ChildOptions, type EnqueueOptions, type JobDefinition, type JobOptions, type JobSettings, defineJob } from "./definition.js";
+export {
+  type ChildOptions,
+  type EnqueueOptions,
+  type JobDefinition,
+  type JobOptions,
+  type JobSettings,
+  defineJob,
+} from "./definition.js";
 export { type DeadLetterCopy, Delivery, type Fence, Rejected } from "./delivery.js";
 export {
   BoomerangError,
@@ -37,7 +64,13 @@ export {
 export type { Handler, Lease } from "./lease.js";
 export * from "./models.js";
 export { JobFailure, JobRelease, type StopReason, Stopped, Suspended } from "./output.js";
-export { type NodeRequest, type NodeResponse, Receiver, type ReceiverOptions, type ReceiverResponse } from "./receiver.js";
+export {
+  type NodeRequest,
+  type NodeResponse,
+  Receiver,
+  type ReceiverOptions,
+  type ReceiverResponse,
+} from "./receiver.js";
 export type { Jsonified, Schema } from "./schema.js";
 export { type Claim, MemoryStore, type Store } from "./store.js";
 export { type Duration, type DurationLike, type Instant, toMillis } from "./times.js";

@@ -150,7 +150,8 @@ export class ActiveLease implements Lease {
     this.replays = claim.replays ?? false;
     this.#context = context;
     this.#expiresAt = sentAt + claim.valid_for_ms;
-    if (parsedLease.text !== this.job.lease) parsedLease = { text: this.job.lease, ms: toMillis(this.job.lease) };
+    if (parsedLease.text !== this.job.lease)
+      parsedLease = { text: this.job.lease, ms: toMillis(this.job.lease) };
     this.#durationMs = parsedLease.ms;
     this.#timeoutAt = now + (this.job.timeout ? toMillis(this.job.timeout) : Infinity);
     this.#heartbeatAt = this.#nextHeartbeatAt(now);
@@ -208,13 +209,21 @@ export class ActiveLease implements Lease {
     const deadline = performance.now() + this.#durationMs;
     for (let failures = 1; ; failures++) {
       try {
-        const response = await new Promise<Wire["StepsRecorded"]>((resolve, reject) => this.#context.record({ json, resolve, reject }));
+        const response = await new Promise<Wire["StepsRecorded"]>((resolve, reject) =>
+          this.#context.record({ json, resolve, reject }),
+        );
         if (response.cancel) this.#cancel();
         return response.steps.map(parseJobStep);
       } catch (error) {
         if (error instanceof StaleLease) this.#markStale();
         this.check();
-        if (!isRetryable(error) || error instanceof LimitReached || this.#closed || performance.now() > deadline) throw error;
+        if (
+          !isRetryable(error) ||
+          error instanceof LimitReached ||
+          this.#closed ||
+          performance.now() > deadline
+        )
+          throw error;
         this.warn(error);
         await this.#backOff(failures);
       }
@@ -224,7 +233,10 @@ export class ActiveLease implements Lease {
   /** Ends the job's suspension, and makes later attempts wait this long for their branches. */
   wake(lingerMs: number): void {
     this.#wakeup = { linger: `${Math.ceil(lingerMs)}ms` };
-    if (this.#isReported) this.#send("suspend", this.#wakeup).catch((error) => error instanceof StaleLease || this.warn(error));
+    if (this.#isReported)
+      this.#send("suspend", this.#wakeup).catch(
+        (error) => error instanceof StaleLease || this.warn(error),
+      );
   }
 
   warn(error: unknown): void {
@@ -263,18 +275,34 @@ export class ActiveLease implements Lease {
       report = successReport(await this.#callHandler());
     } catch (error) {
       report = failureReport(error, this.stopped);
-      if (!this.stopped && !(error instanceof JobFailure || error instanceof JobRelease || error instanceof Suspended)) this.warn(error);
+      if (
+        !this.stopped &&
+        !(error instanceof JobFailure || error instanceof JobRelease || error instanceof Suspended)
+      )
+        this.warn(error);
     }
     this.#finished = true;
     if (this.#monitor) {
       this.#monitor.notifyAll();
       const flushDeadline = performance.now() + Math.min(FLUSH_TIMEOUT_MS, this.remainingMs / 2);
-      await this.#monitor.until(() => this.#closed || !this.remainingMs || !(this.#log?.unsentBytes || this.#progress), flushDeadline);
+      await this.#monitor.until(
+        () => this.#closed || !this.remainingMs || !(this.#log?.unsentBytes || this.#progress),
+        flushDeadline,
+      );
     }
     if (this.#closed) return;
-    const fields = { token: this.token, log_tail: this.#log?.tail, ...report.fields, ...(report.outcome === "suspend" && this.#wakeup) };
+    const fields = {
+      token: this.token,
+      log_tail: this.#log?.tail,
+      ...report.fields,
+      ...(report.outcome === "suspend" && this.#wakeup),
+    };
     this.#isReported = true;
-    this.#context.report({ lease: this, json: JSON.stringify({ job_id: this.job.id, outcome: report.outcome, report: fields }), failures: 0 });
+    this.#context.report({
+      lease: this,
+      json: JSON.stringify({ job_id: this.job.id, outcome: report.outcome, report: fields }),
+      failures: 0,
+    });
   }
 
   /** Starts sending heartbeats and enforcing deadlines, unless that has already begun. */
@@ -307,7 +335,8 @@ export class ActiveLease implements Lease {
 
   /** Tells the handler to stop if the job has timed out or the lease is about to expire. */
   #stopIfDue(now: number): void {
-    if (now >= Math.min(this.#timeoutAt, this.#lostAt)) this.stop(this.#timeoutAt <= this.#lostAt ? "timeout" : "lease_lost");
+    if (now >= Math.min(this.#timeoutAt, this.#lostAt))
+      this.stop(this.#timeoutAt <= this.#lostAt ? "timeout" : "lease_lost");
   }
 
   /** Handles the server's request to stop. */
@@ -324,8 +353,13 @@ export class ActiveLease implements Lease {
     this.check();
     const name = this.job.handler ?? "";
     const handler = this.#context.handlers.get(name);
-    if (!handler) throw new JobRelease(`this worker has no handler '${name}'`, { delay: UNKNOWN_HANDLER_DELAY });
-    return continueTrace(this.#context.client[OPENTELEMETRY], this.job.traceparent, () => handler(this.job, this));
+    if (!handler)
+      throw new JobRelease(`this worker has no handler '${name}'`, {
+        delay: UNKNOWN_HANDLER_DELAY,
+      });
+    return continueTrace(this.#context.client[OPENTELEMETRY], this.job.traceparent, () =>
+      handler(this.job, this),
+    );
   }
 
   #startLoops(monitor: Monitor): void {
@@ -335,14 +369,30 @@ export class ActiveLease implements Lease {
 
   async #deadlineLoop(monitor: Monitor): Promise<void> {
     const isDone = () => this.#finished || this.#closed || this.stopped;
-    while (!(await monitor.until(isDone, Math.min(this.#timeoutAt, this.#lostAt)))) this.#stopIfDue(performance.now());
-    if (await monitor.until(() => this.#finished || this.#closed, performance.now() + this.#context.heartbeatInterval)) return;
-    const advice = "its slot takes no other job until it returns; make it honor the abort signal, or restart the worker";
-    this.warn(new Error(`the handler is stuck: it was told to stop (${this.stopped}), and ${advice}`));
+    while (!(await monitor.until(isDone, Math.min(this.#timeoutAt, this.#lostAt))))
+      this.#stopIfDue(performance.now());
+    if (
+      await monitor.until(
+        () => this.#finished || this.#closed,
+        performance.now() + this.#context.heartbeatInterval,
+      )
+    )
+      return;
+    const advice =
+      "its slot takes no other job until it returns; make it honor the abort signal, or restart the worker";
+    this.warn(
+      new Error(`the handler is stuck: it was told to stop (${this.stopped}), and ${advice}`),
+    );
   }
 
   #nextHeartbeatAt(now: number): number {
-    return now + Math.min(this.#context.heartbeatInterval, Math.max((this.#expiresAt - now) / 3, this.#durationMs / 20));
+    return (
+      now +
+      Math.min(
+        this.#context.heartbeatInterval,
+        Math.max((this.#expiresAt - now) / 3, this.#durationMs / 20),
+      )
+    );
   }
 
   async #heartbeatLoop(monitor: Monitor): Promise<void> {
@@ -350,8 +400,12 @@ export class ActiveLease implements Lease {
       const now = performance.now();
       await monitor.until(() => this.#closed || this.#progress, this.#heartbeatAt);
       // New progress is sent early, at a limited rate until the handler has finished.
-      await monitor.until(() => this.#closed || this.#finished, Math.min(this.#heartbeatAt, now + PROGRESS_INTERVAL_MS));
-      for (let failures = 1; !this.#closed && !(await this.#heartbeat()); failures++) await this.#backOff(failures);
+      await monitor.until(
+        () => this.#closed || this.#finished,
+        Math.min(this.#heartbeatAt, now + PROGRESS_INTERVAL_MS),
+      );
+      for (let failures = 1; !this.#closed && !(await this.#heartbeat()); failures++)
+        await this.#backOff(failures);
       this.#heartbeatAt = this.#nextHeartbeatAt(performance.now());
     }
   }
@@ -361,7 +415,8 @@ export class ActiveLease implements Lease {
     const [progress, sentAt] = [this.#progress, performance.now()];
     try {
       const response = await this.#send<Wire["LeaseExtended"]>("heartbeat", progress);
-      if (this.#expiresAt > -Infinity) this.#expiresAt = Math.max(this.#expiresAt, sentAt + response.valid_for_ms);
+      if (this.#expiresAt > -Infinity)
+        this.#expiresAt = Math.max(this.#expiresAt, sentAt + response.valid_for_ms);
       if (this.#progress === progress) this.#progress = undefined;
       if (response.cancel) this.#cancel();
       this.supervise().notifyAll();
@@ -391,14 +446,26 @@ export class ActiveLease implements Lease {
   }
 
   async #backOff(failures: number): Promise<void> {
-    await this.supervise().until(() => this.#closed, performance.now() + Math.min(backoff(failures), this.#durationMs / 10));
+    await this.supervise().until(
+      () => this.#closed,
+      performance.now() + Math.min(backoff(failures), this.#durationMs / 10),
+    );
   }
 
   async #send<T>(verb: string, fields: object | undefined): Promise<T> {
     // The timeout is short, so that a hung node leaves time to try another.
-    const request = { body: { token: this.token, ...fields }, traceparent: null, idempotent: true, singleAttemptTimeout: Math.max(this.#durationMs / 4, 500) };
+    const request = {
+      body: { token: this.token, ...fields },
+      traceparent: null,
+      idempotent: true,
+      singleAttemptTimeout: Math.max(this.#durationMs / 4, 500),
+    };
     try {
-      return await this.#context.client[SEND]("POST", `${pathTo("jobs", this.job.id)}/${verb}`, request);
+      return await this.#context.client[SEND](
+        "POST",
+        `${pathTo("jobs", this.job.id)}/${verb}`,
+        request,
+      );
     } catch (error) {
       if (error instanceof StaleLease) this.#markStale();
       throw error;

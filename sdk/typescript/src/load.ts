@@ -46,9 +46,14 @@ export class LoadMeter {
     const isOverloaded = Math.max(cpuPercent, memoryPercent) > this.percentMax;
     if (isOverloaded !== (this.#load?.isOverloaded ?? false)) {
       const change = isOverloaded ? "overloaded; pausing" : "recovered; resuming";
-      console.warn(`machine ${change} jobs with resources (CPU ${cpuPercent}%, memory ${memoryPercent}%)`);
+      console.warn(
+        `machine ${change} jobs with resources (CPU ${cpuPercent}%, memory ${memoryPercent}%)`,
+      );
     }
     const cores = stat.split("\ncpu").length - 1;
-    return { usage: { cpuMillis: cores * 10 * cpuPercent, memoryBytes: usedKib * 1_024 }, isOverloaded };
+    return {
+      usage: { cpuMillis: cores * 10 * cpuPercent, memoryBytes: usedKib * 1_024 },
+      isOverloaded,
+    };
   }
 }

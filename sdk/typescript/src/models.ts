@@ -52,7 +52,27 @@ export type DstOverlap = "first" | "both";
  * steps changed state.
  * - `run_ended`: A workflow run finished. `failure` is empty if it succeeded.
  */
-export type EventKind = "unknown" | "created" | "changed" | "paused" | "resumed" | "cancelled" | "dispatched" | "succeeded" | "retried" | "failed" | "leadership_gained" | "leadership_lost" | "missed" | "node_up" | "node_down" | "worker_up" | "worker_dead" | "run_started" | "run_changed" | "run_ended";
+export type EventKind =
+  | "unknown"
+  | "created"
+  | "changed"
+  | "paused"
+  | "resumed"
+  | "cancelled"
+  | "dispatched"
+  | "succeeded"
+  | "retried"
+  | "failed"
+  | "leadership_gained"
+  | "leadership_lost"
+  | "missed"
+  | "node_up"
+  | "node_down"
+  | "worker_up"
+  | "worker_dead"
+  | "run_started"
+  | "run_changed"
+  | "run_ended";
 
 /**
  * The state or outcome of an attempt.
@@ -62,7 +82,15 @@ export type EventKind = "unknown" | "created" | "changed" | "paused" | "resumed"
  * - `timed_out`: The attempt exceeded the job's `timeout`.
  * - `suspended`: The worker suspended the job until a step ends.
  */
-export type JobAttemptState = "running" | "succeeded" | "failed" | "released" | "expired" | "timed_out" | "cancelled" | "suspended";
+export type JobAttemptState =
+  | "running"
+  | "succeeded"
+  | "failed"
+  | "released"
+  | "expired"
+  | "timed_out"
+  | "cancelled"
+  | "suspended";
 
 /**
  * The lifecycle state of a job.
@@ -72,7 +100,15 @@ export type JobAttemptState = "running" | "succeeded" | "failed" | "released" | 
  * - `retrying`: Waiting for the next attempt after a failure.
  * - `waiting`: Suspended until a sleep ends, a signal arrives or its child jobs finish.
  */
-export type JobState = "queued" | "running" | "succeeded" | "failed" | "cancelled" | "scheduled" | "retrying" | "waiting";
+export type JobState =
+  | "queued"
+  | "running"
+  | "succeeded"
+  | "failed"
+  | "cancelled"
+  | "scheduled"
+  | "retrying"
+  | "waiting";
 
 /**
  * What a step does.
@@ -170,13 +206,23 @@ export type PullPolicy = "if_missing" | "always" | "never";
  * - `scheduled`: Not due yet.
  * - `waiting`: Every active step is waiting for a signal, a step token or an approval.
  */
-export type RunState = "queued" | "running" | "paused" | "succeeded" | "failed" | "cancelled" | "scheduled" | "waiting";
+export type RunState =
+  "queued" | "running" | "paused" | "succeeded" | "failed" | "cancelled" | "scheduled" | "waiting";
 
 /** Effect of the request on the schedule. */
 export type ScheduleChange = "created" | "replaced" | "unchanged";
 
 /** The state of a task, job or run. */
-export type State = "scheduled" | "retrying" | "running" | "paused" | "queued" | "succeeded" | "failed" | "cancelled" | "waiting";
+export type State =
+  | "scheduled"
+  | "retrying"
+  | "running"
+  | "paused"
+  | "queued"
+  | "succeeded"
+  | "failed"
+  | "cancelled"
+  | "waiting";
 
 /**
  * The lifecycle state of a step.
@@ -189,7 +235,16 @@ export type State = "scheduled" | "retrying" | "running" | "paused" | "queued" |
  * - `waiting`: Waiting for a signal, a step token or an approval. `StepCounts` counts it as
  * running.
  */
-export type StepState = "pending" | "ready" | "running" | "succeeded" | "failed" | "skipped" | "omitted" | "cancelled" | "waiting";
+export type StepState =
+  | "pending"
+  | "ready"
+  | "running"
+  | "succeeded"
+  | "failed"
+  | "skipped"
+  | "omitted"
+  | "cancelled"
+  | "waiting";
 
 /**
  * The state of a task. For a recurring task that has not ended, the state of its current
@@ -201,7 +256,8 @@ export type StepState = "pending" | "ready" | "running" | "succeeded" | "failed"
  * - `queued`: Due, but the first attempt has not started: it waits for a limit, a paused
  * destination or the previous holder of its key.
  */
-export type TaskState = "scheduled" | "retrying" | "running" | "paused" | "queued" | "succeeded" | "failed" | "cancelled";
+export type TaskState =
+  "scheduled" | "retrying" | "running" | "paused" | "queued" | "succeeded" | "failed" | "cancelled";
 
 /**
  * What the item waits for.
@@ -218,7 +274,18 @@ export type TaskState = "scheduled" | "retrying" | "running" | "paused" | "queue
  * - `signal`: It waits for a signal, a token or an approval.
  * - `child`: It waits for a job, run or child step that it has started.
  */
-export type WaitingReason = "due_time" | "backoff" | "no_worker" | "no_handler" | "paused" | "rate_limit" | "concurrency" | "order" | "resources" | "signal" | "child";
+export type WaitingReason =
+  | "due_time"
+  | "backoff"
+  | "no_worker"
+  | "no_handler"
+  | "paused"
+  | "rate_limit"
+  | "concurrency"
+  | "order"
+  | "resources"
+  | "signal"
+  | "child";
 
 /** How to authenticate to a broker: with `username` and `password`, `token`, `nkey`, or nothing. */
 export interface BrokerCredentials {
@@ -1335,16 +1402,16 @@ export interface WorkflowTarget {
 }
 
 /**
- * An action applied to every task, job or workflow run that matches a filter. The cluster
- * executes it in the background, so it continues even if the client or a node fails.
+ * An action applied to every task, job, workflow run or dead letter that matches a filter. The
+ * cluster executes it in the background, so it continues even if the client or a node fails.
  */
 export interface BulkChange {
   id: string;
   /** The client that started the change. */
   client: string;
-  /** One of `tasks`, `jobs`, `runs`. */
+  /** One of `tasks`, `jobs`, `runs`, `deadLetters`. */
   resource: string;
-  /** One of `cancel`, `pause`, `resume`, `trigger`, `retry`. */
+  /** One of `cancel`, `pause`, `resume`, `trigger`, `retry`, `replay`, `purge`. */
   action: string;
   dryRun: boolean;
   /**
@@ -1360,7 +1427,7 @@ export interface BulkChange {
   found: number;
   /** Number of items changed. */
   done: number;
-  /** Number of items that ended after they were found but before they could be changed. */
+  /** Number of items that were found, but ended or were removed before they could be changed. */
   notFound: number;
   /** Number of items not changed because an attempt may have been in flight. */
   tooLate: number;
@@ -1955,19 +2022,16 @@ export interface QueueKey {
   waitingOn: WaitingOn | undefined;
 }
 
-/** The result of replaying one dead letter. */
+/** The task or job that replaced a dead letter. */
 export interface Replayed {
-  id: string;
   /**
-   * ID of the task that delivers the occurrence again. Unset in a dry run, or if the dead
-   * letter no longer existed. A one-time task keeps its ID, unless another task now holds its
-   * key. Deliveries always carry the original task ID and occurrence number.
+   * ID of the task that delivers the occurrence again. A one-time task keeps its ID, unless
+   * another task now holds its key. Deliveries always carry the original task ID and occurrence
+   * number.
    */
   task: string | undefined;
   /** Instead of `task`: the ID of the failed job, which is queued again. */
   job: string | undefined;
-  /** Why a job's dead letter was kept: another job holds its key, or a quota is reached. */
-  error: string | undefined;
 }
 
 /** Result of rescheduling a job or run. */

@@ -25,12 +25,17 @@ export class NodeList {
     if (!urls.length) throw new TypeError("url must contain at least one node address");
     for (const url of urls) {
       // The credentials would not be sent, and error messages would show them.
-      if (/^\w+:\/\/[^/]*@/.test(url)) throw new TypeError("url must not contain credentials; set client and password, or key");
+      if (/^\w+:\/\/[^/]*@/.test(url))
+        throw new TypeError("url must not contain credentials; set client and password, or key");
       if (!/^https?:\/\//.test(url)) {
         throw new TypeError(`invalid url "${url}": it must start with http:// or https://`);
       }
     }
-    this.#nodes = urls.map((url) => ({ url: url.replace(/\/+$/, ""), respondedAt: -Infinity, silentAt: -Infinity }));
+    this.#nodes = urls.map((url) => ({
+      url: url.replace(/\/+$/, ""),
+      respondedAt: -Infinity,
+      silentAt: -Infinity,
+    }));
     this.current = this.#nodes[0]!;
   }
 
@@ -74,7 +79,12 @@ export class NodeList {
   isConfirmed(error: Error, rejectedBy: Node[]): boolean {
     const node = this.#rejections.get(error);
     if (!node) return true;
-    if (this.length === 1 ? rejectedBy.length >= RECONNECTS_MAX : rejectedBy.some((other) => other !== node)) return true;
+    if (
+      this.length === 1
+        ? rejectedBy.length >= RECONNECTS_MAX
+        : rejectedBy.some((other) => other !== node)
+    )
+      return true;
     if (this.length === 1 || !rejectedBy.length) rejectedBy.push(node);
     this.failOver(node, true);
     return false;

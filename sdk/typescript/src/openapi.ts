@@ -555,7 +555,7 @@ export interface paths {
         /**
          * Publish an event
          * @description Starts a run of each workflow whose latest version lists the event in `events` and was stored by
-         *     the calling client or by an administrator. The event itself is not stored.
+         *     the calling client, an operator or an administrator. The event itself is not stored.
          */
         post: operations["publish_workflow_event"];
         delete?: never;
@@ -787,6 +787,43 @@ export interface paths {
         put?: never;
         /** Retry runs that match a filter */
         post: operations["retry_runs"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/dead-letters/replay": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Replay dead letters that match a filter
+         * @description Replays each like `POST /v1/dead-letters/{id}/replay`, oldest first.
+         */
+        post: operations["replay_dead_letters"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/dead-letters/purge": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Purge dead letters that match a filter */
+        post: operations["purge_dead_letters"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1129,7 +1166,7 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
-    "/v1/dead-letters/replay": {
+    "/v1/dead-letters/{id}/replay": {
         parameters: {
             query?: never;
             header?: never;
@@ -1139,27 +1176,11 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * Replay dead letters
-         * @description Each one becomes due immediately, with its attempt count reset.
+         * Replay a dead letter
+         * @description Its task or job becomes due immediately, with its attempt count reset. A job's dead letter is
+         *     kept if another job holds its key (`conflict`), or if a quota is reached (`limit_reached`).
          */
-        post: operations["replay_dead_letters"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
-    "/v1/dead-letters/purge": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /** Purge dead letters */
-        post: operations["purge_dead_letters"];
+        post: operations["replay_dead_letter"];
         delete?: never;
         options?: never;
         head?: never;
@@ -3040,16 +3061,16 @@ export interface components {
             key?: string | null;
         };
         /**
-         * @description An action applied to every task, job or workflow run that matches a filter. The cluster executes
-         *     it in the background, so it continues even if the client or a node fails.
+         * @description An action applied to every task, job, workflow run or dead letter that matches a filter. The
+         *     cluster executes it in the background, so it continues even if the client or a node fails.
          */
         BulkChange: {
             id: string;
             /** @description The client that started the change. */
             client: string;
-            /** @description One of `tasks`, `jobs`, `runs`. */
+            /** @description One of `tasks`, `jobs`, `runs`, `dead_letters`. */
             resource: string;
-            /** @description One of `cancel`, `pause`, `resume`, `trigger`, `retry`. */
+            /** @description One of `cancel`, `pause`, `resume`, `trigger`, `retry`, `replay`, `purge`. */
             action: string;
             dry_run: boolean;
             /**
@@ -3071,7 +3092,7 @@ export interface components {
             done: number;
             /**
              * Format: int64
-             * @description Number of items that ended after they were found but before they could be changed.
+             * @description Number of items that were found, but ended or were removed before they could be changed.
              */
             not_found: number;
             /**
@@ -3359,6 +3380,24 @@ export interface components {
             key?: string;
             job_template?: components["schemas"]["JobTemplate"] | null;
         };
+        /**
+         * @description Request to apply an action to all dead letters that match a filter
+         * @example {
+         *       "dry_run": true,
+         *       "filter": {
+         *         "label": [
+         *           "team=blue"
+         *         ]
+         *       }
+         *     }
+         */
+        DeadLetterBulkRequest: {
+            filter?: components["schemas"]["DeadLetterFilter"];
+            /** @description Allow an empty filter, which selects all items that the caller may change */
+            all?: boolean;
+            /** @description Count the matching items without changing them. The count is reported in `found` */
+            dry_run?: boolean;
+        };
         /** @description Selects dead letters in the request's namespace. */
         DeadLetterFilter: {
             /**
@@ -3398,10 +3437,10 @@ export interface components {
             label?: string[];
             /**
              * Format: int32
-             * @description Maximum number of dead letters per page or request.
+             * @description Maximum number of dead letters per page. A bulk change selects only this many of the oldest.
              */
             limit?: number | null;
-            /** @description `next` from the previous response; use the same filter. */
+            /** @description `next` from the previous page of a list; use the same filter. */
             cursor?: string | null;
         };
         /** @description The dead letters that share a `class` and `callback`. Filter by both to list them. */
@@ -3438,38 +3477,16 @@ export interface components {
             complete: boolean;
         };
         /**
-         * @description Selects dead letters to replay, by `ids`, `filter` or `all`
+         * @description Options for replaying a dead letter
          * @example {
-         *       "filter": {
-         *         "class": "timeout"
-         *       }
+         *       "payload": "order 17"
          *     }
          */
         DeadLetterReplay: {
-            ids?: string[] | null;
-            filter?: components["schemas"]["DeadLetterFilter"] | null;
-            /** @description Allow a request without `ids` and with an empty filter, which selects every dead letter */
-            all?: boolean;
-            /** @description List the dead letters that would be replayed without changing anything */
-            dry_run?: boolean | null;
-            /** @description Payload to deliver instead of the stored one. Requires exactly one ID */
+            /** @description Payload to deliver instead of the stored one */
             payload?: string | null;
             /** @description Base64 alternative to `payload`, for binary data */
             payload_base64?: string | null;
-        };
-        /**
-         * @description Selects dead letters by `ids`, `filter` or `all`
-         * @example {
-         *       "filter": {
-         *         "class": "timeout"
-         *       }
-         *     }
-         */
-        DeadLetterSelection: {
-            ids?: string[] | null;
-            filter?: components["schemas"]["DeadLetterFilter"] | null;
-            /** @description Allow a request without `ids` and with an empty filter, which selects every dead letter */
-            all?: boolean;
         };
         /** @description A page of dead letters. */
         DeadLetters: {
@@ -3477,19 +3494,6 @@ export interface components {
             /**
              * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
              *     being the last.
-             */
-            next?: string | null;
-        };
-        /** @description Result of a purge. */
-        DeadLettersPurged: {
-            /**
-             * Format: int64
-             * @description Number of dead letters deleted.
-             */
-            purged: number;
-            /**
-             * @description Present if more dead letters may match. Repeat the request with this as the filter's
-             *     `cursor`.
              */
             next?: string | null;
         };
@@ -5694,28 +5698,16 @@ export interface components {
          * @enum {string}
          */
         ReleaseScope: "job" | "key";
-        /** @description Result of a replay. */
-        ReplayResult: {
-            replayed: components["schemas"]["ReplayedDeadLetter"][];
-            /**
-             * @description Present if more dead letters may match. Repeat the request with this as the filter's
-             *     `cursor`.
-             */
-            next?: string | null;
-        };
-        /** @description The result of replaying one dead letter. */
+        /** @description The task or job that replaced a dead letter. */
         ReplayedDeadLetter: {
-            id: string;
             /**
-             * @description ID of the task that delivers the occurrence again. Unset in a dry run, or if the dead letter
-             *     no longer existed. A one-time task keeps its ID, unless another task now holds its key.
-             *     Deliveries always carry the original task ID and occurrence number.
+             * @description ID of the task that delivers the occurrence again. A one-time task keeps its ID, unless
+             *     another task now holds its key. Deliveries always carry the original task ID and occurrence
+             *     number.
              */
             task?: string | null;
             /** @description Instead of `task`: the ID of the failed job, which is queued again. */
             job?: string | null;
-            /** @description Why a job's dead letter was kept: another job holds its key, or a quota is reached. */
-            error?: string | null;
         };
         /** @description One replica of a Raft group. */
         Replica: {
@@ -7710,9 +7702,9 @@ export interface operations {
                  *     or `key=prefix*` for a prefix match.
                  */
                 label?: string[];
-                /** @description Maximum number of dead letters per page or request. */
+                /** @description Maximum number of dead letters per page. A bulk change selects only this many of the oldest. */
                 limit?: number;
-                /** @description `next` from the previous response; use the same filter. */
+                /** @description `next` from the previous page of a list; use the same filter. */
                 cursor?: string;
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
@@ -10002,6 +9994,116 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
+    replay_dead_letters: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: {
+                /** @description Makes retries safe: requests with the same key return the result of the first one */
+                "Idempotency-Key"?: string | null;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["DeadLetterBulkRequest"];
+            };
+        };
+        responses: {
+            /** @description The bulk change finished within one second, and `state` gives the outcome */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    purge_dead_letters: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: {
+                /** @description Makes retries safe: requests with the same key return the result of the first one */
+                "Idempotency-Key"?: string | null;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["DeadLetterBulkRequest"];
+            };
+        };
+        responses: {
+            /** @description The bulk change finished within one second, and `state` gives the outcome */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
     get_cluster: {
         parameters: {
             query?: {
@@ -10761,9 +10863,9 @@ export interface operations {
                  *     or `key=prefix*` for a prefix match.
                  */
                 label?: string[];
-                /** @description Maximum number of dead letters per page or request. */
+                /** @description Maximum number of dead letters per page. A bulk change selects only this many of the oldest. */
                 limit?: number;
-                /** @description `next` from the previous response; use the same filter. */
+                /** @description `next` from the previous page of a list; use the same filter. */
                 cursor?: string;
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
@@ -10889,7 +10991,7 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    replay_dead_letters: {
+    replay_dead_letter: {
         parameters: {
             query?: {
                 /**
@@ -10901,65 +11003,28 @@ export interface operations {
                 namespace?: string;
             };
             header?: never;
-            path?: never;
+            path: {
+                /**
+                 * @description Dead letter ID.
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d@1896076815000
+                 */
+                id: string;
+            };
             cookie?: never;
         };
-        requestBody: {
+        requestBody?: {
             content: {
                 "application/json": components["schemas"]["DeadLetterReplay"];
             };
         };
         responses: {
-            /** @description The replayed dead letters */
+            /** @description The task or job is due immediately */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["ReplayResult"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    purge_dead_letters: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
-                 *     `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["DeadLetterSelection"];
-            };
-        };
-        responses: {
-            /** @description The number of deleted dead letters */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["DeadLettersPurged"];
+                    "application/json": components["schemas"]["ReplayedDeadLetter"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];

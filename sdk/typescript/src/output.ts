@@ -15,7 +15,8 @@ const TAIL_CHARS = 4 << 10;
 const CHUNK_BYTES = 4 << 10;
 const CHUNKS_PER_REQUEST = 64;
 const UNSENT_BYTES_MAX = 4 << 20;
-const DROPPED_MARKER = "[lines are missing here: they were written faster than they could be stored]\n";
+const DROPPED_MARKER =
+  "[lines are missing here: they were written faster than they could be stored]\n";
 
 export type StopReason = "cancelled" | "timeout" | "lease_lost" | "shutdown";
 
@@ -55,7 +56,8 @@ export class JobFailure extends Error {
     super(message);
     const { permanent = false, delay } = checkOptions(options, "permanent", "delay");
     this.permanent = permanent;
-    this.delay = delay === undefined ? undefined : { milliseconds: Math.max(0, toMillis(delay, "delay")) };
+    this.delay =
+      delay === undefined ? undefined : { milliseconds: Math.max(0, toMillis(delay, "delay")) };
   }
 }
 
@@ -71,7 +73,8 @@ export class JobRelease extends Error {
     super(message);
     const { delay, scope = "job" } = checkOptions(options, "delay", "scope");
     // The server would reject the report, and the job would stay leased.
-    if (scope !== "job" && scope !== "key") throw new TypeError(`scope must be "job" or "key", but is "${scope}"`);
+    if (scope !== "job" && scope !== "key")
+      throw new TypeError(`scope must be "job" or "key", but is "${scope}"`);
     this.delay = { milliseconds: Math.max(0, toMillis(delay, "delay")) };
     this.scope = scope;
   }
@@ -89,24 +92,34 @@ const wellFormed = (text: string) => new TextDecoder().decode(encode(text));
 export function encodeField(name: string, value: unknown, bytesMax: number): object {
   const data = bytesOf(value) ?? JSON.stringify(value ?? null);
   // A string with few characters cannot exceed the limit, whatever their encoded size.
-  const length = typeof data === "string" && data.length * 3 > bytesMax ? utf8Length(data) : data.length;
-  if (length > bytesMax) throw new RangeError(`${name} has ${length} bytes; the limit is ${bytesMax}`);
-  return typeof data === "string" ? { [name]: JSON.parse(data) } : { [`${name}_base64`]: toBase64(data) };
+  const length =
+    typeof data === "string" && data.length * 3 > bytesMax ? utf8Length(data) : data.length;
+  if (length > bytesMax)
+    throw new RangeError(`${name} has ${length} bytes; the limit is ${bytesMax}`);
+  return typeof data === "string"
+    ? { [name]: JSON.parse(data) }
+    : { [`${name}_base64`]: toBase64(data) };
 }
 
 export function successReport(result: unknown): Report {
   try {
-    return { outcome: "complete", fields: result === undefined ? {} : encodeField("result", result, RESULT_BYTES_MAX) };
+    return {
+      outcome: "complete",
+      fields: result === undefined ? {} : encodeField("result", result, RESULT_BYTES_MAX),
+    };
   } catch (error) {
     // Fail permanently: a retry would repeat the work and fail in the same way.
-    throw new JobFailure(`the result cannot be stored: ${(error as Error).message}`, { permanent: true });
+    throw new JobFailure(`the result cannot be stored: ${(error as Error).message}`, {
+      permanent: true,
+    });
   }
 }
 
 /** Returns the start of the stack traces of an error and its causes. */
 export function stackOf(error: unknown): string | undefined {
   const stacks: string[] = [];
-  for (let next = error; next instanceof Error && stacks.length <= CAUSES_MAX; next = next.cause) stacks.push(next.stack ?? String(next));
+  for (let next = error; next instanceof Error && stacks.length <= CAUSES_MAX; next = next.cause)
+    stacks.push(next.stack ?? String(next));
   const bytes = encode(stacks.join("\nCaused by: ")).subarray(0, STACK_BYTES_MAX);
   // In streaming mode, the decoder omits a character that the limit has split.
   return new TextDecoder().decode(bytes, { stream: true }) || undefined;
@@ -114,22 +127,35 @@ export function stackOf(error: unknown): string | undefined {
 
 /** Returns the fields of a step whose function has thrown `error`. */
 export function stepFailure(error: unknown, retry: Retry | undefined): object {
-  const [type, message] = error instanceof Error ? [error.name, error.message] : [typeof error, String(error)];
+  const [type, message] =
+    error instanceof Error ? [error.name, error.message] : [typeof error, String(error)];
   const isPermanent = error instanceof JobFailure && error.permanent;
-  return toWire({ error: wellFormed(String(message || type).slice(0, ERROR_CHARS_MAX)), errorType: type, retry: isPermanent ? { attempts: 1 } : retry });
+  return toWire({
+    error: wellFormed(String(message || type).slice(0, ERROR_CHARS_MAX)),
+    errorType: type,
+    retry: isPermanent ? { attempts: 1 } : retry,
+  });
 }
 
 export function failureReport(error: unknown, stopped: StopReason | undefined): Report {
   if (error instanceof Suspended) return { outcome: "suspend" };
   if (error instanceof JobRelease) {
     const { message, delay, scope } = error;
-    return { outcome: "release", fields: toWire({ error: wellFormed(message.slice(0, ERROR_CHARS_MAX)), delay, scope }) };
+    return {
+      outcome: "release",
+      fields: toWire({ error: wellFormed(message.slice(0, ERROR_CHARS_MAX)), delay, scope }),
+    };
   }
   const fail = (text: string, extra = {}): Report => ({
     outcome: "fail",
-    fields: toWire({ error: wellFormed(text.slice(0, ERROR_CHARS_MAX)), stack: stackOf(error), ...extra }),
+    fields: toWire({
+      error: wellFormed(text.slice(0, ERROR_CHARS_MAX)),
+      stack: stackOf(error),
+      ...extra,
+    }),
   });
-  if (error instanceof JobFailure) return fail(error.message, { retryable: !error.permanent, delay: error.delay });
+  if (error instanceof JobFailure)
+    return fail(error.message, { retryable: !error.permanent, delay: error.delay });
   if (stopped === "shutdown") return { outcome: "release" };
   return fail(stopped ? `stopped: ${stopped}` : String(error));
 }
@@ -177,7 +203,10 @@ export class LogBuffer {
   take(): { fields: object; count: number } {
     const taken = this.#chunks.splice(0, CHUNKS_PER_REQUEST);
     const chunks = taken.map(({ data, stderr }) => ({ text_base64: toBase64(data), stderr }));
-    return { fields: { offset: this.#sentBytes, chunks }, count: taken.reduce((sum, { data }) => sum + data.length, 0) };
+    return {
+      fields: { offset: this.#sentBytes, chunks },
+      count: taken.reduce((sum, { data }) => sum + data.length, 0),
+    };
   }
 
   markSent(count: number): void {

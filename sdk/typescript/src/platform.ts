@@ -19,7 +19,10 @@ export const platform: {
   readProc?: (name: string) => string | undefined;
   environment?: Record<string, string | undefined>;
   /** An `AsyncLocalStorage`. */
-  scope?: { run<T>(scope: HandlerScope | undefined, run: () => T): T; getStore(): HandlerScope | undefined };
+  scope?: {
+    run<T>(scope: HandlerScope | undefined, run: () => T): T;
+    getStore(): HandlerScope | undefined;
+  };
   /** Installs the hook in node/handlers.ts. */
   captureConsole?: () => void;
   setImmediate?: (run: () => void) => unknown;

@@ -60,10 +60,17 @@ export class Receiver {
 
   constructor(handler: (delivery: Delivery) => unknown, options: ReceiverOptions) {
     checkOptions(options, "secrets", "store", "tolerance", "onError", "opentelemetry");
-    const { secrets, store = new MemoryStore(), tolerance = "5m", onError = (error) => console.error(error) } = options;
-    this.#handler = (delivery) => continueTrace(options.opentelemetry, delivery.traceparent, () => handler(delivery));
+    const {
+      secrets,
+      store = new MemoryStore(),
+      tolerance = "5m",
+      onError = (error) => console.error(error),
+    } = options;
+    this.#handler = (delivery) =>
+      continueTrace(options.opentelemetry, delivery.traceparent, () => handler(delivery));
     this.#keys = (typeof secrets === "string" ? [secrets] : secrets).map(signingKey);
-    if (!this.#keys.length) throw new TypeError("secrets is empty; at least one is required to verify deliveries");
+    if (!this.#keys.length)
+      throw new TypeError("secrets is empty; at least one is required to verify deliveries");
     this.#store = store;
     this.#tolerance = toMillis(tolerance, "tolerance");
     this.#onError = onError;
@@ -95,9 +102,17 @@ export class Receiver {
     }
     const claim = await this.#store.claim(delivery);
     if (claim === "done") return ACKNOWLEDGED;
-    if (claim === "stale") return rejection(new Rejected("stale delivery: a newer attempt was already received", { status: 409 }));
+    if (claim === "stale")
+      return rejection(
+        new Rejected("stale delivery: a newer attempt was already received", { status: 409 }),
+      );
     if (claim === "busy") {
-      return rejection(new Rejected("an earlier attempt is still being processed", { status: 503, retryAfter: "1s" }));
+      return rejection(
+        new Rejected("an earlier attempt is still being processed", {
+          status: 503,
+          retryAfter: "1s",
+        }),
+      );
     }
     let succeeded = false;
     try {
@@ -135,7 +150,9 @@ export class Receiver {
     } catch (error) {
       // The HTTP server does not await this listener, so a rejection would go unhandled.
       this.#onError(error);
-      result = rejection(error instanceof Rejected ? error : new Rejected("the receiver failed", { status: 500 }));
+      result = rejection(
+        error instanceof Rejected ? error : new Rejected("the receiver failed", { status: 500 }),
+      );
     }
     response.writeHead(result.status, result.headers);
     response.end(result.body);
@@ -145,19 +162,27 @@ export class Receiver {
 const ACKNOWLEDGED: ReceiverResponse = { status: 204, headers: {}, body: "" };
 
 function rejection({ message, status, headers }: Rejected): ReceiverResponse {
-  return { status, headers: { "Content-Type": "text/plain; charset=utf-8", ...headers }, body: message };
+  return {
+    status,
+    headers: { "Content-Type": "text/plain; charset=utf-8", ...headers },
+    body: message,
+  };
 }
 
 function headersOf({ headers }: NodeRequest): Headers {
   const converted = new Headers();
-  for (const [name, value] of Object.entries(headers)) if (value !== undefined) converted.set(name, String(value));
+  for (const [name, value] of Object.entries(headers))
+    if (value !== undefined) converted.set(name, String(value));
   return converted;
 }
 
 async function readBody(request: NodeRequest): Promise<Uint8Array> {
   if (request.body instanceof Uint8Array) return request.body;
   if (request.body !== undefined) {
-    throw new Rejected("the request body was already parsed; register the receiver's route before express.json()", { status: 500 });
+    throw new Rejected(
+      "the request body was already parsed; register the receiver's route before express.json()",
+      { status: 500 },
+    );
   }
   const body = await readLimited(request);
   if (!body) throw tooLarge();
@@ -179,7 +204,9 @@ async function* chunksOf(stream: ReadableStream<Uint8Array> | null): AsyncIterab
 }
 
 /** Stops reading and returns `undefined` as soon as the body exceeds `BODY_BYTES_MAX`. */
-async function readLimited(source: AsyncIterable<Uint8Array | string>): Promise<Uint8Array | undefined> {
+async function readLimited(
+  source: AsyncIterable<Uint8Array | string>,
+): Promise<Uint8Array | undefined> {
   const chunks: Uint8Array[] = [];
   let size = 0;
   for await (const chunk of source) {

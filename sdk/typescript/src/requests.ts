@@ -17,8 +17,17 @@ const CACHED_NAMES_MAX = 1_000;
 const snakeCaseNames = new Map<string, string>();
 
 type Collection =
-  | "tasks" | "schedules" | "destinations" | "dead-letters" | "jobs" | "queues"
-  | "workers" | "workflows" | "workflow-events" | "runs" | "bulk";
+  | "tasks"
+  | "schedules"
+  | "destinations"
+  | "dead-letters"
+  | "jobs"
+  | "queues"
+  | "workers"
+  | "workflows"
+  | "workflow-events"
+  | "runs"
+  | "bulk";
 
 const STATE_CHANGES =
   /^\/v1\/(runs\/complete|[^/]+\/[^/]+\/(pause|resume|cancel|retry|trigger|backfill|drain|leave|signals\/[^/]+|steps\/[^/]+\/(approve|reject)))$/;
@@ -73,7 +82,8 @@ export function pathToQueueKey(queue: string, key: string): string {
 export function pathSegment(name: string): string {
   // Reject names that would address another resource. URL normalization resolves "." and ".." even
   // if they are percent-encoded.
-  if (["", ".", ".."].includes(name)) throw new TypeError(`invalid name or ID "${name}": it must not be empty, "." or ".."`);
+  if (["", ".", ".."].includes(name))
+    throw new TypeError(`invalid name or ID "${name}": it must not be empty, "." or ".."`);
   return encodeURIComponent(name);
 }
 
@@ -92,15 +102,18 @@ export function toWire(options: object): Record<string, unknown> {
     if (value === undefined) continue;
     const bytes = name === "payload" ? bytesOf(value) : undefined;
     if (bytes) wire["payload_base64"] = toBase64(bytes);
-    else if (NESTED_OPTIONS.has(name) && value && typeof value === "object") wire[snakeCase(name)] = toWire(value);
-    else if (DURATION_OPTIONS.has(name)) wire[snakeCase(name)] = durationToWire(value as Duration, name);
+    else if (NESTED_OPTIONS.has(name) && value && typeof value === "object")
+      wire[snakeCase(name)] = toWire(value);
+    else if (DURATION_OPTIONS.has(name))
+      wire[snakeCase(name)] = durationToWire(value as Duration, name);
     else wire[snakeCase(name)] = value;
   }
   return wire;
 }
 
 export function bytesOf(value: unknown): Uint8Array | undefined {
-  if (ArrayBuffer.isView(value)) return new Uint8Array(value.buffer, value.byteOffset, value.byteLength);
+  if (ArrayBuffer.isView(value))
+    return new Uint8Array(value.buffer, value.byteOffset, value.byteLength);
   return value instanceof ArrayBuffer ? new Uint8Array(value) : undefined;
 }
 
@@ -129,7 +142,8 @@ export function withIdempotencyKey(options: object): Record<string, unknown> {
  */
 export function filterToWire(filter: object): Record<string, unknown> {
   for (const [name, value] of Object.entries(filter)) {
-    if (value === undefined || value === null) throw new TypeError(`filter.${name} is ${value}; omit the field to match any value`);
+    if (value === undefined || value === null)
+      throw new TypeError(`filter.${name} is ${value}; omit the field to match any value`);
   }
   return toWire(filter);
 }
@@ -154,7 +168,12 @@ export function parseResponse(response: HttpResponse, url: string): unknown {
 }
 
 export function errorFromResponse({ status, headers, text }: HttpResponse): BoomerangError {
-  if (headers.get("Content-Type")?.startsWith("application/problem+json")) return errorFromProblem(JSON.parse(text));
+  if (headers.get("Content-Type")?.startsWith("application/problem+json"))
+    return errorFromProblem(JSON.parse(text));
   const retryAfter = headers.get("Retry-After") ?? "";
-  return errorFromStatus(status, text, /^\d+$/.test(retryAfter) ? Number(retryAfter) * 1_000 : undefined);
+  return errorFromStatus(
+    status,
+    text,
+    /^\d+$/.test(retryAfter) ? Number(retryAfter) * 1_000 : undefined,
+  );
 }

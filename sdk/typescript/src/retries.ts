@@ -1,4 +1,10 @@
-import { type BoomerangError, MaybeDone, isNodeDown, isRetryable, isTransientRejection } from "./errors.js";
+import {
+  type BoomerangError,
+  MaybeDone,
+  isNodeDown,
+  isRetryable,
+  isTransientRejection,
+} from "./errors.js";
 import { type Node, type NodeList, RECONNECTS_MAX } from "./nodes.js";
 
 const BACKOFF_BASE_MS = 100;
@@ -91,7 +97,8 @@ export class RetryState {
     this.failures += 1;
     this.stopRedirects();
     // If a node is down, try each of the others before backing off.
-    const isImmediate = isNodeDown(error) && this.failures <= (this.nodes.length - 1 || RECONNECTS_MAX);
+    const isImmediate =
+      isNodeDown(error) && this.failures <= (this.nodes.length - 1 || RECONNECTS_MAX);
     const delay = isImmediate ? 0 : Math.max(backoff(this.failures), error.retryAfterMs ?? 0);
     return performance.now() + delay < this.#deadline ? delay : undefined;
   }
@@ -103,6 +110,10 @@ export class RetryState {
   final(error: BoomerangError): BoomerangError {
     if (!this.maybeDone || !isTransientRejection(error)) return error;
     const detail = `an earlier attempt may have been executed; the last attempt failed: ${error.detail}`;
-    return new MaybeDone(detail, { advice: error.advice, retryAfterMs: error.retryAfterMs, cause: error });
+    return new MaybeDone(detail, {
+      advice: error.advice,
+      retryAfterMs: error.retryAfterMs,
+      cause: error,
+    });
   }
 }

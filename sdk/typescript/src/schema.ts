@@ -12,7 +12,8 @@ export interface Schema<Input = unknown, Output = Input> {
   };
 }
 
-type Validated<Output> = { readonly value: Output; readonly issues?: undefined } | { readonly issues: readonly Issue[] };
+type Validated<Output> =
+  { readonly value: Output; readonly issues?: undefined } | { readonly issues: readonly Issue[] };
 
 interface Issue {
   readonly message: string;
@@ -44,7 +45,15 @@ type JsonifiedObject<T> = T extends readonly (infer Item)[]
     ? Record<never, never>
     : T extends ArrayBufferView
       ? Record<string, number>
-      : { [Name in keyof T as Name extends symbol ? never : T[Name] extends Function ? KeepAny<T[Name], Name> : Name]: JsonifiedProperty<T[Name]> };
+      : {
+          [
+            Name in keyof T as Name extends symbol
+              ? never
+              : T[Name] extends Function
+                ? KeepAny<T[Name], Name>
+                : Name
+          ]: JsonifiedProperty<T[Name]>;
+        };
 
 type KeepAny<T, Name> = unknown extends T ? Name : never;
 type JsonifiedProperty<T> = unknown extends T ? T : T extends Omitted ? undefined : Jsonified<T>;
@@ -53,7 +62,11 @@ type JsonifiedProperty<T> = unknown extends T ? T : T extends Omitted ? undefine
 export type Rejection = (problem: string) => Error;
 
 /** Returns the schema's output for a JSON value. An absent value counts as `null`. */
-export function decode<Output>(schema: Schema<unknown, Output> | undefined, json: unknown, reject: Rejection): Output | Promise<Output> {
+export function decode<Output>(
+  schema: Schema<unknown, Output> | undefined,
+  json: unknown,
+  reject: Rejection,
+): Output | Promise<Output> {
   if (!schema) return (json ?? null) as Output;
   const unwrap = (validated: Validated<Output>) => {
     if (validated.issues) throw reject(validated.issues.map(describe).join("; "));
@@ -78,6 +91,8 @@ export function encode(schema: Schema | undefined, value: unknown, reject: Rejec
 }
 
 function describe({ message, path = [] }: Issue): string {
-  const field = path.map((segment) => String(typeof segment === "object" ? segment.key : segment)).join(".");
+  const field = path
+    .map((segment) => String(typeof segment === "object" ? segment.key : segment))
+    .join(".");
   return field ? `${field}: ${message}` : message;
 }

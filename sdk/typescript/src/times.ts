@@ -26,7 +26,9 @@ const UNITS = [
   { field: "seconds", names: ["s", "sec", "second", "seconds"], ms: 1_000 },
   { field: "milliseconds", names: ["ms", "millisecond", "milliseconds"], ms: 1 },
 ] as const;
-const DURATION = new RegExp(`^${UNITS.map(({ names }) => `(?:(\\d+) *(?:${names.join("|")}) *)?`).join("")}$`);
+const DURATION = new RegExp(
+  `^${UNITS.map(({ names }) => `(?:(\\d+) *(?:${names.join("|")}) *)?`).join("")}$`,
+);
 const FIELD_MS = new Map<string, number>([
   ...UNITS.map(({ field, ms }) => [field, ms] as const),
   ["microseconds", 1e-3],
@@ -37,19 +39,33 @@ const FIELD_MS = new Map<string, number>([
 export function toMillis(duration: Duration, option = "duration"): number {
   if (typeof duration === "string") {
     const match = DURATION.exec(duration.trim());
-    if (!match?.[0]) throw new RangeError(`${option}: "${duration}" is not a duration with a unit, such as "90s", "1h30m" or "3 days"`);
+    if (!match?.[0])
+      throw new RangeError(
+        `${option}: "${duration}" is not a duration with a unit, such as "90s", "1h30m" or "3 days"`,
+      );
     return UNITS.reduce((sum, { ms }, index) => sum + Number(match[index + 1] ?? 0) * ms, 0);
   }
   if (typeof duration === "number") {
-    throw new TypeError(`${option}: ${duration} has no unit; pass a string such as "90s" or "250ms", or { milliseconds: ${duration} }`);
+    throw new TypeError(
+      `${option}: ${duration} has no unit; pass a string such as "90s" or "250ms", or { milliseconds: ${duration} }`,
+    );
   }
   // Read the fields by name, because those of a `Temporal.Duration` are getters on its prototype.
   const parts = Object(duration) as Record<string, number | undefined>;
-  if (parts["years"] || parts["months"]) throw new RangeError(`${option}: years and months have no fixed length; use days`);
+  if (parts["years"] || parts["months"])
+    throw new RangeError(`${option}: years and months have no fixed length; use days`);
   const fields = [...FIELD_MS].filter(([field]) => parts[field] !== undefined);
-  const hasUnknownField = Object.keys(parts).some((field) => !FIELD_MS.has(field) && !["years", "months"].includes(field));
-  if (!fields.length || hasUnknownField || !fields.every(([field]) => Number.isFinite(parts[field]))) {
-    throw new TypeError(`${option} is not a duration; pass a string such as "90s", or an object such as { minutes: 1, seconds: 30 }`);
+  const hasUnknownField = Object.keys(parts).some(
+    (field) => !FIELD_MS.has(field) && !["years", "months"].includes(field),
+  );
+  if (
+    !fields.length ||
+    hasUnknownField ||
+    !fields.every(([field]) => Number.isFinite(parts[field]))
+  ) {
+    throw new TypeError(
+      `${option} is not a duration; pass a string such as "90s", or an object such as { minutes: 1, seconds: 30 }`,
+    );
   }
   return fields.reduce((sum, [field, ms]) => sum + parts[field]! * ms, 0);
 }
@@ -74,5 +90,15 @@ export function parseTime(text: string): Date {
   if (text?.length !== 24 || text[23] !== "Z") return new Date(text);
   const digit = (index: number) => text.charCodeAt(index) - 48;
   const pair = (index: number) => digit(index) * 10 + digit(index + 1);
-  return new Date(Date.UTC(pair(0) * 100 + pair(2), pair(5) - 1, pair(8), pair(11), pair(14), pair(17), pair(20) * 10 + digit(22)));
+  return new Date(
+    Date.UTC(
+      pair(0) * 100 + pair(2),
+      pair(5) - 1,
+      pair(8),
+      pair(11),
+      pair(14),
+      pair(17),
+      pair(20) * 10 + digit(22),
+    ),
+  );
 }

@@ -67,8 +67,18 @@ export class FetchTransport implements Transport {
     const timer = abortAfter(attempt.timeout, undefined);
     attempt.abort = timer.abort;
     try {
-      const response = await this.#fetch(url + target, { method, headers: { ...headers }, body, redirect: "manual", signal: timer.signal });
-      return { status: response.type === "opaqueredirect" ? 307 : response.status, headers: response.headers, text: await response.text() };
+      const response = await this.#fetch(url + target, {
+        method,
+        headers: { ...headers },
+        body,
+        redirect: "manual",
+        signal: timer.signal,
+      });
+      return {
+        status: response.type === "opaqueredirect" ? 307 : response.status,
+        headers: response.headers,
+        text: await response.text(),
+      };
     } catch (error) {
       throw errorFromFetch(error, url);
     } finally {
@@ -96,6 +106,13 @@ export function errorFromFetch(error: unknown, url: string): BoomerangError {
 }
 
 export function networkError(text: string, maybeSent: boolean, cause: unknown): BoomerangError {
-  if (maybeSent) return new MaybeDone(text, { advice: "check whether the request was executed before retrying", cause });
-  return new Unreachable(text, { advice: "check that the node is running and that its address is correct", cause });
+  if (maybeSent)
+    return new MaybeDone(text, {
+      advice: "check whether the request was executed before retrying",
+      cause,
+    });
+  return new Unreachable(text, {
+    advice: "check that the node is running and that its address is correct",
+    cause,
+  });
 }

@@ -62,7 +62,10 @@ export class Alarm {
       this.#ringsAt = Infinity;
       this.ring();
     };
-    this.#timer = setTimeout(ring, Math.min(Math.max(0, Math.ceil(time - performance.now())), TIMER_MAX_MS));
+    this.#timer = setTimeout(
+      ring,
+      Math.min(Math.max(0, Math.ceil(time - performance.now())), TIMER_MAX_MS),
+    );
     if (!this.options.keepsAlive) (this.#timer as { unref?: () => void }).unref?.();
   }
 

@@ -6,9 +6,33 @@ import { parseTime } from "./times.js";
 
 type Wire = components["schemas"];
 
-export const DURATION_FIELDS = ["delay", "elapsed", "every", "expiresAfter", "grace", "idempotencyTtl", "interval", "intervalMax", "keep", "lease", "phase", "ratePeriod", "spread", "timeout"];
+export const DURATION_FIELDS = [
+  "delay",
+  "elapsed",
+  "every",
+  "expiresAfter",
+  "grace",
+  "idempotencyTtl",
+  "interval",
+  "intervalMax",
+  "keep",
+  "lease",
+  "phase",
+  "ratePeriod",
+  "spread",
+  "timeout",
+];
 
-export const OBJECT_FIELDS = ["callback", "container", "credentials", "job", "resources", "retry", "tls", "workflow"];
+export const OBJECT_FIELDS = [
+  "callback",
+  "container",
+  "credentials",
+  "job",
+  "resources",
+  "retry",
+  "tls",
+  "workflow",
+];
 
 export function parseCallbackDetails(wire: Wire["CallbackDetails"]): models.CallbackDetails {
   const parsed: models.CallbackDetails = {};
@@ -36,7 +60,8 @@ export function parseJobTemplate(wire: Wire["JobTemplate"]): models.JobTemplate 
   if (wire.name != null) parsed.name = wire.name;
   if (wire.command != null) parsed.command = wire.command;
   if (wire.handler != null) parsed.handler = wire.handler;
-  if (wire.payload !== undefined || wire.payload_base64 != null) parsed.payload = binaryOr(wire.payload_base64, wire.payload);
+  if (wire.payload !== undefined || wire.payload_base64 != null)
+    parsed.payload = binaryOr(wire.payload_base64, wire.payload);
   if (wire.env != null) parsed.env = wire.env;
   if (wire.working_dir != null) parsed.workingDir = wire.working_dir;
   if (wire.user != null) parsed.user = wire.user;
@@ -436,10 +461,8 @@ export function parseQueueKey(wire: Wire["QueueKey"]): models.QueueKey {
 
 export function parseReplayed(wire: Wire["ReplayedDeadLetter"]): models.Replayed {
   return {
-    id: wire.id,
     task: wire.task ?? undefined,
     job: wire.job ?? undefined,
-    error: wire.error ?? undefined,
   };
 }
 
@@ -449,7 +472,9 @@ export function parseRescheduled(wire: Wire["Rescheduled"]): models.Rescheduled 
   };
 }
 
-export function parseRetried(wire: Wire["TaskRetried" | "JobRetried" | "RunRetried"]): models.Retried {
+export function parseRetried(
+  wire: Wire["TaskRetried" | "JobRetried" | "RunRetried"],
+): models.Retried {
   return {
     due: parseTime(wire.due),
     state: wire.state,

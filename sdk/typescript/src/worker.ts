@@ -1,9 +1,25 @@
 import { Batcher, jsonArray } from "./batcher.js";
 import { randomKey, utf8Length } from "./bytes.js";
 import { type Boomerang, NODES, SEND } from "./client.js";
-import { BoomerangError, Conflict, InvalidRequest, MaybeDone, NotFound, Unauthorized, errorFromProblem, isNodeDown, isRetryable } from "./errors.js";
+import {
+  BoomerangError,
+  Conflict,
+  InvalidRequest,
+  MaybeDone,
+  NotFound,
+  Unauthorized,
+  errorFromProblem,
+  isNodeDown,
+  isRetryable,
+} from "./errors.js";
 import * as known from "./fields.js";
-import { ActiveLease, type Handler, type PendingReport, type PendingSteps, type WorkerContext } from "./lease.js";
+import {
+  ActiveLease,
+  type Handler,
+  type PendingReport,
+  type PendingSteps,
+  type WorkerContext,
+} from "./lease.js";
 import { LoadMeter } from "./load.js";
 import type { Job, Resources } from "./models.js";
 import type { Node } from "./nodes.js";
@@ -40,7 +56,11 @@ const RELEASE_TIMEOUT_MS = 10_000;
 
 /** Options for all of a worker's own requests. They would clutter the active trace. */
 const REQUEST = { traceparent: null, idempotent: true, singleAttemptTimeout: Infinity };
-const BATCH_REQUEST = { ...REQUEST, singleAttemptTimeout: REPORT_TIMEOUT_MS, failOverIf: hasNodeDownResult };
+const BATCH_REQUEST = {
+  ...REQUEST,
+  singleAttemptTimeout: REPORT_TIMEOUT_MS,
+  failOverIf: hasNodeDownResult,
+};
 
 /** Key of a function that must succeed before a worker registers. Not exported by the package. */
 export const PREPARE = Symbol("prepare");
@@ -109,8 +129,12 @@ export class Worker {
   readonly #monitor = new Monitor();
   /** Each lease occupies a slot until its outcome has been reported. */
   readonly #leases = new Set<ActiveLease>();
-  readonly #reports: Batcher<PendingReport> = new Batcher(JOBS_PER_REQUEST, (reports) => this.#report(reports));
-  readonly #steps: Batcher<PendingSteps> = new Batcher(JOBS_PER_REQUEST, (requests) => this.#recordSteps(requests));
+  readonly #reports: Batcher<PendingReport> = new Batcher(JOBS_PER_REQUEST, (reports) =>
+    this.#report(reports),
+  );
+  readonly #steps: Batcher<PendingSteps> = new Batcher(JOBS_PER_REQUEST, (requests) =>
+    this.#recordSteps(requests),
+  );
   readonly #supervisionAlarm = new Alarm(() => this.#supervise());
   /** Unoccupied slots that the claims in flight may fill. */
   #reservedSlots = 0;
@@ -131,7 +155,14 @@ export class Worker {
    */
   constructor(client: Boomerang, handlers: Record<string, Handler>, options: WorkerOptions = {}) {
     checkOptions(options, WORKER_OPTIONS);
-    const { queues = "default", concurrency: slots = 1, capacity = {}, loadMax = 90, version, host } = options;
+    const {
+      queues = "default",
+      concurrency: slots = 1,
+      capacity = {},
+      loadMax = 90,
+      version,
+      host,
+    } = options;
     const heartbeatInterval = toMillis(options.heartbeatInterval ?? "10s", "heartbeatInterval");
     const warn = (error: unknown, job?: Job) => {
       const subject = job ? `job ${job.id} (${job.correlationId})` : `worker ${this.id}`;
@@ -144,7 +175,10 @@ export class Worker {
       handlers: new Map(Object.entries(handlers)),
       heartbeatInterval,
       // Outside the scope of any handler, so that the output does not reach another job's log.
-      onError: (error, job) => (platform.scope ? platform.scope.run(undefined, () => onError(error, job)) : onError(error, job)),
+      onError: (error, job) =>
+        platform.scope
+          ? platform.scope.run(undefined, () => onError(error, job))
+          : onError(error, job),
       report: (report) => this.#reports.add(report),
       record: (request) => this.#steps.add(request),
     };
@@ -154,11 +188,21 @@ export class Worker {
     this.#pollWait = toMillis(options.pollWait ?? "1s", "pollWait");
     this.#loadMeter = new LoadMeter(capacity.cpuMillis || capacity.memoryBytes ? loadMax : 100);
     const names = Object.keys(handlers);
-    const namesFit = names.reduce((bytes, name) => bytes + utf8Length(name) + 8, 0) <= HANDLERS_BYTES_MAX;
-    const profile = { capacity: toWire(capacity), slots, version, host, queues: this.#queues, handlers: namesFit ? names : [] };
+    const namesFit =
+      names.reduce((bytes, name) => bytes + utf8Length(name) + 8, 0) <= HANDLERS_BYTES_MAX;
+    const profile = {
+      capacity: toWire(capacity),
+      slots,
+      version,
+      host,
+      queues: this.#queues,
+      handlers: namesFit ? names : [],
+    };
     this.#registration = { ...profile, heartbeatInterval: `${Math.ceil(heartbeatInterval)}ms` };
-    if (!(slots >= 1 && this.#pollWait > 0)) throw new RangeError("concurrency must be at least 1, and pollWait must be greater than 0");
-    if (!(loadMax >= 1 && loadMax <= 100)) throw new RangeError("loadMax must be a percentage from 1 to 100");
+    if (!(slots >= 1 && this.#pollWait > 0))
+      throw new RangeError("concurrency must be at least 1, and pollWait must be greater than 0");
+    if (!(loadMax >= 1 && loadMax <= 100))
+      throw new RangeError("loadMax must be a percentage from 1 to 100");
   }
 
   /**
@@ -168,14 +212,24 @@ export class Worker {
    * credentials, ID or settings, the worker stops and this call rejects with that error.
    */
   async run(): Promise<void> {
-    if (this.#started) throw new Error("run() was already called on this worker; create a new Worker");
+    if (this.#started)
+      throw new Error("run() was already called on this worker; create a new Worker");
     this.#started = true;
-    const heartbeats = this.#repeat(() => this.#heartbeat(), () => this.#ended);
-    const polling = this.#repeat(() => this.#poll(), () => this.#stopping);
+    const heartbeats = this.#repeat(
+      () => this.#heartbeat(),
+      () => this.#ended,
+    );
+    const polling = this.#repeat(
+      () => this.#poll(),
+      () => this.#stopping,
+    );
     await this.#monitor.until(() => this.#stopping);
     while (this.#leases.size && performance.now() < this.#graceDeadline) {
       const deadline = this.#graceDeadline;
-      await this.#monitor.until(() => !this.#leases.size || this.#graceDeadline < deadline, deadline);
+      await this.#monitor.until(
+        () => !this.#leases.size || this.#graceDeadline < deadline,
+        deadline,
+      );
     }
     for (const lease of this.#leases) lease.stop("shutdown");
     await polling;
@@ -222,7 +276,10 @@ export class Worker {
         rejectedBy.length = 0;
       } catch (error) {
         let delay = backoff(++failures);
-        if (error instanceof BoomerangError && !(isFatal(error) && this.#context.client[NODES].isConfirmed(error, rejectedBy))) {
+        if (
+          error instanceof BoomerangError &&
+          !(isFatal(error) && this.#context.client[NODES].isConfirmed(error, rejectedBy))
+        ) {
           delay = Math.max(delay, error.retryAfterMs ?? 0);
           this.#context.onError(error);
         } else {
@@ -239,11 +296,16 @@ export class Worker {
     this[PREPARE] = undefined;
     const sentAt = performance.now();
     const jobs = [...this.#leases].map(({ job }) => job.id);
-    const declared = { cpuMillis: used(this.#leases, "cpuMillis"), memoryBytes: used(this.#leases, "memoryBytes") };
+    const declared = {
+      cpuMillis: used(this.#leases, "cpuMillis"),
+      memoryBytes: used(this.#leases, "memoryBytes"),
+    };
     const load = { ...(this.#loadMeter.read()?.usage ?? declared), jobs };
     let response: Wire["WorkerInstructions"];
     try {
-      response = this.#registered ? await this.#send("POST", "/heartbeat", load) : await this.#send("PUT", "", this.#registration);
+      response = this.#registered
+        ? await this.#send("POST", "/heartbeat", load)
+        : await this.#send("PUT", "", this.#registration);
     } catch (error) {
       if (error instanceof NotFound) this.#registered = false;
       throw error;
@@ -289,10 +351,16 @@ export class Worker {
     this.#reservedSlots += reserved;
     if (slots) this.#claimsInFlight += 1;
     try {
-      const { response, sentAt } = await this.#sendClaim<Wire["ReportResults"]>("/report", request, slots > 0);
-      if (response?.results?.length !== reports.length) throw new MaybeDone("the response does not have a result for each report");
+      const { response, sentAt } = await this.#sendClaim<Wire["ReportResults"]>(
+        "/report",
+        request,
+        slots > 0,
+      );
+      if (response?.results?.length !== reports.length)
+        throw new MaybeDone("the response does not have a result for each report");
       response.results.forEach((result, index) => {
-        if ("problem" in result) void this.#retryReport(reports[index]!, errorFromProblem(result.problem));
+        if ("problem" in result)
+          void this.#retryReport(reports[index]!, errorFromProblem(result.problem));
         else this.#remove(leases[index]!);
       });
       this.#start(response.leases, sentAt);
@@ -310,7 +378,11 @@ export class Worker {
    * Sends a request that may claim jobs. While the claim's outcome is unknown, it repeats the
    * request until the leases would have expired, because each lost lease costs its job an attempt.
    */
-  async #sendClaim<T>(pathSuffix: string, request: RequestOptions, hasClaim = true): Promise<{ response: T; sentAt: number }> {
+  async #sendClaim<T>(
+    pathSuffix: string,
+    request: RequestOptions,
+    hasClaim = true,
+  ): Promise<{ response: T; sentAt: number }> {
     const { client, heartbeatInterval, onError } = this.#context;
     const claim = (request.claim = hasClaim ? { id: randomKey(), isRepeat: false } : undefined);
     const dueAt = performance.now() + (request.wait ?? 0);
@@ -318,11 +390,17 @@ export class Worker {
     for (let failures = 1; ; failures++) {
       const sentAt = performance.now();
       try {
-        return { response: await client[SEND]<T>("POST", pathTo("workers", this.id) + pathSuffix, request), sentAt };
+        return {
+          response: await client[SEND]<T>("POST", pathTo("workers", this.id) + pathSuffix, request),
+          sentAt,
+        };
       } catch (error) {
-        const limit = this.#stopping ? REPEAT_CLAIM_WHILE_STOPPING_MS : Math.max(REPEAT_CLAIM_MS, 3 * heartbeatInterval);
+        const limit = this.#stopping
+          ? REPEAT_CLAIM_WHILE_STOPPING_MS
+          : Math.max(REPEAT_CLAIM_MS, 3 * heartbeatInterval);
         if (!claim?.isRepeat || performance.now() > dueAt + limit) throw error;
-        if (!isRetryable(error) && client[NODES].isConfirmed(error as Error, rejectedBy)) throw error;
+        if (!isRetryable(error) && client[NODES].isConfirmed(error as Error, rejectedBy))
+          throw error;
         if (failures === 1) onError(error);
         await sleep(Math.min(backoff(failures), REPEAT_CLAIM_DELAY_MAX_MS), undefined);
       }
@@ -331,10 +409,19 @@ export class Worker {
 
   /** Makes one attempt to record steps. Each lease retries on its own. */
   async #recordSteps(requests: PendingSteps[]): Promise<void> {
-    const request = { ...BATCH_REQUEST, body: `{"requests":${jsonArray(requests)}}`, redirects: false };
+    const request = {
+      ...BATCH_REQUEST,
+      body: `{"requests":${jsonArray(requests)}}`,
+      redirects: false,
+    };
     try {
-      const response = await this.#context.client[SEND]<Wire["StepResults"]>("POST", "/v1/jobs/steps", request);
-      if (response?.results?.length !== requests.length) throw new MaybeDone("the response does not have a result for each request");
+      const response = await this.#context.client[SEND]<Wire["StepResults"]>(
+        "POST",
+        "/v1/jobs/steps",
+        request,
+      );
+      if (response?.results?.length !== requests.length)
+        throw new MaybeDone("the response does not have a result for each request");
       response.results.forEach((result, index) => {
         if ("problem" in result) requests[index]!.reject(errorFromProblem(result.problem));
         else requests[index]!.resolve(result);
@@ -357,7 +444,13 @@ export class Worker {
     if (this.#stopping || !this.#registered) return 0;
     // Concurrent claims would offer the same free CPU and memory twice.
     if (this.#claimsInFlight && (this.#capacity.cpuMillis || this.#capacity.memoryBytes)) return 0;
-    return Math.max(0, Math.min(this.#concurrency - this.#leases.size - this.#reservedSlots + finished, JOBS_PER_REQUEST));
+    return Math.max(
+      0,
+      Math.min(
+        this.#concurrency - this.#leases.size - this.#reservedSlots + finished,
+        JOBS_PER_REQUEST,
+      ),
+    );
   }
 
   /** Builds a claim. The resources of the `finished` leases count as free. */
@@ -367,7 +460,15 @@ export class Worker {
       if (!capacity || this.#loadMeter.read()?.isOverloaded) return 0;
       return Math.max(0, capacity - used(this.#leases, name) + used(finished, name));
     };
-    return { queues: this.#queues, slots, free: { cpu_millis: free("cpuMillis"), memory_bytes: free("memoryBytes"), labels: this.#capacity.labels } };
+    return {
+      queues: this.#queues,
+      slots,
+      free: {
+        cpu_millis: free("cpuMillis"),
+        memory_bytes: free("memoryBytes"),
+        labels: this.#capacity.labels,
+      },
+    };
   }
 
   #start(claims: Wire["Lease"][], sentAt: number): void {
@@ -405,7 +506,10 @@ export class Worker {
   }
 
   #abandon(lease: ActiveLease): void {
-    this.#context.onError(new Error("could not release the job before shutdown; its lease will expire"), lease.job);
+    this.#context.onError(
+      new Error("could not release the job before shutdown; its lease will expire"),
+      lease.job,
+    );
     this.#remove(lease);
   }
 
@@ -421,7 +525,9 @@ export class Worker {
 }
 
 function isFatal(error: BoomerangError): boolean {
-  return error instanceof Unauthorized || error instanceof InvalidRequest || error instanceof Conflict;
+  return (
+    error instanceof Unauthorized || error instanceof InvalidRequest || error instanceof Conflict
+  );
 }
 
 /** A node that is cut off reports that in the results of a batch, whose own status is 200. */

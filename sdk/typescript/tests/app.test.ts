@@ -29,14 +29,24 @@ after(node.stop);
 let queues = 0;
 
 /** Creates an app with its own queue. `intercept` can replace the response to a request. */
-function setUp(t: TestContext, intercept = (_path: string, _body: any, send: () => Promise<Response>) => send()) {
+function setUp(
+  t: TestContext,
+  intercept = (_path: string, _body: any, send: () => Promise<Response>) => send(),
+) {
   const queue = `queue-${++queues}`;
   const interceptor: typeof fetch = (url, request) =>
-    intercept(new URL(String(url)).pathname, JSON.parse(String(request?.body ?? null)), () => fetch(url, request));
+    intercept(new URL(String(url)).pathname, JSON.parse(String(request?.body ?? null)), () =>
+      fetch(url, request),
+    );
   const app = new App(new Boomerang({ url: node.url, fetch: interceptor, ...CLIENT_OPTIONS }));
   const warnings: string[] = [];
   const start = async (options: AppWorkerOptions = {}): Promise<Worker> => {
-    const worker = app.worker({ concurrency: 4, pollWait: "50ms", onError: (error) => warnings.push(String(error)), ...options });
+    const worker = app.worker({
+      concurrency: 4,
+      pollWait: "50ms",
+      onError: (error) => warnings.push(String(error)),
+      ...options,
+    });
     const ended = worker.run();
     t.after(() => (worker.stop("0s"), ended));
     await worker[REGISTERED]();
@@ -44,7 +54,10 @@ function setUp(t: TestContext, intercept = (_path: string, _body: any, send: () 
   };
   /** Starts a worker and one job with this handler. */
   const run = async (handler: (context: JobContext) => unknown, options?: AppWorkerOptions) => {
-    const main = defineJob<null, unknown>("main", { queue, retry: { attempts: 2, interval: "1ms" } });
+    const main = defineJob<null, unknown>("main", {
+      queue,
+      retry: { attempts: 2, interval: "1ms" },
+    });
     app.job(main, handler);
     await start(options);
     return app.enqueue(main, null);
@@ -60,49 +73,106 @@ const failsAtOnce = (pattern: RegExp) => (error: JobFailed) => {
 
 test("schemas validate and convert payloads and results", async (t) => {
   const { app, queue, start } = setUp(t);
-  const payload = z.object({ at: z.coerce.date(), lines: z.array(z.int()).refine(async () => true) });
+  const payload = z.object({
+    at: z.coerce.date(),
+    lines: z.array(z.int()).refine(async () => true),
+  });
   const job = defineJob("convert", { queue, payload, result: z.coerce.date() });
   app.job(job, (_, { at, lines }) => (lines.length ? new Date(at.getTime() + 1) : "never"));
   await start();
-  assert.deepEqual(await (await app.enqueue(job, { at: new Date(1), lines: [1] })).result(), new Date(2));
-  await assert.rejects(app.enqueue(job, { at: 0, lines: [1.5] }), /^TypeError: invalid payload for job "convert": lines\.0: /);
-  await assert.rejects(app.enqueue(defineJob("date", { payload: z.date() }), new Date()), /expected date, received string/);
+  assert.deepEqual(
+    await (await app.enqueue(job, { at: new Date(1), lines: [1] })).result(),
+    new Date(2),
+  );
+  await assert.rejects(
+    app.enqueue(job, { at: 0, lines: [1.5] }),
+    /^TypeError: invalid payload for job "convert": lines\.0: /,
+  );
+  await assert.rejects(
+    app.enqueue(defineJob("date", { payload: z.date() }), new Date()),
+    /expected date, received string/,
+  );
 
   const { id } = await node.client.createJob({ queue, handler: "convert", payload: { at: 0 } });
-  await assert.rejects(app.handle(job, id).result(), failsAtOnce(/invalid payload for job "convert": lines: /));
-  await assert.rejects((await app.enqueue(job, { at: 0, lines: [] })).result(), failsAtOnce(/invalid result for job "convert"/));
+  await assert.rejects(
+    app.handle(job, id).result(),
+    failsAtOnce(/invalid payload for job "convert": lines: /),
+  );
+  await assert.rejects(
+    (await app.enqueue(job, { at: 0, lines: [] })).result(),
+    failsAtOnce(/invalid result for job "convert"/),
+  );
 });
 
 test("payloads, step results and results arrive as JSON", async (t) => {
   const { app, queue, start } = setUp(t);
   const echo = defineJob<unknown, unknown[]>("echo", { queue });
   const identity = defineJob<unknown, unknown>("identity", { queue });
-  const values = [undefined, null, "", "12", '"a"', 0, false, new Date(0), new Uint8Array([1]), { a: undefined, b: [NaN] }];
+  const values = [
+    undefined,
+    null,
+    "",
+    "12",
+    '"a"',
+    0,
+    false,
+    new Date(0),
+    new Uint8Array([1]),
+    { a: undefined, b: [NaN] },
+  ];
   app.job(identity, (_, payload) => payload);
-  app.job(echo, async ({ step, call, job }, payload) => [payload, await step("a", () => values[Number(job.labels["index"])]), await call(identity, payload)]);
+  app.job(echo, async ({ step, call, job }, payload) => [
+    payload,
+    await step("a", () => values[Number(job.labels["index"])]),
+    await call(identity, payload),
+  ]);
   await start();
   for (const [index, value] of values.entries()) {
     const json = JSON.parse(JSON.stringify(value) ?? "null");
     assert.deepEqual(await (await app.enqueue(identity, value)).result(), json);
-    assert.deepEqual(await (await app.enqueue(echo, value, { labels: { index: String(index) } })).result(), [json, json, json]);
+    assert.deepEqual(
+      await (await app.enqueue(echo, value, { labels: { index: String(index) } })).result(),
+      [json, json, json],
+    );
   }
 });
 
 test("options override defaults, and a handle works by key", async (t) => {
   const { app, queue } = setUp(t);
-  const job = defineJob<number>("keyed", { queue, timeout: "1m", labels: { a: "1" }, key: (n) => `k${n}`, concurrencyKey: (n) => `c${n}` });
+  const job = defineJob<number>("keyed", {
+    queue,
+    timeout: "1m",
+    labels: { a: "1" },
+    key: (n) => `k${n}`,
+    concurrencyKey: (n) => `c${n}`,
+  });
   const first = await app.enqueue(job, 1, { queue: undefined, timeout: "2m", labels: { b: "2" } });
   const byKey = app.handle(job, "key:k1");
   const { id, timeout, labels, concurrencyKey } = await byKey.get();
-  assert.deepEqual([id, timeout, labels, concurrencyKey], [first.id, "2m", { a: "1", b: "2" }, "c1"]);
-  assert.deepEqual((await app.enqueueMany(job, [1, 2])).map(({ duplicate }) => duplicate), [true, false]);
-  await assert.rejects(app.enqueueMany(job, [3, 1], { onConflict: "reject" }), (error: EnqueueFailed) => {
-    assert.deepEqual(error.results.map((result) => result.constructor.name), ["JobHandle", "Conflict"]);
-    return error instanceof EnqueueFailed;
-  });
+  assert.deepEqual(
+    [id, timeout, labels, concurrencyKey],
+    [first.id, "2m", { a: "1", b: "2" }, "c1"],
+  );
+  assert.deepEqual(
+    (await app.enqueueMany(job, [1, 2])).map(({ duplicate }) => duplicate),
+    [true, false],
+  );
+  await assert.rejects(
+    app.enqueueMany(job, [3, 1], { onConflict: "reject" }),
+    (error: EnqueueFailed) => {
+      assert.deepEqual(
+        error.results.map((result) => result.constructor.name),
+        ["JobHandle", "Conflict"],
+      );
+      return error instanceof EnqueueFailed;
+    },
+  );
   await byKey.signal("a");
   await assert.rejects(byKey.result({ timeout: "1ms" }), ResultTimeout);
-  await assert.rejects(app.handle(defineJob("other"), id).result({ timeout: "1ms" }), /has the handler "keyed", not "other"/);
+  await assert.rejects(
+    app.handle(defineJob("other"), id).result({ timeout: "1ms" }),
+    /has the handler "keyed", not "other"/,
+  );
   await byKey.cancel();
   await assert.rejects(first.result(), JobFailed);
 });
@@ -114,7 +184,12 @@ test("concurrent branches get as far as they can before the job is suspended", a
   const executed: string[] = [];
   const job = await run(({ step, sleep, wait, call }) => {
     const work = (name: string) => step(name, () => nextTurn(executed.push(name)));
-    return Promise.all([sleep("1d").then(() => work("last")), wait("go"), work("first").then(() => work("second")), call(double, 2)]);
+    return Promise.all([
+      sleep("1d").then(() => work("last")),
+      wait("go"),
+      work("first").then(() => work("second")),
+      call(double, 2),
+    ]);
   });
   await node.advance("1h");
   assert.deepEqual([(await job.get()).state, executed], ["waiting", ["first", "second"]]);
@@ -142,7 +217,9 @@ test("branches that are awaited in turn cause no unhandled rejection", async (t)
 test("a branch that is late for the suspension wakes the job", async (t) => {
   let reachStep = () => {};
   const gate = new Promise<void>((resolve) => (reachStep = resolve));
-  const job = await setUp(t).run(({ step, wait }) => Promise.all([wait("never"), gate.then(() => step("late", () => 1))]));
+  const job = await setUp(t).run(({ step, wait }) =>
+    Promise.all([wait("never"), gate.then(() => step("late", () => 1))]),
+  );
   await eventually(async () => (await job.get()).state === "waiting");
   reachStep();
   await eventually(async () => (await job.get()).stepCount === 2);
@@ -165,9 +242,13 @@ test("deferred functions run at a suspension and at the end, last one first", as
 test("callAllSettled has each child's result or failure", async (t) => {
   const { app, queue, run } = setUp(t);
   const check = defineJob<boolean, string>("check", { queue });
-  app.job(check, ({ step }, isValid) => step("check", () => (isValid ? "valid" : assert.fail("blank")), { retry: { attempts: 1 } }));
+  app.job(check, ({ step }, isValid) =>
+    step("check", () => (isValid ? "valid" : assert.fail("blank")), { retry: { attempts: 1 } }),
+  );
   const job = await run(async ({ callAllSettled }) =>
-    (await callAllSettled(check, [true, false])).map((result) => (result.status === "fulfilled" ? result.value : result.reason.errorMessage)),
+    (await callAllSettled(check, [true, false])).map((result) =>
+      result.status === "fulfilled" ? result.value : result.reason.errorMessage,
+    ),
   );
   assert.deepEqual(await job.result(), ["valid", 'step "check" failed: AssertionError: blank']);
 });
@@ -175,7 +256,8 @@ test("callAllSettled has each child's result or failure", async (t) => {
 test("a retry reopens the failure that escaped, but not a handled one", async (t) => {
   const calls: string[] = [];
   const job = await setUp(t).run(async ({ step }) => {
-    const pay = (name: string) => step(name, () => assert(calls.push(name) > 2), { retry: { attempts: 1 } });
+    const pay = (name: string) =>
+      step(name, () => assert(calls.push(name) > 2), { retry: { attempts: 1 } });
     await pay("first card").catch(() => {});
     await pay("second card").finally(() => step("audit", () => {}));
   });
@@ -198,14 +280,21 @@ test("a test node names a step that a replay does not reach", async (t) => {
   const careless = defineJob<null, number>("careless");
   app.job(careless, ({ step }) => step(`send ${Math.random()}`, () => 1));
   await replaying.run(app);
-  await assert.rejects((await app.enqueue(careless, null)).result(), failsAtOnce(/a replay did not reach step "send /));
+  await assert.rejects(
+    (await app.enqueue(careless, null)).result(),
+    failsAtOnce(/a replay did not reach step "send /),
+  );
 });
 
 test("catch, finally and allSettled do not see a suspension, and process.emit is unchanged", async (t) => {
   const seen: string[] = [];
   const job = await setUp(t).run(async ({ sleep, step }) => {
-    await sleep("1h").catch(() => seen.push("catch")).finally(() => seen.push("finally"));
-    return (await Promise.allSettled([sleep("1h"), step("a", () => 1)])).map(({ status }) => status);
+    await sleep("1h")
+      .catch(() => seen.push("catch"))
+      .finally(() => seen.push("finally"));
+    return (await Promise.allSettled([sleep("1h"), step("a", () => 1)])).map(
+      ({ status }) => status,
+    );
   });
   await node.advance("30m");
   assert.equal(seen.length, 0);
@@ -216,21 +305,37 @@ test("catch, finally and allSettled do not see a suspension, and process.emit is
 
 test("steps that start together, or follow each other, can share a name", async (t) => {
   const job = await setUp(t).run(async ({ step, sleep }) => {
-    const round = (...items: number[]) => Promise.all(items.map((n) => step("item", () => new Promise((resolve) => setTimeout(resolve, n, n)))));
+    const round = (...items: number[]) =>
+      Promise.all(
+        items.map((n) => step("item", () => new Promise((resolve) => setTimeout(resolve, n, n)))),
+      );
     const loop = async (name: string) => [await step(name, () => 1), await step(name, () => 2)];
-    const results = [await round(20, 1), await round(10, 2), ...(await Promise.all([loop("a"), loop("b")]))];
+    const results = [
+      await round(20, 1),
+      await round(10, 2),
+      ...(await Promise.all([loop("a"), loop("b")])),
+    ];
     await Promise.all([sleep("1h"), sleep("2h")]);
     return results;
   });
   await node.advance("3h");
-  assert.deepEqual(await job.result(), [[20, 1], [10, 2], [1, 2], [1, 2]]);
+  assert.deepEqual(await job.result(), [
+    [20, 1],
+    [10, 2],
+    [1, 2],
+    [1, 2],
+  ]);
 });
 
 test("branches that used one name at different times fail on replay instead of swapping results", async (t) => {
   const job = await setUp(t).run(async ({ step, sleep }) => {
-    const branch = (name: string, before?: Promise<unknown>) => step(name, () => before).then(() => step("save", () => name));
+    const branch = (name: string, before?: Promise<unknown>) =>
+      step(name, () => before).then(() => step("save", () => name));
     let openGate = () => {};
-    const saved = await Promise.all([branch("slow", new Promise<void>((resolve) => (openGate = resolve))), branch("fast").finally(openGate)]);
+    const saved = await Promise.all([
+      branch("slow", new Promise<void>((resolve) => (openGate = resolve))),
+      branch("fast").finally(openGate),
+    ]);
     await sleep("1ms");
     return saved;
   });
@@ -240,8 +345,14 @@ test("branches that used one name at different times fail on replay instead of s
 test("a child or a schedule rejects an explicit key", async (t) => {
   const { app, run } = setUp(t);
   const child = defineJob<null>("child");
-  assert.throws(() => app.schedule("a", child, null, { every: "1h", key: "a" } as never), /unknown option "key"/);
-  await assert.rejects((await run(({ call }) => call(child, null, { key: "a" } as never))).result(), /unknown option "key"/);
+  assert.throws(
+    () => app.schedule("a", child, null, { every: "1h", key: "a" } as never),
+    /unknown option "key"/,
+  );
+  await assert.rejects(
+    (await run(({ call }) => call(child, null, { key: "a" } as never))).result(),
+    /unknown option "key"/,
+  );
 });
 
 test("a snooze with an invalid scope fails the attempt", async (t) => {
@@ -263,14 +374,39 @@ test("a signal by key is repeated if its response is lost", async (t) => {
 });
 
 const MISTAKES: [string, (context: JobContext) => unknown, RegExp][] = [
-  ["Promise.race", ({ wait, sleep }) => Promise.race([wait("a"), sleep("1h")]).catch(() => {}), /another winner/],
-  ["Promise.any", ({ step }) => Promise.any([step("a", () => 1), step("b", () => 2)]), /another winner/],
-  ["one name in two branches", ({ step }) => Promise.all(["a", "b"].map((name) => step(name, () => 1).then(() => step("save", () => 1)))), /concurrent branches/],
+  [
+    "Promise.race",
+    ({ wait, sleep }) => Promise.race([wait("a"), sleep("1h")]).catch(() => {}),
+    /another winner/,
+  ],
+  [
+    "Promise.any",
+    ({ step }) => Promise.any([step("a", () => 1), step("b", () => 2)]),
+    /another winner/,
+  ],
+  [
+    "one name in two branches",
+    ({ step }) =>
+      Promise.all(["a", "b"].map((name) => step(name, () => 1).then(() => step("save", () => 1)))),
+    /concurrent branches/,
+  ],
   ["a missing await", ({ sleep }) => void sleep("1h"), /without awaiting/],
-  ["a nested step", ({ step }) => step("outer", () => nextTurn().then(() => step("inner", () => 1))), /step "outer" uses another step/],
-  ["a result that is not JSON", ({ step }) => step("big", () => 1n).catch(() => {}), /step "big" cannot be stored/],
+  [
+    "a nested step",
+    ({ step }) => step("outer", () => nextTurn().then(() => step("inner", () => 1))),
+    /step "outer" uses another step/,
+  ],
+  [
+    "a result that is not JSON",
+    ({ step }) => step("big", () => 1n).catch(() => {}),
+    /step "big" cannot be stored/,
+  ],
   ["an invalid name", ({ step }) => step("", () => 1).catch(() => {}), /step "" cannot be stored/],
-  ["a result of the wrong type", ({ step }) => step("n", () => 1.5, { result: z.int() }), /result of step "n" does not fit/],
+  [
+    "a result of the wrong type",
+    ({ step }) => step("n", () => 1.5, { result: z.int() }),
+    /result of step "n" does not fit/,
+  ],
 ];
 for (const [name, handler, pattern] of MISTAKES) {
   test(`${name} fails the job permanently`, async (t) => {
@@ -295,7 +431,10 @@ test("without Node.js APIs, concurrent steps work and a directly nested step is 
 test("an attempt that fails lets its running steps finish, and a step that is not awaited can fail it", async (t) => {
   let executions = 0;
   const job = await setUp(t).run(async ({ step, job }) => {
-    const slow = step("slow", () => new Promise((resolve) => setTimeout(resolve, 20, ++executions)));
+    const slow = step(
+      "slow",
+      () => new Promise((resolve) => setTimeout(resolve, 20, ++executions)),
+    );
     const failing = step("failing", () => assert(job.lastAttempt!.claim > 2, "declined"));
     return job.lastAttempt!.claim === 1 ? Promise.all([slow, failing]) : slow;
   });
@@ -311,18 +450,24 @@ test("a step's failure is retried although another branch waits while the handle
       await new Promise((resolve) => setTimeout(resolve, 20));
     }
   });
-  await assert.rejects(job.result(), ({ message, job }: JobFailed) => /declined/.test(message) && job.attempt === 2);
+  await assert.rejects(
+    job.result(),
+    ({ message, job }: JobFailed) => /declined/.test(message) && job.attempt === 2,
+  );
 });
 
 test("concurrent steps share a request, which is repeated if its response is lost", async (t) => {
   const sizes: number[] = [];
   const { run } = setUp(t, async (path, body, send) => {
     const response = await send();
-    if (path === "/v1/jobs/steps" && sizes.push(body.requests.length) === 1) throw new TypeError("fetch failed");
+    if (path === "/v1/jobs/steps" && sizes.push(body.requests.length) === 1)
+      throw new TypeError("fetch failed");
     return response;
   });
   let executions = 0;
-  const job = await run(({ step }) => Promise.all(["a", "b", "c"].map((name) => step(name, () => ++executions))));
+  const job = await run(({ step }) =>
+    Promise.all(["a", "b", "c"].map((name) => step(name, () => ++executions))),
+  );
   assert.deepEqual([await job.result(), executions, sizes[0]], [[1, 2, 3], 3, 3]);
 });
 
@@ -352,7 +497,11 @@ test("a stopping worker does not wait for a step that the handler has left behin
   const { app, queue, start } = setUp(t);
   const hang = defineJob<null>("hang", { queue });
   const started = new EventTarget();
-  app.job(hang, ({ step }) => void step("hang", () => new Promise(() => started.dispatchEvent(new Event("step")))));
+  app.job(
+    hang,
+    ({ step }) =>
+      void step("hang", () => new Promise(() => started.dispatchEvent(new Event("step")))),
+  );
   const worker = await start();
   const [job] = await Promise.all([app.enqueue(hang, null), once(started, "step")]);
   worker.stop("0s");
@@ -363,27 +512,42 @@ test("a stopping worker does not wait for a step that the handler has left behin
 test("middleware wraps jobs, children and schedules, and sees no suspension as an error", async (t) => {
   const { app, queue, start } = setUp(t);
   const child = defineJob("child", { queue, payload: z.number(), result: z.number() });
-  const parent = defineJob("parent", { queue, payload: z.number(), result: z.number(), retry: { attempts: 3 } });
+  const parent = defineJob("parent", {
+    queue,
+    payload: z.number(),
+    result: z.number(),
+    retry: { attempts: 3 },
+  });
   const seen: string[] = [];
   app.use({
-    enqueue: (jobs, next) => next(jobs.map((job) => ({ ...job, payload: { wrapped: job.payload } }))),
+    enqueue: (jobs, next) =>
+      next(jobs.map((job) => ({ ...job, payload: { wrapped: job.payload } }))),
     execute: (_, payload, next) => next((payload as { wrapped: unknown }).wrapped),
   });
   app.use({
     async execute({ job }, payload, next) {
       const execution = await next(payload);
-      seen.push(`${job.handler} ${payload}: ${execution.suspended ? "suspended" : execution.result}`);
+      seen.push(
+        `${job.handler} ${payload}: ${execution.suspended ? "suspended" : execution.result}`,
+      );
       return execution;
     },
   });
-  app.job(child, (context, n) => (context.job.lastAttempt!.claim === 1 ? context.snooze("1m") : n + 1));
+  app.job(child, (context, n) =>
+    context.job.lastAttempt!.claim === 1 ? context.snooze("1m") : n + 1,
+  );
   app.job(parent, ({ call }, n) => call(child, n));
   app.schedule(queue, parent, 1, { every: "1h", count: 1, labels: { a: "1" } });
   await start({ concurrency: 1 });
   const { job, retry } = await node.client.getSchedule(queue);
   assert.deepEqual([job?.payload, job?.labels, retry?.attempts], [{ wrapped: 1 }, { a: "1" }, 3]);
   await node.advance("2h");
-  assert.deepEqual(seen, ["parent 1: suspended", "child 1: suspended", "child 1: 2", "parent 1: 2"]);
+  assert.deepEqual(seen, [
+    "parent 1: suspended",
+    "child 1: suspended",
+    "child 1: 2",
+    "parent 1: 2",
+  ]);
 });
 
 test("an invalid schedule stops the worker", async (t) => {
@@ -397,7 +561,9 @@ test("an invalid schedule stops the worker", async (t) => {
 test("the low-level client records steps and suspends a job", async (t) => {
   const job = await setUp(t).run(async ({ job, token, wait }) => {
     if (job.stepCount) return wait("a");
-    const { steps } = await node.client.recordJobSteps(job.id, token, [{ kind: "wait", name: "a", delay: { hours: 1 } }]);
+    const { steps } = await node.client.recordJobSteps(job.id, token, [
+      { kind: "wait", name: "a", delay: { hours: 1 } },
+    ]);
     assert.equal(steps[0]!.state, "pending");
     return node.client.suspendJob(job.id, token);
   });
@@ -417,12 +583,18 @@ test("console output reaches the log of its own job", async (t) => {
     const logs: string[] = [];
     for (const job of await app.enqueueMany(talk, names)) {
       await job.result();
-      for await (const { text, stderr } of node.client.readJobLog(job.id)) logs.push(`${stderr ? 2 : 1}> ${text}`);
+      for await (const { text, stderr } of node.client.readJobLog(job.id))
+        logs.push(`${stderr ? 2 : 1}> ${text}`);
     }
     return logs;
   };
   const worker = await start();
-  assert.deepEqual(await logsOf("a", "b"), ["1> a begins\n", "2> { name: 'a' }\n", "1> b begins\n", "2> { name: 'b' }\n"]);
+  assert.deepEqual(await logsOf("a", "b"), [
+    "1> a begins\n",
+    "2> { name: 'a' }\n",
+    "1> b begins\n",
+    "2> { name: 'b' }\n",
+  ]);
   await node.client.drainWorker(worker.id);
   await start({ captureConsole: false });
   assert.deepEqual(await logsOf("c"), []);

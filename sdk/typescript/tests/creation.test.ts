@@ -3,7 +3,15 @@ import assert from "node:assert/strict";
 import { after, test } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
 
-import { Boomerang, BoomerangError, Conflict, type Created, InvalidRequest, MaybeDone, type NewJob } from "../src/node/index.js";
+import {
+  Boomerang,
+  BoomerangError,
+  Conflict,
+  type Created,
+  InvalidRequest,
+  MaybeDone,
+  type NewJob,
+} from "../src/node/index.js";
 import { type MockRequest, MockServer, problem } from "./mock-server.js";
 import { ADMIN, startNode } from "./servers.js";
 
@@ -15,8 +23,14 @@ const range = (count: number) => [...Array(count).keys()];
 const jobsOf = ({ body }: MockRequest): any[] => body.jobs ?? [body];
 const payloadsOf = (request: MockRequest) => jobsOf(request).map((job) => job.payload);
 /** The mock server uses each job's payload as its ID. */
-const created = (payload: unknown) => ({ id: String(payload), state: "queued", duplicate: false, replaced: false });
-const idsOf = async (calls: Promise<Created>[]) => (await Promise.all(calls)).map(({ id }) => id).join();
+const created = (payload: unknown) => ({
+  id: String(payload),
+  state: "queued",
+  duplicate: false,
+  replaced: false,
+});
+const idsOf = async (calls: Promise<Created>[]) =>
+  (await Promise.all(calls)).map(({ id }) => id).join();
 const outcomeOf = (call: Promise<Created>) => call.catch((error: BoomerangError) => error);
 
 function accept(request: MockRequest): true {
@@ -29,19 +43,40 @@ test("a lone call is sent as a single request, without a timer", async () => {
   const server = new MockServer();
   const call = server.client.createJob({ payload: 1 });
   await Promise.resolve();
-  assert.deepEqual(server.requests.map(({ path }) => path), ["/v1/jobs"]);
+  assert.deepEqual(
+    server.requests.map(({ path }) => path),
+    ["/v1/jobs"],
+  );
   accept(await server.next());
   assert.equal((await call).id, "1");
 });
 
 test("calls share a request if they have the same type, queue and trace", async () => {
   const { client, requests } = new MockServer();
-  const [controller, traceparent] = [new AbortController(), `00-${"1".repeat(32)}-${"2".repeat(16)}-01`];
-  const jobs: NewJob[] = [{}, { queue: "default" }, { queue: "a" }, { queue: "a" }, { queue: "a", traceparent }];
-  const calls = [...jobs.map((job) => client.createJob(job, { signal: controller.signal })), client.createTask({}), client.createTask({})];
+  const [controller, traceparent] = [
+    new AbortController(),
+    `00-${"1".repeat(32)}-${"2".repeat(16)}-01`,
+  ];
+  const jobs: NewJob[] = [
+    {},
+    { queue: "default" },
+    { queue: "a" },
+    { queue: "a" },
+    { queue: "a", traceparent },
+  ];
+  const calls = [
+    ...jobs.map((job) => client.createJob(job, { signal: controller.signal })),
+    client.createTask({}),
+    client.createTask({}),
+  ];
   await nextTurn();
   assert.deepEqual(
-    requests.map(({ path, body, headers }) => [path, body.queue, (body.jobs ?? body.tasks)?.length, headers["traceparent"]]),
+    requests.map(({ path, body, headers }) => [
+      path,
+      body.queue,
+      (body.jobs ?? body.tasks)?.length,
+      headers["traceparent"],
+    ]),
     [
       ["/v1/jobs/batch", undefined, 2, undefined],
       ["/v1/jobs/batch", "a", 2, undefined],
@@ -49,7 +84,8 @@ test("calls share a request if they have the same type, queue and trace", async 
       ["/v1/tasks/batch", undefined, 2, undefined],
     ],
   );
-  for (const request of requests) request.respond(request.path === "/v1/jobs" ? created(0) : { results: [0, 1].map(created) });
+  for (const request of requests)
+    request.respond(request.path === "/v1/jobs" ? created(0) : { results: [0, 1].map(created) });
   await Promise.all(calls);
 });
 
@@ -75,7 +111,10 @@ test("hung requests do not block later calls", async () => {
   const server = new MockServer({ attemptTimeout: "1h", timeout: "1h" });
   const hungCalls = range(64).map((payload) => server.client.createJob({ payload }));
   const hung = [await server.next(), await server.next()];
-  assert.deepEqual(hung.map((request) => jobsOf(request).length), [32, 32]);
+  assert.deepEqual(
+    hung.map((request) => jobsOf(request).length),
+    [32, 32],
+  );
   server.handle = accept;
   assert.equal((await server.client.createJob({ payload: "later" })).id, "later");
   hung.forEach(accept);
@@ -87,7 +126,10 @@ test("batches stay within the server's limits", async () => {
   const requests: MockRequest[] = [];
   server.handle = (request) => (requests.push(request), accept(request));
   const payloads = [...range(2_500), ...range(12).map((n) => `${n}${"€".repeat(100_000)}`)];
-  assert((await idsOf(payloads.map((payload) => server.client.createJob({ payload })))) === payloads.join());
+  assert(
+    (await idsOf(payloads.map((payload) => server.client.createJob({ payload })))) ===
+      payloads.join(),
+  );
   assert.equal(Math.max(...requests.map((request) => jobsOf(request).length)), 1_000);
   for (const { body } of requests) assert(Buffer.byteLength(JSON.stringify(body)) < 1 << 20);
 });
@@ -96,7 +138,9 @@ test("each call in a batch has its own result and retries", async () => {
   const server = new MockServer();
   const calls = range(3).map((payload) => outcomeOf(server.client.createJob({ payload })));
   const batch = await server.next();
-  batch.respond({ results: [{ problem: problem("limit_reached") }, created(1), { problem: problem("conflict") }] });
+  batch.respond({
+    results: [{ problem: problem("limit_reached") }, created(1), { problem: problem("conflict") }],
+  });
   assert.equal(((await calls[1]) as Created).id, "1");
   assert((await calls[2]) instanceof Conflict);
   const retry = await server.next();
@@ -110,10 +154,18 @@ test("a lost batch is retried on the next node with the same idempotency keys", 
   const calls = range(4).map((payload) => server.client.createJob({ payload }));
   const lost = await server.next();
   const retried: string[] = [];
-  server.handle = (request) => (retried.push(...jobsOf(request).map((job) => `${request.host} ${job.idempotency_key}`)), accept(request));
+  server.handle = (request) => (
+    retried.push(...jobsOf(request).map((job) => `${request.host} ${job.idempotency_key}`)),
+    accept(request)
+  );
   lost.disconnect();
   assert.equal(await idsOf(calls), "0,1,2,3");
-  assert.deepEqual(retried.sort(), jobsOf(lost).map((job) => `two ${job.idempotency_key}`).sort());
+  assert.deepEqual(
+    retried.sort(),
+    jobsOf(lost)
+      .map((job) => `two ${job.idempotency_key}`)
+      .sort(),
+  );
 });
 
 test("calls in a batch time out with MaybeDone if any attempt may have been executed", async () => {
@@ -121,22 +173,33 @@ test("calls in a batch time out with MaybeDone if any attempt may have been exec
   const calls = range(3).map((payload) => outcomeOf(server.client.createJob({ payload })));
   (await server.next()).disconnect();
   server.handle = (request) => (request.reject("overloaded"), true);
-  for (const outcome of await Promise.all(calls)) assert(outcome instanceof MaybeDone, String(outcome));
+  for (const outcome of await Promise.all(calls))
+    assert(outcome instanceof MaybeDone, String(outcome));
 });
 
 test("a rejected batch is split until only the culprit fails", async () => {
   const server = new MockServer();
   let count = 0;
-  server.handle = (request) => (count++, payloadsOf(request).includes(123) ? (request.reject("unauthorized"), true) : accept(request));
-  const outcomes = await Promise.all(range(1_000).map((payload) => outcomeOf(server.client.createJob({ payload }))));
-  assert.deepEqual(range(1_000).filter((index) => outcomes[index] instanceof BoomerangError), [123]);
+  server.handle = (request) => (
+    count++,
+    payloadsOf(request).includes(123) ? (request.reject("unauthorized"), true) : accept(request)
+  );
+  const outcomes = await Promise.all(
+    range(1_000).map((payload) => outcomeOf(server.client.createJob({ payload }))),
+  );
+  assert.deepEqual(
+    range(1_000).filter((index) => outcomes[index] instanceof BoomerangError),
+    [123],
+  );
   assert(count < 50, `sent ${count} requests`);
 });
 
 test("a signal aborts only its own call", async () => {
   const server = new MockServer();
   const controllers = range(3).map(() => new AbortController());
-  const calls = controllers.map(({ signal }, payload) => outcomeOf(server.client.createJob({ payload }, { signal })));
+  const calls = controllers.map(({ signal }, payload) =>
+    outcomeOf(server.client.createJob({ payload }, { signal })),
+  );
   controllers[0]!.abort("before sending");
   const batch = await server.next();
   assert.deepEqual(payloadsOf(batch), [1, 2]);
@@ -152,7 +215,12 @@ test("an invalid call gets the same error in a batch as alone", async () => {
     job: (fields: object) => outcomeOf(boomerang.createJob({ queue: "invalid", ...fields })),
     task: (fields: object) => outcomeOf(boomerang.createTask({ delay: "1h", callback, ...fields })),
   };
-  const alwaysInvalid = [{ delay: "soon" }, { labels: 1 }, { name: "x".repeat(200) }, { payload: "x".repeat(600_000) }];
+  const alwaysInvalid = [
+    { delay: "soon" },
+    { labels: 1 },
+    { name: "x".repeat(200) },
+    { payload: "x".repeat(600_000) },
+  ];
   for (const call of Object.values(create)) {
     const invalid = call === create.job ? [...alwaysInvalid, { priority: 99 }] : alwaysInvalid;
     const outcomes = await Promise.all([...invalid, {}, {}].map(call));
@@ -161,7 +229,8 @@ test("an invalid call gets the same error in a batch as alone", async () => {
       assert(alone instanceof InvalidRequest, String(alone));
       assert.deepEqual(outcomes[index], alone);
     }
-    for (const outcome of outcomes.slice(invalid.length)) assert(!(outcome instanceof Error), String(outcome));
+    for (const outcome of outcomes.slice(invalid.length))
+      assert(!(outcome instanceof Error), String(outcome));
   }
 });
 
@@ -170,7 +239,8 @@ test("calls with the same key behave in a batch as they do in sequence", async (
   const creators = [
     (fields: object) => boomerang.createJob({ queue: "keys", ...fields }),
     (fields: object) => boomerang.createJob({ queue: "partitioned", ...fields }),
-    (fields: object) => boomerang.createTask({ delay: "1h", callback: "http://127.0.0.1:1", ...fields }),
+    (fields: object) =>
+      boomerang.createTask({ delay: "1h", callback: "http://127.0.0.1:1", ...fields }),
   ];
   const cases = [
     (key: string) => ({ key }),
@@ -180,21 +250,36 @@ test("calls with the same key behave in a batch as they do in sequence", async (
     (key: string, payload: number) => ({ idempotencyKey: key, payload }),
   ];
   const summarize = (outcomes: (Created | BoomerangError)[]) =>
-    outcomes.map((outcome) => (outcome instanceof Error ? outcome.code : [outcome.id === (outcomes[0] as Created).id, outcome.duplicate, outcome.replaced]));
+    outcomes.map((outcome) =>
+      outcome instanceof Error
+        ? outcome.code
+        : [outcome.id === (outcomes[0] as Created).id, outcome.duplicate, outcome.replaced],
+    );
   for (const create of creators) {
     for (const [number, fields] of cases.entries()) {
       const inSequence = [];
-      for (const n of range(3)) inSequence.push(await outcomeOf(create(fields(`sequence ${number}`, n))));
-      const inBatch = await Promise.all(range(3).map((n) => outcomeOf(create(fields(`batch ${number}`, n)))));
+      for (const n of range(3))
+        inSequence.push(await outcomeOf(create(fields(`sequence ${number}`, n))));
+      const inBatch = await Promise.all(
+        range(3).map((n) => outcomeOf(create(fields(`batch ${number}`, n)))),
+      );
       assert.deepEqual(summarize(inBatch), summarize(inSequence), `${create} with ${fields}`);
     }
   }
 });
 
 test("createJobs accepts several queues, and keeps the input's order and indexes", async () => {
-  const jobs = range(5).map((payload): NewJob => ({ payload, queue: payload % 2 ? "odd" : "even" }));
-  const stored = await Promise.all((await boomerang.createJobs(jobs)).map((result) => boomerang.getJob((result as Created).id)));
-  assert.deepEqual(stored.map(({ payload, queue }) => ({ payload, queue })), jobs);
+  const jobs = range(5).map((payload): NewJob => ({
+    payload,
+    queue: payload % 2 ? "odd" : "even",
+  }));
+  const stored = await Promise.all(
+    (await boomerang.createJobs(jobs)).map((result) => boomerang.getJob((result as Created).id)),
+  );
+  assert.deepEqual(
+    stored.map(({ payload, queue }) => ({ payload, queue })),
+    jobs,
+  );
   jobs[3]!.delay = "soon";
   await assert.rejects(boomerang.createJobs(jobs), { field: "jobs[3].delay" });
 });

@@ -12,13 +12,16 @@ const eventFrame = (id: string) => {
   return `id: ${id}\nevent: failed\ndata: ${data}\n\n`;
 };
 
-const problemFrame = (code: string) => `event: problem\ndata: ${JSON.stringify({ code, detail: "", advice: "", status: 0 })}\n\n`;
+const problemFrame = (code: string) =>
+  `event: problem\ndata: ${JSON.stringify({ code, detail: "", advice: "", status: 0 })}\n\n`;
 
 /** Streams `text`, and then closes, fails or hangs. */
 function stream(text: string, end: "close" | "error" | "hang" = "close"): Response {
   const bytes = new TextEncoder().encode(text);
   // Use small chunks so that multi-byte characters are split too.
-  const chunks = Array.from({ length: Math.ceil(bytes.length / 7) }, (_, n) => bytes.slice(n * 7, n * 7 + 7));
+  const chunks = Array.from({ length: Math.ceil(bytes.length / 7) }, (_, n) =>
+    bytes.slice(n * 7, n * 7 + 7),
+  );
   return new Response(
     new ReadableStream({
       pull(controller) {
@@ -35,7 +38,10 @@ function stream(text: string, end: "close" | "error" | "hang" = "close"): Respon
 function mockClient(...replies: (Response | Error)[]) {
   const requests: { url: URL; after: string | undefined }[] = [];
   const fetch = async (url: unknown, { headers, signal }: RequestInit = {}) => {
-    requests.push({ url: new URL(String(url)), after: (headers as Record<string, string>)["Last-Event-ID"] });
+    requests.push({
+      url: new URL(String(url)),
+      after: (headers as Record<string, string>)["Last-Event-ID"],
+    });
     const reply = replies.shift();
     assert(reply, "the client sent an unexpected extra request");
     if (reply instanceof Error) throw reply;
@@ -45,7 +51,14 @@ function mockClient(...replies: (Response | Error)[]) {
     reply.body.pipeTo(writable, signal ? { signal } : {}).catch(() => {});
     return new Response(readable, reply);
   };
-  return { requests, client: new Boomerang({ url: "http://one", onRetry: () => {}, fetch: fetch as typeof globalThis.fetch }) };
+  return {
+    requests,
+    client: new Boomerang({
+      url: "http://one",
+      onRetry: () => {},
+      fetch: fetch as typeof globalThis.fetch,
+    }),
+  };
 }
 
 const cursorPage = () => Response.json({ events: [], next: "0" });
@@ -61,11 +74,21 @@ test("reconnecting neither loses nor repeats events", async () => {
   );
   const seen: unknown[] = [];
   const loop = async () => {
-    for await (const { id, name } of client.events({ event: ["failed", "retried"], label: "team=blue" })) seen.push([id, name]);
+    for await (const { id, name } of client.events({
+      event: ["failed", "retried"],
+      label: "team=blue",
+    }))
+      seen.push([id, name]);
   };
   await assert.rejects(loop(), Unauthorized);
-  assert.deepEqual(seen, ["1", "2", "3", "4"].map((id) => [id, NAME]));
-  assert.deepEqual(requests.map(({ after }) => after), [undefined, "0", "0", "2", "2", "2"]);
+  assert.deepEqual(
+    seen,
+    ["1", "2", "3", "4"].map((id) => [id, NAME]),
+  );
+  assert.deepEqual(
+    requests.map(({ after }) => after),
+    [undefined, "0", "0", "2", "2", "2"],
+  );
   assert.equal(requests[1]!.url.search, "?event=failed&event=retried&label=team%3Dblue");
 });
 

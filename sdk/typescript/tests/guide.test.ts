@@ -1,7 +1,15 @@
 // Checks the code in docs/guides/typescript.md, docs/guides/bullmq.md and the READMEs.
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { cpSync, mkdirSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
+import {
+  cpSync,
+  mkdirSync,
+  mkdtempSync,
+  readFileSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+} from "node:fs";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { test } from "node:test";
@@ -14,7 +22,8 @@ import { App, defineJob } from "../src/node/index.js";
 import { startTestNode } from "../src/node/testing.js";
 
 const guide = readFileSync("../../docs/guides/typescript.md", "utf8");
-const blocksOf = (text: string, language: string) => [...text.matchAll(new RegExp("```" + language + "\n(.*?)```", "gs"))].map((match) => match[1]!);
+const blocksOf = (text: string, language: string) =>
+  [...text.matchAll(new RegExp("```" + language + "\n(.*?)```", "gs"))].map((match) => match[1]!);
 const frameworkBlocks = blocksOf(guide.slice(0, guide.indexOf("## Testing")), "ts");
 const bullmqGuide = readFileSync("../../docs/guides/bullmq.md", "utf8");
 const bullmqExamples = blocksOf(bullmqGuide, "ts").join("");
@@ -37,17 +46,28 @@ function bullmqGuideCode(): string {
 }
 
 function toJavaScript(code: string): string {
-  const { outputText } = ts.transpileModule(code, { compilerOptions: { target: ts.ScriptTarget.ES2022, module: ts.ModuleKind.ES2022 } });
-  return outputText.replace(/"boomerang-sdk(?:\/(\w+))?"/g, (_, entry = "index") => `"${new URL(`../src/node/${entry}.js`, import.meta.url)}"`);
+  const { outputText } = ts.transpileModule(code, {
+    compilerOptions: { target: ts.ScriptTarget.ES2022, module: ts.ModuleKind.ES2022 },
+  });
+  return outputText.replace(
+    /"boomerang-sdk(?:\/(\w+))?"/g,
+    (_, entry = "index") => `"${new URL(`../src/node/${entry}.js`, import.meta.url)}"`,
+  );
 }
 
-async function execute(program: string, args: string[], variables = {}, cwd = "."): Promise<string> {
+async function execute(
+  program: string,
+  args: string[],
+  variables = {},
+  cwd = ".",
+): Promise<string> {
   // Without `NODE_TEST_CONTEXT`, a child prints its test results as text.
   const env = { ...process.env, NODE_TEST_CONTEXT: undefined, ...variables };
   return (await promisify(execFile)(program, args, { env, cwd })).stdout;
 }
 
-const run = (code: string, variables = {}) => execute(process.execPath, ["--input-type=module", "--eval", toJavaScript(code)], variables);
+const run = (code: string, variables = {}) =>
+  execute(process.execPath, ["--input-type=module", "--eval", toJavaScript(code)], variables);
 
 test("the project's README installs the SDK, and its job and test run", async (t) => {
   const node = await startTestNode();
@@ -55,18 +75,32 @@ test("the project's README installs the SDK, and its job and test run", async (t
   const directory = mkdtempSync(join(tmpdir(), "boomerang-readme-"));
   t.after(() => rmSync(directory, { recursive: true }));
   // Once packages are published, only the second page installs from the clone.
-  const pages = ["README.md", "docs/getting-started.md"].map((page) => readFileSync(`../../${page}`, "utf8")).join("");
+  const pages = ["README.md", "docs/getting-started.md"]
+    .map((page) => readFileSync(`../../${page}`, "utf8"))
+    .join("");
   const install = blocksOf(pages, "sh").find((block) => block.includes("./sdk/typescript"));
   const [app, appTest] = blocksOf(pages, "js");
   writeFileSync(join(directory, "app.mjs"), app!.replace('"2s"', '"100ms"'));
   writeFileSync(join(directory, "app.test.mjs"), appTest!);
   writeFileSync(join(directory, "package.json"), "{}"); // Keeps npm out of the parent directories.
   // The copy includes the installed packages, so npm needs no registry.
-  cpSync(new URL("../..", import.meta.url), join(directory, "sdk/typescript"), { recursive: true, verbatimSymlinks: true });
+  cpSync(new URL("../..", import.meta.url), join(directory, "sdk/typescript"), {
+    recursive: true,
+    verbatimSymlinks: true,
+  });
   mkdirSync(join(directory, "target"));
   symlinkSync(dirname(process.env["BOOMERANG_BIN"]!), join(directory, "target/debug"));
-  const variables = { BOOMERANG_URL: node.url, BOOMERANG_BIN: undefined, npm_config_offline: "true" };
-  const output = await execute("sh", ["-ec", `${install}node app.mjs; node --test app.test.mjs`], variables, directory);
+  const variables = {
+    BOOMERANG_URL: node.url,
+    BOOMERANG_BIN: undefined,
+    npm_config_offline: "true",
+  };
+  const output = await execute(
+    "sh",
+    ["-ec", `${install}node app.mjs; node --test app.test.mjs`],
+    variables,
+    directory,
+  );
   assert.match(output, /^Welcome, Ada!\nsubscribed\n.*pass 1\b/ms);
 });
 
@@ -79,10 +113,21 @@ test("the framework's examples compile", () => {
     return file;
   });
   const typeRoots = [fileURLToPath(new URL("../../node_modules/@types", import.meta.url))];
-  const program = ts.createProgram(files, { strict: true, module: ts.ModuleKind.NodeNext, target: ts.ScriptTarget.ES2022, typeRoots });
+  const program = ts.createProgram(files, {
+    strict: true,
+    module: ts.ModuleKind.NodeNext,
+    target: ts.ScriptTarget.ES2022,
+    typeRoots,
+  });
   const sources = files.map((file) => program.getSourceFile(file));
-  const errors = sources.flatMap((source) => [...program.getSyntacticDiagnostics(source), ...program.getSemanticDiagnostics(source)]);
-  assert.deepEqual(errors.map(({ messageText }) => ts.flattenDiagnosticMessageText(messageText, "\n")), []);
+  const errors = sources.flatMap((source) => [
+    ...program.getSyntacticDiagnostics(source),
+    ...program.getSemanticDiagnostics(source),
+  ]);
+  assert.deepEqual(
+    errors.map(({ messageText }) => ts.flattenDiagnosticMessageText(messageText, "\n")),
+    [],
+  );
 });
 
 test("the first example runs, and so does the encryption middleware", async (t) => {
@@ -92,7 +137,9 @@ test("the first example runs, and so does the encryption middleware", async (t) 
   assert.equal(await run(frameworkBlocks[0]!, { BOOMERANG_URL: node.url }), "paid by transfer\n");
 
   const middleware = frameworkBlocks.at(-1)!.split("app.use")[0]!;
-  const { encryptPayloads } = await import(`data:text/javascript,${encodeURIComponent(toJavaScript(middleware))}`);
+  const { encryptPayloads } = await import(
+    `data:text/javascript,${encodeURIComponent(toJavaScript(middleware))}`
+  );
   const app = new App();
   const echo = defineJob<string, string>("echo");
   app.use(encryptPayloads(Buffer.alloc(32)));
@@ -120,5 +167,8 @@ test("the BullMQ guide's examples run, and a job is forwarded only once", async 
     await forward(old);
     await forward(old);
     console.log((await app.client.getQueue("mail")).counts.pending);`;
-  assert.equal(await run(bullmqExamples + usage, { BOOMERANG_URL: node.url }), "sent to ada@example.com\n2\n1\n");
+  assert.equal(
+    await run(bullmqExamples + usage, { BOOMERANG_URL: node.url }),
+    "sent to ada@example.com\n2\n1\n",
+  );
 });

@@ -7,7 +7,14 @@ import { text } from "node:stream/consumers";
 import { type TestContext, test } from "node:test";
 
 import { SEND } from "../src/client.js";
-import { Boomerang, type BoomerangOptions, type Handler, MaybeDone, Unauthorized, Worker } from "../src/node/index.js";
+import {
+  Boomerang,
+  type BoomerangOptions,
+  type Handler,
+  MaybeDone,
+  Unauthorized,
+  Worker,
+} from "../src/node/index.js";
 import { type MockRequest, MockServer, problem } from "./mock-server.js";
 import { ADMIN, TIMEOUT_MS, eventually, listen, startNode } from "./servers.js";
 
@@ -18,9 +25,11 @@ const QUEUE = { name: "a", settings: {}, counts: {} };
 const TWO = ["http://one", "http://two"];
 
 const succeed = (response: ServerResponse) => void response.end(JSON.stringify(QUEUE));
-const getQueues = (client: Boomerang, length: number) => Promise.all(Array.from({ length }, () => client.getQueue("a")));
+const getQueues = (client: Boomerang, length: number) =>
+  Promise.all(Array.from({ length }, () => client.getQueue("a")));
 const sendUnsafe = (client: Boomerang) => client.replayDeadLetter("d");
-const connect = (url: string[], options?: BoomerangOptions) => new Boomerang({ url, ...PATIENT, ...options });
+const connect = (url: string[], options?: BoomerangOptions) =>
+  new Boomerang({ url, ...PATIENT, ...options });
 
 function reject(response: ServerResponse, code: string): void {
   response.writeHead(503, { "Content-Type": "application/problem+json" });
@@ -52,12 +61,23 @@ test("200 calls leave a silent node, and later calls avoid it", LIMIT, async (t)
 
 test("rotation and redirects skip a silent node", LIMIT, async () => {
   const hosts: string[] = [];
-  const redirect = new Response(null, { status: 307, headers: { Location: "http://one/v1/queues/a" } });
-  const replies = [undefined, Response.json(QUEUE), redirect, new Response(null, { status: 429 }), Response.json(QUEUE)];
+  const redirect = new Response(null, {
+    status: 307,
+    headers: { Location: "http://one/v1/queues/a" },
+  });
+  const replies = [
+    undefined,
+    Response.json(QUEUE),
+    redirect,
+    new Response(null, { status: 429 }),
+    Response.json(QUEUE),
+  ];
   const fetch: typeof globalThis.fetch = (url, init) => {
     hosts.push(new URL(String(url)).host);
     const reply = replies.shift();
-    return new Promise((resolve, reject) => (reply ? resolve(reply) : init!.signal!.addEventListener("abort", reject)));
+    return new Promise((resolve, reject) =>
+      reply ? resolve(reply) : init!.signal!.addEventListener("abort", reject),
+    );
   };
   const client = connect(TWO, { fetch, redirects: true, hedgeDelay: "20ms" });
   await client.getQueue("a");
@@ -75,58 +95,76 @@ test("hedges stay within the budget when all nodes are slow", LIMIT, async () =>
   assert(requests >= 520 && requests <= 500 + limit, `${requests} requests`);
 });
 
-test("at most three attempts are in flight, and a slow first one can still win", LIMIT, async (t) => {
-  const responses: ServerResponse[] = [];
-  const node = await fakeNode(t, (_, response) => responses.push(response));
-  const call = connect([node.url], { hedgeDelay: "100ms" }).getQueue("a");
-  await eventually(() => node.requests >= 5 && node.open === 3);
-  succeed(responses[0]!);
-  await call;
-  await eventually(() => node.open === 0);
-});
+test(
+  "at most three attempts are in flight, and a slow first one can still win",
+  LIMIT,
+  async (t) => {
+    const responses: ServerResponse[] = [];
+    const node = await fakeNode(t, (_, response) => responses.push(response));
+    const call = connect([node.url], { hedgeDelay: "100ms" }).getQueue("a");
+    await eventually(() => node.requests >= 5 && node.open === 3);
+    succeed(responses[0]!);
+    await call;
+    await eventually(() => node.open === 0);
+  },
+);
 
 test("a call is not hedged if it is unsafe, or if hedging is off", LIMIT, async (t) => {
   const silent = await fakeNode(t);
   const other = await fakeNode(t);
-  await assert.rejects(sendUnsafe(connect([silent.url, other.url], { timeout: "600ms", hedgeDelay: "200ms" })), MaybeDone);
-  await assert.rejects(connect([silent.url, other.url], { timeout: "600ms", hedgeDelay: false }).getQueue("a"), MaybeDone);
+  await assert.rejects(
+    sendUnsafe(connect([silent.url, other.url], { timeout: "600ms", hedgeDelay: "200ms" })),
+    MaybeDone,
+  );
+  await assert.rejects(
+    connect([silent.url, other.url], { timeout: "600ms", hedgeDelay: false }).getQueue("a"),
+    MaybeDone,
+  );
   assert.equal(other.requests, 0);
   assert.throws(() => new Boomerang({ hedgeDelay: "0s" }), /hedgeDelay must be greater than 0/);
 });
 
-test("all copies of a state change, and no other requests, carry one request ID", LIMIT, async () => {
-  const server = new MockServer({ url: TWO, ...PATIENT, hedgeDelay: "20ms" });
-  const { client } = server;
-  const idsOf = async (call: () => Promise<unknown>) => {
-    const ids: (string | undefined)[] = [];
-    server.handle = ({ headers, respond, disconnect }) => {
-      ids.push(headers["Boomerang-Request-Id"]);
-      if (ids.length === 1) disconnect();
-      if (ids.length === 3) respond(QUEUE);
-      return true;
+test(
+  "all copies of a state change, and no other requests, carry one request ID",
+  LIMIT,
+  async () => {
+    const server = new MockServer({ url: TWO, ...PATIENT, hedgeDelay: "20ms" });
+    const { client } = server;
+    const idsOf = async (call: () => Promise<unknown>) => {
+      const ids: (string | undefined)[] = [];
+      server.handle = ({ headers, respond, disconnect }) => {
+        ids.push(headers["Boomerang-Request-Id"]);
+        if (ids.length === 1) disconnect();
+        if (ids.length === 3) respond(QUEUE);
+        return true;
+      };
+      await call();
+      return [...new Set(ids)];
     };
-    await call();
-    return [...new Set(ids)];
-  };
-  const changes = [
-    () => client.pauseSchedule("a"),
-    () => client.pauseSchedule("a"),
-    () => client.deleteQueue("a"),
-    () => client.cancelJob("key:a"),
-    () => client.signalJob("a", "b"),
-    () => client.approveStep("a", "b"),
-    () => client.completeStep("a"),
-  ];
-  const ids = [];
-  for (const change of changes) ids.push(...(await idsOf(change)));
-  assert.equal(ids.length, changes.length);
-  assert.equal(new Set(ids.filter(Boolean)).size, changes.length);
-  assert.deepEqual(await idsOf(() => client.getQueue("a")), [undefined]);
-});
+    const changes = [
+      () => client.pauseSchedule("a"),
+      () => client.pauseSchedule("a"),
+      () => client.deleteQueue("a"),
+      () => client.cancelJob("key:a"),
+      () => client.signalJob("a", "b"),
+      () => client.approveStep("a", "b"),
+      () => client.completeStep("a"),
+    ];
+    const ids = [];
+    for (const change of changes) ids.push(...(await idsOf(change)));
+    assert.equal(ids.length, changes.length);
+    assert.equal(new Set(ids.filter(Boolean)).size, changes.length);
+    assert.deepEqual(await idsOf(() => client.getQueue("a")), [undefined]);
+  },
+);
 
 test("a proxy's error is retried at once", LIMIT, async (t) => {
   for (const status of [502, 503, 504]) {
-    const proxy = await fakeNode(t, (_, response) => (proxy.requests > 2 ? succeed(response) : response.writeHead(status, { "Retry-After": "7200" }).end()));
+    const proxy = await fakeNode(t, (_, response) =>
+      proxy.requests > 2
+        ? succeed(response)
+        : response.writeHead(status, { "Retry-After": "7200" }).end(),
+    );
     await connect([proxy.url], { hedgeDelay: false }).deleteQueue("a");
   }
 });
@@ -134,27 +172,44 @@ test("a proxy's error is retried at once", LIMIT, async (t) => {
 test("hedges that win quickly cost no tokens", LIMIT, async () => {
   const server = new MockServer({ ...PATIENT, hedgeDelay: "100ms" });
   const seen = new Set<string>();
-  server.handle = ({ path, respond }) => (seen.has(path) || !path.includes("lost") ? respond(QUEUE) : seen.add(path), true);
+  server.handle = ({ path, respond }) => (
+    seen.has(path) || !path.includes("lost") ? respond(QUEUE) : seen.add(path),
+    true
+  );
   // These responses keep the address from counting as silent. The budget would need minutes.
   for (let round = 0; round < 15; round++) {
-    const calls = Array.from({ length: 15 }, (_, index) => server.client.getQueue(`lost-${round}-${index}`));
+    const calls = Array.from({ length: 15 }, (_, index) =>
+      server.client.getQueue(`lost-${round}-${index}`),
+    );
     await new Promise((resolve) => setTimeout(resolve, 70));
     await Promise.all([...calls, server.client.getQueue("a")]);
   }
 });
 
-test("many waits use longer polls, and all leave a silent node without waiting again", LIMIT, async (t) => {
-  const waits: number[] = [];
-  const waitOf = (url = "") => Number(/wait=(\d+)ms/.exec(url)![1]);
-  // On a busy machine, a second hedge can return to the silent node. Hedges do not wait.
-  const silent = await fakeNode(t, ({ url }) => waitOf(url) && waits.push(waitOf(url)));
-  const working = await fakeNode(t, ({ url }, response) => waitOf(url) || response.end(JSON.stringify({ state: "succeeded", lease: "1s", created: 0 })));
-  const client = connect([silent.url, working.url]);
-  const longWait = client[SEND]("GET", "/v1/jobs/a", { query: { wait: "3600000ms" }, wait: 3_600_000 });
-  await Promise.all([longWait, ...Array.from({ length: 150 }, () => client.waitForJob("a"))]);
-  waits.sort((a, b) => a - b);
-  assert.deepEqual([waits[0], waits.at(-2)], [1_000, 1_500]);
-});
+test(
+  "many waits use longer polls, and all leave a silent node without waiting again",
+  LIMIT,
+  async (t) => {
+    const waits: number[] = [];
+    const waitOf = (url = "") => Number(/wait=(\d+)ms/.exec(url)![1]);
+    // On a busy machine, a second hedge can return to the silent node. Hedges do not wait.
+    const silent = await fakeNode(t, ({ url }) => waitOf(url) && waits.push(waitOf(url)));
+    const working = await fakeNode(
+      t,
+      ({ url }, response) =>
+        waitOf(url) ||
+        response.end(JSON.stringify({ state: "succeeded", lease: "1s", created: 0 })),
+    );
+    const client = connect([silent.url, working.url]);
+    const longWait = client[SEND]("GET", "/v1/jobs/a", {
+      query: { wait: "3600000ms" },
+      wait: 3_600_000,
+    });
+    await Promise.all([longWait, ...Array.from({ length: 150 }, () => client.waitForJob("a"))]);
+    waits.sort((a, b) => a - b);
+    assert.deepEqual([waits[0], waits.at(-2)], [1_000, 1_500]);
+  },
+);
 
 test("an unsafe call fails over while it is connecting", LIMIT, async (t) => {
   // The TLS handshake never ends.
@@ -162,7 +217,9 @@ test("an unsafe call fails over while it is connecting", LIMIT, async (t) => {
   t.after(() => silent.close());
   await once(silent, "listening");
   const working = await fakeNode(t, (_, response) => succeed(response));
-  await sendUnsafe(connect([`https://127.0.0.1:${(silent.address() as AddressInfo).port}`, working.url]));
+  await sendUnsafe(
+    connect([`https://127.0.0.1:${(silent.address() as AddressInfo).port}`, working.url]),
+  );
   assert.equal(working.requests, 1);
 });
 
@@ -178,32 +235,53 @@ test("a rejected hedge moves on, and leaves the outcome unknown", LIMIT, async (
 });
 
 for (const fault of ["silent", "cut off"]) {
-  test(`with a single address, a call leaves the connections to a node that is ${fault}`, LIMIT, async (t) => {
-    const dead = new Set<Socket>();
-    const waiting: ServerResponse[] = [];
-    const node = await fakeNode(t, ({ socket }, response) => {
-      if (dead.has(socket)) return fault === "silent" || reject(response, "not_leader");
-      if (dead.size === 5) return succeed(response);
-      dead.add(socket);
-      if (waiting.push(response) === 5) waiting.forEach(succeed);
-    });
-    const client = connect([node.url]);
-    await getQueues(client, 5);
-    await client.getQueue("a");
-    await Promise.all([sendUnsafe(client), sendUnsafe(client)]);
-    assert.equal(node.requests, 5 + 2 + 2);
-  });
+  test(
+    `with a single address, a call leaves the connections to a node that is ${fault}`,
+    LIMIT,
+    async (t) => {
+      const dead = new Set<Socket>();
+      const waiting: ServerResponse[] = [];
+      const node = await fakeNode(t, ({ socket }, response) => {
+        if (dead.has(socket)) return fault === "silent" || reject(response, "not_leader");
+        if (dead.size === 5) return succeed(response);
+        dead.add(socket);
+        if (waiting.push(response) === 5) waiting.forEach(succeed);
+      });
+      const client = connect([node.url]);
+      await getQueues(client, 5);
+      await client.getQueue("a");
+      await Promise.all([sendUnsafe(client), sendUnsafe(client)]);
+      assert.equal(node.requests, 5 + 2 + 2);
+    },
+  );
 }
 
-const leaseOn = (id: string) => ({ token: "1.1", valid_for_ms: 3_000, job: { id, lease: "3s", created: 0 } });
+const leaseOn = (id: string) => ({
+  token: "1.1",
+  valid_for_ms: 3_000,
+  job: { id, lease: "3s", created: 0 },
+});
 
 /** Runs a worker. The mock server holds the requests whose path matches `held`. */
-function startWorker(t: TestContext, held: RegExp, handler: Handler, options?: BoomerangOptions): MockServer {
+function startWorker(
+  t: TestContext,
+  held: RegExp,
+  handler: Handler,
+  options?: BoomerangOptions,
+): MockServer {
   const server = new MockServer({ url: TWO, ...PATIENT, hedgeDelay: "200ms", ...options });
   const seen: MockRequest[] = [];
-  const acknowledge = ({ respond, body }: MockRequest) => respond({ leases: [], results: body?.reports?.map(() => ({})) });
-  server.handle = (request) => (seen.push(request), !held.test(request.path) && (acknowledge(request), true));
-  const worker = new Worker(server.client, { "": handler }, { pollWait: "10ms", onError: () => {} });
+  const acknowledge = ({ respond, body }: MockRequest) =>
+    respond({ leases: [], results: body?.reports?.map(() => ({})) });
+  server.handle = (request) => (
+    seen.push(request),
+    !held.test(request.path) && (acknowledge(request), true)
+  );
+  const worker = new Worker(
+    server.client,
+    { "": handler },
+    { pollWait: "10ms", onError: () => {} },
+  );
   const ended = worker.run();
   t.after(() => {
     worker.stop("0s");
@@ -216,7 +294,11 @@ function startWorker(t: TestContext, held: RegExp, handler: Handler, options?: B
 
 test("a worker extends its lease on another node", LIMIT, async (t) => {
   let remainingMs = () => 0;
-  const server = startWorker(t, /poll$|jobs\/a\/heartbeat$/, (_, lease) => ((remainingMs = () => lease.remainingMs), lease.sleep("1h")));
+  const server = startWorker(
+    t,
+    /poll$|jobs\/a\/heartbeat$/,
+    (_, lease) => ((remainingMs = () => lease.remainingMs), lease.sleep("1h")),
+  );
   (await server.next()).respond({ leases: [leaseOn("a")] });
   const lost = await server.next();
   const hedge = await server.next();
@@ -226,7 +308,10 @@ test("a worker extends its lease on another node", LIMIT, async (t) => {
   assert(lost.signal.aborted);
 });
 
-const claimOf = ({ headers }: MockRequest) => [headers["Boomerang-Request-Id"], headers["Boomerang-Repeat"]];
+const claimOf = ({ headers }: MockRequest) => [
+  headers["Boomerang-Request-Id"],
+  headers["Boomerang-Repeat"],
+];
 
 test("an overdue poll is repeated on another node, and cancelled", LIMIT, async (t) => {
   let runs = 0;
@@ -239,40 +324,56 @@ test("an overdue poll is repeated on another node, and cancelled", LIMIT, async 
   assert(overdue.signal.aborted);
 });
 
-test("a claim is repeated from its first unknown outcome until it has a response", LIMIT, async (t) => {
-  const server = startWorker(t, /poll$|report$/, () => {}, { hedgeDelay: false });
-  const ids = new Set();
-  for (const action of ["poll", "report"]) {
-    let request = await server.next();
-    const [id, isRepeat] = claimOf(request);
-    assert(id && !ids.has(id) && !isRepeat && request.path.endsWith(action));
-    ids.add(id);
-    request.reject("not_leader");
-    assert.deepEqual(claimOf((request = await server.next())), [id, undefined]);
-    for (const code of ["maybe_done", "overloaded", "unauthorized"]) {
-      request.reject(code);
-      assert.deepEqual(claimOf((request = await server.next())), [id, "true"]);
+test(
+  "a claim is repeated from its first unknown outcome until it has a response",
+  LIMIT,
+  async (t) => {
+    const server = startWorker(t, /poll$|report$/, () => {}, { hedgeDelay: false });
+    const ids = new Set();
+    for (const action of ["poll", "report"]) {
+      let request = await server.next();
+      const [id, isRepeat] = claimOf(request);
+      assert(id && !ids.has(id) && !isRepeat && request.path.endsWith(action));
+      ids.add(id);
+      request.reject("not_leader");
+      assert.deepEqual(claimOf((request = await server.next())), [id, undefined]);
+      for (const code of ["maybe_done", "overloaded", "unauthorized"]) {
+        request.reject(code);
+        assert.deepEqual(claimOf((request = await server.next())), [id, "true"]);
+      }
+      request.respond({ results: [{}], leases: [leaseOn(action)] });
     }
-    request.respond({ results: [{}], leases: [leaseOn(action)] });
-  }
-});
+  },
+);
 
 test("a job whose claim response is lost runs once, in its only attempt", LIMIT, async (t) => {
   const node = await startNode();
   t.after(node.stop);
   const lost = new Set<string>();
   const proxy = await fakeNode(t, async (request, response) => {
-    const headers = Object.entries(request.headers).filter(([name]) => /^(authorization|content-type|boomerang-)/.test(name)) as string[][];
-    const upstream = await fetch(node.url + request.url, { method: request.method, headers: Object.fromEntries(headers), body: await text(request) });
+    const headers = Object.entries(request.headers).filter(([name]) =>
+      /^(authorization|content-type|boomerang-)/.test(name),
+    ) as string[][];
+    const upstream = await fetch(node.url + request.url, {
+      method: request.method,
+      headers: Object.fromEntries(headers),
+      body: await text(request),
+    });
     const body = await upstream.text();
     if (body.includes('"token"') && !lost.has(request.url!)) lost.add(request.url!);
-    else response.writeHead(upstream.status, { "Content-Type": upstream.headers.get("Content-Type") ?? "" }).end(body);
+    else
+      response
+        .writeHead(upstream.status, { "Content-Type": upstream.headers.get("Content-Type") ?? "" })
+        .end(body);
   });
   const admin = new Boomerang({ url: node.url, ...ADMIN });
   const ids: string[] = [];
-  for (let count = 0; count < 2; count++) ids.push((await admin.createJob({ retry: { attempts: 1 } })).id);
+  for (let count = 0; count < 2; count++)
+    ids.push((await admin.createJob({ retry: { attempts: 1 } })).id);
   const started: string[] = [];
-  const worker = new Worker(connect([proxy.url], { ...ADMIN, hedgeDelay: "400ms" }), { "": (job) => void started.push(job.id) });
+  const worker = new Worker(connect([proxy.url], { ...ADMIN, hedgeDelay: "400ms" }), {
+    "": (job) => void started.push(job.id),
+  });
   const ended = worker.run();
   try {
     for (const id of ids) assert.equal((await admin.waitForJob(id)).state, "succeeded");
@@ -284,21 +385,34 @@ test("a job whose claim response is lost runs once, in its only attempt", LIMIT,
 });
 
 for (const url of [TWO, ["http://one"]]) {
-  test(`with ${url.length} addresses, only a confirmed rejection ends a worker`, LIMIT, async () => {
-    const server = new MockServer({ url });
-    const ended = new Worker(server.client, { "": () => {} }, { heartbeatInterval: "10ms", onError: () => {} }).run();
-    const hosts: string[] = [];
-    server.handle = ({ path, respond }) => path.endsWith("/leave") ? (respond({}), true) : path.endsWith("/poll") && Boolean(setTimeout(respond, 10, { leases: [] }));
-    for (const isAccepted of url.length > 1 ? [false, true, false, false] : [false, false, true, false, false, false]) {
-      const request = await server.next();
-      hosts.push(request.host);
-      if (isAccepted) request.respond({});
-      else request.reject("unauthorized");
-    }
-    server.handle = ({ reject }) => (reject("unauthorized"), true);
-    await assert.rejects(ended, Unauthorized);
-    if (url.length > 1) assert.deepEqual(hosts, ["one", "two", "two", "one"]);
-  });
+  test(
+    `with ${url.length} addresses, only a confirmed rejection ends a worker`,
+    LIMIT,
+    async () => {
+      const server = new MockServer({ url });
+      const ended = new Worker(
+        server.client,
+        { "": () => {} },
+        { heartbeatInterval: "10ms", onError: () => {} },
+      ).run();
+      const hosts: string[] = [];
+      server.handle = ({ path, respond }) =>
+        path.endsWith("/leave")
+          ? (respond({}), true)
+          : path.endsWith("/poll") && Boolean(setTimeout(respond, 10, { leases: [] }));
+      for (const isAccepted of url.length > 1
+        ? [false, true, false, false]
+        : [false, false, true, false, false, false]) {
+        const request = await server.next();
+        hosts.push(request.host);
+        if (isAccepted) request.respond({});
+        else request.reject("unauthorized");
+      }
+      server.handle = ({ reject }) => (reject("unauthorized"), true);
+      await assert.rejects(ended, Unauthorized);
+      if (url.length > 1) assert.deepEqual(hosts, ["one", "two", "two", "one"]);
+    },
+  );
 }
 
 test("a worker leaves a node that rejects the reports in a batch", LIMIT, async (t) => {

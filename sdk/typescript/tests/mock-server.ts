@@ -14,7 +14,15 @@ export interface MockRequest {
   disconnect: () => void;
 }
 
-export const problem = (code: string, extra = {}) => ({ type: "", title: "", status: 400, detail: code, advice: "", code, ...extra });
+export const problem = (code: string, extra = {}) => ({
+  type: "",
+  title: "",
+  status: 400,
+  detail: code,
+  advice: "",
+  code,
+  ...extra,
+});
 
 /** A `fetch` replacement that holds each request until the test responds to it. */
 export class MockServer {
@@ -25,7 +33,13 @@ export class MockServer {
   handle: (request: MockRequest) => boolean = () => false;
 
   constructor(options: BoomerangOptions = {}) {
-    this.client = new Boomerang({ url: "http://one", ...CLIENT_OPTIONS, onRetry: () => {}, ...options, fetch: this.#fetch });
+    this.client = new Boomerang({
+      url: "http://one",
+      ...CLIENT_OPTIONS,
+      onRetry: () => {},
+      ...options,
+      fetch: this.#fetch,
+    });
   }
 
   async next(): Promise<MockRequest> {
@@ -44,7 +58,13 @@ export class MockServer {
         body: body && JSON.parse(String(body)),
         signal: signal!,
         respond: (response) => resolve(Response.json(response)),
-        reject: (code) => resolve(Response.json(problem(code), { status: 400, headers: { "Content-Type": "application/problem+json" } })),
+        reject: (code) =>
+          resolve(
+            Response.json(problem(code), {
+              status: 400,
+              headers: { "Content-Type": "application/problem+json" },
+            }),
+          ),
         disconnect: () => reject(new TypeError("fetch failed")),
       };
       if (!this.handle(request)) this.requests.push(request);

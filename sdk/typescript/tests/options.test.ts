@@ -11,9 +11,15 @@ import * as testing from "../src/node/testing.js";
 
 const ENTRY_POINTS = ["src/index.ts", "src/node/testing.ts"];
 /** Object types that are values, not options. `toMillis` checks the fields of a duration. */
-const VALUE_TYPES = /^(JobStep|Date|AbortSignal|Headers|Request|Uint8Array|DurationLike|Schema|OpenTelemetry|Store|Node(Request|Response)|Delivery|Step|Job|BoomerangError)$/;
+const VALUE_TYPES =
+  /^(JobStep|Date|AbortSignal|Headers|Request|Uint8Array|DurationLike|Schema|OpenTelemetry|Store|Node(Request|Response)|Delivery|Step|Job|BoomerangError)$/;
 
-const program = ts.createProgram(ENTRY_POINTS, { strict: true, module: ts.ModuleKind.NodeNext, target: ts.ScriptTarget.ES2022, types: [] });
+const program = ts.createProgram(ENTRY_POINTS, {
+  strict: true,
+  module: ts.ModuleKind.NodeNext,
+  target: ts.ScriptTarget.ES2022,
+  types: [],
+});
 const checker = program.getTypeChecker();
 
 const requests: string[] = [];
@@ -31,9 +37,22 @@ function newApp(): sdk.App {
 }
 
 function newLease(): ActiveLease {
-  const record = ({ reject }: { reject: (error: Error) => void }) => reject(new Error(`request ${requests.push("steps")}`));
-  const context = { client, handlers: new Map(), heartbeatInterval: 1, onError() {}, report() {}, record };
-  const lease = new ActiveLease(context, { token: "1.1", valid_for_ms: Infinity, job: { lease: "1h" } } as never, 0, 0);
+  const record = ({ reject }: { reject: (error: Error) => void }) =>
+    reject(new Error(`request ${requests.push("steps")}`));
+  const context = {
+    client,
+    handlers: new Map(),
+    heartbeatInterval: 1,
+    onError() {},
+    report() {},
+    record,
+  };
+  const lease = new ActiveLease(
+    context,
+    { token: "1.1", valid_for_ms: Infinity, job: { lease: "1h" } } as never,
+    0,
+    0,
+  );
   lease.close();
   return lease;
 }
@@ -61,17 +80,32 @@ const alternatives = (type: ts.Type) => (type.isUnion() ? type.types : [type]);
  */
 function argumentsOf(declared: ts.Type, path: string): Argument[] {
   return alternatives(declared).flatMap((type): Argument[] => {
-    if (!(type.flags & (ts.TypeFlags.Object | ts.TypeFlags.Intersection)) || type.getCallSignatures().length) return [];
-    if (VALUE_TYPES.test(nameOf(type)) || nameOf(type) in VALUES || type.getStringIndexType()) return [];
+    if (
+      !(type.flags & (ts.TypeFlags.Object | ts.TypeFlags.Intersection)) ||
+      type.getCallSignatures().length
+    )
+      return [];
+    if (VALUE_TYPES.test(nameOf(type)) || nameOf(type) in VALUES || type.getStringIndexType())
+      return [];
     if (/^(Iterable|ReadonlyArray|Array)$/.test(nameOf(type))) {
-      const items = argumentsOf(checker.getTypeArguments(type as ts.TypeReference)[0]!, `${path}[]`);
+      const items = argumentsOf(
+        checker.getTypeArguments(type as ts.TypeReference)[0]!,
+        `${path}[]`,
+      );
       // The item is not in the first batch.
-      return items.map((item) => ({ ...item, value: [...Array(item.isKnown ? 0 : 1_001).fill({}), item.value] }));
+      return items.map((item) => ({
+        ...item,
+        value: [...Array(item.isKnown ? 0 : 1_001).fill({}), item.value],
+      }));
     }
-    const properties = type.getProperties().flatMap((property) => [
-      { path: `${path}.${property.name}`, value: { [property.name]: undefined }, isKnown: true },
-      ...argumentsOf(checker.getTypeOfSymbol(property), `${path}.${property.name}`).map((inner) => ({ ...inner, value: { [property.name]: inner.value } })),
-    ]);
+    const properties = type
+      .getProperties()
+      .flatMap((property) => [
+        { path: `${path}.${property.name}`, value: { [property.name]: undefined }, isKnown: true },
+        ...argumentsOf(checker.getTypeOfSymbol(property), `${path}.${property.name}`).map(
+          (inner) => ({ ...inner, value: { [property.name]: inner.value } }),
+        ),
+      ]);
     return [{ path, value: { dry_run: true }, isKnown: false }, ...properties];
   });
 }
@@ -87,23 +121,40 @@ function placeholder(type: ts.Type, node: testing.TestNode): unknown {
 }
 
 /** Yields each exported function, constructor and method. */
-function* publicFunctions(node: testing.TestNode): Generator<[string, ts.Signature, (args: unknown[]) => unknown]> {
-  const modules = ENTRY_POINTS.map((file) => checker.getSymbolAtLocation(program.getSourceFile(file)!)!);
+function* publicFunctions(
+  node: testing.TestNode,
+): Generator<[string, ts.Signature, (args: unknown[]) => unknown]> {
+  const modules = ENTRY_POINTS.map((file) =>
+    checker.getSymbolAtLocation(program.getSourceFile(file)!)!,
+  );
   for (const exported of modules.flatMap((module) => checker.getExportsOfModule(module))) {
     const { name } = exported;
-    const symbol = exported.flags & ts.SymbolFlags.Alias ? checker.getAliasedSymbol(exported) : exported;
+    const symbol =
+      exported.flags & ts.SymbolFlags.Alias ? checker.getAliasedSymbol(exported) : exported;
     const value = ({ ...sdk, ...testing } as Record<string, any>)[name];
     if (value) {
       const type = checker.getTypeOfSymbol(symbol);
-      for (const signature of type.getConstructSignatures()) yield [`new ${name}`, signature, (args) => new value(...args)];
-      for (const signature of type.getCallSignatures()) yield [name, signature, (args) => value(...args)];
+      for (const signature of type.getConstructSignatures())
+        yield [`new ${name}`, signature, (args) => new value(...args)];
+      for (const signature of type.getCallSignatures())
+        yield [name, signature, (args) => value(...args)];
     }
     // Applications implement these.
-    if (/Options$|^(Middleware|Store|OpenTelemetry|Node(Request|Response)|StepAction|Compensation)$/.test(name)) continue;
+    if (
+      /Options$|^(Middleware|Store|OpenTelemetry|Node(Request|Response)|StepAction|Compensation)$/.test(
+        name,
+      )
+    )
+      continue;
     if (!(symbol.flags & (ts.SymbolFlags.Class | ts.SymbolFlags.Interface))) continue;
-    for (const method of checker.getDeclaredTypeOfSymbol(symbol).getProperties().filter(({ name }) => /^[a-z]/.test(name))) {
-      const call = (args: unknown[]) => (VALUES[name]!(node) as Record<string, any>)[method.name](...args);
-      for (const signature of checker.getTypeOfSymbol(method).getCallSignatures()) yield [`${name}.${method.name}`, signature, call];
+    for (const method of checker
+      .getDeclaredTypeOfSymbol(symbol)
+      .getProperties()
+      .filter(({ name }) => /^[a-z]/.test(name))) {
+      const call = (args: unknown[]) =>
+        (VALUES[name]!(node) as Record<string, any>)[method.name](...args);
+      for (const signature of checker.getTypeOfSymbol(method).getCallSignatures())
+        yield [`${name}.${method.name}`, signature, call];
     }
   }
 }
@@ -127,24 +178,47 @@ test("every function rejects an unknown option before it sends a request, and ac
   for (const [name, signature, call] of publicFunctions(node)) {
     const types = signature.parameters.map((parameter) => checker.getTypeOfSymbol(parameter));
     for (const [index, type] of types.entries()) {
-      for (const { path, value, isKnown } of argumentsOf(type, `${name}(${signature.parameters[index]!.name}`)) {
+      for (const { path, value, isKnown } of argumentsOf(
+        type,
+        `${name}(${signature.parameters[index]!.name}`,
+      )) {
         // These would start workers. They pass their options on to `App.worker`.
         if (isKnown && name === "TestNode.run") continue;
         requests.length = 0;
-        const error = await errorOf(() => call(types.map((other, position) => (position === index ? value : placeholder(other, node)))));
+        const error = await errorOf(() =>
+          call(
+            types.map((other, position) => (position === index ? value : placeholder(other, node))),
+          ),
+        );
         if (isKnown) assert.doesNotMatch(error, /unknown option/, `${path}): ${error}`);
-        else assert.deepEqual([/^TypeError: unknown option "[\w.]*dry_run"/.test(error), requests], [true, []], `${path}): ${error}`);
+        else
+          assert.deepEqual(
+            [/^TypeError: unknown option "[\w.]*dry_run"/.test(error), requests],
+            [true, []],
+            `${path}): ${error}`,
+          );
         checked.add(name);
       }
     }
   }
-  for (const name of ["Boomerang.cancelJobs", "new Worker", "defineJob", "JobContext.step", "Lease.log", "TestNode.advance"]) {
+  for (const name of [
+    "Boomerang.cancelJobs",
+    "new Worker",
+    "defineJob",
+    "JobContext.step",
+    "Lease.log",
+    "TestNode.advance",
+  ]) {
     assert(checked.has(name), `${name} was not found`);
   }
 });
 
 test("the error names the nested option and the valid ones", async () => {
-  const message = 'unknown option "retry.max"; the options are: attempts, backoff, interval, intervalMax, jitterPercent';
+  const message =
+    'unknown option "retry.max"; the options are: attempts, backoff, interval, intervalMax, jitterPercent';
   await assert.rejects(client.createJob({ retry: { max: 1 } as never }), { message });
-  await assert.rejects(client.cancelJobs({ queue: "a" }, true as never), /expected an object with options, but got true/);
+  await assert.rejects(
+    client.cancelJobs({ queue: "a" }, true as never),
+    /expected an object with options, but got true/,
+  );
 });

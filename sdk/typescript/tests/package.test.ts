@@ -20,7 +20,13 @@ async function createJob(...flags: string[]): Promise<string> {
     const { Boomerang } = await import("boomerang-sdk");
     const client = new Boomerang({ url: "http://127.0.0.1:1", onRetry(error) { throw error; } });
     console.log(await client.createJob({}).then((job) => job.id, (error) => error.code));`;
-  return (await promisify(execFile)(process.execPath, [...flags, "--input-type=module", "--eval", script], { cwd: directory })).stdout.trim();
+  return (
+    await promisify(execFile)(
+      process.execPath,
+      [...flags, "--input-type=module", "--eval", script],
+      { cwd: directory },
+    )
+  ).stdout.trim();
 }
 
 test("the default entry point imports only its own portable modules", async () => {
@@ -38,9 +44,13 @@ test("the default entry point imports only its own portable modules", async () =
 });
 
 test("browsers and edge runtimes use fetch", async () => {
-  for (const condition of ["browser", "workerd"]) assert.equal(await createJob(`--conditions=${condition}`), "sent with fetch");
+  for (const condition of ["browser", "workerd"])
+    assert.equal(await createJob(`--conditions=${condition}`), "sent with fetch");
 });
 
 test("Node.js uses the built-in transport, and needs no global crypto", async () => {
-  assert.equal(await createJob("--import", "data:text/javascript,delete globalThis.crypto"), "unreachable");
+  assert.equal(
+    await createJob("--import", "data:text/javascript,delete globalThis.crypto"),
+    "unreachable",
+  );
 });

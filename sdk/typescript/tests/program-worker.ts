@@ -46,26 +46,48 @@ class Attempt {
         return await this.run(action.try);
       } catch (error) {
         if (this.#crashes) throw error;
-        return [`caught ${error instanceof StepFailed ? error.step : error}`, await this.run(action.catch)];
+        return [
+          `caught ${error instanceof StepFailed ? error.step : error}`,
+          await this.run(action.catch),
+        ];
       }
     }
     if (action.branches) {
-      const results = await Promise.allSettled(action.branches.map((branch: any[]) => this.run(branch)));
+      const results = await Promise.allSettled(
+        action.branches.map((branch: any[]) => this.run(branch)),
+      );
       return results.map((result) => (result.status === "fulfilled" ? result.value : "rejected"));
     }
-    if (action.step) return context.step(action.step, () => this.#request(action), { retry: action.attempts && { attempts: action.attempts, interval: "10ms" } });
+    if (action.step)
+      return context.step(action.step, () => this.#request(action), {
+        retry: action.attempts && { attempts: action.attempts, interval: "10ms" },
+      });
     if (action.sleep) return context.sleep({ milliseconds: action.ms }, { name: action.sleep });
-    if (action.wait) return (await context.wait(action.wait, { timeout: action.ms && { milliseconds: action.ms } }))?.payload;
+    if (action.wait)
+      return (
+        await context.wait(action.wait, { timeout: action.ms && { milliseconds: action.ms } })
+      )?.payload;
     if (action.call) {
       const payloads = action.children.map((actions: any[]) => ({ run: this.number, actions }));
-      return context.callAll(program, payloads, { name: action.call, timeout: context.job.timeout });
+      return context.callAll(program, payloads, {
+        name: action.call,
+        timeout: context.job.timeout,
+      });
     }
     return sleep(action.pause);
   }
 
   async #request({ key, permanent }: any): Promise<string> {
     const id = nextId++;
-    console.log(JSON.stringify({ id, run: this.number, key, job: this.context.job.id, token: this.context.token }));
+    console.log(
+      JSON.stringify({
+        id,
+        run: this.number,
+        key,
+        job: this.context.job.id,
+        token: this.context.token,
+      }),
+    );
     const { fails, crashes } = await new Promise<Response>((resolve) => responses.set(id, resolve));
     this.#crashes ||= crashes;
     if (fails) throw permanent ? new JobFailure("declined", { permanent }) : new Error("declined");
@@ -75,6 +97,11 @@ class Attempt {
 
 const app = new App();
 app.job(program, (context, { run, actions }) => new Attempt(context, run).run(actions));
-const worker = app.worker({ concurrency: 600, loadMax: 100, pollWait: "500ms", heartbeatInterval: `${process.env["HEARTBEAT_SECONDS"]}s` });
+const worker = app.worker({
+  concurrency: 600,
+  loadMax: 100,
+  pollWait: "500ms",
+  heartbeatInterval: `${process.env["HEARTBEAT_SECONDS"]}s`,
+});
 process.on("SIGTERM", () => worker.stop("0s"));
 await worker.run();

@@ -4,7 +4,14 @@ import { createHmac } from "node:crypto";
 import { test } from "node:test";
 
 import { signingKey, verify } from "../src/delivery.js";
-import { type Claim, Delivery, MemoryStore, Receiver, type ReceiverOptions, Rejected } from "../src/index.js";
+import {
+  type Claim,
+  Delivery,
+  MemoryStore,
+  Receiver,
+  type ReceiverOptions,
+  Rejected,
+} from "../src/index.js";
 import { listen } from "./servers.js";
 
 const SECRET = "whsec_c2VjcmV0";
@@ -18,10 +25,15 @@ interface SigningOptions {
 }
 
 /** Builds the headers of a signed delivery of `BODY`. */
-function signedHeaders({ secret = SECRET, age = 0, headers = {} }: SigningOptions = {}): Record<string, string> {
+function signedHeaders({ secret = SECRET, age = 0, headers = {} }: SigningOptions = {}): Record<
+  string,
+  string
+> {
   const timestamp = String(Math.floor(Date.now() / 1_000) - age);
   const id = headers["webhook-id"] ?? "t.0";
-  const signature = createHmac("sha256", signingKey(secret)).update(`${id}.${timestamp}.${BODY}`).digest("base64");
+  const signature = createHmac("sha256", signingKey(secret))
+    .update(`${id}.${timestamp}.${BODY}`)
+    .digest("base64");
   return {
     "content-type": "application/json",
     "x-boomerang-task-id": "t",
@@ -37,9 +49,13 @@ function signedHeaders({ secret = SECRET, age = 0, headers = {} }: SigningOption
   };
 }
 
-function testReceiver(handler: (delivery: Delivery) => unknown, options: Partial<ReceiverOptions> = {}) {
+function testReceiver(
+  handler: (delivery: Delivery) => unknown,
+  options: Partial<ReceiverOptions> = {},
+) {
   const receiver = new Receiver(handler, { secrets: SECRET, onError: () => {}, ...options });
-  const send = (headers: Record<string, string>, body = BODY) => receiver.handle(new Headers(headers), Buffer.from(body));
+  const send = (headers: Record<string, string>, body = BODY) =>
+    receiver.handle(new Headers(headers), Buffer.from(body));
   return { receiver, send };
 }
 
@@ -69,14 +85,22 @@ test("accepts only well-formed deliveries with a valid, recent signature", async
     [{ ...good, "x-boomerang-task-id": "u" }, BODY, 401],
     [{ ...good, "x-boomerang-occurrence": "1" }, BODY, 401],
     [{ ...good, "x-boomerang-dead-letter": "t@5", "x-boomerang-dead-attempts": "3" }, BODY, 401],
-    [signedHeaders({ headers: { "webhook-signature": `v1,x v1,${"A".repeat(43)}= ${good["webhook-signature"]}` } }), BODY, 204],
+    [
+      signedHeaders({
+        headers: { "webhook-signature": `v1,x v1,${"A".repeat(43)}= ${good["webhook-signature"]}` },
+      }),
+      BODY,
+      204,
+    ],
     [{}, BODY, 401],
     [signedHeaders({ headers: { "x-boomerang-fence": "1" } }), BODY, 400],
     [signedHeaders({ headers: { "x-boomerang-attempt": "x" } }), BODY, 400],
   ];
   for (const [index, [headers, body, status]] of cases.entries()) {
     let seen = 0;
-    const response = await testReceiver(() => (seen += 1), { secrets: ["plain text", SECRET] }).send(headers, body);
+    const response = await testReceiver(() => (seen += 1), {
+      secrets: ["plain text", SECRET],
+    }).send(headers, body);
     assert.equal(response.status, status, `case ${index}: ${response.body}`);
     assert.equal(seen, status === 204 ? 1 : 0, `case ${index}`);
   }
@@ -91,11 +115,23 @@ test("parses all delivery headers", async () => {
     "x-boomerang-dead-error": "refused",
     "webhook-id": "t@5",
   };
-  const delivery = await testReceiver(() => {}).receiver.verify(new Headers(signedHeaders({ headers })), Buffer.from(BODY));
-  assert.deepEqual([delivery.task, delivery.occurrence, delivery.attempt, delivery.client], ["t", 0, 1, "orders"]);
-  assert.deepEqual([delivery.name, delivery.correlationId, delivery.due], ["café 100%", "c", new Date(1000)]);
+  const delivery = await testReceiver(() => {}).receiver.verify(
+    new Headers(signedHeaders({ headers })),
+    Buffer.from(BODY),
+  );
+  assert.deepEqual(
+    [delivery.task, delivery.occurrence, delivery.attempt, delivery.client],
+    ["t", 0, 1, "orders"],
+  );
+  assert.deepEqual(
+    [delivery.name, delivery.correlationId, delivery.due],
+    ["café 100%", "c", new Date(1000)],
+  );
   assert.deepEqual([delivery.payload, delivery.fence], [{ order: 17 }, { term: 1, seq: 1 }]);
-  assert.deepEqual([delivery.deadLetter, delivery.key], [{ id: "t@5", attempts: 3, error: "refused" }, "t@5"]);
+  assert.deepEqual(
+    [delivery.deadLetter, delivery.key],
+    [{ id: "t@5", attempts: 3, error: "refused" }, "t@5"],
+  );
 });
 
 test("rejects empty and malformed secrets", () => {
@@ -136,11 +172,17 @@ test("MemoryStore evicts the oldest finished delivery", () => {
     store.claim(delivery(1, task));
     store.done(delivery(1, task), true);
   }
-  assert.deepEqual(["a", "b", "c", "busy"].map((task) => store.claim(delivery(2, task))), ["acquired", "done", "done", "busy"]);
+  assert.deepEqual(
+    ["a", "b", "c", "busy"].map((task) => store.claim(delivery(2, task))),
+    ["acquired", "done", "done", "busy"],
+  );
 });
 
 test("handler runs again after a failure, but not after a success", async () => {
-  const failures = [new RangeError("a secret"), new Rejected("no such order", { status: 503, retryAfter: "6500ms" })];
+  const failures = [
+    new RangeError("a secret"),
+    new Rejected("no such order", { status: 503, retryAfter: "6500ms" }),
+  ];
   let effects = 0;
   const { send } = testReceiver(async () => {
     const failure = failures.shift();
@@ -148,10 +190,21 @@ test("handler runs again after a failure, but not after a success", async () => 
     effects += 1;
   });
   const responses = [];
-  for (const seq of [2, 1, 3, 4, 5]) responses.push(await send(signedHeaders({ headers: { "x-boomerang-fence": `1.${seq}` } })));
-  assert.deepEqual(responses.map(({ status }) => status), [500, 409, 503, 204, 204]);
-  assert.equal(responses[0]!.body, "the handler failed: RangeError", "the exception's message is not leaked");
-  assert.deepEqual([responses[2]!.body, responses[2]!.headers["Retry-After"]], ["no such order", "7"]);
+  for (const seq of [2, 1, 3, 4, 5])
+    responses.push(await send(signedHeaders({ headers: { "x-boomerang-fence": `1.${seq}` } })));
+  assert.deepEqual(
+    responses.map(({ status }) => status),
+    [500, 409, 503, 204, 204],
+  );
+  assert.equal(
+    responses[0]!.body,
+    "the handler failed: RangeError",
+    "the exception's message is not leaked",
+  );
+  assert.deepEqual(
+    [responses[2]!.body, responses[2]!.headers["Retry-After"]],
+    ["no such order", "7"],
+  );
   assert.equal(effects, 1);
 });
 
@@ -159,7 +212,8 @@ test("a concurrent attempt is rejected with 503", async () => {
   let onStart = (_finish: () => void) => {};
   const started = new Promise<() => void>((resolve) => (onStart = resolve));
   const { send } = testReceiver(() => new Promise<void>(onStart));
-  const deliver = (seq: number) => send(signedHeaders({ headers: { "x-boomerang-fence": `1.${seq}` } }));
+  const deliver = (seq: number) =>
+    send(signedHeaders({ headers: { "x-boomerang-fence": `1.${seq}` } }));
   const first = deliver(1);
   // Wait for the first handler to start. Signatures are verified on a thread pool, so the second
   // delivery could otherwise overtake the first.
@@ -171,18 +225,30 @@ test("a concurrent attempt is rejected with 503", async () => {
 
 test("works as a fetch handler and as a node:http listener", async () => {
   const seen: unknown[] = [];
-  const { receiver } = testReceiver((delivery) => seen.push(delivery.payload), { store: new MemoryStore(0) });
-  const request = (headers: Record<string, string>) => new Request("http://here", { method: "POST", headers, body: BODY });
+  const { receiver } = testReceiver((delivery) => seen.push(delivery.payload), {
+    store: new MemoryStore(0),
+  });
+  const request = (headers: Record<string, string>) =>
+    new Request("http://here", { method: "POST", headers, body: BODY });
   assert.equal((await receiver.fetch(request(signedHeaders()))).status, 204);
   assert.equal((await receiver.fetch(request({}))).status, 401);
 
   const server = await listen(receiver.node);
   // Simulates a request that an Express body parser has already consumed.
-  const parsed = await listen((request, response) => receiver.node(Object.assign(request, { body: { order: 17 } }), response));
+  const parsed = await listen((request, response) =>
+    receiver.node(Object.assign(request, { body: { order: 17 } }), response),
+  );
   try {
-    assert.equal((await fetch(server.url, { method: "POST", headers: signedHeaders(), body: BODY })).status, 204);
+    assert.equal(
+      (await fetch(server.url, { method: "POST", headers: signedHeaders(), body: BODY })).status,
+      204,
+    );
     assert.equal((await fetch(server.url, { method: "POST", body: BODY })).status, 401);
-    const afterParser = await fetch(parsed.url, { method: "POST", headers: signedHeaders(), body: BODY });
+    const afterParser = await fetch(parsed.url, {
+      method: "POST",
+      headers: signedHeaders(),
+      body: BODY,
+    });
     assert.match(await afterParser.text(), /before express.json/);
   } finally {
     await server.stop();
@@ -194,7 +260,8 @@ test("works as a fetch handler and as a node:http listener", async () => {
 test("the fetch handler stops reading an oversized body", async () => {
   let sentMiB = 0;
   const body = new ReadableStream({
-    pull: (stream) => (++sentMiB > 32 ? stream.close() : stream.enqueue(new Uint8Array(1024 * 1024))),
+    pull: (stream) =>
+      ++sentMiB > 32 ? stream.close() : stream.enqueue(new Uint8Array(1024 * 1024)),
   });
   const init = { method: "POST", body, duplex: "half" };
   const response = await testReceiver(() => {}).receiver.fetch(new Request("http://here", init));

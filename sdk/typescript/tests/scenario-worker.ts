@@ -5,7 +5,17 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { z } from "zod";
 
 import { authorization } from "../src/credentials.js";
-import { App, Boomerang, ChildFailed, type Job, type JobContext, JobFailure, JobRelease, type Lease, defineJob } from "../src/node/index.js";
+import {
+  App,
+  Boomerang,
+  ChildFailed,
+  type Job,
+  type JobContext,
+  JobFailure,
+  JobRelease,
+  type Lease,
+  defineJob,
+} from "../src/node/index.js";
 import type { Worker, WorkerOptions } from "../src/worker.js";
 import { Monitor } from "../src/waiting.js";
 import { ADMIN, PASSWORD, TIMEOUT_MS } from "./servers.js";
@@ -19,7 +29,11 @@ interface NetworkFaults {
 }
 
 /** Only the clients of a cluster hedge, because its scenarios test failover. */
-export const clientOptions = (url: string[]) => ({ ...ADMIN, url, ...(url.length > 1 && { hedgeDelay: "400ms" }) });
+export const clientOptions = (url: string[]) => ({
+  ...ADMIN,
+  url,
+  ...(url.length > 1 && { hedgeDelay: "400ms" }),
+});
 
 export class ScenarioWorker {
   readonly #messages: string[] = [];
@@ -34,16 +48,27 @@ export class ScenarioWorker {
   start({ password = PASSWORD, ...options }: WorkerOptions & { password?: string }): void {
     // Network faults are injected through `fetch`. A cluster has real faults, so there the worker
     // uses the built-in transport.
-    const client = new Boomerang({ ...clientOptions(this.urls), password, fetch: this.urls.length > 1 ? undefined : this.#fetch });
+    const client = new Boomerang({
+      ...clientOptions(this.urls),
+      password,
+      fetch: this.urls.length > 1 ? undefined : this.#fetch,
+    });
     const app = new App(client);
     app.job(stepsJob, async (context, actions) => {
       const values: unknown[] = [];
       for (const action of actions) {
-        if (!action.claim || action.claim === context.job.lastAttempt?.claim) values.push(await this.#takeStep(context, action));
+        if (!action.claim || action.claim === context.job.lastAttempt?.claim)
+          values.push(await this.#takeStep(context, action));
       }
       return values;
     });
-    this.#worker = app.worker({ handlers: { act: this.#act }, loadMax: 100, pollWait: "100ms", onError: () => {}, ...options });
+    this.#worker = app.worker({
+      handlers: { act: this.#act },
+      loadMax: 100,
+      pollWait: "100ms",
+      onError: () => {},
+      ...options,
+    });
     this.#running = this.#worker.run();
     this.#running.catch(() => {});
   }
@@ -53,7 +78,10 @@ export class ScenarioWorker {
   }
 
   async ended(): Promise<void> {
-    assert(!(await Promise.race([this.#running, sleep(TIMEOUT_MS, true, { ref: false })])), "the worker did not exit");
+    assert(
+      !(await Promise.race([this.#running, sleep(TIMEOUT_MS, true, { ref: false })])),
+      "the worker did not exit",
+    );
   }
 
   async nextMessage(): Promise<string | undefined> {
@@ -89,11 +117,15 @@ export class ScenarioWorker {
     this.#monitor.notifyAll();
   }
 
-  async #takeStep({ job, signal, step, sleep, wait, call, callAll, snooze }: JobContext, action: any): Promise<unknown> {
+  async #takeStep(
+    { job, signal, step, sleep, wait, call, callAll, snooze }: JobContext,
+    action: any,
+  ): Promise<unknown> {
     if (action.outlast) {
       const outlast = async () => {
         if (job.lastAttempt?.claim !== 1) return action.outlast;
-        if (!signal.aborted) await new Promise((resolve) => signal.addEventListener("abort", resolve));
+        if (!signal.aborted)
+          await new Promise((resolve) => signal.addEventListener("abort", resolve));
         if (action.fails) throw new Error("aborted");
         return action.outlast;
       };
@@ -110,7 +142,8 @@ export class ScenarioWorker {
       });
       return action.times ? value.length : value;
     }
-    if (action.steps) return Promise.all(action.steps.map((name: string) => step(name, () => name)));
+    if (action.steps)
+      return Promise.all(action.steps.map((name: string) => step(name, () => name)));
     if (action.number) return step(action.number, () => 1, { result: z.int() });
     if (action.sleep) return sleep(action.sleep);
     if (action.wait) return wait(action.wait, { timeout: action.timeout });
@@ -130,7 +163,8 @@ export class ScenarioWorker {
     try {
       for (const action of job.payload) {
         if (action.claim && action.claim !== job.lastAttempt?.claim) continue;
-        const value = (name: string) => (action.times ? action[name].repeat(action.times) : action[name]);
+        const value = (name: string) =>
+          action.times ? action[name].repeat(action.times) : action[name];
         this.#record(action.message);
         if (action.log) lease.log(value("log"));
         if (action.progress) lease.progress(value("progress"));
@@ -138,21 +172,40 @@ export class ScenarioWorker {
         if (action.stderr) lease.log(action.stderr, { stderr: true });
         if (action.describe) result = [job.correlationId, job.traceparent, job.progress];
         if (action.post) {
-          const headers = { "Content-Type": "application/json", ...authorization({ client: "admin", password: PASSWORD }) };
+          const headers = {
+            "Content-Type": "application/json",
+            ...authorization({ client: "admin", password: PASSWORD }),
+          };
           const body = JSON.stringify({ token: lease.token });
-          assert((await fetch(this.urls[0] + action.post.replace("JOB", job.id), { method: "POST", headers, body })).ok);
+          assert(
+            (
+              await fetch(this.urls[0] + action.post.replace("JOB", job.id), {
+                method: "POST",
+                headers,
+                body,
+              })
+            ).ok,
+          );
         }
         for (let slept = 0; slept < action.sleep_ms; slept += 10) {
-          assert(lease.remainingMs <= action.remaining_ms_max, `lease.remainingMs is too high: ${lease.remainingMs} ms`);
+          assert(
+            lease.remainingMs <= action.remaining_ms_max,
+            `lease.remainingMs is too high: ${lease.remainingMs} ms`,
+          );
           await lease.sleep("10ms");
         }
         if (action.gate) {
           lease.signal.addEventListener("abort", () => this.#monitor.notifyAll());
-          await this.#monitor.until(() => this.#openGates.has(action.gate) || lease.signal.aborted, Infinity);
+          await this.#monitor.until(
+            () => this.#openGates.has(action.gate) || lease.signal.aborted,
+            Infinity,
+          );
           if (!this.#openGates.has(action.gate)) lease.signal.throwIfAborted();
         }
-        if (action.fail) throw new JobFailure(action.fail, { permanent: action.permanent, delay: action.delay });
-        if (action.release) throw new JobRelease(action.release, { delay: action.delay, scope: action.scope });
+        if (action.fail)
+          throw new JobFailure(action.fail, { permanent: action.permanent, delay: action.delay });
+        if (action.release)
+          throw new JobRelease(action.release, { delay: action.delay, scope: action.scope });
         if (action.throw) throw new TypeError(action.throw);
       }
     } finally {

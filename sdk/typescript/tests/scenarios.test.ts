@@ -7,7 +7,16 @@ import { join } from "node:path";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Boomerang, BoomerangError, Delivery, type Event, type Fence, Receiver, Rejected, Workflow } from "../src/node/index.js";
+import {
+  Boomerang,
+  BoomerangError,
+  Delivery,
+  type Event,
+  type Fence,
+  Receiver,
+  Rejected,
+  Workflow,
+} from "../src/node/index.js";
 import { toMillis } from "../src/times.js";
 import { ScenarioWorker, clientOptions } from "./scenario-worker.js";
 import { type TestServer, listen, startCluster, startNode } from "./servers.js";
@@ -46,7 +55,9 @@ class Inbox {
   }
 
   async next(timeoutMs: number): Promise<Delivery> {
-    const timedOut = once(AbortSignal.timeout(timeoutMs), "abort").then(() => assert.fail("timed out waiting for a delivery"));
+    const timedOut = once(AbortSignal.timeout(timeoutMs), "abort").then(() =>
+      assert.fail("timed out waiting for a delivery"),
+    );
     timedOut.catch(() => {});
     const { value } = await Promise.race([this.#deliveries.next(), timedOut]);
     this.#unconsumed -= 1;
@@ -76,20 +87,24 @@ const CALLS: Record<string, (client: Boomerang, args: Json) => unknown> = {
   backfill_task: (client, { id, from, until }) => client.backfillTask(id, from, until),
   put_schedule: (client, { name, ...schedule }) => client.putSchedule(name, schedule),
   get_schedule: (client, { name }) => client.getSchedule(name),
-  list_schedules: (client, { filter, ...options }) => collect(client.listSchedules(filter, options)),
+  list_schedules: (client, { filter, ...options }) =>
+    collect(client.listSchedules(filter, options)),
   delete_schedule: (client, { name }) => client.deleteSchedule(name),
   pause_schedule: (client, { name, ...options }) => client.pauseSchedule(name, options),
   resume_schedule: (client, { name }) => client.resumeSchedule(name),
   trigger_schedule: (client, { name }) => client.triggerSchedule(name),
   list_events: (client, { filter, ...options }) => client.listEvents(filter, options),
-  list_dead_letters: (client, { filter, ...options }) => collect(client.listDeadLetters(filter, options)),
+  list_dead_letters: (client, { filter, ...options }) =>
+    collect(client.listDeadLetters(filter, options)),
   get_dead_letter: (client, { id }) => client.getDeadLetter(id),
   delete_dead_letter: (client, { id }) => client.deleteDeadLetter(id),
   replay_dead_letter: (client, { id }) => client.replayDeadLetter(id),
-  replay_dead_letters: (client, { filter, ...options }) => client.replayDeadLetters(filter, options),
+  replay_dead_letters: (client, { filter, ...options }) =>
+    client.replayDeadLetters(filter, options),
   purge_dead_letters: (client, { filter, ...options }) => client.purgeDeadLetters(filter, options),
   create_job: (client, job) => client.createJob(job),
-  create_jobs: (client, { queue, jobs }) => client.createJobs(jobs.map((job: Json) => ({ queue, ...job }))),
+  create_jobs: (client, { queue, jobs }) =>
+    client.createJobs(jobs.map((job: Json) => ({ queue, ...job }))),
   get_job: (client, { id, ...options }) => client.getJob(id, options),
   wait_for_job: (client, { id, ...options }) => client.waitForJob(id, options),
   list_jobs: (client, { filter, ...options }) => collect(client.listJobs(filter, options)),
@@ -104,23 +119,29 @@ const CALLS: Record<string, (client: Boomerang, args: Json) => unknown> = {
   delete_queue_key: (client, { name, key }) => client.deleteQueueKey(name, key),
   drain_worker: (client, { id, ...options }) => client.drainWorker(id, options),
   resume_worker: (client, { id }) => client.resumeWorker(id),
-  preview_schedule: (client, { from, limit, viewerZone, ...timetable }) => client.previewSchedule(timetable, { from, limit, viewerZone }),
-  get_schedule_next_times: (client, { name, ...options }) => client.getScheduleNextTimes(name, options),
-  get_schedule_history: (client, { name, ...options }) => collect(client.getScheduleHistory(name, options)),
+  preview_schedule: (client, { from, limit, viewerZone, ...timetable }) =>
+    client.previewSchedule(timetable, { from, limit, viewerZone }),
+  get_schedule_next_times: (client, { name, ...options }) =>
+    client.getScheduleNextTimes(name, options),
+  get_schedule_history: (client, { name, ...options }) =>
+    collect(client.getScheduleHistory(name, options)),
   get_workflow: (client, { name, ...options }) => client.getWorkflow(name, options),
   delete_workflow: (client, { name }) => client.deleteWorkflow(name),
   create_run: (client, run) => client.createRun(run),
-  publish_workflow_event: (client, { event, input, ...options }) => client.publishWorkflowEvent(event, input, options),
+  publish_workflow_event: (client, { event, input, ...options }) =>
+    client.publishWorkflowEvent(event, input, options),
   get_run: (client, { id, ...options }) => client.getRun(id, options),
   wait_for_run: (client, { id, ...options }) => client.waitForRun(id, options),
   list_runs: (client, { filter, ...options }) => collect(client.listRuns(filter, options)),
-  list_run_steps: (client, { id, filter, ...options }) => collect(client.listRunSteps(id, filter, options)),
+  list_run_steps: (client, { id, filter, ...options }) =>
+    collect(client.listRunSteps(id, filter, options)),
   get_run_history: (client, { id, ...options }) => collect(client.getRunHistory(id, options)),
   cancel_run: (client, { id, ...options }) => client.cancelRun(id, options),
   pause_run: (client, { id, ...options }) => client.pauseRun(id, options),
   resume_run: (client, { id, ...options }) => client.resumeRun(id, options),
   retry_run: (client, { id, ...options }) => client.retryRun(id, options),
-  signal_run: (client, { id, name, payload, ...options }) => client.signalRun(id, name, payload, options),
+  signal_run: (client, { id, name, payload, ...options }) =>
+    client.signalRun(id, name, payload, options),
   approve_step: (client, { id, step, ...options }) => client.approveStep(id, step, options),
   reject_step: (client, { id, step, ...options }) => client.rejectStep(id, step, options),
   complete_step: (client, { token, ...options }) => client.completeStep(token, options),
@@ -128,7 +149,8 @@ const CALLS: Record<string, (client: Boomerang, args: Json) => unknown> = {
   list_task_attempts: (client, { id }) => client.listTaskAttempts(id),
   list_job_attempts: (client, { id, ...options }) => client.listJobAttempts(id, options),
   list_job_steps: (client, { id, ...options }) => collect(client.listJobSteps(id, options)),
-  signal_job: (client, { id, name, payload, ...options }) => client.signalJob(id, name, payload, options),
+  signal_job: (client, { id, name, payload, ...options }) =>
+    client.signalJob(id, name, payload, options),
   update_job: (client, { id, queue, ...fields }) => client.updateJob(id, fields, { queue }),
   update_run: (client, { id, workflow, ...fields }) => client.updateRun(id, fields, { workflow }),
   cancel_tasks: (client, { filter, ...options }) => client.cancelTasks(filter, options),
@@ -160,11 +182,17 @@ async function collect<T>(items: AsyncIterable<T>): Promise<T[]> {
 }
 
 /** Collects the first `count` events, or fewer if the timeout elapses. */
-async function firstEvents(client: Boomerang, { filter, ...options }: Json, count: number, timeoutMs: number): Promise<Event[]> {
+async function firstEvents(
+  client: Boomerang,
+  { filter, ...options }: Json,
+  count: number,
+  timeoutMs: number,
+): Promise<Event[]> {
   const signal = AbortSignal.timeout(timeoutMs);
   const events: Event[] = [];
   try {
-    for await (const event of client.events(filter, { ...options, signal })) if (events.push(event) === count) break;
+    for await (const event of client.events(filter, { ...options, signal }))
+      if (events.push(event) === count) break;
   } catch (error) {
     if (error !== signal.reason) throw error;
   }
@@ -175,10 +203,14 @@ let node: TestServer;
 before(async () => void (node = await startNode()));
 after(() => node?.stop());
 
-for (const file of readdirSync(SCENARIOS_DIR, { recursive: true, encoding: "utf8" }).filter((file) => file.endsWith(".json"))) {
+for (const file of readdirSync(SCENARIOS_DIR, { recursive: true, encoding: "utf8" }).filter(
+  (file) => file.endsWith(".json"),
+)) {
   const scenario = JSON.parse(readFileSync(join(SCENARIOS_DIR, file), "utf8"));
   test(`${file}: ${scenario.name}`, async () => {
-    const cluster = file.startsWith("cluster/") ? await startCluster(3, "--shards", "1") : undefined;
+    const cluster = file.startsWith("cluster/")
+      ? await startCluster(3, "--shards", "1")
+      : undefined;
     const url = cluster?.urls ?? [node.url];
     const inbox = new Inbox();
     const clients = {
@@ -190,7 +222,9 @@ for (const file of readdirSync(SCENARIOS_DIR, { recursive: true, encoding: "utf8
     const variables: Json = { receiver: receiver.url, secret: SECRET, unique: randomUUID() };
     try {
       for (const [number, step] of scenario.steps.entries()) {
-        await (step.cluster ? cluster!.execute(step.cluster) : runStep(step, clients, inbox, variables)).catch((error) => {
+        await (
+          step.cluster ? cluster!.execute(step.cluster) : runStep(step, clients, inbox, variables)
+        ).catch((error) => {
           throw new Error(`step ${number}, ${JSON.stringify(step)}: ${error.message}`);
         });
       }
@@ -209,17 +243,30 @@ async function runStep(step: Json, clients: Json, inbox: Inbox, variables: Json)
     return;
   }
   const timeoutMs = toMillis(step.within ?? "0s");
-  if (step.delivery) return assertMatches(substitute(step.delivery, variables), toApiJson(await inbox.next(timeoutMs)), "delivery");
+  if (step.delivery)
+    return assertMatches(
+      substitute(step.delivery, variables),
+      toApiJson(await inbox.next(timeoutMs)),
+      "delivery",
+    );
   const deadline = Date.now() + timeoutMs;
   let actual: Json;
   for (;;) {
     const { expect, problem } = substitute(step, variables);
-    const [client, options] = [clients[step.as ?? "admin"], toSdkArgs(substitute(step.with ?? {}, variables))];
-    if (step.do === "events") actual = { expect: toApiJson(await firstEvents(client, options, expect.length, timeoutMs)) };
+    const [client, options] = [
+      clients[step.as ?? "admin"],
+      toSdkArgs(substitute(step.with ?? {}, variables)),
+    ];
+    if (step.do === "events")
+      actual = { expect: toApiJson(await firstEvents(client, options, expect.length, timeoutMs)) };
     else actual = await call(client, step.do, options);
     try {
       assert(problem || !actual.problem, `${step.do} failed: ${JSON.stringify(actual.problem)}`);
-      assertMatches(problem ? { problem } : expect === undefined ? {} : { expect }, actual, step.do);
+      assertMatches(
+        problem ? { problem } : expect === undefined ? {} : { expect },
+        actual,
+        step.do,
+      );
       break;
     } catch (error) {
       if (Date.now() > deadline) throw error;
@@ -236,7 +283,8 @@ async function runStep(step: Json, clients: Json, inbox: Inbox, variables: Json)
 async function call(client: Boomerang | ScenarioWorker, method: string, args: Json): Promise<Json> {
   try {
     const workerMethod = camelCase(method) as keyof ScenarioWorker;
-    const result = client instanceof ScenarioWorker ? client[workerMethod](args) : CALLS[method]!(client, args);
+    const result =
+      client instanceof ScenarioWorker ? client[workerMethod](args) : CALLS[method]!(client, args);
     return { expect: toApiJson(await result) };
   } catch (error) {
     if (error instanceof BoomerangError) return toApiJson(error);
@@ -267,33 +315,68 @@ function toApiJson(value: Json): Json {
     return { problem: { ...value, field: (value as { field?: string }).field } };
   }
   if (value === null || typeof value !== "object") return value;
-  const entries = Object.entries<Json>(value instanceof Delivery ? { ...value, payload: value.payload } : value).map(([name, member]) => {
-    if (name === "payload" && member instanceof Uint8Array) return ["payload_base64", Buffer.from(member).toString("base64")];
+  const entries = Object.entries<Json>(
+    value instanceof Delivery ? { ...value, payload: value.payload } : value,
+  ).map(([name, member]) => {
+    if (name === "payload" && member instanceof Uint8Array)
+      return ["payload_base64", Buffer.from(member).toString("base64")];
     if (name === "kind" && "node" in value) return ["event", member];
-    const isNested = ["lastAttempt", "settings", "resources", "timetable", "callback", "lastFailure", "overrides"].includes(name);
-    const needsConversion = name !== "payload" && (isNested || Array.isArray(member) || member instanceof Date);
-    return [name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`), needsConversion ? toApiJson(member) : member];
+    const isNested = [
+      "lastAttempt",
+      "settings",
+      "resources",
+      "timetable",
+      "callback",
+      "lastFailure",
+      "overrides",
+    ].includes(name);
+    const needsConversion =
+      name !== "payload" && (isNested || Array.isArray(member) || member instanceof Date);
+    return [
+      name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`),
+      needsConversion ? toApiJson(member) : member,
+    ];
   });
   return Object.fromEntries(entries);
 }
 
 function substitute(value: Json, variables: Json): Json {
-  if (typeof value === "string") return value.replace(/(?<!\{)\{(\w+)\}/g, (_, name) => String(variables[name]));
+  if (typeof value === "string")
+    return value.replace(/(?<!\{)\{(\w+)\}/g, (_, name) => String(variables[name]));
   if (Array.isArray(value)) return value.map((item) => substitute(item, variables));
   if (value === null || typeof value !== "object") return value;
-  return Object.fromEntries(Object.entries(value).map(([name, item]) => [name, substitute(item, variables)]));
+  return Object.fromEntries(
+    Object.entries(value).map(([name, item]) => [name, substitute(item, variables)]),
+  );
 }
 
 /** Asserts that `actual` matches `expected`, ignoring object fields that `expected` lacks. */
 function assertMatches(expected: Json, actual: Json, path: string): void {
   if (expected?.contains && typeof actual === "string") {
-    assert(actual.includes(expected.contains), `${path} is ${JSON.stringify(actual)}, expected ${JSON.stringify(expected)}`);
+    assert(
+      actual.includes(expected.contains),
+      `${path} is ${JSON.stringify(actual)}, expected ${JSON.stringify(expected)}`,
+    );
   } else if (Array.isArray(expected) && Array.isArray(actual)) {
-    assert.equal(actual.length, expected.length, `${path} has ${actual.length} items, expected ${expected.length}`);
+    assert.equal(
+      actual.length,
+      expected.length,
+      `${path} has ${actual.length} items, expected ${expected.length}`,
+    );
     expected.forEach((item, index) => assertMatches(item, actual[index], `${path}.${index}`));
-  } else if (expected !== null && typeof expected === "object" && actual !== null && typeof actual === "object") {
-    for (const name of Object.keys(expected)) assertMatches(expected[name], actual[name], `${path}.${name}`);
+  } else if (
+    expected !== null &&
+    typeof expected === "object" &&
+    actual !== null &&
+    typeof actual === "object"
+  ) {
+    for (const name of Object.keys(expected))
+      assertMatches(expected[name], actual[name], `${path}.${name}`);
   } else {
-    assert.equal(actual ?? null, expected, `${path} is ${JSON.stringify(actual)}, expected ${JSON.stringify(expected)}`);
+    assert.equal(
+      actual ?? null,
+      expected,
+      `${path} is ${JSON.stringify(actual)}, expected ${JSON.stringify(expected)}`,
+    );
   }
 }

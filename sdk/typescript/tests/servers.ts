@@ -11,7 +11,11 @@ export const PASSWORD = "swordfish";
 /** How long to wait for anything that must happen. */
 export const TIMEOUT_MS = 60_000;
 /** With these, a slow response neither fails a call nor repeats its request. */
-export const CLIENT_OPTIONS = { timeout: `${2 * TIMEOUT_MS}ms`, attemptTimeout: `${TIMEOUT_MS}ms`, hedgeDelay: false } as const;
+export const CLIENT_OPTIONS = {
+  timeout: `${2 * TIMEOUT_MS}ms`,
+  attemptTimeout: `${TIMEOUT_MS}ms`,
+  hedgeDelay: false,
+} as const;
 export const ADMIN = { ...CLIENT_OPTIONS, client: "admin", password: PASSWORD };
 
 export interface TestServer {
@@ -28,14 +32,20 @@ export interface TestCluster extends TestServer {
 
 /** Starts nodes with the test kit's `cluster run`, and waits until they are ready. */
 export async function startCluster(nodes: number, ...serverFlags: string[]): Promise<TestCluster> {
-  const server = process.env["BOOMERANG_BIN"] ?? assert.fail("set BOOMERANG_BIN to the server that `make build` built");
+  const server =
+    process.env["BOOMERANG_BIN"] ??
+    assert.fail("set BOOMERANG_BIN to the server that `make build` built");
   const options = ["--nodes", String(nodes), "--program", server, "--password", PASSWORD];
   const args = ["run", ...options, "--", "--callback-allow", "127.0.0.1", ...serverFlags];
-  const launcher = spawn(join(dirname(server), "cluster"), args, { stdio: ["pipe", "pipe", "inherit"] });
+  const launcher = spawn(join(dirname(server), "cluster"), args, {
+    stdio: ["pipe", "pipe", "inherit"],
+  });
   const exited = once(launcher, "exit");
   const lines = createInterface({ input: launcher.stdout })[Symbol.asyncIterator]();
   const readStatus = async () => {
-    const status = JSON.parse((await lines.next()).value ?? assert.fail("the cluster launcher exited"));
+    const status = JSON.parse(
+      (await lines.next()).value ?? assert.fail("the cluster launcher exited"),
+    );
     assert.ifError(status.error);
     return status;
   };

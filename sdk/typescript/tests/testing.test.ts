@@ -19,11 +19,17 @@ after(() => rm(directory, { recursive: true }));
 
 test("a 30-day reminder is delivered when the clock reaches it", async (t) => {
   const payloads: unknown[] = [];
-  const receiver = await listen(new Receiver(({ payload }) => void payloads.push(payload), { secrets: SECRET }).node);
+  const receiver = await listen(
+    new Receiver(({ payload }) => void payloads.push(payload), { secrets: SECRET }).node,
+  );
   t.after(receiver.stop);
   const node = await startTestNode({ start: new Date("2027-03-01T00:00:00Z") });
   t.after(node.stop);
-  await node.client.createTask({ payload: "renew", delay: "30 days", callback: { url: receiver.url, secret: SECRET } });
+  await node.client.createTask({
+    payload: "renew",
+    delay: "30 days",
+    callback: { url: receiver.url, secret: SECRET },
+  });
 
   assert.match((await node.advance({ days: 29 })).toISOString(), /^2027-03-30T00/);
   assert.deepEqual(payloads, []);
@@ -41,8 +47,14 @@ test("a 30-day reminder is delivered when the clock reaches it", async (t) => {
 });
 
 test("a failed start reports the cause and the node's log", async () => {
-  await assert.rejects(startTestNode({ binary: "no-such-program" }), /could not start "no-such-program dev": .*set BOOMERANG_BIN/);
-  await assert.rejects(startTestNode({ args: ["--no-such-flag"] }), /exited with status 2\n.*--no-such-flag/s);
+  await assert.rejects(
+    startTestNode({ binary: "no-such-program" }),
+    /could not start "no-such-program dev": .*set BOOMERANG_BIN/,
+  );
+  await assert.rejects(
+    startTestNode({ args: ["--no-such-flag"] }),
+    /exited with status 2\n.*--no-such-flag/s,
+  );
   assert.deepEqual(await readdir(directory), []);
 });
 
@@ -52,11 +64,16 @@ test("a node does not outlive the process that started it", async () => {
       const { startTestNode } = await import("${new URL("../src/node/testing.js", import.meta.url)}");
       const { url } = await startTestNode();
       process.stdout.write(url, () => { ${ending} });`;
-    const child = spawn(process.execPath, ["--input-type=module", "--eval", script], { stdio: ["ignore", "pipe", "inherit"] });
+    const child = spawn(process.execPath, ["--input-type=module", "--eval", script], {
+      stdio: ["ignore", "pipe", "inherit"],
+    });
     let url = "";
     child.stdout.on("data", (data) => (url += data));
     await once(child, "close");
     await eventually(async () => !(await readdir(directory)).length);
-    await assert.rejects(new Boomerang({ url, onRetry: (error) => assert.fail(error) }).getQueue("a"), /ECONNREFUSED/);
+    await assert.rejects(
+      new Boomerang({ url, onRetry: (error) => assert.fail(error) }).getQueue("a"),
+      /ECONNREFUSED/,
+    );
   }
 });

@@ -19,10 +19,17 @@ const boomerang = new Boomerang({ url: node.url, ...ADMIN, opentelemetry });
 const activeTraceId = () => opentelemetry.trace.getActiveSpan()?.spanContext().traceId;
 
 test("a job handler continues the trace of its own job", async (t) => {
-  const worker = new Worker(boomerang, { "": async () => (await Promise.resolve(), activeTraceId() ?? "none") }, { pollWait: "100ms" });
+  const worker = new Worker(
+    boomerang,
+    { "": async () => (await Promise.resolve(), activeTraceId() ?? "none") },
+    { pollWait: "100ms" },
+  );
   const running = worker.run();
   t.after(() => (worker.stop(), running));
-  const [traceId, traced] = await tracer.startActiveSpan("submit", async () => [activeTraceId(), await boomerang.createJob({})] as const);
+  const [traceId, traced] = await tracer.startActiveSpan(
+    "submit",
+    async () => [activeTraceId(), await boomerang.createJob({})] as const,
+  );
   const untraced = await boomerang.createJob({});
 
   assert.ok(traceId);
@@ -31,9 +38,14 @@ test("a job handler continues the trace of its own job", async (t) => {
 });
 
 test("concurrent calls keep their own traces", async () => {
-  const submit = async () => ({ traceId: activeTraceId(), ...(await boomerang.createJob({ queue: "concurrent" })) });
+  const submit = async () => ({
+    traceId: activeTraceId(),
+    ...(await boomerang.createJob({ queue: "concurrent" })),
+  });
   const traced = () => tracer.startActiveSpan("submit", () => Promise.all([submit(), submit()]));
-  for (const { id, traceId } of (await Promise.all([traced(), submit(), traced(), submit()])).flat()) {
+  for (const { id, traceId } of (
+    await Promise.all([traced(), submit(), traced(), submit()])
+  ).flat()) {
     assert.equal((await boomerang.getJob(id)).traceparent?.split("-")[1], traceId);
   }
 });
@@ -41,7 +53,9 @@ test("concurrent calls keep their own traces", async () => {
 test("a webhook handler continues the trace of the task", async (t) => {
   let deliver!: (traceId: string | undefined) => void;
   const delivered = new Promise((resolve) => (deliver = resolve));
-  const server = await listen(new Receiver(() => deliver(activeTraceId()), { secrets: SECRET, opentelemetry }).node);
+  const server = await listen(
+    new Receiver(() => deliver(activeTraceId()), { secrets: SECRET, opentelemetry }).node,
+  );
   t.after(server.stop);
   const traceId = await tracer.startActiveSpan("schedule", async () => {
     await boomerang.createTask({ delay: "1ms", callback: { url: server.url, secret: SECRET } });

@@ -32,7 +32,12 @@ function parse(response: string, size: number): ResponseParser {
 test("responses are parsed however they are split", () => {
   for (const [response, ...expected] of [
     ["HTTP/1.1 200 OK\r\nX-Content-Length: 1\r\ncontent-length: 4\r\n\r\na€", 200, "a€", true],
-    ["HTTP/1.1 200 OK\r\nTransfer-Encoding: Chunked\r\n\r\n1;a=b\r\na\r\nA\r\n€1234567\r\n0\r\nA: b\r\n\r\n", 200, "a€1234567", true],
+    [
+      "HTTP/1.1 200 OK\r\nTransfer-Encoding: Chunked\r\n\r\n1;a=b\r\na\r\nA\r\n€1234567\r\n0\r\nA: b\r\n\r\n",
+      200,
+      "a€1234567",
+      true,
+    ],
     ["HTTP/1.1 103 Early Hints\r\nLink: a\r\n\r\nHTTP/1.1 204 No Content\r\n\r\n", 204, "", true],
     ["HTTP/1.1 503\r\nConnection: close\r\nContent-Length: 0\r\n\r\n", 503, "", false],
     ["HTTP/1.0 200 OK\r\nContent-Length: 1\r\n\r\na", 200, "a", false],
@@ -40,10 +45,17 @@ test("responses are parsed however they are split", () => {
   ] as const) {
     for (let size = 1; size < 2 * response.length; size++) {
       const { status, text, keepAlive } = parse(response, size);
-      assert.deepEqual([status, text, keepAlive], expected, `${JSON.stringify(response)} in pieces of ${size}`);
+      assert.deepEqual(
+        [status, text, keepAlive],
+        expected,
+        `${JSON.stringify(response)} in pieces of ${size}`,
+      );
     }
   }
-  assert(!parse("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\nab", 100).keepAlive, "surplus bytes end the connection");
+  assert(
+    !parse("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\nab", 100).keepAlive,
+    "surplus bytes end the connection",
+  );
 });
 
 test("malformed and truncated responses are rejected", () => {
@@ -70,7 +82,10 @@ test("an endless body is rejected", () => {
 });
 
 test("credentials in an address are rejected without being shown", () => {
-  assert.throws(() => new Boomerang({ url: "https://admin:secret@node" }), /^TypeError: url must not contain credentials; set/);
+  assert.throws(
+    () => new Boomerang({ url: "https://admin:secret@node" }),
+    /^TypeError: url must not contain credentials; set/,
+  );
 });
 
 test("a connection is reused, but never behind a waiting request", async (t) => {
@@ -86,7 +101,10 @@ test("a connection is reused, but never behind a waiting request", async (t) => 
   const waiting = client.getQueue("slow", { signal: controller.signal });
   await eventually(() => ports.length === 2);
   await client.getQueue("é");
-  assert.deepEqual(ports.map((port) => port === ports[0]), [true, true, false]);
+  assert.deepEqual(
+    ports.map((port) => port === ports[0]),
+    [true, true, false],
+  );
   controller.abort(new Error("aborted by the test"));
   await assert.rejects(waiting, /aborted by the test/);
 });
@@ -111,21 +129,43 @@ test("only an idempotent request is resent if a reused connection closes", async
 
 test("a request fails with Unreachable only if it was not sent", async () => {
   const server = await listen(() => {});
-  const client = new Boomerang({ url: server.url, attemptTimeout: "300ms", timeout: "1s", onRetry: () => {} });
-  await assert.rejects(client.deleteQueue("a"), (error) => error instanceof MaybeDone && /timed out/.test(error.detail));
+  const client = new Boomerang({
+    url: server.url,
+    attemptTimeout: "300ms",
+    timeout: "1s",
+    onRetry: () => {},
+  });
+  await assert.rejects(
+    client.deleteQueue("a"),
+    (error) => error instanceof MaybeDone && /timed out/.test(error.detail),
+  );
   await server.stop();
   await assert.rejects(client.deleteQueue("a"), Unreachable);
 });
 
 test("a redirect leads to the leader", async (t) => {
   const leader = await listen((_, response) => response.end(QUEUE));
-  const follower = await listen((request, response) => response.writeHead(307, { Location: leader.url + request.url }).end());
+  const follower = await listen((request, response) =>
+    response.writeHead(307, { Location: leader.url + request.url }).end(),
+  );
   t.after(() => Promise.all([leader.stop(), follower.stop()]));
-  assert.equal((await new Boomerang({ url: [follower.url, leader.url], redirects: true, ...noRetries }).getQueue("a")).name, "é");
+  assert.equal(
+    (
+      await new Boomerang({
+        url: [follower.url, leader.url],
+        redirects: true,
+        ...noRetries,
+      }).getQueue("a")
+    ).name,
+    "é",
+  );
 });
 
 test("a header value cannot inject a line", async () => {
-  await assert.rejects(new Boomerang().createJob({ traceparent: "a\r\nB: c" }), /TypeError: the value of the traceparent header/);
+  await assert.rejects(
+    new Boomerang().createJob({ traceparent: "a\r\nB: c" }),
+    /TypeError: the value of the traceparent header/,
+  );
 });
 
 test("large bodies arrive intact, and an oversized one is rejected", async (t) => {
@@ -140,9 +180,15 @@ test("large bodies arrive intact, and an oversized one is rejected", async (t) =
 test("HTTPS verifies the server and presents the client certificate", async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "boomerang-"));
   t.after(() => rm(directory, { recursive: true }));
-  const flags = "-x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test -addext subjectAltName=DNS:localhost";
-  await run("openssl", ["req", ...flags.split(" "), "-keyout", "key", "-out", "cert"], { cwd: directory });
-  const [key, cert] = await Promise.all([readFile(join(directory, "key"), "utf8"), readFile(join(directory, "cert"), "utf8")]);
+  const flags =
+    "-x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test -addext subjectAltName=DNS:localhost";
+  await run("openssl", ["req", ...flags.split(" "), "-keyout", "key", "-out", "cert"], {
+    cwd: directory,
+  });
+  const [key, cert] = await Promise.all([
+    readFile(join(directory, "key"), "utf8"),
+    readFile(join(directory, "cert"), "utf8"),
+  ]);
   const serverNames: unknown[] = [];
   const server = createServer({ key, cert, ca: cert, requestCert: true }, (request, response) => {
     serverNames.push((request.socket as TLSSocket & { servername: string }).servername);
@@ -158,9 +204,15 @@ test("HTTPS verifies the server and presents the client certificate", async (t) 
   const client = new Boomerang({ url: `https://localhost:${port}`, tls, ...noRetries });
   for (const name of ["a", "b"]) assert.equal((await client.getQueue(name)).name, "é");
   for await (const { id } of client.events({}, { after: "1" })) if (id === "2") break;
-  for (const options of [{ url: `https://localhost:${port}` }, { url: `https://127.0.0.1:${port}`, tls }]) {
+  for (const options of [
+    { url: `https://localhost:${port}` },
+    { url: `https://127.0.0.1:${port}`, tls },
+  ]) {
     const onRetry = (error: Error) => assert.fail(error);
-    await assert.rejects(new Boomerang({ ...CLIENT_OPTIONS, ...options, onRetry }).deleteQueue("a"), /Unreachable: .*certificate/);
+    await assert.rejects(
+      new Boomerang({ ...CLIENT_OPTIONS, ...options, onRetry }).deleteQueue("a"),
+      /Unreachable: .*certificate/,
+    );
   }
   assert.deepEqual(serverNames, ["localhost", "localhost", "localhost"]);
   assert.throws(() => new Boomerang({ tls, fetch }), /tls requires Node.js and no fetch option/);

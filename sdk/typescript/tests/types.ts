@@ -3,9 +3,13 @@ import { z } from "zod";
 
 import { type App, type JobContext, type Jsonified, defineJob } from "../src/index.js";
 
-type Equal<A, B> = (<T>() => T extends A ? 1 : 2) extends <T>() => T extends B ? 1 : 2 ? true : false;
+type Equal<A, B> =
+  (<T>() => T extends A ? 1 : 2) extends <T>() => T extends B ? 1 : 2 ? true : false;
 /** `expectType<Expected>()(value)` compiles only if the value has exactly that type. */
-declare function expectType<Expected>(): <Actual>(value: Actual, ...mismatch: Equal<Actual, Expected> extends true ? [] : [never]) => void;
+declare function expectType<Expected>(): <Actual>(
+  value: Actual,
+  ...mismatch: Equal<Actual, Expected> extends true ? [] : [never]
+) => void;
 
 interface Invoice {
   customer: number;
@@ -15,7 +19,9 @@ interface Invoice {
 type Json = string | number | boolean | null | Json[] | { [name: string]: Json };
 
 export async function typeArguments(app: App): Promise<void> {
-  const collect = defineJob<Invoice, { paid: Date }>("collect", { concurrencyKey: ({ customer }) => customer.toFixed() });
+  const collect = defineJob<Invoice, { paid: Date }>("collect", {
+    concurrencyKey: ({ customer }) => customer.toFixed(),
+  });
   const due = new Date();
   app.job(collect, async (_, invoice) => {
     expectType<{ customer: number; due: string }>()(invoice);
@@ -43,7 +49,11 @@ export async function typeArguments(app: App): Promise<void> {
 
 export async function schemas(app: App): Promise<void> {
   const time = z.iso.datetime().transform((text) => new Date(text));
-  const remind = defineJob("remind", { payload: z.object({ at: time }), result: time, key: ({ at }) => at.trim() });
+  const remind = defineJob("remind", {
+    payload: z.object({ at: time }),
+    result: time,
+    key: ({ at }) => at.trim(),
+  });
   app.job(remind, (_, { at }) => at.toISOString());
   expectType<Date>()(await (await app.enqueue(remind, { at: "" })).result());
   // @ts-expect-error: wrong payload
@@ -78,7 +88,17 @@ export async function steps(context: JobContext): Promise<void> {
   await context.call(child, 1, { key: "a" });
 }
 
-export function json(value: Jsonified<{ a?: Date; b: [Date, undefined]; c: Set<1>; d(): void; e: any; f: (Date | undefined)[]; g: Json }>): Json {
+export function json(
+  value: Jsonified<{
+    a?: Date;
+    b: [Date, undefined];
+    c: Set<1>;
+    d(): void;
+    e: any;
+    f: (Date | undefined)[];
+    g: Json;
+  }>,
+): Json {
   expectType<string | undefined>()(value.a);
   expectType<[string, null]>()(value.b);
   // @ts-expect-error: a Set becomes an empty object

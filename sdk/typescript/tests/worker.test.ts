@@ -3,14 +3,26 @@ import assert from "node:assert/strict";
 import { type TestContext, test } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
 
-import { Boomerang, type BoomerangError, type Job, Worker, type WorkerOptions } from "../src/node/index.js";
+import {
+  Boomerang,
+  type BoomerangError,
+  type Job,
+  Worker,
+  type WorkerOptions,
+} from "../src/node/index.js";
 import { platform } from "../src/platform.js";
 import { type MockRequest, MockServer, problem } from "./mock-server.js";
 import { ADMIN, eventually, startNode } from "./servers.js";
 
-const leaseOn = (id: string, job = {}) => ({ token: "1.1", valid_for_ms: 3_600_000, job: { id, lease: "1h", created: 0, ...job } });
-const reportedIds = ({ body }: MockRequest): string[] => body.reports.map((report: { job_id: string }) => report.job_id);
-const acknowledge = (request: MockRequest, leases: object[] = []) => request.respond({ results: reportedIds(request).map(() => ({})), leases });
+const leaseOn = (id: string, job = {}) => ({
+  token: "1.1",
+  valid_for_ms: 3_600_000,
+  job: { id, lease: "1h", created: 0, ...job },
+});
+const reportedIds = ({ body }: MockRequest): string[] =>
+  body.reports.map((report: { job_id: string }) => report.job_id);
+const acknowledge = (request: MockRequest, leases: object[] = []) =>
+  request.respond({ results: reportedIds(request).map(() => ({})), leases });
 
 /** Starts a worker on a mock server. Each handler runs until `finish` is called with its job ID. */
 function startWorker(t: TestContext, options: WorkerOptions) {
@@ -18,15 +30,22 @@ function startWorker(t: TestContext, options: WorkerOptions) {
   const [running, errors] = [new Map<string, () => void>(), [] as string[]];
   const seen: MockRequest[] = [];
   const isWork = (request: MockRequest) => /\/(poll|report)$/.test(request.path);
-  server.handle = (request) => (seen.push(request), !isWork(request) && (request.respond({}), true));
+  server.handle = (request) => (
+    seen.push(request),
+    !isWork(request) && (request.respond({}), true)
+  );
   const handler = (job: Job) => new Promise<void>((resolve) => running.set(job.id, resolve));
-  const onError = (error: unknown, job?: Job) => errors.push(`${job?.id} ${(error as BoomerangError).code}`);
+  const onError = (error: unknown, job?: Job) =>
+    errors.push(`${job?.id} ${(error as BoomerangError).code}`);
   const worker = new Worker(server.client, { "": handler }, { onError, loadMax: 100, ...options });
   const ended = worker.run();
   const finish = (...ids: string[]) => ids.forEach((id) => running.get(id)!());
   t.after(() => {
     worker.stop("0s");
-    server.handle = (request) => (request.body?.reports ? acknowledge(request) : request.respond({ leases: [] }), true);
+    server.handle = (request) => (
+      request.body?.reports ? acknowledge(request) : request.respond({ leases: [] }),
+      true
+    );
     seen.forEach(server.handle);
     finish(...running.keys());
     return ended;
@@ -44,7 +63,11 @@ test("finished jobs are reported in one request, which claims their replacements
   await grant(leaseOn("a"), leaseOn("b"), leaseOn("c"));
   finish("a", "b");
   const report = await server.next();
-  assert.deepEqual(report.body.reports[0], { job_id: "a", outcome: "complete", report: { token: "1.1" } });
+  assert.deepEqual(report.body.reports[0], {
+    job_id: "a",
+    outcome: "complete",
+    report: { token: "1.1" },
+  });
   assert.deepEqual([reportedIds(report), report.body.claim.slots], [["a", "b"], 2]);
   acknowledge(report, [leaseOn("d")]);
   const poll = await server.next();
@@ -56,19 +79,35 @@ test("handlers are registered, and a job with another handler is released", asyn
   const { server, seen } = startWorker(t, {});
   (await server.next()).respond({ leases: [leaseOn("a", { handler: "toString" })] });
   assert.deepEqual(seen[0]!.body.handlers, [""]);
-  const report = { token: "1.1", error: "this worker has no handler 'toString'", delay: "5s", scope: "job" };
-  assert.deepEqual((await server.next()).body.reports, [{ job_id: "a", outcome: "release", report }]);
+  const report = {
+    token: "1.1",
+    error: "this worker has no handler 'toString'",
+    delay: "5s",
+    scope: "job",
+  };
+  assert.deepEqual((await server.next()).body.reports, [
+    { job_id: "a", outcome: "release", report },
+  ]);
 });
 
 test("an overloaded worker offers no resources until it recovers", async (t) => {
   // The counters do not advance, so the second measurement finds the CPU idle.
-  const files: Record<string, string> = { stat: "cpu  95 0 0 5 0 0 0 0 0 0\ncpu0 0\ncpu1 0\n", meminfo: "MemTotal: 1000 kB\nMemAvailable: 600 kB\n" };
+  const files: Record<string, string> = {
+    stat: "cpu  95 0 0 5 0 0 0 0 0 0\ncpu0 0\ncpu1 0\n",
+    meminfo: "MemTotal: 1000 kB\nMemAvailable: 600 kB\n",
+  };
   t.mock.method(platform as Required<typeof platform>, "readProc", (name: string) => files[name]);
   const warn = t.mock.method(console, "warn", () => {});
-  const { server, seen } = startWorker(t, { capacity: { cpuMillis: 1_000 }, loadMax: 90, heartbeatInterval: "100ms" });
+  const { server, seen } = startWorker(t, {
+    capacity: { cpuMillis: 1_000 },
+    loadMax: 90,
+    heartbeatInterval: "100ms",
+  });
   const poll = await server.next();
   assert.equal(poll.body.free.cpu_millis, 0);
-  await eventually(() => seen.some(({ body }) => body.cpu_millis === 0 && body.memory_bytes === 400 << 10));
+  await eventually(() =>
+    seen.some(({ body }) => body.cpu_millis === 0 && body.memory_bytes === 400 << 10),
+  );
   poll.respond({ leases: [] });
   assert.equal((await server.next()).body.free.cpu_millis, 1_000);
   assert.equal(warn.mock.calls.length, 2);
@@ -83,7 +122,10 @@ test("the slots of an outstanding poll are reserved", async (t) => {
 });
 
 test("free resources are offered by one request at a time", async (t) => {
-  const { server, running, finish, grant } = startWorker(t, { concurrency: 3, capacity: { cpuMillis: 1_000 } });
+  const { server, running, finish, grant } = startWorker(t, {
+    concurrency: 3,
+    capacity: { cpuMillis: 1_000 },
+  });
   const needing = (id: string, cpu: number) => leaseOn(id, { resources: { cpu_millis: cpu } });
   await grant(needing("a", 300), needing("b", 200), needing("c", 100));
   finish("a");
@@ -106,7 +148,11 @@ test("only reports with transient errors are retried", async (t) => {
   const results = [{}, { problem: problem("stale_lease") }, { problem: problem("not_leader") }];
   (await server.next()).respond({ results, leases: [leaseOn("d"), leaseOn("e"), leaseOn("f")] });
   const retry = await server.next();
-  assert.deepEqual([reportedIds(retry), retry.body.claim], [["c"], undefined], "all slots are in use, so the retry claims nothing");
+  assert.deepEqual(
+    [reportedIds(retry), retry.body.claim],
+    [["c"], undefined],
+    "all slots are in use, so the retry claims nothing",
+  );
   retry.disconnect();
   assert.deepEqual(reportedIds(await server.next()), ["c"]);
   assert.deepEqual(errors, ["b stale_lease"]);
@@ -144,15 +190,23 @@ test("a stopping worker claims nothing, and releases the jobs of a claim in flig
   worker.stop();
   acknowledge(report, [leaseOn("b")]);
   const { body } = await server.next();
-  assert.deepEqual(body, { reports: [{ job_id: "b", outcome: "release", report: { token: "1.1" } }] });
+  assert.deepEqual(body, {
+    reports: [{ job_id: "b", outcome: "release", report: { token: "1.1" } }],
+  });
   assert(!running.has("b"));
 });
 
 test("a handler that ignores its timeout is reported, and keeps its slot", async (t) => {
   const warnings: string[] = [];
-  const { server, finish, grant } = startWorker(t, { heartbeatInterval: "20ms", onError: (error, job) => warnings.push(`${job?.id} ${error}`) });
+  const { server, finish, grant } = startWorker(t, {
+    heartbeatInterval: "20ms",
+    onError: (error, job) => warnings.push(`${job?.id} ${error}`),
+  });
   const { handle } = server;
-  server.handle = (request) => (request.path === "/v1/jobs/a/heartbeat" ? (request.respond({ valid_for_ms: 3_600_000 }), true) : handle(request));
+  server.handle = (request) =>
+    request.path === "/v1/jobs/a/heartbeat"
+      ? (request.respond({ valid_for_ms: 3_600_000 }), true)
+      : handle(request);
   await grant(leaseOn("a", { timeout: "200ms" }));
   await eventually(() => warnings.length);
   assert.match(warnings.join(), /^a Error: the handler is stuck: it was told to stop \(timeout\)/);
@@ -164,13 +218,15 @@ test("a handler that ignores its timeout is reported, and keeps its slot", async
 test("a quick job needs no timer or request of its own", async (t) => {
   const server = new MockServer();
   let [claimed, requests] = [0, 0];
-  const claim = (slots = 0) => Array.from({ length: Math.min(slots, 2_000 - claimed) }, () => leaseOn(String(claimed++)));
+  const claim = (slots = 0) =>
+    Array.from({ length: Math.min(slots, 2_000 - claimed) }, () => leaseOn(String(claimed++)));
   const worker = new Worker(server.client, { "": async () => {} }, { concurrency: 64 });
   server.handle = (request) => {
     requests++;
     if (claimed === 2_000) worker.stop();
     if (request.body?.reports) acknowledge(request, claim(request.body.claim?.slots));
-    else request.respond({ leases: request.path.endsWith("/poll") ? claim(request.body.slots) : [] });
+    else
+      request.respond({ leases: request.path.endsWith("/poll") ? claim(request.body.slots) : [] });
     return true;
   };
   const setTimeoutSpy = t.mock.method(globalThis, "setTimeout");
@@ -197,11 +253,16 @@ test("a busy worker runs each job once, within its concurrency", async (t) => {
   const ended = worker.run();
   try {
     await Promise.all(payloads.slice(300).map((payload) => boomerang.createJob({ payload })));
-    await eventually(async () => (await boomerang.getQueue("default")).counts.succeeded === payloads.length);
+    await eventually(
+      async () => (await boomerang.getQueue("default")).counts.succeeded === payloads.length,
+    );
   } finally {
     worker.stop();
     await ended;
   }
-  assert.deepEqual(handled.sort((a, b) => a - b), payloads);
+  assert.deepEqual(
+    handled.sort((a, b) => a - b),
+    payloads,
+  );
   assert.equal(activeMax, 40);
 });

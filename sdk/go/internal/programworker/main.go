@@ -100,9 +100,17 @@ func (a *attempt) perform(ctx context.Context, action action) (any, error) {
 	case action.Step != "":
 		var retry *boomerang.RetryPolicy
 		if action.Attempts > 0 {
-			retry = &boomerang.RetryPolicy{Attempts: action.Attempts, Interval: 10 * time.Millisecond}
+			retry = &boomerang.RetryPolicy{
+				Attempts: action.Attempts,
+				Interval: 10 * time.Millisecond,
+			}
 		}
-		return boomerang.StepWithRetry(ctx, action.Step, retry, func(ctx context.Context) (string, error) { return a.request(ctx, action) })
+		return boomerang.StepWithRetry(
+			ctx,
+			action.Step,
+			retry,
+			func(ctx context.Context) (string, error) { return a.request(ctx, action) },
+		)
 	case action.Sleep != "":
 		return nil, boomerang.Sleep(ctx, action.Sleep, duration)
 	case action.Wait != "":
@@ -114,7 +122,12 @@ func (a *attempt) perform(ctx context.Context, action action) (any, error) {
 			payloads = append(payloads, payload{a.number, child})
 		}
 		job := boomerang.JobOptions{Timeout: boomerang.LeaseFromContext(ctx).Job().Timeout}
-		return boomerang.CallAll(ctx, program, payloads, &boomerang.CallOptions{Step: action.Call, Job: job})
+		return boomerang.CallAll(
+			ctx,
+			program,
+			payloads,
+			&boomerang.CallOptions{Step: action.Call, Job: job},
+		)
 	}
 	time.Sleep(time.Duration(action.Pause) * time.Millisecond)
 	return nil, nil
@@ -125,7 +138,13 @@ func (a *attempt) request(ctx context.Context, action action) (string, error) {
 	done := make(chan response, 1)
 	responses.Store(id, done)
 	lease := boomerang.LeaseFromContext(ctx)
-	request := map[string]any{"id": id, "run": a.number, "key": action.Key, "job": lease.Job().ID, "token": lease.Token()}
+	request := map[string]any{
+		"id":    id,
+		"run":   a.number,
+		"key":   action.Key,
+		"job":   lease.Job().ID,
+		"token": lease.Token(),
+	}
 	if err := json.NewEncoder(os.Stdout).Encode(request); err != nil {
 		log.Fatal(err)
 	}
@@ -163,13 +182,22 @@ func main() {
 		log.Fatal(err)
 	}
 	app := &boomerang.App{}
-	program = boomerang.Define(app, "program", func(ctx context.Context, payload payload) ([]any, error) {
-		return (&attempt{number: payload.Run}).run(ctx, payload.Actions)
-	}, nil)
+	program = boomerang.Define(
+		app,
+		"program",
+		func(ctx context.Context, payload payload) ([]any, error) {
+			return (&attempt{number: payload.Run}).run(ctx, payload.Actions)
+		},
+		nil,
+	)
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()
 	config := boomerang.WorkerConfig{
-		Concurrency: 600, LoadMax: 100, PollWait: 500 * time.Millisecond, HeartbeatInterval: heartbeat, ShutdownGrace: time.Millisecond,
+		Concurrency:       600,
+		LoadMax:           100,
+		PollWait:          500 * time.Millisecond,
+		HeartbeatInterval: heartbeat,
+		ShutdownGrace:     time.Millisecond,
 	}
 	if err := app.Run(ctx, config); err != nil {
 		log.Fatal(err)

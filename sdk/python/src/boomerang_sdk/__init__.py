@@ -2,7 +2,11 @@
 
 # `as` tells type checkers that a name is exported.
 from ._app import App as App, JobDefinition as JobDefinition, JobHandle as JobHandle
-from ._app_async import AsyncApp as AsyncApp, AsyncJobDefinition as AsyncJobDefinition, AsyncJobHandle as AsyncJobHandle
+from ._app_async import (
+    AsyncApp as AsyncApp,
+    AsyncJobDefinition as AsyncJobDefinition,
+    AsyncJobHandle as AsyncJobHandle,
+)
 from ._client import Boomerang as Boomerang
 from ._client_async import AsyncBoomerang as AsyncBoomerang
 from ._codec import ValidationError as ValidationError
@@ -43,7 +47,12 @@ from .builder import (
     Workflow as Workflow,
     WorkflowOptions as WorkflowOptions,
 )
-from .delivery import DeadLetterCopy as DeadLetterCopy, Delivery as Delivery, Fence as Fence, Rejected as Rejected
+from .delivery import (
+    DeadLetterCopy as DeadLetterCopy,
+    Delivery as Delivery,
+    Fence as Fence,
+    Rejected as Rejected,
+)
 from .errors import (
     BoomerangError as BoomerangError,
     Conflict as Conflict,

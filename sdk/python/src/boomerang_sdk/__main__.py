@@ -31,15 +31,47 @@ def count(text: str) -> int:
 def parse_arguments() -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="python -m boomerang_sdk")
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
-    command = commands.add_parser("worker", help="run an app's jobs", argument_default=argparse.SUPPRESS)
-    command.add_argument("app", metavar="MODULE:VARIABLE", help="the App or AsyncApp, such as billing:app")
+    command = commands.add_parser(
+        "worker", help="run an app's jobs", argument_default=argparse.SUPPRESS
+    )
+    command.add_argument(
+        "app", metavar="MODULE:VARIABLE", help="the App or AsyncApp, such as billing:app"
+    )
     mode = command.add_mutually_exclusive_group()
-    mode.add_argument("--processes", type=count, metavar="N", help="run N jobs at once, each in a process that can be killed")
-    mode.add_argument("--concurrency", type=count, metavar="N", help="run N jobs at once, on threads or asyncio tasks (default: 1)")
-    command.add_argument("--queue", dest="queues", action="append", metavar="NAME", help="repeatable (default: the queues of all jobs)")
-    command.add_argument("--grace", type=duration, help="time for jobs to finish after SIGTERM or SIGINT (default: 20s)")
-    command.add_argument("--kill-after", type=duration, help="with --processes: time for a handler to obey a stop (default: 1s)")
-    command.add_argument("--heartbeat-interval", type=duration, help="bounds how long a cancellation goes unnoticed (default: 10s)")
+    mode.add_argument(
+        "--processes",
+        type=count,
+        metavar="N",
+        help="run N jobs at once, each in a process that can be killed",
+    )
+    mode.add_argument(
+        "--concurrency",
+        type=count,
+        metavar="N",
+        help="run N jobs at once, on threads or asyncio tasks (default: 1)",
+    )
+    command.add_argument(
+        "--queue",
+        dest="queues",
+        action="append",
+        metavar="NAME",
+        help="repeatable (default: the queues of all jobs)",
+    )
+    command.add_argument(
+        "--grace",
+        type=duration,
+        help="time for jobs to finish after SIGTERM or SIGINT (default: 20s)",
+    )
+    command.add_argument(
+        "--kill-after",
+        type=duration,
+        help="with --processes: time for a handler to obey a stop (default: 1s)",
+    )
+    command.add_argument(
+        "--heartbeat-interval",
+        type=duration,
+        help="bounds how long a cancellation goes unnoticed (default: 10s)",
+    )
     command.add_argument("--version", help="your program's version, for the worker list")
     options = vars(parser.parse_args())
     if "kill_after" in options and "processes" not in options:

@@ -6,7 +6,19 @@ from __future__ import annotations
 import inspect
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Any, Callable, Collection, Generic, Iterable, Mapping, Optional, Sequence, TypeVar, cast
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Callable,
+    Collection,
+    Generic,
+    Iterable,
+    Mapping,
+    Optional,
+    Sequence,
+    TypeVar,
+    cast,
+)
 
 from . import _codec
 from ._client import Boomerang
@@ -72,14 +84,20 @@ class App:
         key, concurrency_key: functions that compute these options from the payload.
         """
         check_options(defaults, JobDefaults)
-        computed = {option: function for option, function in [("key", key), ("concurrency_key", concurrency_key)] if function is not None}
+        computed = {
+            option: function
+            for option, function in [("key", key), ("concurrency_key", concurrency_key)]
+            if function is not None
+        }
         if not all(map(callable, computed.values())):
             raise TypeError("key and concurrency_key must be functions of the payload")
 
         def declare(handler: Callable[[Context, P], R]) -> JobDefinition[P, R]:
             job = JobDefinition(self, name or handler.__name__, handler, defaults, computed)
             if self._jobs.setdefault(job.name, job) is not job:
-                raise ValueError(f"two jobs have the name {job.name!r}: pass another name to one of them")
+                raise ValueError(
+                    f"two jobs have the name {job.name!r}: pass another name to one of them"
+                )
             return job
 
         return declare
@@ -104,7 +122,13 @@ class App:
         self._execute_middleware.append(middleware)
         return middleware
 
-    def schedule(self, name: str, job: JobDefinition[P, Any], payload: P, **options: Unpack[JobScheduleOptions]) -> None:
+    def schedule(
+        self,
+        name: str,
+        job: JobDefinition[P, Any],
+        payload: P,
+        **options: Unpack[JobScheduleOptions],
+    ) -> None:
         """Declares a schedule. It is stored when a worker starts, or by `put_schedules`."""
         check_options(options, JobScheduleOptions)
         _codec.at("payload", job._payload.encode, payload)
@@ -150,11 +174,15 @@ class App:
             call_next = partial(_call_with_next, middleware, call_next)
         call_next(jobs)
         if not results:
-            raise TypeError("enqueue middleware returned, but no job was stored: it must call call_next or raise")
+            raise TypeError(
+                "enqueue middleware returned, but no job was stored: it must call call_next or raise"
+            )
         return results[-1]
 
 
-def _call_with_next(middleware: Callable[..., Any], call_next: Callable[..., Any], value: Any) -> Any:
+def _call_with_next(
+    middleware: Callable[..., Any], call_next: Callable[..., Any], value: Any
+) -> Any:
     return middleware(value, call_next)
 
 
@@ -172,7 +200,9 @@ class JobDefinition(Generic[P, R]):
         Runtime.check_app_function(f"job {name!r}", handler)
         parameters = list(inspect.signature(handler).parameters)
         if len(parameters) != 2:
-            raise TypeError(f"job {name!r}: the handler must take a context and a payload, which may have the type None")
+            raise TypeError(
+                f"job {name!r}: the handler must take a context and a payload, which may have the type None"
+            )
         self.name = name
         self.queue = defaults.get("queue", "default")
         self.handler = handler
@@ -189,13 +219,22 @@ class JobDefinition(Generic[P, R]):
         created = self._app._enqueue([job], lambda jobs: self._app.client.create_job(**jobs[0]))
         return JobHandle(self, created.id, created=created)
 
-    def enqueue_many(self, payloads: Iterable[P], **options: Unpack[EnqueueOptions]) -> list[JobHandle[R]]:
+    def enqueue_many(
+        self, payloads: Iterable[P], **options: Unpack[EnqueueOptions]
+    ) -> list[JobHandle[R]]:
         """Creates a job for each payload, in batches. Raises `EnqueueFailed` if some fail."""
         check_options(options, EnqueueOptions)
         if "key" in options or "idempotency_key" in options:
-            raise TypeError("enqueue_many would give all jobs one key: declare key as a function of the payload, or use enqueue")
-        created = self._app._enqueue([self._new_job(payload, options) for payload in payloads], self._app.client.create_jobs)
-        results = [JobHandle(self, item.id, created=item) if isinstance(item, Created) else item for item in created]
+            raise TypeError(
+                "enqueue_many would give all jobs one key: declare key as a function of the payload, or use enqueue"
+            )
+        created = self._app._enqueue(
+            [self._new_job(payload, options) for payload in payloads], self._app.client.create_jobs
+        )
+        results = [
+            JobHandle(self, item.id, created=item) if isinstance(item, Created) else item
+            for item in created
+        ]
         if errors := [result for result in results if isinstance(result, BoomerangError)]:
             raise EnqueueFailed(results, errors)
         return results
@@ -204,26 +243,44 @@ class JobDefinition(Generic[P, R]):
         """Returns a handle for a job ID, or for `key:KEY`. `queue` overrides the declared one."""
         return JobHandle(self, id, queue or self.queue if id.startswith("key:") else None)
 
-    def put_schedule(self, name: str, payload: P, **options: Unpack[JobScheduleOptions]) -> ScheduleStored:
+    def put_schedule(
+        self, name: str, payload: P, **options: Unpack[JobScheduleOptions]
+    ) -> ScheduleStored:
         """Creates or replaces a schedule for this job now. Its jobs have no `key`."""
         check_options(options, JobScheduleOptions)
 
         def put(jobs: Sequence[Mapping[str, Any]]) -> ScheduleStored:
             template: Any = dict(jobs[0])
-            inherited = {option: template.pop(option) for option in ("retry", "expires_after", "dead_letters") if option in template}
+            inherited = {
+                option: template.pop(option)
+                for option in ("retry", "expires_after", "dead_letters")
+                if option in template
+            }
             return self._app.client.put_schedule(name, job=template, **{**inherited, **options})
 
         job = self._new_job(payload, {"labels": options.get("labels")}, omit=("key", "on_conflict"))
         return cast(ScheduleStored, self._app._enqueue([job], put))
 
-    def _new_job(self, payload: Any, options: Mapping[str, Any], omit: Collection[str] = ()) -> NewJob:
+    def _new_job(
+        self, payload: Any, options: Mapping[str, Any], omit: Collection[str] = ()
+    ) -> NewJob:
         encoded = _codec.at("payload", self._payload.encode, payload)
-        job = {**self._defaults, "queue": self.queue, **options, "handler": self.name, "payload": encoded}
+        job = {
+            **self._defaults,
+            "queue": self.queue,
+            **options,
+            "handler": self.name,
+            "payload": encoded,
+        }
         job["labels"] = {**self._defaults.get("labels", {}), **(options.get("labels") or {})}
         for option, compute in self._computed.items():
             if option not in options:
                 # A dictionary may stand in for a dataclass or model.
-                job[option] = compute(_codec.at("payload", self._payload.decode, encoded) if isinstance(payload, dict) else payload)
+                job[option] = compute(
+                    _codec.at("payload", self._payload.decode, encoded)
+                    if isinstance(payload, dict)
+                    else payload
+                )
         for option in omit:
             job.pop(option, None)
         return cast(NewJob, job)
@@ -231,15 +288,25 @@ class JobDefinition(Generic[P, R]):
     def _workflow_step(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Adds the declaration's defaults to the options of a workflow step."""
         if "concurrency_key" in self._computed and "concurrency_key" not in options:
-            raise TypeError(f"a workflow cannot compute the concurrency_key of job {self.name!r}: set it on the step")
-        defaults = {option: value for option, value in self._defaults.items() if option not in ("on_conflict", "dead_letters")}
+            raise TypeError(
+                f"a workflow cannot compute the concurrency_key of job {self.name!r}: set it on the step"
+            )
+        defaults = {
+            option: value
+            for option, value in self._defaults.items()
+            if option not in ("on_conflict", "dead_letters")
+        }
         return {**defaults, **options, "handler": self.name}
 
     def _run(self, job: Job, lease: Lease) -> Any:
         context = Context(self._app, lease)
 
         def handle(payload: Any) -> Any:
-            result = context._settle(partial(self.handler, context, self._validate("payload", self._payload.decode, payload)))
+            result = context._settle(
+                partial(
+                    self.handler, context, self._validate("payload", self._payload.decode, payload)
+                )
+            )
             return self._validate("result", self._result.encode, result)
 
         call_next: Callable[[Any], Any] = handle
@@ -263,7 +330,13 @@ class JobDefinition(Generic[P, R]):
 class JobHandle(Generic[R]):
     """Refers to a job whose result has the type `R`."""
 
-    def __init__(self, job: JobDefinition[Any, R], id: str, queue: Optional[str] = None, created: Optional[Created] = None) -> None:
+    def __init__(
+        self,
+        job: JobDefinition[Any, R],
+        id: str,
+        queue: Optional[str] = None,
+        created: Optional[Created] = None,
+    ) -> None:
         self.id = id
         self.created = created
         """The response to `enqueue`, which tells whether the job is a duplicate."""
@@ -280,10 +353,14 @@ class JobHandle(Generic[R]):
             raise TimeoutError(f"job {job.id} is still {job.state} after {timeout}")
         return cast(R, _codec.at("result", self._job._result.decode, job.result))
 
-    def signal(self, name: str, payload: Any = None, *, idempotency_key: Optional[str] = None) -> None:
+    def signal(
+        self, name: str, payload: Any = None, *, idempotency_key: Optional[str] = None
+    ) -> None:
         """Sends a JSON value to the job's `wait`. Raises `TooLate` if the job has finished."""
         _codec.at("payload", _codec.json_value, payload)
-        self._client.signal_job(self.id, name, payload, idempotency_key=idempotency_key, queue=self._queue)
+        self._client.signal_job(
+            self.id, name, payload, idempotency_key=idempotency_key, queue=self._queue
+        )
 
     def cancel(self) -> Cancelled:
         """Cancels the job and its children. Raises `TooLate` if it has succeeded or failed."""

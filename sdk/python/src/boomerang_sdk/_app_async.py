@@ -5,7 +5,20 @@ from __future__ import annotations
 import inspect
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Any, Awaitable, Callable, Collection, Generic, Iterable, Mapping, Optional, Sequence, TypeVar, cast
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Awaitable,
+    Callable,
+    Collection,
+    Generic,
+    Iterable,
+    Mapping,
+    Optional,
+    Sequence,
+    TypeVar,
+    cast,
+)
 
 from . import _codec
 from ._client_async import AsyncBoomerang
@@ -71,14 +84,20 @@ class AsyncApp:
         key, concurrency_key: functions that compute these options from the payload.
         """
         check_options(defaults, JobDefaults)
-        computed = {option: function for option, function in [("key", key), ("concurrency_key", concurrency_key)] if function is not None}
+        computed = {
+            option: function
+            for option, function in [("key", key), ("concurrency_key", concurrency_key)]
+            if function is not None
+        }
         if not all(map(callable, computed.values())):
             raise TypeError("key and concurrency_key must be functions of the payload")
 
         def declare(handler: Callable[[AsyncContext, P], Awaitable[R]]) -> AsyncJobDefinition[P, R]:
             job = AsyncJobDefinition(self, name or handler.__name__, handler, defaults, computed)
             if self._jobs.setdefault(job.name, job) is not job:
-                raise ValueError(f"two jobs have the name {job.name!r}: pass another name to one of them")
+                raise ValueError(
+                    f"two jobs have the name {job.name!r}: pass another name to one of them"
+                )
             return job
 
         return declare
@@ -103,7 +122,13 @@ class AsyncApp:
         self._execute_middleware.append(middleware)
         return middleware
 
-    def schedule(self, name: str, job: AsyncJobDefinition[P, Any], payload: P, **options: Unpack[JobScheduleOptions]) -> None:
+    def schedule(
+        self,
+        name: str,
+        job: AsyncJobDefinition[P, Any],
+        payload: P,
+        **options: Unpack[JobScheduleOptions],
+    ) -> None:
         """Declares a schedule. It is stored when a worker starts, or by `put_schedules`."""
         check_options(options, JobScheduleOptions)
         _codec.at("payload", job._payload.encode, payload)
@@ -149,11 +174,15 @@ class AsyncApp:
             call_next = partial(_call_with_next, middleware, call_next)
         await call_next(jobs)
         if not results:
-            raise TypeError("enqueue middleware returned, but no job was stored: it must call call_next or raise")
+            raise TypeError(
+                "enqueue middleware returned, but no job was stored: it must call call_next or raise"
+            )
         return results[-1]
 
 
-def _call_with_next(middleware: Callable[..., Any], call_next: Callable[..., Any], value: Any) -> Any:
+def _call_with_next(
+    middleware: Callable[..., Any], call_next: Callable[..., Any], value: Any
+) -> Any:
     return middleware(value, call_next)
 
 
@@ -171,7 +200,9 @@ class AsyncJobDefinition(Generic[P, R]):
         AsyncRuntime.check_app_function(f"job {name!r}", handler)
         parameters = list(inspect.signature(handler).parameters)
         if len(parameters) != 2:
-            raise TypeError(f"job {name!r}: the handler must take a context and a payload, which may have the type None")
+            raise TypeError(
+                f"job {name!r}: the handler must take a context and a payload, which may have the type None"
+            )
         self.name = name
         self.queue = defaults.get("queue", "default")
         self.handler = handler
@@ -185,16 +216,27 @@ class AsyncJobDefinition(Generic[P, R]):
         """Creates a job. Raises `ValidationError` if the payload does not fit its type."""
         check_options(options, EnqueueOptions)
         job = self._new_job(payload, options)
-        created = await self._app._enqueue([job], lambda jobs: self._app.client.create_job(**jobs[0]))
+        created = await self._app._enqueue(
+            [job], lambda jobs: self._app.client.create_job(**jobs[0])
+        )
         return AsyncJobHandle(self, created.id, created=created)
 
-    async def enqueue_many(self, payloads: Iterable[P], **options: Unpack[EnqueueOptions]) -> list[AsyncJobHandle[R]]:
+    async def enqueue_many(
+        self, payloads: Iterable[P], **options: Unpack[EnqueueOptions]
+    ) -> list[AsyncJobHandle[R]]:
         """Creates a job for each payload, in batches. Raises `EnqueueFailed` if some fail."""
         check_options(options, EnqueueOptions)
         if "key" in options or "idempotency_key" in options:
-            raise TypeError("enqueue_many would give all jobs one key: declare key as a function of the payload, or use enqueue")
-        created = await self._app._enqueue([self._new_job(payload, options) for payload in payloads], self._app.client.create_jobs)
-        results = [AsyncJobHandle(self, item.id, created=item) if isinstance(item, Created) else item for item in created]
+            raise TypeError(
+                "enqueue_many would give all jobs one key: declare key as a function of the payload, or use enqueue"
+            )
+        created = await self._app._enqueue(
+            [self._new_job(payload, options) for payload in payloads], self._app.client.create_jobs
+        )
+        results = [
+            AsyncJobHandle(self, item.id, created=item) if isinstance(item, Created) else item
+            for item in created
+        ]
         if errors := [result for result in results if isinstance(result, BoomerangError)]:
             raise EnqueueFailed(results, errors)
         return results
@@ -203,26 +245,46 @@ class AsyncJobDefinition(Generic[P, R]):
         """Returns a handle for a job ID, or for `key:KEY`. `queue` overrides the declared one."""
         return AsyncJobHandle(self, id, queue or self.queue if id.startswith("key:") else None)
 
-    async def put_schedule(self, name: str, payload: P, **options: Unpack[JobScheduleOptions]) -> ScheduleStored:
+    async def put_schedule(
+        self, name: str, payload: P, **options: Unpack[JobScheduleOptions]
+    ) -> ScheduleStored:
         """Creates or replaces a schedule for this job now. Its jobs have no `key`."""
         check_options(options, JobScheduleOptions)
 
         async def put(jobs: Sequence[Mapping[str, Any]]) -> ScheduleStored:
             template: Any = dict(jobs[0])
-            inherited = {option: template.pop(option) for option in ("retry", "expires_after", "dead_letters") if option in template}
-            return await self._app.client.put_schedule(name, job=template, **{**inherited, **options})
+            inherited = {
+                option: template.pop(option)
+                for option in ("retry", "expires_after", "dead_letters")
+                if option in template
+            }
+            return await self._app.client.put_schedule(
+                name, job=template, **{**inherited, **options}
+            )
 
         job = self._new_job(payload, {"labels": options.get("labels")}, omit=("key", "on_conflict"))
         return cast(ScheduleStored, await self._app._enqueue([job], put))
 
-    def _new_job(self, payload: Any, options: Mapping[str, Any], omit: Collection[str] = ()) -> NewJob:
+    def _new_job(
+        self, payload: Any, options: Mapping[str, Any], omit: Collection[str] = ()
+    ) -> NewJob:
         encoded = _codec.at("payload", self._payload.encode, payload)
-        job = {**self._defaults, "queue": self.queue, **options, "handler": self.name, "payload": encoded}
+        job = {
+            **self._defaults,
+            "queue": self.queue,
+            **options,
+            "handler": self.name,
+            "payload": encoded,
+        }
         job["labels"] = {**self._defaults.get("labels", {}), **(options.get("labels") or {})}
         for option, compute in self._computed.items():
             if option not in options:
                 # A dictionary may stand in for a dataclass or model.
-                job[option] = compute(_codec.at("payload", self._payload.decode, encoded) if isinstance(payload, dict) else payload)
+                job[option] = compute(
+                    _codec.at("payload", self._payload.decode, encoded)
+                    if isinstance(payload, dict)
+                    else payload
+                )
         for option in omit:
             job.pop(option, None)
         return cast(NewJob, job)
@@ -230,15 +292,25 @@ class AsyncJobDefinition(Generic[P, R]):
     def _workflow_step(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Adds the declaration's defaults to the options of a workflow step."""
         if "concurrency_key" in self._computed and "concurrency_key" not in options:
-            raise TypeError(f"a workflow cannot compute the concurrency_key of job {self.name!r}: set it on the step")
-        defaults = {option: value for option, value in self._defaults.items() if option not in ("on_conflict", "dead_letters")}
+            raise TypeError(
+                f"a workflow cannot compute the concurrency_key of job {self.name!r}: set it on the step"
+            )
+        defaults = {
+            option: value
+            for option, value in self._defaults.items()
+            if option not in ("on_conflict", "dead_letters")
+        }
         return {**defaults, **options, "handler": self.name}
 
     async def _run(self, job: Job, lease: AsyncLease) -> Any:
         context = AsyncContext(self._app, lease)
 
         async def handle(payload: Any) -> Any:
-            result = await context._settle(partial(self.handler, context, self._validate("payload", self._payload.decode, payload)))
+            result = await context._settle(
+                partial(
+                    self.handler, context, self._validate("payload", self._payload.decode, payload)
+                )
+            )
             return self._validate("result", self._result.encode, result)
 
         call_next: Callable[[Any], Any] = handle
@@ -262,7 +334,13 @@ class AsyncJobDefinition(Generic[P, R]):
 class AsyncJobHandle(Generic[R]):
     """Refers to a job whose result has the type `R`."""
 
-    def __init__(self, job: AsyncJobDefinition[Any, R], id: str, queue: Optional[str] = None, created: Optional[Created] = None) -> None:
+    def __init__(
+        self,
+        job: AsyncJobDefinition[Any, R],
+        id: str,
+        queue: Optional[str] = None,
+        created: Optional[Created] = None,
+    ) -> None:
         self.id = id
         self.created = created
         """The response to `enqueue`, which tells whether the job is a duplicate."""
@@ -279,10 +357,14 @@ class AsyncJobHandle(Generic[R]):
             raise TimeoutError(f"job {job.id} is still {job.state} after {timeout}")
         return cast(R, _codec.at("result", self._job._result.decode, job.result))
 
-    async def signal(self, name: str, payload: Any = None, *, idempotency_key: Optional[str] = None) -> None:
+    async def signal(
+        self, name: str, payload: Any = None, *, idempotency_key: Optional[str] = None
+    ) -> None:
         """Sends a JSON value to the job's `wait`. Raises `TooLate` if the job has finished."""
         _codec.at("payload", _codec.json_value, payload)
-        await self._client.signal_job(self.id, name, payload, idempotency_key=idempotency_key, queue=self._queue)
+        await self._client.signal_job(
+            self.id, name, payload, idempotency_key=idempotency_key, queue=self._queue
+        )
 
     async def cancel(self) -> Cancelled:
         """Cancels the job and its children. Raises `TooLate` if it has succeeded or failed."""

@@ -8,7 +8,18 @@ import ssl
 import uuid
 from datetime import datetime
 from time import monotonic
-from typing import TYPE_CHECKING, Any, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Optional, Sequence, Union
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Mapping,
+    Optional,
+    Sequence,
+    Union,
+)
 from urllib.parse import quote
 
 from . import _requests, _tracing
@@ -139,13 +150,18 @@ class AsyncBoomerang:
         self._options = {name: value for name, value in locals().items() if name != "self"}
         self._key = AsyncRenewableKey(key) if callable(key) else None
         self._nodes = Nodes([url] if isinstance(url, str) else url)
-        self._headers = {"Content-Type": "application/json", **_requests.authorization(client, password, "" if callable(key) else key)}
+        self._headers = {
+            "Content-Type": "application/json",
+            **_requests.authorization(client, password, "" if callable(key) else key),
+        }
         format_headers(self._headers)
         self._namespace = namespace
         self._default_query = _requests.target("", {"namespace": namespace})
         self._timeout = to_seconds(timeout, "timeout")
         self._attempt_timeout = to_seconds(attempt_timeout, "attempt_timeout")
-        self._hedge_delay = math.inf if hedge_delay is None else to_seconds(hedge_delay, "hedge_delay")
+        self._hedge_delay = (
+            math.inf if hedge_delay is None else to_seconds(hedge_delay, "hedge_delay")
+        )
         if self._hedge_delay <= 0:
             raise ValueError("hedge_delay must be greater than 0: to turn off hedging, pass None")
         self._redirects = redirects
@@ -182,7 +198,9 @@ class AsyncBoomerang:
         A malformed task fails its whole batch and raises `InvalidRequest`; earlier batches remain
         stored. To repeat the call safely after that, give each task your own `idempotency_key`.
         """
-        return await self._create_all("tasks", (_requests.new_task(check_options(task, NewTask)) for task in tasks))
+        return await self._create_all(
+            "tasks", (_requests.new_task(check_options(task, NewTask)) for task in tasks)
+        )
 
     async def get_task(self, id: str) -> Task:
         """Returns a task's current state. A finished task is retained for one day by default."""
@@ -190,24 +208,38 @@ class AsyncBoomerang:
 
     async def list_task_attempts(self, id: str) -> list[TaskAttempt]:
         """Returns the last ten attempts of the latest occurrence that has any, newest first."""
-        return [TaskAttempt.of(item) for item in (await self._request("GET", resource_path("tasks", id, "/attempts")))["attempts"]]
+        return [
+            TaskAttempt.of(item)
+            for item in (await self._request("GET", resource_path("tasks", id, "/attempts")))[
+                "attempts"
+            ]
+        ]
 
     async def get_task_history(self, id: str) -> list[Occurrence]:
         """Returns the outcomes of the task's finished occurrences (due times), newest first.
 
         The history remains available after the task finishes, for one day by default.
         """
-        return [Occurrence.of(item) for item in (await self._request("GET", resource_path("tasks", id, "/history")))["occurrences"]]
+        return [
+            Occurrence.of(item)
+            for item in (await self._request("GET", resource_path("tasks", id, "/history")))[
+                "occurrences"
+            ]
+        ]
 
     async def get_task_next_times(self, id: str, *, limit: int = 10) -> list[datetime]:
         """Returns the task's upcoming due times as currently known, or none while it is paused.
 
         limit: 1 to 1,000.
         """
-        response = await self._request("GET", resource_path("tasks", id, "/next-times"), query={"limit": limit})
+        response = await self._request(
+            "GET", resource_path("tasks", id, "/next-times"), query={"limit": limit}
+        )
         return [parse_timestamp(item) for item in response["times"]]
 
-    async def list_tasks(self, filter: TaskFilter = {}, *, page_size: int = 100) -> AsyncIterator[Task]:
+    async def list_tasks(
+        self, filter: TaskFilter = {}, *, page_size: int = 100
+    ) -> AsyncIterator[Task]:
         """Lists tasks, including finished ones unless the filter excludes them. Pages load lazily.
 
         page_size: 1 to 1,000.
@@ -217,14 +249,20 @@ class AsyncBoomerang:
             for task in page["tasks"]:
                 yield Task.of(task)
 
-    async def update_task(self, id: str, *, expected_version: Optional[int] = None, **fields: Unpack[TaskUpdate]) -> Updated:
+    async def update_task(
+        self, id: str, *, expected_version: Optional[int] = None, **fields: Unpack[TaskUpdate]
+    ) -> Updated:
         """Updates the given fields. Raises `TooLate` if the task is running or has finished.
 
         expected_version: raise `Conflict` unless the task still has this version.
         """
         check_options(fields, TaskUpdate)
         headers = {} if expected_version is None else {"If-Match": f'"v{expected_version}"'}
-        return Updated.of(await self._request("PATCH", resource_path("tasks", id), _requests.to_wire(fields), headers=headers))
+        return Updated.of(
+            await self._request(
+                "PATCH", resource_path("tasks", id), _requests.to_wire(fields), headers=headers
+            )
+        )
 
     async def cancel_task(self, id: str) -> Cancelled:
         """Cancels a task, so that no further attempt starts. Check `in_flight` in the result.
@@ -237,7 +275,14 @@ class AsyncBoomerang:
         """Makes a failed task due now, with its attempts reset. Raises `Conflict` otherwise."""
         return Retried.of(await self._request("POST", resource_path("tasks", id, "/retry")))
 
-    async def cancel_tasks(self, filter: TaskFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True) -> BulkChange:
+    async def cancel_tasks(
+        self,
+        filter: TaskFilter = {},
+        *,
+        all: bool = False,
+        dry_run: bool = False,
+        wait: bool = True,
+    ) -> BulkChange:
         """Cancels the matching tasks. Check the result's `state` and counts.
 
         all: allow an empty filter, which selects everything that this client may change.
@@ -247,7 +292,14 @@ class AsyncBoomerang:
         check_options(filter, TaskFilter)
         return await self._bulk("/v1/tasks/cancel", filter, all, dry_run, wait)
 
-    async def retry_tasks(self, filter: TaskFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True) -> BulkChange:
+    async def retry_tasks(
+        self,
+        filter: TaskFilter = {},
+        *,
+        all: bool = False,
+        dry_run: bool = False,
+        wait: bool = True,
+    ) -> BulkChange:
         """Retries the matching tasks. See `cancel_tasks` for the options."""
         check_options(filter, TaskFilter)
         return await self._bulk("/v1/tasks/retry", filter, all, dry_run, wait)
@@ -275,7 +327,11 @@ class AsyncBoomerang:
         none is delivered and `InvalidRequest` is raised.
         """
         time_range = _requests.to_wire({"from": from_, "until": until})
-        return int((await self._request("POST", resource_path("tasks", id, "/backfill"), time_range))["occurrences"])
+        return int(
+            (await self._request("POST", resource_path("tasks", id, "/backfill"), time_range))[
+                "occurrences"
+            ]
+        )
 
     async def put_schedule(self, name: str, **options: Unpack[ScheduleOptions]) -> ScheduleStored:
         """Creates or replaces a schedule, which calls back, submits a job or starts a run.
@@ -285,12 +341,16 @@ class AsyncBoomerang:
         name: up to 128 bytes, unique per client.
         """
         check_options(options, ScheduleOptions)
-        return ScheduleStored.of(await self._request("PUT", resource_path("schedules", name), _requests.to_wire(options)))
+        return ScheduleStored.of(
+            await self._request("PUT", resource_path("schedules", name), _requests.to_wire(options))
+        )
 
     async def get_schedule(self, name: str) -> Schedule:
         return Schedule.of(await self._request("GET", resource_path("schedules", name)))
 
-    async def list_schedules(self, filter: TaskFilter = {}, *, page_size: int = 100) -> AsyncIterator[Schedule]:
+    async def list_schedules(
+        self, filter: TaskFilter = {}, *, page_size: int = 100
+    ) -> AsyncIterator[Schedule]:
         """Lists schedules, sorted by name unless the filter implies another order.
 
         page_size: 1 to 1,000.
@@ -320,17 +380,30 @@ class AsyncBoomerang:
             values that `H` and `~` stand for in cron expressions.
         """
         check_options(timetable, Timetable)
-        body = _requests.to_wire({**timetable, "name": name, "from": from_, "limit": limit, "viewer_zone": viewer_zone})
-        return Preview.of(await self._request("POST", "/v1/schedules/preview", body, idempotent=True))
+        body = _requests.to_wire(
+            {**timetable, "name": name, "from": from_, "limit": limit, "viewer_zone": viewer_zone}
+        )
+        return Preview.of(
+            await self._request("POST", "/v1/schedules/preview", body, idempotent=True)
+        )
 
     async def get_schedule_next_times(
-        self, name: str, *, from_: Optional[Instant] = None, limit: int = 10, viewer_zone: Optional[str] = None
+        self,
+        name: str,
+        *,
+        from_: Optional[Instant] = None,
+        limit: int = 10,
+        viewer_zone: Optional[str] = None,
     ) -> Preview:
         """Like `preview_schedule`, but for a stored schedule."""
         query = {"from": from_, "limit": limit, "viewer_zone": viewer_zone}
-        return Preview.of(await self._request("GET", resource_path("schedules", name, "/next-times"), query=query))
+        return Preview.of(
+            await self._request("GET", resource_path("schedules", name, "/next-times"), query=query)
+        )
 
-    async def get_schedule_history(self, name: str, *, page_size: int = 100) -> AsyncIterator[Occurrence]:
+    async def get_schedule_history(
+        self, name: str, *, page_size: int = 100
+    ) -> AsyncIterator[Occurrence]:
         """Lists the outcome of each past due time, newest first, with the reason for any skip."""
         async for page in self._pages(resource_path("schedules", name, "/history"), {}, page_size):
             for item in page["occurrences"]:
@@ -342,36 +415,57 @@ class AsyncBoomerang:
         A schedule can backfill up to 100,000 occurrences, which are delivered one at a time.
         """
         time_range = _requests.to_wire({"from": from_, "until": until})
-        return int((await self._request("POST", resource_path("schedules", name, "/backfill"), time_range))["occurrences"])
+        return int(
+            (
+                await self._request(
+                    "POST", resource_path("schedules", name, "/backfill"), time_range
+                )
+            )["occurrences"]
+        )
 
     async def pause_schedule(self, name: str, *, note: Optional[str] = None) -> Paused:
         """Pauses a schedule. Due times that pass while it is paused are skipped.
 
         note: appears as `pause_note` until the schedule is resumed.
         """
-        return Paused.of(await self._request("POST", resource_path("schedules", name, "/pause"), query={"note": note}))
+        return Paused.of(
+            await self._request(
+                "POST", resource_path("schedules", name, "/pause"), query={"note": note}
+            )
+        )
 
     async def resume_schedule(self, name: str) -> Paused:
         return Paused.of(await self._request("POST", resource_path("schedules", name, "/resume")))
 
     async def trigger_schedule(self, name: str) -> Triggered:
         """Runs the schedule's target once, now. Its regular due times do not change."""
-        return Triggered.of(await self._request("POST", resource_path("schedules", name, "/trigger")))
+        return Triggered.of(
+            await self._request("POST", resource_path("schedules", name, "/trigger"))
+        )
 
-    async def put_destination(self, name: str, **settings: Unpack[DestinationSettings]) -> Destination:
+    async def put_destination(
+        self, name: str, **settings: Unpack[DestinationSettings]
+    ) -> Destination:
         """Creates or replaces a destination. The change also applies to existing tasks.
 
         Omitted `secrets` and `headers` are kept, unless the origin of `url` changes, which requires
         passing them again. Other omitted settings are reset to their defaults.
         """
         check_options(settings, DestinationSettings)
-        return Destination.of(await self._request("PUT", resource_path("destinations", name), _requests.to_wire(settings)))
+        return Destination.of(
+            await self._request(
+                "PUT", resource_path("destinations", name), _requests.to_wire(settings)
+            )
+        )
 
     async def get_destination(self, name: str) -> Destination:
         return Destination.of(await self._request("GET", resource_path("destinations", name)))
 
     async def list_destinations(self) -> list[Destination]:
-        return [Destination.of(item) for item in (await self._request("GET", "/v1/destinations"))["destinations"]]
+        return [
+            Destination.of(item)
+            for item in (await self._request("GET", "/v1/destinations"))["destinations"]
+        ]
 
     async def delete_destination(self, name: str) -> None:
         """Deletes a destination. Attempts of the tasks that still refer to it fail."""
@@ -379,12 +473,18 @@ class AsyncBoomerang:
 
     async def pause_destination(self, name: str) -> Destination:
         """Makes due tasks wait, without using an attempt, until the destination is resumed."""
-        return Destination.of(await self._request("POST", resource_path("destinations", name, "/pause")))
+        return Destination.of(
+            await self._request("POST", resource_path("destinations", name, "/pause"))
+        )
 
     async def resume_destination(self, name: str) -> Destination:
-        return Destination.of(await self._request("POST", resource_path("destinations", name, "/resume")))
+        return Destination.of(
+            await self._request("POST", resource_path("destinations", name, "/resume"))
+        )
 
-    def events(self, filter: EventFilter = {}, *, after: Optional[str] = None, include_past: bool = False) -> AsyncEvents:
+    def events(
+        self, filter: EventFilter = {}, *, after: Optional[str] = None, include_past: bool = False
+    ) -> AsyncEvents:
         """Streams new events until the stream is stopped.
 
         If the connection closes or fails, the client reconnects and resumes after the last event.
@@ -396,7 +496,9 @@ class AsyncBoomerang:
         check_options(filter, EventFilter)
         return AsyncEvents(self, filter, after, include_past)
 
-    async def list_events(self, filter: EventFilter = {}, *, after: Optional[str] = None, limit: int = 100) -> EventPage:
+    async def list_events(
+        self, filter: EventFilter = {}, *, after: Optional[str] = None, limit: int = 100
+    ) -> EventPage:
         """Returns one page of the recent events that the node retains, oldest first.
 
         after: `next` from the previous page, or an event ID.
@@ -406,7 +508,9 @@ class AsyncBoomerang:
         query = {**_requests.filter_to_wire(filter), "cursor": after, "limit": limit}
         return EventPage.of(await self._request("GET", "/v1/events", query=query))
 
-    async def list_dead_letters(self, filter: DeadLetterFilter = {}, *, page_size: int = 100) -> AsyncIterator[DeadLetter]:
+    async def list_dead_letters(
+        self, filter: DeadLetterFilter = {}, *, page_size: int = 100
+    ) -> AsyncIterator[DeadLetter]:
         """Lists occurrences that have exhausted their attempts, oldest first."""
         check_options(filter, DeadLetterFilter)
         async for page in self._pages("/v1/dead-letters", filter, page_size):
@@ -421,47 +525,69 @@ class AsyncBoomerang:
 
     async def replay_dead_letter(self, id: str) -> Replayed:
         """Turns a dead letter back into a task or job that is due now, with its attempts reset."""
-        return Replayed.of(await self._request("POST", resource_path("dead-letters", id, "/replay")))
+        return Replayed.of(
+            await self._request("POST", resource_path("dead-letters", id, "/replay"))
+        )
 
     async def replay_dead_letters(
-        self, filter: DeadLetterFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True
+        self,
+        filter: DeadLetterFilter = {},
+        *,
+        all: bool = False,
+        dry_run: bool = False,
+        wait: bool = True,
     ) -> BulkChange:
         """Replays the matching dead letters. See `cancel_tasks` for the options."""
         check_options(filter, DeadLetterFilter)
         return await self._bulk("/v1/dead-letters/replay", filter, all, dry_run, wait)
 
     async def purge_dead_letters(
-        self, filter: DeadLetterFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True
+        self,
+        filter: DeadLetterFilter = {},
+        *,
+        all: bool = False,
+        dry_run: bool = False,
+        wait: bool = True,
     ) -> BulkChange:
         """Deletes the matching dead letters. See `cancel_tasks` for the options."""
         check_options(filter, DeadLetterFilter)
         return await self._bulk("/v1/dead-letters/purge", filter, all, dry_run, wait)
 
-    async def create_job(self, payload: Any = "", *, traceparent: Optional[str] = None, **options: Unpack[JobOptions]) -> Created:
+    async def create_job(
+        self, payload: Any = "", *, traceparent: Optional[str] = None, **options: Unpack[JobOptions]
+    ) -> Created:
         """Adds a job to a queue. Returns once a quorum of nodes has it on disk.
 
         payload: `str`, `bytes` or any JSON-serializable value.
         traceparent: W3C Trace Context header of the trace that the job's attempts should join.
         """
         check_options(options, JobOptions)
-        return await self._create("jobs", _requests.with_idempotency_key({"payload": payload, **options}), traceparent)
+        return await self._create(
+            "jobs", _requests.with_idempotency_key({"payload": payload, **options}), traceparent
+        )
 
     async def create_jobs(self, jobs: Iterable[NewJob]) -> list[Union[Created, BoomerangError]]:
         """Like `create_tasks`, but for jobs. Each batch holds jobs of one queue, in input order."""
-        return await self._create_all("jobs", (_requests.with_idempotency_key(check_options(job, NewJob)) for job in jobs))
+        return await self._create_all(
+            "jobs", (_requests.with_idempotency_key(check_options(job, NewJob)) for job in jobs)
+        )
 
     async def get_job(self, id: str, *, queue: Optional[str] = None) -> Job:
         """Returns a job's current state. Finished jobs are retained for the queue's `keep` time."""
         return Job.of(await self._request("GET", resource_path("jobs", id), query={"queue": queue}))
 
-    async def wait_for_job(self, id: str, *, timeout: Optional[Duration] = None, queue: Optional[str] = None) -> Job:
+    async def wait_for_job(
+        self, id: str, *, timeout: Optional[Duration] = None, queue: Optional[str] = None
+    ) -> Job:
         """Waits for a job to finish and returns it with its `result`.
 
         After `timeout`, returns the unfinished job instead of raising, so check its `state`.
         """
         return Job.of(await self._wait_for("jobs", id, {"queue": queue}, timeout))
 
-    async def list_jobs(self, filter: JobFilter = {}, *, page_size: int = 100) -> AsyncIterator[Job]:
+    async def list_jobs(
+        self, filter: JobFilter = {}, *, page_size: int = 100
+    ) -> AsyncIterator[Job]:
         """Lists jobs without their results, newest first."""
         check_options(filter, JobFilter)
         async for page in self._pages("/v1/jobs", filter, page_size):
@@ -470,40 +596,65 @@ class AsyncBoomerang:
 
     async def list_job_attempts(self, id: str, *, queue: Optional[str] = None) -> list[JobAttempt]:
         """Returns a job's attempts, newest first."""
-        response = await self._request("GET", resource_path("jobs", id, "/attempts"), query={"queue": queue})
+        response = await self._request(
+            "GET", resource_path("jobs", id, "/attempts"), query={"queue": queue}
+        )
         return [JobAttempt.of(item) for item in response["attempts"]]
 
     async def list_job_steps(
-        self, id: str, *, without_results: bool = False, page_size: int = 100, queue: Optional[str] = None
+        self,
+        id: str,
+        *,
+        without_results: bool = False,
+        page_size: int = 100,
+        queue: Optional[str] = None,
     ) -> AsyncIterator[JobStep]:
         """Lists the durable steps that a job's handler has stored."""
         if is_key(id):
             id = (await self.get_job(id, queue=queue)).id
-        async for page in self._pages(resource_path("jobs", id, "/steps"), {"without_results": without_results}, page_size):
+        async for page in self._pages(
+            resource_path("jobs", id, "/steps"), {"without_results": without_results}, page_size
+        ):
             for step in page["steps"]:
                 yield JobStep.of(step)
 
     async def signal_job(
-        self, id: str, name: str, payload: Any = None, *, idempotency_key: Optional[str] = None, queue: Optional[str] = None
+        self,
+        id: str,
+        name: str,
+        payload: Any = None,
+        *,
+        idempotency_key: Optional[str] = None,
+        queue: Optional[str] = None,
     ) -> None:
         """Sends a signal, which is kept until the job waits. Raises `TooLate` once it has ended."""
         path = resource_path("jobs", id, f"/signals/{quote(name, safe='')}")
         body = {"payload": payload, "idempotency_key": idempotency_key or str(uuid.uuid4())}
         await self._request("POST", path, body, query={"queue": queue})
 
-    async def record_job_steps(self, id: str, token: str, steps: Iterable[NewJobStep]) -> StepsRecorded:
+    async def record_job_steps(
+        self, id: str, token: str, steps: Iterable[NewJobStep]
+    ) -> StepsRecorded:
         """Stores the steps that are new, under a lease. Returns the stored state of all."""
-        return StepsRecorded.of(await self._record_steps(id, token, [_requests.to_wire(check_options(step, NewJobStep)) for step in steps]))
+        return StepsRecorded.of(
+            await self._record_steps(
+                id, token, [_requests.to_wire(check_options(step, NewJobStep)) for step in steps]
+            )
+        )
 
     async def suspend_job(self, id: str, token: str) -> None:
         """Ends a lease without using an attempt. The job waits until a pending step has ended."""
         await self._request("POST", resource_path("jobs", id, "/suspend"), {"token": token})
 
-    async def update_job(self, id: str, *, queue: Optional[str] = None, **fields: Unpack[JobChange]) -> Rescheduled:
+    async def update_job(
+        self, id: str, *, queue: Optional[str] = None, **fields: Unpack[JobChange]
+    ) -> Rescheduled:
         """Updates the given fields. Raises `TooLate` if the job is running or has finished."""
         check_options(fields, JobChange)
         body = _requests.to_wire(fields)
-        return Rescheduled.of(await self._request("PATCH", resource_path("jobs", id), body, query={"queue": queue}))
+        return Rescheduled.of(
+            await self._request("PATCH", resource_path("jobs", id), body, query={"queue": queue})
+        )
 
     async def cancel_job(self, id: str, *, queue: Optional[str] = None) -> Cancelled:
         """Cancels a job, so that no worker starts it again. Check `in_flight` in the result.
@@ -518,20 +669,31 @@ class AsyncBoomerang:
 
         A `retrying` job skips its backoff. Raises `Conflict` if the job is in any other state.
         """
-        return Retried.of(await self._request("POST", resource_path("jobs", id, "/retry"), query={"queue": queue}))
+        return Retried.of(
+            await self._request("POST", resource_path("jobs", id, "/retry"), query={"queue": queue})
+        )
 
-    async def cancel_jobs(self, filter: JobFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True) -> BulkChange:
+    async def cancel_jobs(
+        self, filter: JobFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True
+    ) -> BulkChange:
         """Cancels the matching jobs. See `cancel_tasks` for the options."""
         check_options(filter, JobFilter)
         return await self._bulk("/v1/jobs/cancel", filter, all, dry_run, wait)
 
-    async def retry_jobs(self, filter: JobFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True) -> BulkChange:
+    async def retry_jobs(
+        self, filter: JobFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True
+    ) -> BulkChange:
         """Retries the matching jobs. See `cancel_tasks` for the options."""
         check_options(filter, JobFilter)
         return await self._bulk("/v1/jobs/retry", filter, all, dry_run, wait)
 
     async def read_job_log(
-        self, id: str, *, claim: Optional[int] = None, follow: bool = False, queue: Optional[str] = None
+        self,
+        id: str,
+        *,
+        claim: Optional[int] = None,
+        follow: bool = False,
+        queue: Optional[str] = None,
     ) -> AsyncIterator[LogChunk]:
         """Reads the retained log of one attempt.
 
@@ -544,10 +706,15 @@ class AsyncBoomerang:
         # Decode incrementally, because a chunk may end in the middle of a UTF-8 sequence.
         decoders = [codecs.getincrementaldecoder("utf-8")("replace") for _ in ("stdout", "stderr")]
         while True:
-            page: _wire.JobLog = await self._long_poll(resource_path("jobs", id, "/logs"), query, math.inf if follow else 0.0)
+            page: _wire.JobLog = await self._long_poll(
+                resource_path("jobs", id, "/logs"), query, math.inf if follow else 0.0
+            )
             for chunk in page["chunks"]:
                 data, stderr = decode_field(chunk, "text"), chunk.get("stderr", False)
-                yield LogChunk(decoders[stderr].decode(data.encode() if isinstance(data, str) else data), stderr)
+                yield LogChunk(
+                    decoders[stderr].decode(data.encode() if isinstance(data, str) else data),
+                    stderr,
+                )
             if page["ended"] or not (follow or page["chunks"]):
                 return
             if page["claim"]:
@@ -556,7 +723,9 @@ class AsyncBoomerang:
     async def put_queue(self, name: str, **settings: Unpack[QueueSettings]) -> Queue:
         """Creates a queue, or updates the given settings of an existing one."""
         check_options(settings, QueueSettings)
-        return Queue.of(await self._request("PUT", resource_path("queues", name), _requests.to_wire(settings)))
+        return Queue.of(
+            await self._request("PUT", resource_path("queues", name), _requests.to_wire(settings))
+        )
 
     async def get_queue(self, name: str) -> Queue:
         return Queue.of(await self._request("GET", resource_path("queues", name)))
@@ -566,7 +735,12 @@ class AsyncBoomerang:
         await self._request("DELETE", resource_path("queues", name))
 
     async def list_queue_keys(
-        self, name: str, *, key: Optional[str] = None, overridden: bool = False, limit: Optional[int] = None
+        self,
+        name: str,
+        *,
+        key: Optional[str] = None,
+        overridden: bool = False,
+        limit: Optional[int] = None,
     ) -> list[QueueKey]:
         """Returns a queue's concurrency keys, with the longest backlog first.
 
@@ -578,10 +752,16 @@ class AsyncBoomerang:
         response = await self._request("GET", resource_path("queues", name, "/keys"), query=query)
         return [QueueKey.of(item) for item in response["keys"]]
 
-    async def put_queue_key(self, name: str, key: str, **overrides: Unpack[KeyOverrides]) -> QueueKey:
+    async def put_queue_key(
+        self, name: str, key: str, **overrides: Unpack[KeyOverrides]
+    ) -> QueueKey:
         """Overrides the queue's limits for one concurrency key. Replaces its earlier overrides."""
         check_options(overrides, KeyOverrides)
-        return QueueKey.of(await self._request("PUT", _requests.queue_key_path(name, key), _requests.to_wire(overrides)))
+        return QueueKey.of(
+            await self._request(
+                "PUT", _requests.queue_key_path(name, key), _requests.to_wire(overrides)
+            )
+        )
 
     async def delete_queue_key(self, name: str, key: str) -> None:
         """Removes a concurrency key's overrides, and ends a block that a worker has put on it."""
@@ -592,23 +772,31 @@ class AsyncBoomerang:
 
         terminate: the worker exits after its last job.
         """
-        await self._request("POST", resource_path("workers", id, "/drain"), query={"terminate": terminate})
+        await self._request(
+            "POST", resource_path("workers", id, "/drain"), query={"terminate": terminate}
+        )
 
     async def resume_worker(self, id: str) -> None:
         """Lets a drained worker claim jobs again."""
         await self._request("POST", resource_path("workers", id, "/resume"))
 
-    async def put_workflow(self, workflow: Workflow, *, secret: Optional[str] = None, validate_only: bool = False) -> StoredWorkflow:
+    async def put_workflow(
+        self, workflow: Workflow, *, secret: Optional[str] = None, validate_only: bool = False
+    ) -> StoredWorkflow:
         """Validates a definition and stores it as a new version if it differs from the latest.
 
         secret: signs the callbacks that set `signed`.
         """
         path, query = resource_path("workflows", workflow.name), {"validate_only": validate_only}
         headers = {"Boomerang-Secret": secret} if secret else {}
-        return StoredWorkflow.of(await self._request("PUT", path, workflow.definition, query=query, headers=headers))
+        return StoredWorkflow.of(
+            await self._request("PUT", path, workflow.definition, query=query, headers=headers)
+        )
 
     async def get_workflow(self, name: str, *, version: Optional[int] = None) -> StoredWorkflow:
-        return StoredWorkflow.of(await self._request("GET", resource_path("workflows", name), query={"version": version}))
+        return StoredWorkflow.of(
+            await self._request("GET", resource_path("workflows", name), query={"version": version})
+        )
 
     async def list_workflows(self, *, page_size: int = 100) -> AsyncIterator[StoredWorkflow]:
         """Lists the latest version of each workflow, sorted by name."""
@@ -620,29 +808,41 @@ class AsyncBoomerang:
         """Deletes all versions of a workflow. Runs that have already started continue."""
         await self._request("DELETE", resource_path("workflows", name))
 
-    async def create_run(self, workflow: str, input: Any = None, **options: Unpack[RunOptions]) -> RunCreated:
+    async def create_run(
+        self, workflow: str, input: Any = None, **options: Unpack[RunOptions]
+    ) -> RunCreated:
         """Creates a run of a stored workflow. Returns once a quorum of nodes has it on disk."""
         check_options(options, RunOptions)
         body = _requests.with_idempotency_key({"workflow": workflow, "input": input, **options})
         return RunCreated.of(await self._request("POST", "/v1/runs", body, idempotent=True))
 
-    async def publish_workflow_event(self, event: str, input: Any = None, *, idempotency_key: Optional[str] = None) -> list[EventRun]:
+    async def publish_workflow_event(
+        self, event: str, input: Any = None, *, idempotency_key: Optional[str] = None
+    ) -> list[EventRun]:
         """Starts a run of every workflow that has this event in its `events`."""
         body = _requests.with_idempotency_key({"input": input, "idempotency_key": idempotency_key})
-        response = await self._request("POST", resource_path("workflow-events", event), body, idempotent=True)
+        response = await self._request(
+            "POST", resource_path("workflow-events", event), body, idempotent=True
+        )
         return [EventRun.of(item) for item in response["runs"]]
 
     async def get_run(self, id: str, *, workflow: Optional[str] = None) -> Run:
-        return Run.of(await self._request("GET", resource_path("runs", id), query={"workflow": workflow}))
+        return Run.of(
+            await self._request("GET", resource_path("runs", id), query={"workflow": workflow})
+        )
 
-    async def wait_for_run(self, id: str, *, timeout: Optional[Duration] = None, workflow: Optional[str] = None) -> Run:
+    async def wait_for_run(
+        self, id: str, *, timeout: Optional[Duration] = None, workflow: Optional[str] = None
+    ) -> Run:
         """Waits for a run to finish and returns it with its `output`.
 
         After `timeout`, returns the unfinished run instead of raising, so check its `state`.
         """
         return Run.of(await self._wait_for("runs", id, {"workflow": workflow}, timeout))
 
-    async def list_runs(self, filter: RunFilter = {}, *, page_size: int = 100) -> AsyncIterator[Run]:
+    async def list_runs(
+        self, filter: RunFilter = {}, *, page_size: int = 100
+    ) -> AsyncIterator[Run]:
         """Lists workflow runs, newest first."""
         check_options(filter, RunFilter)
         async for page in self._pages("/v1/runs", filter, page_size):
@@ -650,28 +850,53 @@ class AsyncBoomerang:
                 yield Run.of(item)
 
     async def list_run_steps(
-        self, id: str, filter: StepFilter = {}, *, page_size: int = 100, workflow: Optional[str] = None
+        self,
+        id: str,
+        filter: StepFilter = {},
+        *,
+        page_size: int = 100,
+        workflow: Optional[str] = None,
     ) -> AsyncIterator[RunStep]:
         check_options(filter, StepFilter)
-        async for page in self._pages(resource_path("runs", await self._run_id(id, workflow), "/steps"), filter, page_size):
+        async for page in self._pages(
+            resource_path("runs", await self._run_id(id, workflow), "/steps"), filter, page_size
+        ):
             for item in page["steps"]:
                 yield RunStep.of(item)
 
-    async def get_run_history(self, id: str, *, page_size: int = 100, workflow: Optional[str] = None) -> AsyncIterator[RunHistoryEntry]:
+    async def get_run_history(
+        self, id: str, *, page_size: int = 100, workflow: Optional[str] = None
+    ) -> AsyncIterator[RunHistoryEntry]:
         """Lists a run's history entries, oldest first."""
-        async for page in self._pages(resource_path("runs", await self._run_id(id, workflow), "/history"), {}, page_size):
+        async for page in self._pages(
+            resource_path("runs", await self._run_id(id, workflow), "/history"), {}, page_size
+        ):
             for item in page["entries"]:
                 yield RunHistoryEntry.of(item)
 
     async def update_run(
-        self, id: str, *, delay: Optional[Duration] = None, due: Optional[Instant] = None, workflow: Optional[str] = None
+        self,
+        id: str,
+        *,
+        delay: Optional[Duration] = None,
+        due: Optional[Instant] = None,
+        workflow: Optional[str] = None,
     ) -> Rescheduled:
         """Changes a run's due time. Raises `TooLate` once the run has started."""
         body = _requests.to_wire({"delay": delay, "due": due})
-        return Rescheduled.of(await self._request("PATCH", resource_path("runs", id), body, query={"workflow": workflow}))
+        return Rescheduled.of(
+            await self._request(
+                "PATCH", resource_path("runs", id), body, query={"workflow": workflow}
+            )
+        )
 
     async def cancel_run(
-        self, id: str, *, step: Optional[str] = None, reason: Optional[str] = None, workflow: Optional[str] = None
+        self,
+        id: str,
+        *,
+        step: Optional[str] = None,
+        reason: Optional[str] = None,
+        workflow: Optional[str] = None,
     ) -> RunCancelled:
         """Cancels a run, or one of its steps. Compensations and the `finally` step still run.
 
@@ -680,19 +905,27 @@ class AsyncBoomerang:
         body = _requests.to_wire({"step": step, "reason": reason})
         return RunCancelled.of(await self._control_run(id, workflow, "/cancel", body))
 
-    async def retry_run(self, id: str, *, step: Optional[str] = None, workflow: Optional[str] = None) -> Retried:
+    async def retry_run(
+        self, id: str, *, step: Optional[str] = None, workflow: Optional[str] = None
+    ) -> Retried:
         """Restarts a finished run.
 
         Reruns the failed, cancelled and compensated steps, `step` if given, and their dependents.
         """
-        return Retried.of(await self._control_run(id, workflow, "/retry", _requests.to_wire({"step": step})))
+        return Retried.of(
+            await self._control_run(id, workflow, "/retry", _requests.to_wire({"step": step}))
+        )
 
-    async def cancel_runs(self, filter: RunFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True) -> BulkChange:
+    async def cancel_runs(
+        self, filter: RunFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True
+    ) -> BulkChange:
         """Cancels the matching runs. See `cancel_tasks` for the options."""
         check_options(filter, RunFilter)
         return await self._bulk("/v1/runs/cancel", filter, all, dry_run, wait)
 
-    async def retry_runs(self, filter: RunFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True) -> BulkChange:
+    async def retry_runs(
+        self, filter: RunFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True
+    ) -> BulkChange:
         """Retries the matching runs. See `cancel_tasks` for the options."""
         check_options(filter, RunFilter)
         return await self._bulk("/v1/runs/retry", filter, all, dry_run, wait)
@@ -704,38 +937,64 @@ class AsyncBoomerang:
     async def resume_run(self, id: str, *, workflow: Optional[str] = None) -> Run:
         return Run.of(await self._control_run(id, workflow, "/resume"))
 
-    async def signal_run(self, id: str, name: str, payload: Any = None, *, workflow: Optional[str] = None) -> None:
+    async def signal_run(
+        self, id: str, name: str, payload: Any = None, *, workflow: Optional[str] = None
+    ) -> None:
         """Sends a signal to a run. Only the first signal with a given name takes effect.
 
         The payload becomes the output of the step that waits for the signal, even if that step
         starts later.
         """
-        await self._control_run(id, workflow, f"/signals/{quote(name, safe='')}", {"payload": payload})
+        await self._control_run(
+            id, workflow, f"/signals/{quote(name, safe='')}", {"payload": payload}
+        )
 
-    async def approve_step(self, id: str, step: str, *, comment: str = "", workflow: Optional[str] = None) -> None:
+    async def approve_step(
+        self, id: str, step: str, *, comment: str = "", workflow: Optional[str] = None
+    ) -> None:
         """Approves a step. Raises `Conflict` if the step is not waiting for approval yet."""
-        await self._control_run(id, workflow, f"/steps/{quote(step, safe='')}/approve", {"comment": comment})
+        await self._control_run(
+            id, workflow, f"/steps/{quote(step, safe='')}/approve", {"comment": comment}
+        )
 
-    async def reject_step(self, id: str, step: str, *, comment: str = "", workflow: Optional[str] = None) -> None:
+    async def reject_step(
+        self, id: str, step: str, *, comment: str = "", workflow: Optional[str] = None
+    ) -> None:
         """Fails a step that is waiting for approval."""
-        await self._control_run(id, workflow, f"/steps/{quote(step, safe='')}/reject", {"comment": comment})
+        await self._control_run(
+            id, workflow, f"/steps/{quote(step, safe='')}/reject", {"comment": comment}
+        )
 
-    async def complete_step(self, token: str, *, output: Any = None, error: Optional[str] = None) -> None:
+    async def complete_step(
+        self, token: str, *, output: Any = None, error: Optional[str] = None
+    ) -> None:
         """Completes the step that is waiting for this token, or fails it if `error` is given."""
-        await self._request("POST", "/v1/runs/complete", _requests.to_wire({"token": token, "output": output, "error": error}))
+        await self._request(
+            "POST",
+            "/v1/runs/complete",
+            _requests.to_wire({"token": token, "output": output, "error": error}),
+        )
 
     async def get_bulk_change(self, id: str) -> BulkChange:
         return BulkChange.of(await self._request("GET", resource_path("bulk", id)))
 
     async def stop_bulk_change(self, id: str) -> BulkChange:
         """Stops a bulk change. Changes that it has already made are not undone."""
-        return BulkChange.of(await self._request("POST", resource_path("bulk", id, "/stop"), idempotent=True))
+        return BulkChange.of(
+            await self._request("POST", resource_path("bulk", id, "/stop"), idempotent=True)
+        )
 
     async def get_clock(self) -> datetime:
         """Returns the time of a node that was started with `boomerang dev --virtual-clock`."""
         return parse_timestamp((await self._request("GET", "/v1/clock"))["now"])
 
-    async def advance_clock(self, *, by: Optional[Duration] = None, to: Optional[Instant] = None, timeout: Duration = "1m") -> datetime:
+    async def advance_clock(
+        self,
+        *,
+        by: Optional[Duration] = None,
+        to: Optional[Instant] = None,
+        timeout: Duration = "1m",
+    ) -> datetime:
         """Moves a virtual clock forward, and returns the new time. Pass either `by` or `to`.
 
         Returns once everything that was due on the way has been delivered.
@@ -743,15 +1002,30 @@ class AsyncBoomerang:
         timeout: how long those deliveries may take in real time, at most 1 h. After that, the
             clock keeps the time that it has reached, and the call raises `Conflict`.
         """
-        body = _requests.to_wire({"by": None if by is None else duration_to_wire(by, "by"), "to": to, "timeout": timeout})
-        return parse_timestamp((await self._request("POST", "/v1/clock/advance", body, wait=to_seconds(timeout, "timeout")))["now"])
+        body = _requests.to_wire(
+            {"by": None if by is None else duration_to_wire(by, "by"), "to": to, "timeout": timeout}
+        )
+        return parse_timestamp(
+            (
+                await self._request(
+                    "POST", "/v1/clock/advance", body, wait=to_seconds(timeout, "timeout")
+                )
+            )["now"]
+        )
 
-    async def _bulk(self, path: str, filter: Mapping[str, Any], all: bool, dry_run: bool, wait: bool) -> BulkChange:
+    async def _bulk(
+        self, path: str, filter: Mapping[str, Any], all: bool, dry_run: bool, wait: bool
+    ) -> BulkChange:
         wire = _requests.filter_to_wire(filter)
         if isinstance(wire.get("label"), str):
             wire["label"] = [wire["label"]]
-        body, headers = {"filter": wire, "all": all, "dry_run": dry_run}, {"Idempotency-Key": str(uuid.uuid4())}
-        change = BulkChange.of(await self._request("POST", path, body, headers=headers, idempotent=True))
+        body, headers = (
+            {"filter": wire, "all": all, "dry_run": dry_run},
+            {"Idempotency-Key": str(uuid.uuid4())},
+        )
+        change = BulkChange.of(
+            await self._request("POST", path, body, headers=headers, idempotent=True)
+        )
         while wait and change.state == "running":
             await asyncio.sleep(_BULK_POLL_SECONDS)
             change = await self.get_bulk_change(change.id)
@@ -761,11 +1035,15 @@ class AsyncBoomerang:
         """Resolves a key once, so that all pages of a list belong to the same run."""
         return (await self.get_run(id, workflow=workflow)).id if is_key(id) else id
 
-    async def _control_run(self, id: str, workflow: Optional[str], suffix: str, body: Optional[object] = None) -> Any:
+    async def _control_run(
+        self, id: str, workflow: Optional[str], suffix: str, body: Optional[object] = None
+    ) -> Any:
         path = resource_path("runs", id, suffix)
         return await self._request("POST", path, body, query={"workflow": workflow})
 
-    async def _wait_for(self, kind: str, id: str, query: Mapping[str, Any], timeout: Optional[Duration]) -> Any:
+    async def _wait_for(
+        self, kind: str, id: str, query: Mapping[str, Any], timeout: Optional[Duration]
+    ) -> Any:
         deadline = math.inf if timeout is None else monotonic() + to_seconds(timeout, "timeout")
         while True:
             item = await self._long_poll(resource_path(kind, id), query, deadline)
@@ -780,19 +1058,29 @@ class AsyncBoomerang:
         # Unlike a counter, a set needs no lock.
         self._long_polls.add(call := object())
         try:
-            return await self._request("GET", path, query={**query, "wait": f"{math.ceil(wait * 1_000)}ms"}, wait=wait)
+            return await self._request(
+                "GET", path, query={**query, "wait": f"{math.ceil(wait * 1_000)}ms"}, wait=wait
+            )
         finally:
             self._long_polls.remove(call)
 
-    async def _create(self, kind: str, item: Mapping[str, Any], traceparent: Optional[str] = None) -> Created:
+    async def _create(
+        self, kind: str, item: Mapping[str, Any], traceparent: Optional[str] = None
+    ) -> Created:
         headers = _tracing.request_headers()
         if traceparent:
             headers["traceparent"] = traceparent
             format_headers(headers)
-        return Created.of(await self._coalesce(Group(kind, _requests.queue_of(item), tuple(headers.items())), item))
+        return Created.of(
+            await self._coalesce(
+                Group(kind, _requests.queue_of(item), tuple(headers.items())), item
+            )
+        )
 
     async def _record_steps(self, id: str, token: str, steps: Sequence[Mapping[str, Any]]) -> Any:
-        return await self._coalesce(Group("steps", None, ()), {"job_id": id, "token": token, "steps": steps})
+        return await self._coalesce(
+            Group("steps", None, ()), {"job_id": id, "token": token, "steps": steps}
+        )
 
     async def _coalesce(self, group: Group, item: Mapping[str, Any]) -> Any:
         body = _requests.encode(item)
@@ -811,7 +1099,9 @@ class AsyncBoomerang:
                 outcome = error
         return outcome
 
-    async def _create_all(self, kind: str, items: Iterable[Mapping[str, Any]]) -> list[Union[Created, BoomerangError]]:
+    async def _create_all(
+        self, kind: str, items: Iterable[Mapping[str, Any]]
+    ) -> list[Union[Created, BoomerangError]]:
         results: dict[int, Union[Created, BoomerangError]] = {}
         for queue, positions, batch in _requests.batches(items):
             try:
@@ -820,26 +1110,42 @@ class AsyncBoomerang:
                 raise _requests.map_batch_index(error, positions) from None
         return [results[position] for position in range(len(results))]
 
-    async def _create_batch(self, kind: str, queue: Optional[str], batch: list[bytes]) -> list[Union[Created, BoomerangError]]:
+    async def _create_batch(
+        self, kind: str, queue: Optional[str], batch: list[bytes]
+    ) -> list[Union[Created, BoomerangError]]:
         async def send(items: list[bytes]) -> list[Union[Created, BoomerangError]]:
             # Never ask for a redirect: the items can belong to shards with different leaders.
-            target, body = self._target(f"/v1/{kind}/batch"), _requests.batch_body(kind, queue, items)
+            target, body = (
+                self._target(f"/v1/{kind}/batch"),
+                _requests.batch_body(kind, queue, items),
+            )
             request_attempts = self._attempts(idempotent=True)
-            response = await self._retry(request_attempts, "POST", target, body, _tracing.request_headers())
+            response = await self._retry(
+                request_attempts, "POST", target, body, _tracing.request_headers()
+            )
             sent = map(_requests.batch_result, response["results"])
-            return [request_attempts.reconcile(result) if isinstance(result, BoomerangError) else result for result in sent]
+            return [
+                request_attempts.reconcile(result) if isinstance(result, BoomerangError) else result
+                for result in sent
+            ]
 
         latest = await send(batch)
         results = list(latest)
         attempts = self._attempts(idempotent=True)
         while True:
-            retryable = [(index, error) for index, error in enumerate(latest) if isinstance(error, RETRYABLE)]
+            retryable = [
+                (index, error) for index, error in enumerate(latest) if isinstance(error, RETRYABLE)
+            ]
             if not retryable:
                 return results
             try:
                 first = retryable[0][1]
                 # The node's own error decides on the backoff, even if it was reconciled.
-                await asyncio.sleep(attempts.retry_delay(first.__cause__ if isinstance(first.__cause__, BoomerangError) else first))
+                await asyncio.sleep(
+                    attempts.retry_delay(
+                        first.__cause__ if isinstance(first.__cause__, BoomerangError) else first
+                    )
+                )
             except BoomerangError:
                 # The call has timed out.
                 return results
@@ -853,7 +1159,9 @@ class AsyncBoomerang:
                 latest[index] = result
                 results[index] = _requests.after_retry(results[index], result)
 
-    async def _pages(self, path: str, filter: Mapping[str, Any], page_size: int) -> AsyncIterator[Any]:
+    async def _pages(
+        self, path: str, filter: Mapping[str, Any], page_size: int
+    ) -> AsyncIterator[Any]:
         wire = {**_requests.filter_to_wire(filter), "limit": page_size}
         while True:
             page = await self._request("GET", path, query=wire)
@@ -884,13 +1192,20 @@ class AsyncBoomerang:
         single_attempt_timeout: if set, limits the call to this many seconds, and to the retries
             that need no backoff. For callers that have their own retry loop.
         """
-        content = b"" if body is None else body if isinstance(body, bytes) else _requests.encode(body)
+        content = (
+            b"" if body is None else body if isinstance(body, bytes) else _requests.encode(body)
+        )
         target, traffic = self._target(path, query), "polls" if wait else traffic
         is_state_change = changes_state(method, path)
         if is_state_change or claim:
-            headers = {**headers, "Boomerang-Request-Id": claim.id if claim else secrets.token_hex(16)}
+            headers = {
+                **headers,
+                "Boomerang-Request-Id": claim.id if claim else secrets.token_hex(16),
+            }
             idempotent = True
-        attempts = self._attempts(idempotent=idempotent or method == "GET", redirects=self._redirects, wait=wait)
+        attempts = self._attempts(
+            idempotent=idempotent or method == "GET", redirects=self._redirects, wait=wait
+        )
         attempts.claim = claim
         if is_state_change:
             attempts.deadline = min(attempts.deadline, monotonic() + _STATE_CHANGE_SECONDS_MAX)
@@ -903,7 +1218,13 @@ class AsyncBoomerang:
         return await self._retry(attempts, method, target, content, headers, traffic)
 
     async def _retry(
-        self, attempts: Attempts, method: str, target: str, body: bytes, headers: Mapping[str, str], traffic: Traffic = "calls"
+        self,
+        attempts: Attempts,
+        method: str,
+        target: str,
+        body: bytes,
+        headers: Mapping[str, str],
+        traffic: Traffic = "calls",
     ) -> Any:
         while True:
             try:
@@ -932,7 +1253,9 @@ class AsyncBoomerang:
                 all_headers["Boomerang-Repeat"] = "true"
             if self._key:
                 all_headers["Authorization"] = await self._key.header(attempts.timeout)
-            response = await self._http.request(method, attempts.url, target, all_headers, body, traffic, attempts)
+            response = await self._http.request(
+                method, attempts.url, target, all_headers, body, traffic, attempts
+            )
             if response.status // 100 == 2:
                 return _requests.decode(response) if response.body else None
             if response.status == 401 and self._key and may_renew:
@@ -951,7 +1274,9 @@ class AsyncBoomerang:
         if self._key:
             headers["Authorization"] = await self._key.header(attempts.timeout)
         target = self._target("/v1/events", _requests.filter_to_wire(filter))
-        response, connection = await self._http.stream(attempts.url, target, headers, attempts.timeout)
+        response, connection = await self._http.stream(
+            attempts.url, target, headers, attempts.timeout
+        )
         if response.status == 401 and self._key and may_renew:
             connection.socket.close()
             self._key.reject(headers["Authorization"])
@@ -959,9 +1284,15 @@ class AsyncBoomerang:
         return response, connection
 
     def _target(self, path: str, query: Mapping[str, Any] = {}) -> str:
-        return _requests.target(path, {**query, "namespace": self._namespace}) if query else path + self._default_query
+        return (
+            _requests.target(path, {**query, "namespace": self._namespace})
+            if query
+            else path + self._default_query
+        )
 
-    def _attempts(self, *, idempotent: bool, redirects: bool = False, wait: float = 0.0) -> Attempts:
+    def _attempts(
+        self, *, idempotent: bool, redirects: bool = False, wait: float = 0.0
+    ) -> Attempts:
         return Attempts(
             self._nodes,
             idempotent=idempotent,

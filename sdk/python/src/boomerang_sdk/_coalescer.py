@@ -15,7 +15,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Optional
 from . import _requests
 from ._concurrency import Monitor, Promise, Runtime
 from ._retries import Attempts
-from .errors import BoomerangError, InvalidRequest, MaybeDone, NotLeader, Overloaded, Unreachable, error_from_problem
+from .errors import (
+    BoomerangError,
+    InvalidRequest,
+    MaybeDone,
+    NotLeader,
+    Overloaded,
+    Unreachable,
+    error_from_problem,
+)
 
 if TYPE_CHECKING:
     from ._client import Boomerang
@@ -55,11 +63,22 @@ class _Batch:
         """One for each call, once the request has ended."""
 
 
-def _send_batch(client: Boomerang, group: Group, items: list[bytes], attempts: Attempts) -> list[Any]:
-    path, field = ("/v1/jobs/steps", "requests") if group.kind == "steps" else (f"/v1/{group.kind}/batch", group.kind)
+def _send_batch(
+    client: Boomerang, group: Group, items: list[bytes], attempts: Attempts
+) -> list[Any]:
+    path, field = (
+        ("/v1/jobs/steps", "requests")
+        if group.kind == "steps"
+        else (f"/v1/{group.kind}/batch", group.kind)
+    )
     body = _requests.batch_body(field, group.queue, items)
-    response = client._attempt(attempts, "POST", client._target(path), body, dict(group.headers), redirects=False)
-    results = [error_from_problem(item["problem"]) if "problem" in item else item for item in response["results"]]
+    response = client._attempt(
+        attempts, "POST", client._target(path), body, dict(group.headers), redirects=False
+    )
+    results = [
+        error_from_problem(item["problem"]) if "problem" in item else item
+        for item in response["results"]
+    ]
     if len(results) != len(items):
         raise MaybeDone(f"the response has {len(results)} results for {len(items)} {group.kind}")
     return results
@@ -68,7 +87,9 @@ def _send_batch(client: Boomerang, group: Group, items: list[bytes], attempts: A
 def send_alone(client: Boomerang, group: Group, body: bytes, attempts: Attempts) -> Any:
     """Makes one attempt, in a request of its own."""
     if group.kind != "steps":
-        return client._attempt(attempts, "POST", client._target(f"/v1/{group.kind}"), body, dict(group.headers))
+        return client._attempt(
+            attempts, "POST", client._target(f"/v1/{group.kind}"), body, dict(group.headers)
+        )
     (result,) = _send_batch(client, group, [body], attempts)
     if isinstance(result, BoomerangError):
         raise result
@@ -127,7 +148,11 @@ class Coalescer:
     def _send(self, client: Boomerang, batch: _Batch) -> None:
         group, deadline = batch.group, monotonic() + _SLOT_WAIT_MAX
         with self._state.lock:
-            self._state.until(lambda: self._in_flight.get(group, 0) < _IN_FLIGHT_MAX or self._open.get(group) is not batch, deadline)
+            self._state.until(
+                lambda: self._in_flight.get(group, 0) < _IN_FLIGHT_MAX
+                or self._open.get(group) is not batch,
+                deadline,
+            )
             self._close(batch)
             self._is_sequential = len(batch.calls) == 1 and not self._in_flight
             self._in_flight[group] = self._in_flight.get(group, 0) + 1
@@ -180,4 +205,8 @@ class Coalescer:
                 if batch.outcomes:
                     call.outcome.set(batch.outcomes[index])
                 else:
-                    call.outcome.set(MaybeDone("the call that was sending this batch was interrupted") if batch.sent else None)
+                    call.outcome.set(
+                        MaybeDone("the call that was sending this batch was interrupted")
+                        if batch.sent
+                        else None
+                    )

@@ -14,7 +14,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Optional
 from . import _requests
 from ._concurrency import AsyncMonitor, AsyncPromise, AsyncRuntime
 from ._retries import Attempts
-from .errors import BoomerangError, InvalidRequest, MaybeDone, NotLeader, Overloaded, Unreachable, error_from_problem
+from .errors import (
+    BoomerangError,
+    InvalidRequest,
+    MaybeDone,
+    NotLeader,
+    Overloaded,
+    Unreachable,
+    error_from_problem,
+)
 
 if TYPE_CHECKING:
     from ._client_async import AsyncBoomerang
@@ -54,11 +62,22 @@ class _Batch:
         """One for each call, once the request has ended."""
 
 
-async def _send_batch(client: AsyncBoomerang, group: Group, items: list[bytes], attempts: Attempts) -> list[Any]:
-    path, field = ("/v1/jobs/steps", "requests") if group.kind == "steps" else (f"/v1/{group.kind}/batch", group.kind)
+async def _send_batch(
+    client: AsyncBoomerang, group: Group, items: list[bytes], attempts: Attempts
+) -> list[Any]:
+    path, field = (
+        ("/v1/jobs/steps", "requests")
+        if group.kind == "steps"
+        else (f"/v1/{group.kind}/batch", group.kind)
+    )
     body = _requests.batch_body(field, group.queue, items)
-    response = await client._attempt(attempts, "POST", client._target(path), body, dict(group.headers), redirects=False)
-    results = [error_from_problem(item["problem"]) if "problem" in item else item for item in response["results"]]
+    response = await client._attempt(
+        attempts, "POST", client._target(path), body, dict(group.headers), redirects=False
+    )
+    results = [
+        error_from_problem(item["problem"]) if "problem" in item else item
+        for item in response["results"]
+    ]
     if len(results) != len(items):
         raise MaybeDone(f"the response has {len(results)} results for {len(items)} {group.kind}")
     return results
@@ -67,7 +86,9 @@ async def _send_batch(client: AsyncBoomerang, group: Group, items: list[bytes], 
 async def send_alone(client: AsyncBoomerang, group: Group, body: bytes, attempts: Attempts) -> Any:
     """Makes one attempt, in a request of its own."""
     if group.kind != "steps":
-        return await client._attempt(attempts, "POST", client._target(f"/v1/{group.kind}"), body, dict(group.headers))
+        return await client._attempt(
+            attempts, "POST", client._target(f"/v1/{group.kind}"), body, dict(group.headers)
+        )
     (result,) = await _send_batch(client, group, [body], attempts)
     if isinstance(result, BoomerangError):
         raise result
@@ -83,7 +104,9 @@ class AsyncCoalescer:
         # Whether the last batch had one call and nothing else was in flight.
         self._is_sequential = False
 
-    async def submit(self, client: AsyncBoomerang, group: Group, body: bytes, attempts: Attempts) -> Any:
+    async def submit(
+        self, client: AsyncBoomerang, group: Group, body: bytes, attempts: Attempts
+    ) -> Any:
         """Makes the first attempt to create an item.
 
         Returns the node's result, or the attempt's error, or `None` if nothing was stored and the
@@ -114,7 +137,9 @@ class AsyncCoalescer:
             batch.bytes += len(body)
         try:
             if is_first:
-                AsyncRuntime.run_shielded(lambda: self._send(client, batch), lambda: self._finish(batch))
+                AsyncRuntime.run_shielded(
+                    lambda: self._send(client, batch), lambda: self._finish(batch)
+                )
             return await call.outcome.get()
         except BaseException:
             # The caller was cancelled or interrupted.
@@ -126,7 +151,11 @@ class AsyncCoalescer:
     async def _send(self, client: AsyncBoomerang, batch: _Batch) -> None:
         group, deadline = batch.group, monotonic() + _SLOT_WAIT_MAX
         with self._state.lock:
-            await self._state.until(lambda: self._in_flight.get(group, 0) < _IN_FLIGHT_MAX or self._open.get(group) is not batch, deadline)
+            await self._state.until(
+                lambda: self._in_flight.get(group, 0) < _IN_FLIGHT_MAX
+                or self._open.get(group) is not batch,
+                deadline,
+            )
             self._close(batch)
             self._is_sequential = len(batch.calls) == 1 and not self._in_flight
             self._in_flight[group] = self._in_flight.get(group, 0) + 1
@@ -179,4 +208,8 @@ class AsyncCoalescer:
                 if batch.outcomes:
                     call.outcome.set(batch.outcomes[index])
                 else:
-                    call.outcome.set(MaybeDone("the call that was sending this batch was interrupted") if batch.sent else None)
+                    call.outcome.set(
+                        MaybeDone("the call that was sending this batch was interrupted")
+                        if batch.sent
+                        else None
+                    )

@@ -76,11 +76,15 @@ def json_value(value: Any) -> Any:
     elif isinstance(value, float):
         _number(value)
     elif value is not None and not isinstance(value, (str, int)):
-        raise ValidationError(f"{type(value).__name__} is not a JSON value: convert it, or declare it in a type annotation")
+        raise ValidationError(
+            f"{type(value).__name__} is not a JSON value: convert it, or declare it in a type annotation"
+        )
     return value
 
 
-def _scalar(kind: type, to_json: Convert, parse: Convert, json_kinds: tuple[type, ...] = (str,)) -> Codec:
+def _scalar(
+    kind: type, to_json: Convert, parse: Convert, json_kinds: tuple[type, ...] = (str,)
+) -> Codec:
     def decode(value: Any) -> Any:
         _expect(value, json_kinds, kind.__name__)
         try:
@@ -93,7 +97,9 @@ def _scalar(kind: type, to_json: Convert, parse: Convert, json_kinds: tuple[type
 
 def _iso_8601(kind: Any) -> Codec:
     # Python 3.9 cannot parse the 'Z' suffix.
-    return _scalar(kind, kind.isoformat, lambda text: kind.fromisoformat(text.replace("Z", "+00:00")))
+    return _scalar(
+        kind, kind.isoformat, lambda text: kind.fromisoformat(text.replace("Z", "+00:00"))
+    )
 
 
 def _plain(kind: type) -> Codec:
@@ -106,10 +112,16 @@ _SCALARS: dict[Any, Codec] = {
     **{kind: _iso_8601(kind) for kind in (datetime, date, time)},
     **dict.fromkeys((Any, object, typing.NoReturn), Codec(json_value, lambda value: value)),
     float: Codec(_number, _number),
-    timedelta: _scalar(timedelta, timedelta.total_seconds, lambda seconds: timedelta(seconds=seconds), (int, float)),
+    timedelta: _scalar(
+        timedelta, timedelta.total_seconds, lambda seconds: timedelta(seconds=seconds), (int, float)
+    ),
     UUID: _scalar(UUID, str, UUID),
     Decimal: _scalar(Decimal, str, lambda value: Decimal(str(value)), (str, int, float)),
-    bytes: _scalar(bytes, lambda data: base64.b64encode(data).decode(), partial(base64.b64decode, validate=True)),
+    bytes: _scalar(
+        bytes,
+        lambda data: base64.b64encode(data).decode(),
+        partial(base64.b64decode, validate=True),
+    ),
 }
 
 
@@ -148,7 +160,9 @@ def _union(members: list[Codec]) -> Codec:
     def encode(value: Any) -> Any:
         index, encoded = first_match(encoders, value)
         if first_match(decoders, encoded)[0] != index:
-            raise ValidationError("would be read as an earlier member of the union: reorder them, or give each a Literal field")
+            raise ValidationError(
+                "would be read as an earlier member of the union: reorder them, or give each a Literal field"
+            )
         return encoded
 
     return Codec(encode, lambda value: first_match(decoders, value)[1])
@@ -159,10 +173,15 @@ def _sequence(kind: type, members: list[Codec], is_fixed: bool) -> Codec:
         _expect(value, (list, tuple, set, frozenset), kind.__name__)
         if is_fixed and len(value) != len(converters):
             raise ValidationError(f"expected {len(converters)} items, got {len(value)}")
-        return [at(f"[{index}]", converters[index if is_fixed else 0], item) for index, item in enumerate(value)]
+        return [
+            at(f"[{index}]", converters[index if is_fixed else 0], item)
+            for index, item in enumerate(value)
+        ]
 
     decode = partial(convert, [member.decode for member in members])
-    return Codec(partial(convert, [member.encode for member in members]), lambda value: kind(decode(value)))
+    return Codec(
+        partial(convert, [member.encode for member in members]), lambda value: kind(decode(value))
+    )
 
 
 def _mapping(keys: Codec, values: Codec) -> Codec:
@@ -176,9 +195,14 @@ def _mapping(keys: Codec, values: Codec) -> Codec:
 
     def convert(convert_key: Convert, convert_item: Convert, value: Any) -> Any:
         items = _expect(value, abc.Mapping, "dict").items()
-        return {at(f".{key}", convert_key, key): at(f".{key}", convert_item, item) for key, item in items}
+        return {
+            at(f".{key}", convert_key, key): at(f".{key}", convert_item, item)
+            for key, item in items
+        }
 
-    return Codec(partial(convert, encode_key, values.encode), partial(convert, decode_key, values.decode))
+    return Codec(
+        partial(convert, encode_key, values.encode), partial(convert, decode_key, values.decode)
+    )
 
 
 def _reject_unknown(names: Collection[str], known: Collection[str], kind: type) -> None:
@@ -197,11 +221,19 @@ def _record(kind: Any, compiled: dict[Any, Codec]) -> Codec:
         for name in required:
             if name not in value:
                 raise ValidationError("missing", f".{name}")
-        return {name: at(f".{name}", converter, value[name]) for name, converter in converters.items() if name in value}
+        return {
+            name: at(f".{name}", converter, value[name])
+            for name, converter in converters.items()
+            if name in value
+        }
 
     def encode(value: Any) -> Any:
         if is_dataclass and isinstance(value, kind):
-            value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value) if field.init}
+            value = {
+                field.name: getattr(value, field.name)
+                for field in dataclasses.fields(value)
+                if field.init
+            }
         _reject_unknown(_expect(value, dict, kind.__name__), encoders, kind)
         return convert(encoders, value)
 
@@ -219,11 +251,20 @@ def _record(kind: Any, compiled: dict[Any, Codec]) -> Codec:
     if is_dataclass:
         parameters = inspect.signature(kind).parameters
         hints = {name: hints.get(name, Any) for name in parameters}
-        required = [name for name, parameter in parameters.items() if parameter.default is parameter.empty]
+        required = [
+            name for name, parameter in parameters.items() if parameter.default is parameter.empty
+        ]
     else:
         # `__required_keys__` misses these markers in annotations that are strings.
-        markers = {name: str(typing.get_origin(hint)) for name, hint in typing.get_type_hints(kind, include_extras=True).items()}
-        required = [name for name in hints if name in kind.__required_keys__ and not markers[name].endswith(".NotRequired")]
+        markers = {
+            name: str(typing.get_origin(hint))
+            for name, hint in typing.get_type_hints(kind, include_extras=True).items()
+        }
+        required = [
+            name
+            for name in hints
+            if name in kind.__required_keys__ and not markers[name].endswith(".NotRequired")
+        ]
     for name, hint in hints.items():
         encoders[name], decoders[name] = _compile(hint, compiled)
     return compiled[kind]
@@ -237,7 +278,9 @@ def _pydantic(model: Any) -> Codec:
             return method(value)
         except ValueError as error:
             first = error.errors()[0]  # type: ignore[attr-defined]
-            path = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"])
+            path = "".join(
+                f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"]
+            )
             raise ValidationError(first["msg"], path) from None
 
     def decode(value: Any) -> Any:
@@ -268,10 +311,14 @@ def _compile(hint: Any, compiled: dict[Any, Codec]) -> Codec:
     members = [_compile(argument, compiled) for argument in arguments if argument is not ...]
     if kind in (Union, getattr(types, "UnionType", Union)):
         is_optional = len(arguments) == 2 and type(None) in arguments
-        return _optional(members[1 - arguments.index(type(None))]) if is_optional else _union(members)
+        return (
+            _optional(members[1 - arguments.index(type(None))]) if is_optional else _union(members)
+        )
     if kind in (list, abc.Sequence, tuple, set, frozenset):
         is_fixed = kind is tuple and bool(arguments) and ... not in arguments
-        return _sequence(list if kind is abc.Sequence else kind, members or [_SCALARS[Any]], is_fixed)
+        return _sequence(
+            list if kind is abc.Sequence else kind, members or [_SCALARS[Any]], is_fixed
+        )
     if kind in (dict, abc.Mapping):
         return _mapping(*members or [_SCALARS[str], _SCALARS[Any]])
     if isinstance(kind, type) and issubclass(kind, Enum):
@@ -280,14 +327,18 @@ def _compile(hint: Any, compiled: dict[Any, Codec]) -> Codec:
         return _pydantic(kind)
     if dataclasses.is_dataclass(kind) or hasattr(kind, "__required_keys__"):
         return _record(kind, compiled)
-    raise TypeError(f"{hint!r} cannot be stored as JSON: use a dataclass, a Pydantic 2 model or a JSON type")
+    raise TypeError(
+        f"{hint!r} cannot be stored as JSON: use a dataclass, a Pydantic 2 model or a JSON type"
+    )
 
 
 def _type_hints(owner: Any, name: str, namespace: Any = None) -> dict[str, Any]:
     try:
         return typing.get_type_hints(owner, namespace)
     except (NameError, TypeError) as error:
-        raise TypeError(f"cannot evaluate the annotations of {name}: {error}. Define its types first, at module level") from None
+        raise TypeError(
+            f"cannot evaluate the annotations of {name}: {error}. Define its types first, at module level"
+        ) from None
 
 
 @lru_cache(maxsize=None)
@@ -311,5 +362,7 @@ def annotated(function: Any, name: str = "return") -> Codec:
     if key not in _ANNOTATED:
         # Evaluate only this annotation: others may use names that exist only for type checkers.
         owner = types.SimpleNamespace(__annotations__={name: annotation})
-        _ANNOTATED[key] = codec(_type_hints(owner, function.__name__, getattr(function, "__globals__", {}))[name])
+        _ANNOTATED[key] = codec(
+            _type_hints(owner, function.__name__, getattr(function, "__globals__", {}))[name]
+        )
     return _ANNOTATED[key]

@@ -72,7 +72,9 @@ class Runtime:
     def check_worker_handler(handler: Callable[..., Any]) -> None:
         """Raises `TypeError` unless a worker can run this handler."""
         if inspect.iscoroutinefunction(handler):
-            raise TypeError("the blocking worker cannot run coroutine handlers: use the async worker")
+            raise TypeError(
+                "the blocking worker cannot run coroutine handlers: use the async worker"
+            )
 
     @staticmethod
     def current() -> object:
@@ -148,7 +150,9 @@ class AsyncRuntime:
         return call
 
     @staticmethod
-    def run_shielded(function: Callable[[], Coroutine[Any, Any, None]], cleanup: Callable[[], None]) -> None:
+    def run_shielded(
+        function: Callable[[], Coroutine[Any, Any, None]], cleanup: Callable[[], None]
+    ) -> None:
         _start_task(function()).add_done_callback(lambda _: cleanup())
 
 
@@ -321,7 +325,9 @@ class Background:
 
 
 class AsyncBackground:
-    def __init__(self, function: Callable[..., Coroutine[Any, Any, None]], *arguments: object) -> None:
+    def __init__(
+        self, function: Callable[..., Coroutine[Any, Any, None]], *arguments: object
+    ) -> None:
         self._task = _start_task(function(*arguments))
 
     async def join(self) -> None:
@@ -340,7 +346,9 @@ class Executor:
             inbox = self._idle.pop()
         except IndexError:
             inbox = SimpleQueue()
-            threading.Thread(target=self._run, args=[inbox], name="boomerang-worker", daemon=True).start()
+            threading.Thread(
+                target=self._run, args=[inbox], name="boomerang-worker", daemon=True
+            ).start()
         inbox.put((function, *arguments))
 
     def _run(self, inbox: SimpleQueue[Any]) -> None:

@@ -7,9 +7,9 @@ step, it gets `Suspended`, and the attempt ends whatever the handler does then.
 
 from __future__ import annotations
 
-import time
 import re
 import sys
+import time
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
@@ -17,9 +17,7 @@ from time import monotonic
 from typing import (
     TYPE_CHECKING,
     Any,
-    Awaitable,
     Callable,
-    Coroutine,
     Iterable,
     Iterator,
     Literal,
@@ -28,7 +26,6 @@ from typing import (
     TypeVar,
     Union,
     cast,
-    overload,
 )
 
 from . import _codec, _output, _requests
@@ -73,7 +70,12 @@ class Steps:
     _context: Optional[Context] = None
 
     def step(
-        self, name: str, function: Callable[Arguments, R], /, *args: Arguments.args, **kwargs: Arguments.kwargs
+        self,
+        name: str,
+        function: Callable[Arguments, R],
+        /,
+        *args: Arguments.args,
+        **kwargs: Arguments.kwargs,
     ) -> R:
         """Calls `function` and stores its result, after which later attempts skip the call.
 
@@ -83,7 +85,9 @@ class Steps:
         """
         context = self._context or cast(Context, self)
         (step,) = context._number("run", name)
-        return context._step(step, partial(function, *args, **kwargs), _codec.annotated(function), self._retry)
+        return context._step(
+            step, partial(function, *args, **kwargs), _codec.annotated(function), self._retry
+        )
 
 
 class Context(Steps):
@@ -139,13 +143,24 @@ class Context(Steps):
         """Suspends the job for a duration or until a time, without using a slot or an attempt."""
         return self._wait(self._number("sleep", name)[0], time, lambda _: None)
 
-    def wait(self, name: str, *, timeout: Union[Duration, datetime, None] = None) -> Optional[Signal]:
+    def wait(
+        self, name: str, *, timeout: Union[Duration, datetime, None] = None
+    ) -> Optional[Signal]:
         """Suspends the job until it has a signal with this name. Returns `None` after `timeout`."""
         (step,) = self._number("wait", name)
-        return self._wait(step, timeout, lambda stored: None if stored["state"] == "timed_out" else Signal(stored.get("result")))
+        return self._wait(
+            step,
+            timeout,
+            lambda stored: None if stored["state"] == "timed_out" else Signal(stored.get("result")),
+        )
 
     def call(
-        self, job: JobDefinition[P, R], payload: P, *, name: Optional[str] = None, **options: Unpack[CallOptions]
+        self,
+        job: JobDefinition[P, R],
+        payload: P,
+        *,
+        name: Optional[str] = None,
+        **options: Unpack[CallOptions],
     ) -> R:
         """Starts a child job once, and suspends this job until it has the child's result.
 
@@ -154,20 +169,43 @@ class Context(Steps):
         name: the step's name. Default: the child's handler name.
         """
         return self._call(
-            job, self._number_calls(name or job.name, [payload], options), options, lambda results: _all_succeeded(results)[0]
+            job,
+            self._number_calls(name or job.name, [payload], options),
+            options,
+            lambda results: _all_succeeded(results)[0],
         )
 
     def call_all(
-        self, job: JobDefinition[P, R], payloads: Iterable[P], *, name: Optional[str] = None, **options: Unpack[CallOptions]
+        self,
+        job: JobDefinition[P, R],
+        payloads: Iterable[P],
+        *,
+        name: Optional[str] = None,
+        **options: Unpack[CallOptions],
     ) -> list[R]:
         """Like `call`, for children that run concurrently. Waits for all, even if one fails."""
-        return self._call(job, self._number_calls(name or job.name, list(payloads), options), options, _all_succeeded)
+        return self._call(
+            job,
+            self._number_calls(name or job.name, list(payloads), options),
+            options,
+            _all_succeeded,
+        )
 
     def call_all_settled(
-        self, job: JobDefinition[P, R], payloads: Iterable[P], *, name: Optional[str] = None, **options: Unpack[CallOptions]
+        self,
+        job: JobDefinition[P, R],
+        payloads: Iterable[P],
+        *,
+        name: Optional[str] = None,
+        **options: Unpack[CallOptions],
     ) -> list[Union[R, ChildFailed]]:
         """Like `call_all`, but returns a `ChildFailed` in place of each missing result."""
-        return self._call(job, self._number_calls(name or job.name, list(payloads), options), options, lambda results: results)
+        return self._call(
+            job,
+            self._number_calls(name or job.name, list(payloads), options),
+            options,
+            lambda results: results,
+        )
 
     def snooze(self, delay: Duration, *, scope: Literal["job", "key"] = "job") -> NoReturn:
         """Returns the job to its queue for `delay`, without using an attempt. Allowed in a step.
@@ -176,14 +214,18 @@ class Context(Steps):
         """
         self._end(Suspended(_output.failure(JobRelease("snoozed", delay=delay, scope=scope), None)))
 
-    def _step(self, step: _Step, function: Callable[[], Any], codec: _codec.Codec, retry: Optional[Retry]) -> Any:
+    def _step(
+        self, step: _Step, function: Callable[[], Any], codec: _codec.Codec, retry: Optional[Retry]
+    ) -> Any:
         error = None
         if self._is_unfinished(step):
             with self._activity(step):
                 started_at = monotonic()
                 reset = current_step.set(step["name"])
                 try:
-                    outcome = {"result": self._convert(step, codec.encode, Runtime.resolve(function()))}
+                    outcome = {
+                        "result": self._convert(step, codec.encode, Runtime.resolve(function()))
+                    }
                 except JobRelease as release:
                     self._end(Suspended(_output.failure(release, None)))
                 except Exception as raised:
@@ -191,10 +233,21 @@ class Context(Steps):
                         raise
                     error = raised
                     outcome = _output.step_failure(raised, retry)
-                    self.log(f"step {step['name']!r} failed: {_output.stack_of(raised).rstrip()}", stderr=True)
+                    self.log(
+                        f"step {step['name']!r} failed: {_output.stack_of(raised).rstrip()}",
+                        stderr=True,
+                    )
                 finally:
                     current_step.reset(reset)
-                self._record([{**step, **outcome, "elapsed": f"{round((monotonic() - started_at) * 1_000)}ms"}])
+                self._record(
+                    [
+                        {
+                            **step,
+                            **outcome,
+                            "elapsed": f"{round((monotonic() - started_at) * 1_000)}ms",
+                        }
+                    ]
+                )
                 if error and self._is_unfinished(step):
                     self._step_error = self._step_error or error
         stored = self._stored[_identity(step)]
@@ -202,32 +255,59 @@ class Context(Steps):
             # A pending step does not return from this.
             self._outcomes([step])
             if error:
-                self._lease._logger.warning("job %s: step %r failed for the last time", self.job.id, step["name"], exc_info=error)
+                self._lease._logger.warning(
+                    "job %s: step %r failed for the last time",
+                    self.job.id,
+                    step["name"],
+                    exc_info=error,
+                )
             raise StepFailed(stored) from error
         return self._convert(step, codec.decode, stored.get("result"))
 
-    def _wait(self, step: _Step, time: Union[Duration, datetime, None], read: Callable[[_Step], R]) -> R:
+    def _wait(
+        self, step: _Step, time: Union[Duration, datetime, None], read: Callable[[_Step], R]
+    ) -> R:
         if self._is_unfinished(step):
             with self._activity(step):
                 if isinstance(time, timedelta):
                     time = max(time, timedelta())
-                arguments = {} if self._is_started(step) else {"due" if isinstance(time, datetime) else "delay": time}
+                arguments = (
+                    {}
+                    if self._is_started(step)
+                    else {"due" if isinstance(time, datetime) else "delay": time}
+                )
                 self._record([{**step, **_requests.to_wire(arguments)}])
         return read((self._outcomes([step]))[0])
 
     def _call(
-        self, job: JobDefinition[Any, Any], calls: list[tuple[_Step, Any]], options: CallOptions, read: Callable[[list[Any]], R]
+        self,
+        job: JobDefinition[Any, Any],
+        calls: list[tuple[_Step, Any]],
+        options: CallOptions,
+        read: Callable[[list[Any]], R],
     ) -> R:
         if unfinished := [step for step, _ in calls if self._is_unfinished(step)]:
-            new = [(step, payload) for step, payload in calls if self._is_unfinished(step) and not self._is_started(step)]
+            new = [
+                (step, payload)
+                for step, payload in calls
+                if self._is_unfinished(step) and not self._is_started(step)
+            ]
 
             def record(children: list[NewJob]) -> None:
-                jobs = {step["occurrence"]: {"job": _requests.to_wire(child)} for (step, _), child in zip(new, children)}
-                for batch in _requests.split([{**step, **jobs.get(step["occurrence"], {})} for step in unfinished], _REQUEST_BYTES_MAX):
+                jobs = {
+                    step["occurrence"]: {"job": _requests.to_wire(child)}
+                    for (step, _), child in zip(new, children)
+                }
+                for batch in _requests.split(
+                    [{**step, **jobs.get(step["occurrence"], {})} for step in unfinished],
+                    _REQUEST_BYTES_MAX,
+                ):
                     self._record(batch)
 
             with self._activity(unfinished[0]):
-                new_job = partial(job._new_job, options=options, omit=("key", "on_conflict", "dead_letters"))
+                new_job = partial(
+                    job._new_job, options=options, omit=("key", "on_conflict", "dead_letters")
+                )
                 children = [self._convert(step, new_job, payload, "") for step, payload in new]
                 (self._app._enqueue(children, record) if children else record([]))
 
@@ -240,29 +320,54 @@ class Context(Steps):
 
         return read([result_of(stored) for stored in self._outcomes([step for step, _ in calls])])
 
-    def _number_calls(self, name: str, payloads: list[Any], options: CallOptions) -> list[tuple[_Step, Any]]:
+    def _number_calls(
+        self, name: str, payloads: list[Any], options: CallOptions
+    ) -> list[tuple[_Step, Any]]:
         _requests.check_options(options, CallOptions)
         return list(zip(self._number("call", name, len(payloads)), payloads))
 
     def _number(self, kind: str, name: str, count: int = 1) -> list[_Step]:
         """Identifies the next `count` steps. It runs in the caller, so `gather` keeps their order."""
         if outer := current_step.get():
-            self._end(JobFailure(f"step {name!r} is nested in step {outer!r}: move it into the handler", permanent=True))
+            self._end(
+                JobFailure(
+                    f"step {name!r} is nested in step {outer!r}: move it into the handler",
+                    permanent=True,
+                )
+            )
         # The server would reject the name only after the function has had its effect.
-        if not isinstance(name, str) or not 0 < len(name.encode()) <= _NAME_BYTES_MAX or _CONTROL_CHARACTER.search(name):
-            self._end(JobFailure(f"a step's name needs 1 to {_NAME_BYTES_MAX} bytes and no control characters: {name!r}", permanent=True))
+        if (
+            not isinstance(name, str)
+            or not 0 < len(name.encode()) <= _NAME_BYTES_MAX
+            or _CONTROL_CHARACTER.search(name)
+        ):
+            self._end(
+                JobFailure(
+                    f"a step's name needs 1 to {_NAME_BYTES_MAX} bytes and no control characters: {name!r}",
+                    permanent=True,
+                )
+            )
         task = Runtime.current_task()
         with self._lease._state.lock:
             self._check()
             # A `finally` block may reach a step while the suspension is propagating.
-            if self._suspended_at and (task in self._suspended_tasks or sys.exc_info()[1] is self._suspension):
+            if self._suspended_at and (
+                task in self._suspended_tasks or sys.exc_info()[1] is self._suspension
+            ):
                 raise self._suspension
             used, user = self._uses.get((kind, name), (0, task))
             if user is not task:
-                self._end(JobFailure(f"two threads or tasks use step {name!r}, and could swap results: name each one", permanent=True))
+                self._end(
+                    JobFailure(
+                        f"two threads or tasks use step {name!r}, and could swap results: name each one",
+                        permanent=True,
+                    )
+                )
             self._uses[kind, name] = used + count, task
             self._turn += 1
-        return [{"kind": kind, "name": name, "occurrence": used + 1 + index} for index in range(count)]
+        return [
+            {"kind": kind, "name": name, "occurrence": used + 1 + index} for index in range(count)
+        ]
 
     @contextmanager
     def _activity(self, step: _Step) -> Iterator[None]:
@@ -270,12 +375,16 @@ class Context(Steps):
         with self._lease._state.lock:
             self._check()
             # An async branch may have received `Suspended` as a value, and must not act on it.
-            may_continue = Runtime.BRANCHES_SHARE_THREADS and Runtime.current_task() != self._handler_task
+            may_continue = (
+                Runtime.BRANCHES_SHARE_THREADS and Runtime.current_task() != self._handler_task
+            )
             if self._suspended_at and (self._is_closed or not may_continue):
                 self._request_wakeup()
                 raise self._suspension
             if self._is_closed:
-                self._lease._logger.warning("job %s: step %r did not run: wait for every branch", self.job.id, step["name"])
+                self._lease._logger.warning(
+                    "job %s: step %r did not run: wait for every branch", self.job.id, step["name"]
+                )
                 raise RuntimeError("the step's attempt has ended")
             self._active_steps += 1
         try:
@@ -307,7 +416,9 @@ class Context(Steps):
         # The server ignores a wait that is no longer than the last. A branch that comes at once may
         # only be reacting to the suspension, and must not wake the job again and again.
         lateness = monotonic() - self._suspended_at
-        linger = timedelta(seconds=4 * lateness + 0.25 + 2 * self._linger * (lateness > _BRANCH_QUIET_SECONDS))
+        linger = timedelta(
+            seconds=4 * lateness + 0.25 + 2 * self._linger * (lateness > _BRANCH_QUIET_SECONDS)
+        )
         self._suspension.report[1]["linger"] = duration_to_wire(linger, "linger")
         if self._is_closed and not self._step_error:
             Background(self._wake)
@@ -317,7 +428,9 @@ class Context(Steps):
             with suppress(StaleLease):
                 self._lease._send("suspend", self._suspension.report[1])
         except Exception as error:
-            self._lease._logger.warning("job %s: cannot wake the job for a late step: %s", self.job.id, error)
+            self._lease._logger.warning(
+                "job %s: cannot wake the job for a late step: %s", self.job.id, error
+            )
 
     def _is_unfinished(self, step: _Step) -> bool:
         stored = self._stored.get(_identity(step))
@@ -384,16 +497,22 @@ class Context(Steps):
         if response["cancel"]:
             self._lease._cancel()
 
-    def _convert(self, step: _Step, convert: _codec.Convert, value: Any, path: str = "result") -> Any:
+    def _convert(
+        self, step: _Step, convert: _codec.Convert, value: Any, path: str = "result"
+    ) -> Any:
         try:
             return _codec.at(path, convert, value)
         except _codec.ValidationError as error:
-            self._end(JobFailure(f"step {step['name']!r} does not fit its type: {error}", permanent=True))
+            self._end(
+                JobFailure(f"step {step['name']!r} does not fit its type: {error}", permanent=True)
+            )
 
     def _end(self, ending: BaseException) -> NoReturn:
         """Ends the attempt, even if the handler catches this. A snooze has the least priority."""
         with self._lease._state:
-            if self._ending is None or (isinstance(self._ending, Suspended) and not isinstance(ending, Suspended)):
+            if self._ending is None or (
+                isinstance(self._ending, Suspended) and not isinstance(ending, Suspended)
+            ):
                 self._ending = ending
             raise self._ending
 
@@ -407,9 +526,13 @@ class Context(Steps):
         if self._active_steps:
             self._lease._state.until(lambda: not self._active_steps or self.stopped)
         # An async handler that has received `Suspended` as a value may fail because of that.
-        is_own_error = isinstance(error, Exception) and (Runtime.BRANCHES_SHARE_THREADS or self._has_returned)
+        is_own_error = isinstance(error, Exception) and (
+            Runtime.BRANCHES_SHARE_THREADS or self._has_returned
+        )
         self._has_returned = True
-        if self._ending and not (isinstance(self._ending, Suspended) and isinstance(error, Exception)):
+        if self._ending and not (
+            isinstance(self._ending, Suspended) and isinstance(error, Exception)
+        ):
             error = self._ending
         elif self._suspended_at and not is_own_error:
             error = self._step_error or self._suspension
@@ -423,18 +546,25 @@ class Context(Steps):
 
     def _unreached_step(self) -> Optional[str]:
         """On a test node, the name of a stored step that this attempt has not reached."""
-        for kind, name, occurrence in list(self._stored) if self._lease._claim.get("replays") else []:
+        for kind, name, occurrence in (
+            list(self._stored) if self._lease._claim.get("replays") else []
+        ):
             if kind == "run" and occurrence > self._uses.get((kind, name), (0, None))[0]:
                 return name
         return None
 
     def _check_replay(self) -> None:
         if name := self._unreached_step():
-            raise JobFailure(f"a replay did not reach step {name!r}: step names and control flow must not vary", permanent=True)
+            raise JobFailure(
+                f"a replay did not reach step {name!r}: step names and control flow must not vary",
+                permanent=True,
+            )
 
     def _run(self, handler: Callable[[], R]) -> R:
         if len(self._stored) < self.job.step_count:
-            for page in self._lease._client._pages(_requests.resource_path("jobs", self.job.id, "/steps"), {}, 1_000):
+            for page in self._lease._client._pages(
+                _requests.resource_path("jobs", self.job.id, "/steps"), {}, 1_000
+            ):
                 self._stored.update((_identity(step), step) for step in page["steps"])
         try:
             result = self._settle(handler)

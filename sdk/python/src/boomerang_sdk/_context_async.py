@@ -73,16 +73,31 @@ class AsyncSteps:
 
     @overload
     def step(
-        self, name: str, function: Callable[Arguments, Awaitable[R]], /, *args: Arguments.args, **kwargs: Arguments.kwargs
+        self,
+        name: str,
+        function: Callable[Arguments, Awaitable[R]],
+        /,
+        *args: Arguments.args,
+        **kwargs: Arguments.kwargs,
     ) -> Coroutine[Any, Any, R]: ...
 
     @overload
     def step(
-        self, name: str, function: Callable[Arguments, R], /, *args: Arguments.args, **kwargs: Arguments.kwargs
+        self,
+        name: str,
+        function: Callable[Arguments, R],
+        /,
+        *args: Arguments.args,
+        **kwargs: Arguments.kwargs,
     ) -> Coroutine[Any, Any, R]: ...
 
     def step(
-        self, name: str, function: Callable[Arguments, Union[Awaitable[R], R]], /, *args: Arguments.args, **kwargs: Arguments.kwargs
+        self,
+        name: str,
+        function: Callable[Arguments, Union[Awaitable[R], R]],
+        /,
+        *args: Arguments.args,
+        **kwargs: Arguments.kwargs,
     ) -> Coroutine[Any, Any, R]:
         """Calls `function` and stores its result, after which later attempts skip the call.
 
@@ -92,7 +107,9 @@ class AsyncSteps:
         """
         context = self._context or cast(AsyncContext, self)
         (step,) = context._number("run", name)
-        return context._step(step, partial(function, *args, **kwargs), _codec.annotated(function), self._retry)
+        return context._step(
+            step, partial(function, *args, **kwargs), _codec.annotated(function), self._retry
+        )
 
 
 class AsyncContext(AsyncSteps):
@@ -144,17 +161,30 @@ class AsyncContext(AsyncSteps):
         steps._retry = _requests.check_options(retry, Retry)
         return steps
 
-    def sleep(self, time: Union[Duration, datetime], *, name: str = "sleep") -> Coroutine[Any, Any, None]:
+    def sleep(
+        self, time: Union[Duration, datetime], *, name: str = "sleep"
+    ) -> Coroutine[Any, Any, None]:
         """Suspends the job for a duration or until a time, without using a slot or an attempt."""
         return self._wait(self._number("sleep", name)[0], time, lambda _: None)
 
-    def wait(self, name: str, *, timeout: Union[Duration, datetime, None] = None) -> Coroutine[Any, Any, Optional[Signal]]:
+    def wait(
+        self, name: str, *, timeout: Union[Duration, datetime, None] = None
+    ) -> Coroutine[Any, Any, Optional[Signal]]:
         """Suspends the job until it has a signal with this name. Returns `None` after `timeout`."""
         (step,) = self._number("wait", name)
-        return self._wait(step, timeout, lambda stored: None if stored["state"] == "timed_out" else Signal(stored.get("result")))
+        return self._wait(
+            step,
+            timeout,
+            lambda stored: None if stored["state"] == "timed_out" else Signal(stored.get("result")),
+        )
 
     def call(
-        self, job: AsyncJobDefinition[P, R], payload: P, *, name: Optional[str] = None, **options: Unpack[CallOptions]
+        self,
+        job: AsyncJobDefinition[P, R],
+        payload: P,
+        *,
+        name: Optional[str] = None,
+        **options: Unpack[CallOptions],
     ) -> Coroutine[Any, Any, R]:
         """Starts a child job once, and suspends this job until it has the child's result.
 
@@ -163,20 +193,43 @@ class AsyncContext(AsyncSteps):
         name: the step's name. Default: the child's handler name.
         """
         return self._call(
-            job, self._number_calls(name or job.name, [payload], options), options, lambda results: _all_succeeded(results)[0]
+            job,
+            self._number_calls(name or job.name, [payload], options),
+            options,
+            lambda results: _all_succeeded(results)[0],
         )
 
     def call_all(
-        self, job: AsyncJobDefinition[P, R], payloads: Iterable[P], *, name: Optional[str] = None, **options: Unpack[CallOptions]
+        self,
+        job: AsyncJobDefinition[P, R],
+        payloads: Iterable[P],
+        *,
+        name: Optional[str] = None,
+        **options: Unpack[CallOptions],
     ) -> Coroutine[Any, Any, list[R]]:
         """Like `call`, for children that run concurrently. Waits for all, even if one fails."""
-        return self._call(job, self._number_calls(name or job.name, list(payloads), options), options, _all_succeeded)
+        return self._call(
+            job,
+            self._number_calls(name or job.name, list(payloads), options),
+            options,
+            _all_succeeded,
+        )
 
     def call_all_settled(
-        self, job: AsyncJobDefinition[P, R], payloads: Iterable[P], *, name: Optional[str] = None, **options: Unpack[CallOptions]
+        self,
+        job: AsyncJobDefinition[P, R],
+        payloads: Iterable[P],
+        *,
+        name: Optional[str] = None,
+        **options: Unpack[CallOptions],
     ) -> Coroutine[Any, Any, list[Union[R, ChildFailed]]]:
         """Like `call_all`, but returns a `ChildFailed` in place of each missing result."""
-        return self._call(job, self._number_calls(name or job.name, list(payloads), options), options, lambda results: results)
+        return self._call(
+            job,
+            self._number_calls(name or job.name, list(payloads), options),
+            options,
+            lambda results: results,
+        )
 
     def snooze(self, delay: Duration, *, scope: Literal["job", "key"] = "job") -> NoReturn:
         """Returns the job to its queue for `delay`, without using an attempt. Allowed in a step.
@@ -185,14 +238,20 @@ class AsyncContext(AsyncSteps):
         """
         self._end(Suspended(_output.failure(JobRelease("snoozed", delay=delay, scope=scope), None)))
 
-    async def _step(self, step: _Step, function: Callable[[], Any], codec: _codec.Codec, retry: Optional[Retry]) -> Any:
+    async def _step(
+        self, step: _Step, function: Callable[[], Any], codec: _codec.Codec, retry: Optional[Retry]
+    ) -> Any:
         error = None
         if self._is_unfinished(step):
             with self._activity(step):
                 started_at = monotonic()
                 reset = current_step.set(step["name"])
                 try:
-                    outcome = {"result": self._convert(step, codec.encode, await AsyncRuntime.resolve(function()))}
+                    outcome = {
+                        "result": self._convert(
+                            step, codec.encode, await AsyncRuntime.resolve(function())
+                        )
+                    }
                 except JobRelease as release:
                     self._end(Suspended(_output.failure(release, None)))
                 except Exception as raised:
@@ -200,10 +259,21 @@ class AsyncContext(AsyncSteps):
                         raise
                     error = raised
                     outcome = _output.step_failure(raised, retry)
-                    self.log(f"step {step['name']!r} failed: {_output.stack_of(raised).rstrip()}", stderr=True)
+                    self.log(
+                        f"step {step['name']!r} failed: {_output.stack_of(raised).rstrip()}",
+                        stderr=True,
+                    )
                 finally:
                     current_step.reset(reset)
-                await self._record([{**step, **outcome, "elapsed": f"{round((monotonic() - started_at) * 1_000)}ms"}])
+                await self._record(
+                    [
+                        {
+                            **step,
+                            **outcome,
+                            "elapsed": f"{round((monotonic() - started_at) * 1_000)}ms",
+                        }
+                    ]
+                )
                 if error and self._is_unfinished(step):
                     self._step_error = self._step_error or error
         stored = self._stored[_identity(step)]
@@ -211,32 +281,59 @@ class AsyncContext(AsyncSteps):
             # A pending step does not return from this.
             await self._outcomes([step])
             if error:
-                self._lease._logger.warning("job %s: step %r failed for the last time", self.job.id, step["name"], exc_info=error)
+                self._lease._logger.warning(
+                    "job %s: step %r failed for the last time",
+                    self.job.id,
+                    step["name"],
+                    exc_info=error,
+                )
             raise StepFailed(stored) from error
         return self._convert(step, codec.decode, stored.get("result"))
 
-    async def _wait(self, step: _Step, time: Union[Duration, datetime, None], read: Callable[[_Step], R]) -> R:
+    async def _wait(
+        self, step: _Step, time: Union[Duration, datetime, None], read: Callable[[_Step], R]
+    ) -> R:
         if self._is_unfinished(step):
             with self._activity(step):
                 if isinstance(time, timedelta):
                     time = max(time, timedelta())
-                arguments = {} if self._is_started(step) else {"due" if isinstance(time, datetime) else "delay": time}
+                arguments = (
+                    {}
+                    if self._is_started(step)
+                    else {"due" if isinstance(time, datetime) else "delay": time}
+                )
                 await self._record([{**step, **_requests.to_wire(arguments)}])
         return read((await self._outcomes([step]))[0])
 
     async def _call(
-        self, job: AsyncJobDefinition[Any, Any], calls: list[tuple[_Step, Any]], options: CallOptions, read: Callable[[list[Any]], R]
+        self,
+        job: AsyncJobDefinition[Any, Any],
+        calls: list[tuple[_Step, Any]],
+        options: CallOptions,
+        read: Callable[[list[Any]], R],
     ) -> R:
         if unfinished := [step for step, _ in calls if self._is_unfinished(step)]:
-            new = [(step, payload) for step, payload in calls if self._is_unfinished(step) and not self._is_started(step)]
+            new = [
+                (step, payload)
+                for step, payload in calls
+                if self._is_unfinished(step) and not self._is_started(step)
+            ]
 
             async def record(children: list[NewJob]) -> None:
-                jobs = {step["occurrence"]: {"job": _requests.to_wire(child)} for (step, _), child in zip(new, children)}
-                for batch in _requests.split([{**step, **jobs.get(step["occurrence"], {})} for step in unfinished], _REQUEST_BYTES_MAX):
+                jobs = {
+                    step["occurrence"]: {"job": _requests.to_wire(child)}
+                    for (step, _), child in zip(new, children)
+                }
+                for batch in _requests.split(
+                    [{**step, **jobs.get(step["occurrence"], {})} for step in unfinished],
+                    _REQUEST_BYTES_MAX,
+                ):
                     await self._record(batch)
 
             with self._activity(unfinished[0]):
-                new_job = partial(job._new_job, options=options, omit=("key", "on_conflict", "dead_letters"))
+                new_job = partial(
+                    job._new_job, options=options, omit=("key", "on_conflict", "dead_letters")
+                )
                 children = [self._convert(step, new_job, payload, "") for step, payload in new]
                 await (self._app._enqueue(children, record) if children else record([]))
 
@@ -247,31 +344,58 @@ class AsyncContext(AsyncSteps):
                 else self._convert(stored, job._result.decode, decode_field(stored, "result"))
             )
 
-        return read([result_of(stored) for stored in await self._outcomes([step for step, _ in calls])])
+        return read(
+            [result_of(stored) for stored in await self._outcomes([step for step, _ in calls])]
+        )
 
-    def _number_calls(self, name: str, payloads: list[Any], options: CallOptions) -> list[tuple[_Step, Any]]:
+    def _number_calls(
+        self, name: str, payloads: list[Any], options: CallOptions
+    ) -> list[tuple[_Step, Any]]:
         _requests.check_options(options, CallOptions)
         return list(zip(self._number("call", name, len(payloads)), payloads))
 
     def _number(self, kind: str, name: str, count: int = 1) -> list[_Step]:
         """Identifies the next `count` steps. It runs in the caller, so `gather` keeps their order."""
         if outer := current_step.get():
-            self._end(JobFailure(f"step {name!r} is nested in step {outer!r}: move it into the handler", permanent=True))
+            self._end(
+                JobFailure(
+                    f"step {name!r} is nested in step {outer!r}: move it into the handler",
+                    permanent=True,
+                )
+            )
         # The server would reject the name only after the function has had its effect.
-        if not isinstance(name, str) or not 0 < len(name.encode()) <= _NAME_BYTES_MAX or _CONTROL_CHARACTER.search(name):
-            self._end(JobFailure(f"a step's name needs 1 to {_NAME_BYTES_MAX} bytes and no control characters: {name!r}", permanent=True))
+        if (
+            not isinstance(name, str)
+            or not 0 < len(name.encode()) <= _NAME_BYTES_MAX
+            or _CONTROL_CHARACTER.search(name)
+        ):
+            self._end(
+                JobFailure(
+                    f"a step's name needs 1 to {_NAME_BYTES_MAX} bytes and no control characters: {name!r}",
+                    permanent=True,
+                )
+            )
         task = AsyncRuntime.current_task()
         with self._lease._state.lock:
             self._check()
             # A `finally` block may reach a step while the suspension is propagating.
-            if self._suspended_at and (task in self._suspended_tasks or sys.exc_info()[1] is self._suspension):
+            if self._suspended_at and (
+                task in self._suspended_tasks or sys.exc_info()[1] is self._suspension
+            ):
                 raise self._suspension
             used, user = self._uses.get((kind, name), (0, task))
             if user is not task:
-                self._end(JobFailure(f"two threads or tasks use step {name!r}, and could swap results: name each one", permanent=True))
+                self._end(
+                    JobFailure(
+                        f"two threads or tasks use step {name!r}, and could swap results: name each one",
+                        permanent=True,
+                    )
+                )
             self._uses[kind, name] = used + count, task
             self._turn += 1
-        return [{"kind": kind, "name": name, "occurrence": used + 1 + index} for index in range(count)]
+        return [
+            {"kind": kind, "name": name, "occurrence": used + 1 + index} for index in range(count)
+        ]
 
     @contextmanager
     def _activity(self, step: _Step) -> Iterator[None]:
@@ -279,12 +403,17 @@ class AsyncContext(AsyncSteps):
         with self._lease._state.lock:
             self._check()
             # An async branch may have received `Suspended` as a value, and must not act on it.
-            may_continue = AsyncRuntime.BRANCHES_SHARE_THREADS and AsyncRuntime.current_task() != self._handler_task
+            may_continue = (
+                AsyncRuntime.BRANCHES_SHARE_THREADS
+                and AsyncRuntime.current_task() != self._handler_task
+            )
             if self._suspended_at and (self._is_closed or not may_continue):
                 self._request_wakeup()
                 raise self._suspension
             if self._is_closed:
-                self._lease._logger.warning("job %s: step %r did not run: wait for every branch", self.job.id, step["name"])
+                self._lease._logger.warning(
+                    "job %s: step %r did not run: wait for every branch", self.job.id, step["name"]
+                )
                 raise RuntimeError("the step's attempt has ended")
             self._active_steps += 1
         try:
@@ -316,7 +445,9 @@ class AsyncContext(AsyncSteps):
         # The server ignores a wait that is no longer than the last. A branch that comes at once may
         # only be reacting to the suspension, and must not wake the job again and again.
         lateness = monotonic() - self._suspended_at
-        linger = timedelta(seconds=4 * lateness + 0.25 + 2 * self._linger * (lateness > _BRANCH_QUIET_SECONDS))
+        linger = timedelta(
+            seconds=4 * lateness + 0.25 + 2 * self._linger * (lateness > _BRANCH_QUIET_SECONDS)
+        )
         self._suspension.report[1]["linger"] = duration_to_wire(linger, "linger")
         if self._is_closed and not self._step_error:
             AsyncBackground(self._wake)
@@ -326,7 +457,9 @@ class AsyncContext(AsyncSteps):
             with suppress(StaleLease):
                 await self._lease._send("suspend", self._suspension.report[1])
         except Exception as error:
-            self._lease._logger.warning("job %s: cannot wake the job for a late step: %s", self.job.id, error)
+            self._lease._logger.warning(
+                "job %s: cannot wake the job for a late step: %s", self.job.id, error
+            )
 
     def _is_unfinished(self, step: _Step) -> bool:
         stored = self._stored.get(_identity(step))
@@ -393,16 +526,22 @@ class AsyncContext(AsyncSteps):
         if response["cancel"]:
             self._lease._cancel()
 
-    def _convert(self, step: _Step, convert: _codec.Convert, value: Any, path: str = "result") -> Any:
+    def _convert(
+        self, step: _Step, convert: _codec.Convert, value: Any, path: str = "result"
+    ) -> Any:
         try:
             return _codec.at(path, convert, value)
         except _codec.ValidationError as error:
-            self._end(JobFailure(f"step {step['name']!r} does not fit its type: {error}", permanent=True))
+            self._end(
+                JobFailure(f"step {step['name']!r} does not fit its type: {error}", permanent=True)
+            )
 
     def _end(self, ending: BaseException) -> NoReturn:
         """Ends the attempt, even if the handler catches this. A snooze has the least priority."""
         with self._lease._state:
-            if self._ending is None or (isinstance(self._ending, Suspended) and not isinstance(ending, Suspended)):
+            if self._ending is None or (
+                isinstance(self._ending, Suspended) and not isinstance(ending, Suspended)
+            ):
                 self._ending = ending
             raise self._ending
 
@@ -416,9 +555,13 @@ class AsyncContext(AsyncSteps):
         if self._active_steps:
             await self._lease._state.until(lambda: not self._active_steps or self.stopped)
         # An async handler that has received `Suspended` as a value may fail because of that.
-        is_own_error = isinstance(error, Exception) and (AsyncRuntime.BRANCHES_SHARE_THREADS or self._has_returned)
+        is_own_error = isinstance(error, Exception) and (
+            AsyncRuntime.BRANCHES_SHARE_THREADS or self._has_returned
+        )
         self._has_returned = True
-        if self._ending and not (isinstance(self._ending, Suspended) and isinstance(error, Exception)):
+        if self._ending and not (
+            isinstance(self._ending, Suspended) and isinstance(error, Exception)
+        ):
             error = self._ending
         elif self._suspended_at and not is_own_error:
             error = self._step_error or self._suspension
@@ -432,18 +575,25 @@ class AsyncContext(AsyncSteps):
 
     def _unreached_step(self) -> Optional[str]:
         """On a test node, the name of a stored step that this attempt has not reached."""
-        for kind, name, occurrence in list(self._stored) if self._lease._claim.get("replays") else []:
+        for kind, name, occurrence in (
+            list(self._stored) if self._lease._claim.get("replays") else []
+        ):
             if kind == "run" and occurrence > self._uses.get((kind, name), (0, None))[0]:
                 return name
         return None
 
     def _check_replay(self) -> None:
         if name := self._unreached_step():
-            raise JobFailure(f"a replay did not reach step {name!r}: step names and control flow must not vary", permanent=True)
+            raise JobFailure(
+                f"a replay did not reach step {name!r}: step names and control flow must not vary",
+                permanent=True,
+            )
 
     async def _run(self, handler: Callable[[], Awaitable[R]]) -> R:
         if len(self._stored) < self.job.step_count:
-            async for page in self._lease._client._pages(_requests.resource_path("jobs", self.job.id, "/steps"), {}, 1_000):
+            async for page in self._lease._client._pages(
+                _requests.resource_path("jobs", self.job.id, "/steps"), {}, 1_000
+            ):
                 self._stored.update((_identity(step), step) for step in page["steps"])
         try:
             result = await self._settle(handler)

@@ -5,7 +5,7 @@ import base64
 import json
 import math
 import time
-from typing import Callable, Union
+from typing import Callable
 
 from ._concurrency import Permits, Runtime
 from .errors import Unreachable
@@ -17,7 +17,10 @@ _RENEW_FRACTION = 0.8
 def _seconds_valid(key: str) -> float:
     """Returns infinity unless the key is a JWT that expires."""
     try:
-        return float(json.loads(base64.urlsafe_b64decode(key.split(".")[1] + "=="))["exp"]) - time.time()
+        return (
+            float(json.loads(base64.urlsafe_b64decode(key.split(".")[1] + "=="))["exp"])
+            - time.time()
+        )
     except (LookupError, TypeError, ValueError):
         return math.inf
 

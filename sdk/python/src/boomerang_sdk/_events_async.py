@@ -22,7 +22,9 @@ class AsyncEvents:
     include_past: if `after` is None, start with the past events that the node still retains.
     """
 
-    def __init__(self, client: AsyncBoomerang, filter: EventFilter, after: Optional[str], include_past: bool) -> None:
+    def __init__(
+        self, client: AsyncBoomerang, filter: EventFilter, after: Optional[str], include_past: bool
+    ) -> None:
         self._client = client
         self._filter = filter
         self._after = after
@@ -52,13 +54,21 @@ class AsyncEvents:
                         yield event
                     self._after = page.next
                     attempts = self._client._attempts(idempotent=True)
-                response, connection = await self._client._open_event_stream(attempts, self._filter, self._after)
+                response, connection = await self._client._open_event_stream(
+                    attempts, self._filter, self._after
+                )
                 if response.status // 100 != 2:
-                    raise _requests.error_from_response(response._replace(body=await connection.read_all(monotonic() + attempts.timeout)))
+                    raise _requests.error_from_response(
+                        response._replace(
+                            body=await connection.read_all(monotonic() + attempts.timeout)
+                        )
+                    )
                 connected = True
                 self._connection = connection
                 parser = _stream.EventParser()
-                while not self._stopped.is_set() and (chunk := await connection.read(monotonic() + _stream.IDLE_TIMEOUT)):
+                while not self._stopped.is_set() and (
+                    chunk := await connection.read(monotonic() + _stream.IDLE_TIMEOUT)
+                ):
                     for event in parser.read(chunk):
                         if self._stopped.is_set():
                             return
@@ -82,5 +92,11 @@ class AsyncEvents:
         """Fetches a cursor to resume from, in case the stream closes before its first event."""
         # If the caller wants no past events, filter by the kind `unknown`, which no event has. The
         # page is then empty, and its cursor is the current position.
-        query = _requests.filter_to_wire(self._filter if self._include_past else {"event": "unknown"})
-        return EventPage.of(await self._client._request("GET", "/v1/events", query=query, single_attempt_timeout=timeout))
+        query = _requests.filter_to_wire(
+            self._filter if self._include_past else {"event": "unknown"}
+        )
+        return EventPage.of(
+            await self._client._request(
+                "GET", "/v1/events", query=query, single_attempt_timeout=timeout
+            )
+        )

@@ -75,7 +75,11 @@ class JobFailed(Exception):
     """Raised by `result` if the job has failed or was cancelled."""
 
     def __init__(self, job: Job) -> None:
-        super().__init__(f"job {job.id} failed: {job.failure.error}" if job.failure else f"job {job.id} was {job.state}")
+        super().__init__(
+            f"job {job.id} failed: {job.failure.error}"
+            if job.failure
+            else f"job {job.id} was {job.state}"
+        )
         self.job = job
 
 
@@ -91,7 +95,10 @@ class StepFailed(JobFailure):
         self.message: str = step.get("error", "")
         number = f" #{step['occurrence']}" if step["occurrence"] > 1 else ""
         what = f"{'call' if step['kind'] == 'call' else 'step'} {self.name!r}{number}"
-        super().__init__(": ".join(filter(None, [f"{what} failed", self.error_type, self.message])), permanent=True)
+        super().__init__(
+            ": ".join(filter(None, [f"{what} failed", self.error_type, self.message])),
+            permanent=True,
+        )
 
 
 class ChildFailed(StepFailed):
@@ -107,7 +114,9 @@ class EnqueueFailed(BoomerangError):
     """`enqueue_many` could not confirm that every job was stored."""
 
     def __init__(self, results: list[Any], errors: list[BoomerangError]) -> None:
-        super().__init__(f"{len(errors)} of {len(results)} jobs failed to enqueue; the first error: {errors[0]}")
+        super().__init__(
+            f"{len(errors)} of {len(results)} jobs failed to enqueue; the first error: {errors[0]}"
+        )
         self.results = results
         """A handle or a `BoomerangError` for each payload, in input order."""
 
@@ -115,14 +124,23 @@ class EnqueueFailed(BoomerangError):
 def first_error(error: BaseException) -> BaseException:
     """Unwraps a `TaskGroup`'s exceptions, so that a failure keeps its options and is not hidden."""
     group: Any = error
-    if isinstance(error, getattr(builtins, "BaseExceptionGroup", ())) and (failures := group.subgroup(Exception)):
+    if isinstance(error, getattr(builtins, "BaseExceptionGroup", ())) and (
+        failures := group.subgroup(Exception)
+    ):
         return first_error(failures.exceptions[0])
     return error
 
 
 def client_options_from_environment() -> dict[str, Any]:
-    variables = {"client": "CLIENT", "password": "PASSWORD", "key": "TOKEN", "namespace": "NAMESPACE"}
-    options: dict[str, Any] = {option: os.environ.get(f"BOOMERANG_{name}") or None for option, name in variables.items()}
+    variables = {
+        "client": "CLIENT",
+        "password": "PASSWORD",
+        "key": "TOKEN",
+        "namespace": "NAMESPACE",
+    }
+    options: dict[str, Any] = {
+        option: os.environ.get(f"BOOMERANG_{name}") or None for option, name in variables.items()
+    }
     if options["key"]:
         options.update(client=None, password=None)
     if urls := os.environ.get("BOOMERANG_URL"):
@@ -140,7 +158,11 @@ current_step: ContextVar[Optional[str]] = ContextVar("current_step", default=Non
 class _JobLogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         # Python prints warnings by default only while there is no handler at all.
-        if logging.root.handlers == [self] and logging.lastResort and record.levelno >= logging.lastResort.level:
+        if (
+            logging.root.handlers == [self]
+            and logging.lastResort
+            and record.levelno >= logging.lastResort.level
+        ):
             logging.lastResort.handle(record)
         write = job_log.get()
         if write and record.name != log.name:

@@ -48,7 +48,13 @@ class Race:
     If the call must not be hedged, they race only to connect, and only the winner is sent.
     """
 
-    def __init__(self, races: Races, attempts: Attempts, first: Exchange, create: Callable[[str], Exchange]) -> None:
+    def __init__(
+        self,
+        races: Races,
+        attempts: Attempts,
+        first: Exchange,
+        create: Callable[[str], Exchange],
+    ) -> None:
         self._races = races
         self._attempts = attempts
         self._nodes = attempts.nodes
@@ -91,7 +97,9 @@ class Race:
         if isinstance(outcome, Response):
             if error is None:
                 self._declare_winner(exchange)
-            self._nodes.record_response(exchange.url, earns=error is None and not (self._tokens_spent or self._has_moved))
+            self._nodes.record_response(
+                exchange.url, earns=error is None and not (self._tokens_spent or self._has_moved)
+            )
         self._in_flight.remove(exchange)
         self._attempts.url = exchange.url
         if error and self._in_flight:
@@ -109,7 +117,9 @@ class Race:
         if now >= attempts.deadline or (newest.is_sent and not attempts.idempotent):
             self._state.until(self._ended)
         elif now < due and (self._retry_at or not self._may_move()):
-            self._state.until(lambda: self._ended() or (not self._retry_at and self._may_move()), due)
+            self._state.until(
+                lambda: self._ended() or (not self._retry_at and self._may_move()), due
+            )
         elif not self._retry_at and not self._pay():
             self._state.until(lambda: self._ended() or self._may_move(), now + _RECHECK_SECONDS)
         else:
@@ -117,7 +127,9 @@ class Race:
                 # The oldest request stays, or a call that is merely slow could never finish.
                 self._cancel(self._in_flight[1])
             self._retry_at = None
-            self._last_url = self._nodes.after(self._last_url, busy=[exchange.url for exchange in self._in_flight])
+            self._last_url = self._nodes.after(
+                self._last_url, busy=[exchange.url for exchange in self._in_flight]
+            )
             self._start(self._create(self._last_url))
 
     def _may_move(self) -> bool:
@@ -143,7 +155,9 @@ class Race:
             self._nodes.refund(self._tokens_spent)
         for exchange in overtaken:
             is_known = self._nodes.silent_at[exchange.url] >= exchange.started_at
-            if not is_known and self._nodes.record_overtaken(exchange.url, since=self._first.started_at + self._first.wait):
+            if not is_known and self._nodes.record_overtaken(
+                exchange.url, since=self._first.started_at + self._first.wait
+            ):
                 for state in self._races.waiting:
                     state.wake()
         for exchange in list(self._in_flight):

@@ -47,7 +47,13 @@ class AsyncRace:
     If the call must not be hedged, they race only to connect, and only the winner is sent.
     """
 
-    def __init__(self, races: AsyncRaces, attempts: Attempts, first: AsyncExchange, create: Callable[[str], AsyncExchange]) -> None:
+    def __init__(
+        self,
+        races: AsyncRaces,
+        attempts: Attempts,
+        first: AsyncExchange,
+        create: Callable[[str], AsyncExchange],
+    ) -> None:
         self._races = races
         self._attempts = attempts
         self._nodes = attempts.nodes
@@ -90,7 +96,9 @@ class AsyncRace:
         if isinstance(outcome, Response):
             if error is None:
                 self._declare_winner(exchange)
-            self._nodes.record_response(exchange.url, earns=error is None and not (self._tokens_spent or self._has_moved))
+            self._nodes.record_response(
+                exchange.url, earns=error is None and not (self._tokens_spent or self._has_moved)
+            )
         self._in_flight.remove(exchange)
         self._attempts.url = exchange.url
         if error and self._in_flight:
@@ -108,15 +116,21 @@ class AsyncRace:
         if now >= attempts.deadline or (newest.is_sent and not attempts.idempotent):
             await self._state.until(self._ended)
         elif now < due and (self._retry_at or not self._may_move()):
-            await self._state.until(lambda: self._ended() or (not self._retry_at and self._may_move()), due)
+            await self._state.until(
+                lambda: self._ended() or (not self._retry_at and self._may_move()), due
+            )
         elif not self._retry_at and not self._pay():
-            await self._state.until(lambda: self._ended() or self._may_move(), now + _RECHECK_SECONDS)
+            await self._state.until(
+                lambda: self._ended() or self._may_move(), now + _RECHECK_SECONDS
+            )
         else:
             if len(self._in_flight) == _IN_FLIGHT_MAX:
                 # The oldest request stays, or a call that is merely slow could never finish.
                 self._cancel(self._in_flight[1])
             self._retry_at = None
-            self._last_url = self._nodes.after(self._last_url, busy=[exchange.url for exchange in self._in_flight])
+            self._last_url = self._nodes.after(
+                self._last_url, busy=[exchange.url for exchange in self._in_flight]
+            )
             self._start(self._create(self._last_url))
 
     def _may_move(self) -> bool:
@@ -142,7 +156,9 @@ class AsyncRace:
             self._nodes.refund(self._tokens_spent)
         for exchange in overtaken:
             is_known = self._nodes.silent_at[exchange.url] >= exchange.started_at
-            if not is_known and self._nodes.record_overtaken(exchange.url, since=self._first.started_at + self._first.wait):
+            if not is_known and self._nodes.record_overtaken(
+                exchange.url, since=self._first.started_at + self._first.wait
+            ):
                 for state in self._races.waiting:
                     state.wake()
         for exchange in list(self._in_flight):

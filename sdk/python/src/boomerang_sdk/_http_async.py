@@ -35,11 +35,15 @@ _BODY_BYTES_MAX = 256 << 20
 
 
 def _unreachable(url: str, cause: object) -> Unreachable:
-    return Unreachable(f"{url}: {cause}", advice="check that the node is running and that its address is correct")
+    return Unreachable(
+        f"{url}: {cause}", advice="check that the node is running and that its address is correct"
+    )
 
 
 def _maybe_done(url: str, cause: object) -> MaybeDone:
-    return MaybeDone(f"{url}: {cause}", advice="check whether the request took effect before retrying")
+    return MaybeDone(
+        f"{url}: {cause}", advice="check whether the request took effect before retrying"
+    )
 
 
 class AsyncConnection:
@@ -84,10 +88,16 @@ class AsyncConnection:
             if self._chunked or not has_body:
                 self._unread = 0
             else:
-                self._unread = parse_length(headers["content-length"], 10) if "content-length" in headers else math.inf
+                self._unread = (
+                    parse_length(headers["content-length"], 10)
+                    if "content-length" in headers
+                    else math.inf
+                )
         except OSError as error:
             raise _maybe_done(self._url, error) from error
-        self._keep_alive = self._unread < math.inf and "close" not in headers.get("connection", "").lower()
+        self._keep_alive = (
+            self._unread < math.inf and "close" not in headers.get("connection", "").lower()
+        )
         return response
 
     async def read(self, deadline: float) -> bytes:
@@ -95,7 +105,9 @@ class AsyncConnection:
         try:
             if self._chunked and not self._unread and not self._in_trailers:
                 # The first line is empty if it is the end of the previous chunk.
-                line = await self._read_until(b"\r\n", deadline) or await self._read_until(b"\r\n", deadline)
+                line = await self._read_until(b"\r\n", deadline) or await self._read_until(
+                    b"\r\n", deadline
+                )
                 self._unread = parse_length(line.partition(b";")[0].decode("latin-1").strip(), 16)
                 self._in_trailers = not self._unread
             # After the last chunk, skip any trailers.
@@ -117,7 +129,9 @@ class AsyncConnection:
         while part := await self.read(deadline):
             self._body += part
             if len(self._body) > _BODY_BYTES_MAX:
-                raise _maybe_done(self._url, f"the response is larger than {_BODY_BYTES_MAX >> 20} MiB")
+                raise _maybe_done(
+                    self._url, f"the response is larger than {_BODY_BYTES_MAX >> 20} MiB"
+                )
         body = bytes(self._body)
         self._body.clear()
         return body
@@ -141,7 +155,11 @@ class _Pool:
         self.route = route
         self.ssl_context = ssl_context
         # Hedges have their own limits, because the requests that they follow may hold every permit.
-        self.limits = {(kind, is_hedge): AsyncPermits(_CONNECTIONS_MAX) for kind in ("calls", "heartbeats") for is_hedge in (False, True)}
+        self.limits = {
+            (kind, is_hedge): AsyncPermits(_CONNECTIONS_MAX)
+            for kind in ("calls", "heartbeats")
+            for is_hedge in (False, True)
+        }
         # Oldest first. Only atomic operations are used, so it needs no lock.
         self._idle: deque[AsyncConnection] = deque()
         self._closed = False
@@ -172,13 +190,23 @@ class _Pool:
 class AsyncExchange:
     """One request and its response. It can be paused, and resumed in another thread or task."""
 
-    def __init__(self, url: str, pool: _Pool, request: bytes, traffic: Traffic, attempts: Attempts, is_hedge: bool) -> None:
+    def __init__(
+        self,
+        url: str,
+        pool: _Pool,
+        request: bytes,
+        traffic: Traffic,
+        attempts: Attempts,
+        is_hedge: bool,
+    ) -> None:
         self.url = url
         self.started_at = monotonic()
         self.deadline = self.started_at + attempts.timeout
         self.overdue_at = self.started_at + attempts.hedge_delay
         # How long the node may hold the request. A hedge asks it to respond at once.
-        self.wait = 0.0 if is_hedge or (attempts.claim and attempts.claim.is_repeat) else attempts.wait
+        self.wait = (
+            0.0 if is_hedge or (attempts.claim and attempts.claim.is_repeat) else attempts.wait
+        )
         self.is_sent = False
         self.interruptible = AsyncInterruptible()
         self._pool = pool
@@ -199,10 +227,16 @@ class AsyncExchange:
             await self.connect(min(pause_at, self.deadline))
             self.send()
             # Only a race can leave a silent node before a longer wait has ended.
-            pause_at = pause_at + min(self.wait, LONG_POLL_SECONDS_MIN) if self._attempts.idempotent else math.inf
+            pause_at = (
+                pause_at + min(self.wait, LONG_POLL_SECONDS_MIN)
+                if self._attempts.idempotent
+                else math.inf
+            )
             return await self.receive(min(pause_at, self.deadline))
         except (Unreachable, MaybeDone) as error:
-            if pause_at < self.deadline and isinstance(error.__cause__, (TimeoutError, socket.timeout)):
+            if pause_at < self.deadline and isinstance(
+                error.__cause__, (TimeoutError, socket.timeout)
+            ):
                 return None
             raise
 
@@ -217,7 +251,11 @@ class AsyncExchange:
             self._connection.socket.close()
         if self._is_cancelled:
             return
-        self._connection = None if self._needs_new_connection else self._pool.take(self._attempts.nodes.reconnect_at[self.url])
+        self._connection = (
+            None
+            if self._needs_new_connection
+            else self._pool.take(self._attempts.nodes.reconnect_at[self.url])
+        )
         if self._connection is None:
             self._connection = AsyncConnection(self.url)
             await self._connection.open(self._pool.route, self._pool.ssl_context, deadline)
@@ -231,7 +269,9 @@ class AsyncExchange:
     async def receive(self, deadline: float) -> Response:
         assert self._connection
         self._head = self._head or await self._connection.read_head(deadline)
-        response = Response(self._head.status, self._head.headers, await self._connection.read_all(deadline))
+        response = Response(
+            self._head.status, self._head.headers, await self._connection.read_all(deadline)
+        )
         self._is_reusable = self._connection.is_reusable
         return response
 
@@ -270,7 +310,9 @@ class _RuntimeState:
 class AsyncHttp:
     """Sends requests to the nodes in `urls`, and hedges them. Never follows a redirect."""
 
-    def __init__(self, urls: Sequence[str], ssl_context: Optional[ssl.SSLContext], proxy: Optional[str]) -> None:
+    def __init__(
+        self, urls: Sequence[str], ssl_context: Optional[ssl.SSLContext], proxy: Optional[str]
+    ) -> None:
         self._routes = {url: Route(url, proxy) for url in urls}
         # Loading the CA certificates is slow, so do it only if they are needed.
         if ssl_context is None and any(route.is_tls for route in self._routes.values()):
@@ -279,7 +321,14 @@ class AsyncHttp:
         self._state: Optional[_RuntimeState] = None
 
     async def request(
-        self, method: str, url: str, target: str, headers: Mapping[str, str], body: bytes, traffic: Traffic, attempts: Attempts
+        self,
+        method: str,
+        url: str,
+        target: str,
+        headers: Mapping[str, str],
+        body: bytes,
+        traffic: Traffic,
+        attempts: Attempts,
     ) -> Response:
         """If another node than `url` responds, sets `attempts.url` to it."""
         state = self._state
@@ -318,7 +367,9 @@ class AsyncHttp:
         attempts.nodes.record_response(url, earns=response.status < 400)
         return response
 
-    async def stream(self, url: str, target: str, headers: Mapping[str, str], timeout: float) -> tuple[Response, AsyncConnection]:
+    async def stream(
+        self, url: str, target: str, headers: Mapping[str, str], timeout: float
+    ) -> tuple[Response, AsyncConnection]:
         """Sends a GET request on a new connection. The caller reads the body and closes it."""
         deadline, route, connection = monotonic() + timeout, self._routes[url], AsyncConnection(url)
         request = route.format_request("GET", target, headers, b"")

@@ -35,7 +35,12 @@ class Lease:
     """A worker's lease on a job, passed to the handler. Heartbeats extend it automatically."""
 
     def __init__(
-        self, client: Boomerang, claim: _wire.Lease, poll_sent_at: float, heartbeat_interval: float, wake_worker: Callable[[], None]
+        self,
+        client: Boomerang,
+        claim: _wire.Lease,
+        poll_sent_at: float,
+        heartbeat_interval: float,
+        wake_worker: Callable[[], None],
     ) -> None:
         self.job = Job.of(claim["job"])
         self.token = claim["token"]
@@ -50,7 +55,9 @@ class Lease:
         self._heartbeat_interval = heartbeat_interval
         # Set to minus infinity once the cluster rejects the lease as stale.
         self._expires_at = poll_sent_at + claim["valid_for_ms"] / 1_000
-        self._timeout_at = monotonic() + self.job.timeout.total_seconds() if self.job.timeout else math.inf
+        self._timeout_at = (
+            monotonic() + self.job.timeout.total_seconds() if self.job.timeout else math.inf
+        )
         self._state = Monitor()
         self._log = _output.LogBuffer()
         self._progress: dict[str, Any] = {}
@@ -100,7 +107,9 @@ class Lease:
 
     @property
     def _logger(self) -> logging.LoggerAdapter[logging.Logger]:
-        return logging.LoggerAdapter(log, {"correlation_id": self.job.correlation_id, "traceparent": self.job.traceparent})
+        return logging.LoggerAdapter(
+            log, {"correlation_id": self.job.correlation_id, "traceparent": self.job.traceparent}
+        )
 
     @property
     def _seconds_left(self) -> float:
@@ -166,11 +175,17 @@ class Lease:
         report = self._run_handler(handlers)
         if self._log.pending_bytes or self._progress:
             self._state.until(
-                lambda: self._closed or not self._seconds_left or not (self._log.pending_bytes or self._progress),
+                lambda: self._closed
+                or not self._seconds_left
+                or not (self._log.pending_bytes or self._progress),
                 monotonic() + min(_FLUSH_TIMEOUT, self._seconds_left / 2),
             )
         action, fields = report
-        return action, {"token": self.token, **fields, "log_tail": self._log.tail.decode(errors="ignore")}
+        return action, {
+            "token": self.token,
+            **fields,
+            "log_tail": self._log.tail.decode(errors="ignore"),
+        }
 
     def _run_handler(self, handlers: Mapping[str, Callable[..., Any]]) -> _output.Report:
         name = self.job.handler or ""
@@ -179,7 +194,9 @@ class Lease:
                 self._started = True
             self.check()
             if name not in handlers:
-                raise JobRelease(f"this worker has no handler '{name}'", delay=_UNKNOWN_HANDLER_DELAY)
+                raise JobRelease(
+                    f"this worker has no handler '{name}'", delay=_UNKNOWN_HANDLER_DELAY
+                )
             with self._handler, _tracing.continue_trace(self.job.traceparent):
                 return _output.completion(handlers[name](self.job, self))
         except BaseException as error:
@@ -192,9 +209,14 @@ class Lease:
 
     def _deadline_loop(self) -> None:
         self._state.until(lambda: self._started or self._closed)
-        while not self._state.until(lambda: self._finished or self._closed or self.stopped, min(self._timeout_at, self._deadline)):
+        while not self._state.until(
+            lambda: self._finished or self._closed or self.stopped,
+            min(self._timeout_at, self._deadline),
+        ):
             self._stop_if_due()
-        if not self._state.until(lambda: self._finished or self._closed, monotonic() + _STUCK_AFTER):
+        if not self._state.until(
+            lambda: self._finished or self._closed, monotonic() + _STUCK_AFTER
+        ):
             self._logger.warning(
                 "job %s: handler %r ignores the request to stop (%s), so its slot is stuck until it returns; "
                 "call check() regularly, or run the worker command with --processes",
@@ -204,7 +226,9 @@ class Lease:
             )
 
     def _next_heartbeat(self) -> float:
-        return monotonic() + min(self._heartbeat_interval, max(self._seconds_left / 3, self._duration / 20))
+        return monotonic() + min(
+            self._heartbeat_interval, max(self._seconds_left / 3, self._duration / 20)
+        )
 
     def _heartbeat_loop(self) -> None:
         due = self._heartbeat_due
@@ -212,7 +236,9 @@ class Lease:
             now = monotonic()
             self._state.until(lambda: self._closed or self._progress, due)
             # New progress is sent early, at a limited rate until the handler has finished.
-            self._state.until(lambda: self._closed or self._finished, min(due, now + _PROGRESS_INTERVAL))
+            self._state.until(
+                lambda: self._closed or self._finished, min(due, now + _PROGRESS_INTERVAL)
+            )
             failures = 0
             while not self._closed and not self._heartbeat():
                 failures += 1
@@ -239,7 +265,9 @@ class Lease:
         return True
 
     def _upload_log_loop(self) -> None:
-        while self._state.until(lambda: self._closed or self._log.pending_bytes) and not self._closed:
+        while (
+            self._state.until(lambda: self._closed or self._log.pending_bytes) and not self._closed
+        ):
             with self._state:
                 fields, count = self._log.take()
             if self._seconds_left:
@@ -256,13 +284,20 @@ class Lease:
                 return
             except BoomerangError as error:
                 if not self._seconds_left or not isinstance(error, RETRYABLE):
-                    self._logger.warning("job %s: '%s' request failed, giving up: %s", self.job.id, action, error.detail)
+                    self._logger.warning(
+                        "job %s: '%s' request failed, giving up: %s",
+                        self.job.id,
+                        action,
+                        error.detail,
+                    )
                     return
             failures += 1
             self._back_off(failures)
 
     def _back_off(self, failures: int) -> None:
-        self._state.until(lambda: self._closed, monotonic() + min(backoff(failures), self._duration / 10))
+        self._state.until(
+            lambda: self._closed, monotonic() + min(backoff(failures), self._duration / 10)
+        )
 
     def _send(self, action: str, fields: Mapping[str, Any], traffic: Traffic = "calls") -> Any:
         path = resource_path("jobs", self.job.id, f"/{action}")
@@ -270,7 +305,9 @@ class Lease:
         # Time out early enough to try another node before the lease expires, even without a hedge.
         timeout = max(self._duration / 4, 0.5)
         try:
-            return self._client._request("POST", path, body, idempotent=True, single_attempt_timeout=timeout, traffic=traffic)
+            return self._client._request(
+                "POST", path, body, idempotent=True, single_attempt_timeout=timeout, traffic=traffic
+            )
         except StaleLease:
             self._lose()
             raise

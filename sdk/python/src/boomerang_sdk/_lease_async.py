@@ -34,7 +34,12 @@ class AsyncLease:
     """A worker's lease on a job, passed to the handler. Heartbeats extend it automatically."""
 
     def __init__(
-        self, client: AsyncBoomerang, claim: _wire.Lease, poll_sent_at: float, heartbeat_interval: float, wake_worker: Callable[[], None]
+        self,
+        client: AsyncBoomerang,
+        claim: _wire.Lease,
+        poll_sent_at: float,
+        heartbeat_interval: float,
+        wake_worker: Callable[[], None],
     ) -> None:
         self.job = Job.of(claim["job"])
         self.token = claim["token"]
@@ -49,7 +54,9 @@ class AsyncLease:
         self._heartbeat_interval = heartbeat_interval
         # Set to minus infinity once the cluster rejects the lease as stale.
         self._expires_at = poll_sent_at + claim["valid_for_ms"] / 1_000
-        self._timeout_at = monotonic() + self.job.timeout.total_seconds() if self.job.timeout else math.inf
+        self._timeout_at = (
+            monotonic() + self.job.timeout.total_seconds() if self.job.timeout else math.inf
+        )
         self._state = AsyncMonitor()
         self._log = _output.LogBuffer()
         self._progress: dict[str, Any] = {}
@@ -77,7 +84,9 @@ class AsyncLease:
 
     async def sleep(self, duration: Duration) -> None:
         """Sleeps for `duration`. Raises `Stopped` as soon as the handler must stop."""
-        await self._state.until(lambda: self.stopped, monotonic() + to_seconds(duration, "duration"))
+        await self._state.until(
+            lambda: self.stopped, monotonic() + to_seconds(duration, "duration")
+        )
         self.check()
 
     def progress(self, value: Any) -> None:
@@ -99,7 +108,9 @@ class AsyncLease:
 
     @property
     def _logger(self) -> logging.LoggerAdapter[logging.Logger]:
-        return logging.LoggerAdapter(log, {"correlation_id": self.job.correlation_id, "traceparent": self.job.traceparent})
+        return logging.LoggerAdapter(
+            log, {"correlation_id": self.job.correlation_id, "traceparent": self.job.traceparent}
+        )
 
     @property
     def _seconds_left(self) -> float:
@@ -165,11 +176,17 @@ class AsyncLease:
         report = await self._run_handler(handlers)
         if self._log.pending_bytes or self._progress:
             await self._state.until(
-                lambda: self._closed or not self._seconds_left or not (self._log.pending_bytes or self._progress),
+                lambda: self._closed
+                or not self._seconds_left
+                or not (self._log.pending_bytes or self._progress),
                 monotonic() + min(_FLUSH_TIMEOUT, self._seconds_left / 2),
             )
         action, fields = report
-        return action, {"token": self.token, **fields, "log_tail": self._log.tail.decode(errors="ignore")}
+        return action, {
+            "token": self.token,
+            **fields,
+            "log_tail": self._log.tail.decode(errors="ignore"),
+        }
 
     async def _run_handler(self, handlers: Mapping[str, Callable[..., Any]]) -> _output.Report:
         name = self.job.handler or ""
@@ -178,7 +195,9 @@ class AsyncLease:
                 self._started = True
             self.check()
             if name not in handlers:
-                raise JobRelease(f"this worker has no handler '{name}'", delay=_UNKNOWN_HANDLER_DELAY)
+                raise JobRelease(
+                    f"this worker has no handler '{name}'", delay=_UNKNOWN_HANDLER_DELAY
+                )
             with self._handler, _tracing.continue_trace(self.job.traceparent):
                 return _output.completion(await handlers[name](self.job, self))
         except BaseException as error:
@@ -191,9 +210,14 @@ class AsyncLease:
 
     async def _deadline_loop(self) -> None:
         await self._state.until(lambda: self._started or self._closed)
-        while not await self._state.until(lambda: self._finished or self._closed or self.stopped, min(self._timeout_at, self._deadline)):
+        while not await self._state.until(
+            lambda: self._finished or self._closed or self.stopped,
+            min(self._timeout_at, self._deadline),
+        ):
             self._stop_if_due()
-        if not await self._state.until(lambda: self._finished or self._closed, monotonic() + _STUCK_AFTER):
+        if not await self._state.until(
+            lambda: self._finished or self._closed, monotonic() + _STUCK_AFTER
+        ):
             self._logger.warning(
                 "job %s: handler %r ignores the request to stop (%s), so its slot is stuck until it returns; "
                 "call check() regularly, or run the worker command with --processes",
@@ -203,7 +227,9 @@ class AsyncLease:
             )
 
     def _next_heartbeat(self) -> float:
-        return monotonic() + min(self._heartbeat_interval, max(self._seconds_left / 3, self._duration / 20))
+        return monotonic() + min(
+            self._heartbeat_interval, max(self._seconds_left / 3, self._duration / 20)
+        )
 
     async def _heartbeat_loop(self) -> None:
         due = self._heartbeat_due
@@ -211,7 +237,9 @@ class AsyncLease:
             now = monotonic()
             await self._state.until(lambda: self._closed or self._progress, due)
             # New progress is sent early, at a limited rate until the handler has finished.
-            await self._state.until(lambda: self._closed or self._finished, min(due, now + _PROGRESS_INTERVAL))
+            await self._state.until(
+                lambda: self._closed or self._finished, min(due, now + _PROGRESS_INTERVAL)
+            )
             failures = 0
             while not self._closed and not await self._heartbeat():
                 failures += 1
@@ -238,7 +266,10 @@ class AsyncLease:
         return True
 
     async def _upload_log_loop(self) -> None:
-        while await self._state.until(lambda: self._closed or self._log.pending_bytes) and not self._closed:
+        while (
+            await self._state.until(lambda: self._closed or self._log.pending_bytes)
+            and not self._closed
+        ):
             with self._state:
                 fields, count = self._log.take()
             if self._seconds_left:
@@ -255,21 +286,32 @@ class AsyncLease:
                 return
             except BoomerangError as error:
                 if not self._seconds_left or not isinstance(error, RETRYABLE):
-                    self._logger.warning("job %s: '%s' request failed, giving up: %s", self.job.id, action, error.detail)
+                    self._logger.warning(
+                        "job %s: '%s' request failed, giving up: %s",
+                        self.job.id,
+                        action,
+                        error.detail,
+                    )
                     return
             failures += 1
             await self._back_off(failures)
 
     async def _back_off(self, failures: int) -> None:
-        await self._state.until(lambda: self._closed, monotonic() + min(backoff(failures), self._duration / 10))
+        await self._state.until(
+            lambda: self._closed, monotonic() + min(backoff(failures), self._duration / 10)
+        )
 
-    async def _send(self, action: str, fields: Mapping[str, Any], traffic: Traffic = "calls") -> Any:
+    async def _send(
+        self, action: str, fields: Mapping[str, Any], traffic: Traffic = "calls"
+    ) -> Any:
         path = resource_path("jobs", self.job.id, f"/{action}")
         body = {"token": self.token, **fields}
         # Time out early enough to try another node before the lease expires, even without a hedge.
         timeout = max(self._duration / 4, 0.5)
         try:
-            return await self._client._request("POST", path, body, idempotent=True, single_attempt_timeout=timeout, traffic=traffic)
+            return await self._client._request(
+                "POST", path, body, idempotent=True, single_attempt_timeout=timeout, traffic=traffic
+            )
         except StaleLease:
             self._lose()
             raise

@@ -86,6 +86,14 @@ class _LoadMeter:
         is_overloaded = max(cpu_percent, memory_percent) > self._percent_max
         if is_overloaded != self._is_overloaded:
             change = "overloaded; pausing" if is_overloaded else "recovered; resuming"
-            log.info("machine %s jobs with resources (CPU %d%%, memory %d%%)", change, cpu_percent, memory_percent)
+            log.info(
+                "machine %s jobs with resources (CPU %d%%, memory %d%%)",
+                change,
+                cpu_percent,
+                memory_percent,
+            )
         self._is_overloaded = is_overloaded
-        self._usage = {"cpu_millis": stat.count("\ncpu") * 10 * cpu_percent, "memory_bytes": used_kib << 10}
+        self._usage = {
+            "cpu_millis": stat.count("\ncpu") * 10 * cpu_percent,
+            "memory_bytes": used_kib << 10,
+        }

@@ -54,10 +54,14 @@ class JobFailure(Exception):
     delay: time until the next attempt. Overrides the retry policy's backoff.
     """
 
-    def __init__(self, message: str, *, permanent: bool = False, delay: Optional[Duration] = None) -> None:
+    def __init__(
+        self, message: str, *, permanent: bool = False, delay: Optional[Duration] = None
+    ) -> None:
         super().__init__(message)
         self.permanent = permanent
-        self.delay = None if delay is None else timedelta(seconds=max(0.0, to_seconds(delay, "delay")))
+        self.delay = (
+            None if delay is None else timedelta(seconds=max(0.0, to_seconds(delay, "delay")))
+        )
 
 
 class JobRelease(Exception):
@@ -67,7 +71,9 @@ class JobRelease(Exception):
     scope: with `key`, all jobs with this job's concurrency key wait, as after a 429 response.
     """
 
-    def __init__(self, message: str, *, delay: Duration, scope: Literal["job", "key"] = "job") -> None:
+    def __init__(
+        self, message: str, *, delay: Duration, scope: Literal["job", "key"] = "job"
+    ) -> None:
         if scope not in ("job", "key"):
             raise ValueError(f'scope must be "job" or "key", not {scope!r}')
         super().__init__(message)
@@ -97,12 +103,18 @@ def encode_field(name: str, value: Any, bytes_max: int) -> dict[str, Any]:
     data = bytes(value) if is_bytes else _requests.encode(value)
     if len(data) > bytes_max:
         raise ValueError(f"{name} has {len(data)} bytes; the limit is {bytes_max}")
-    return {f"{name}_base64": base64.b64encode(data).decode()} if is_bytes else {name: json.loads(data)}
+    return (
+        {f"{name}_base64": base64.b64encode(data).decode()}
+        if is_bytes
+        else {name: json.loads(data)}
+    )
 
 
 def completion(result: Any) -> Report:
     try:
-        return "complete", {} if result is None else encode_field("result", result, _RESULT_BYTES_MAX)
+        return "complete", {} if result is None else encode_field(
+            "result", result, _RESULT_BYTES_MAX
+        )
     except (TypeError, ValueError) as error:
         # Fail permanently: a retry would redo the work and hit the same error.
         raise JobFailure(f"the result cannot be stored: {error}", permanent=True) from None
@@ -112,10 +124,15 @@ def failure(error: BaseException, stopped: Optional[StopReason]) -> Report:
     if isinstance(error, Reported):
         return error.report
     if isinstance(error, JobRelease):
-        return "release", _requests.to_wire({"error": _error_text(str(error)), "delay": error.delay, "scope": error.scope})
+        return "release", _requests.to_wire(
+            {"error": _error_text(str(error)), "delay": error.delay, "scope": error.scope}
+        )
     fields: dict[str, Any] = {}
     if isinstance(error, JobFailure):
-        text, fields = str(error), _requests.to_wire({"retryable": not error.permanent, "delay": error.delay})
+        text, fields = (
+            str(error),
+            _requests.to_wire({"retryable": not error.permanent, "delay": error.delay}),
+        )
     elif stopped == "shutdown":
         return "release", {}
     else:
@@ -128,12 +145,16 @@ def step_failure(error: Exception, retry: Optional[Retry]) -> dict[str, Any]:
     if isinstance(error, JobFailure) and error.permanent:
         retry = {"attempts": 1}
     error_type = type(error).__name__
-    return _requests.to_wire({"error": _error_text(str(error) or error_type), "error_type": error_type, "retry": retry})
+    return _requests.to_wire(
+        {"error": _error_text(str(error) or error_type), "error_type": error_type, "retry": retry}
+    )
 
 
 def stack_of(error: BaseException) -> str:
     # Keep the end of a long traceback, which has the innermost frames and the exception.
-    stack = "".join(traceback.format_exception(type(error), error, error.__traceback__)).encode(errors="replace")[-_STACK_BYTES_MAX:]
+    stack = "".join(traceback.format_exception(type(error), error, error.__traceback__)).encode(
+        errors="replace"
+    )[-_STACK_BYTES_MAX:]
     return stack.decode(errors="ignore")
 
 
@@ -159,7 +180,10 @@ class LogBuffer:
     def write(self, line: str, stderr: bool) -> None:
         data = f"{line}\n".encode(errors="replace")
         self.tail = (self.tail + data)[-_TAIL_BYTES:]
-        was_dropping, self._dropping = self._dropping, self.pending_bytes + len(data) > _PENDING_BYTES_MAX
+        was_dropping, self._dropping = (
+            self._dropping,
+            self.pending_bytes + len(data) > _PENDING_BYTES_MAX,
+        )
         if self._dropping:
             if was_dropping:
                 return
@@ -167,7 +191,10 @@ class LogBuffer:
         self._written += len(data)
         if self._chunks and self._chunks[-1][1] == stderr:
             data = self._chunks.pop()[0] + data
-        self._chunks.extend((data[start : start + _CHUNK_BYTES], stderr) for start in range(0, len(data), _CHUNK_BYTES))
+        self._chunks.extend(
+            (data[start : start + _CHUNK_BYTES], stderr)
+            for start in range(0, len(data), _CHUNK_BYTES)
+        )
 
     def take(self) -> tuple[dict[str, Any], int]:
         """Removes the next batch of chunks and returns its request body and byte count.
@@ -175,7 +202,10 @@ class LogBuffer:
         Pass the count to `mark_sent` after the request.
         """
         taken = [self._chunks.popleft() for _ in range(min(len(self._chunks), _CHUNKS_PER_REQUEST))]
-        chunks = [{"text_base64": base64.b64encode(data).decode(), "stderr": stderr} for data, stderr in taken]
+        chunks = [
+            {"text_base64": base64.b64encode(data).decode(), "stderr": stderr}
+            for data, stderr in taken
+        ]
         return {"offset": self._sent, "chunks": chunks}, sum(len(data) for data, _ in taken)
 
     def mark_sent(self, count: int) -> None:

@@ -44,8 +44,12 @@ def load_app(target: str) -> Union[App, AsyncApp]:
     module, _, attribute = target.partition(":")
     app = getattr(importlib.import_module(module), attribute or "app", None)
     if not isinstance(app, (App, AsyncApp)):
-        sys.exit(f"error: {target} is not an App or AsyncApp: pass MODULE:VARIABLE, such as billing:app")
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+        sys.exit(
+            f"error: {target} is not an App or AsyncApp: pass MODULE:VARIABLE, such as billing:app"
+        )
+    logging.basicConfig(
+        level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s"
+    )
     return app
 
 
@@ -57,9 +61,16 @@ class _Child:
         with theirs:
             code = f"from {__name__} import serve; serve({target!r}, {theirs.fileno()})"
             command = [sys.executable, "-u", "-c", code]
-            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()], start_new_session=True)
+            self.process = subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,
+            )
         self._watchdog = subprocess.Popen(
-            ["/bin/sh", "-c", _WATCHDOG, str(self.process.pid)], stdin=subprocess.PIPE, start_new_session=True
+            ["/bin/sh", "-c", _WATCHDOG, str(self.process.pid)],
+            stdin=subprocess.PIPE,
+            start_new_session=True,
         )
         self._lock = threading.Lock()
 
@@ -84,9 +95,21 @@ class _Child:
 class ProcessWorker(Worker):
     """Claims only as many jobs as it has children that have finished importing the app."""
 
-    def __init__(self, app: Union[App, AsyncApp], target: str, processes: int, kill_after: float, **options: Any) -> None:
+    def __init__(
+        self,
+        app: Union[App, AsyncApp],
+        target: str,
+        processes: int,
+        kill_after: float,
+        **options: Any,
+    ) -> None:
         handlers = dict.fromkeys(app._handlers(), self._run_in_child)
-        super().__init__(Boomerang(**app.client._options), handlers, concurrency=processes, **{"queues": app._queues(), **options})
+        super().__init__(
+            Boomerang(**app.client._options),
+            handlers,
+            concurrency=processes,
+            **{"queues": app._queues(), **options},
+        )
         self._registration.prepare = lambda: Runtime.resolve(app.put_schedules())
         self._target = target
         self._processes = processes
@@ -117,7 +140,9 @@ class ProcessWorker(Worker):
 
     def _keep_child(self) -> None:
         failures = 0
-        while not self._children_changed.until(lambda: self._is_closed, monotonic() + (backoff(failures) if failures else 0)):
+        while not self._children_changed.until(
+            lambda: self._is_closed, monotonic() + (backoff(failures) if failures else 0)
+        ):
             failures += 1
             try:
                 child = _Child(self._target)
@@ -154,7 +179,9 @@ class ProcessWorker(Worker):
     def _run_in_child(self, job: Job, lease: Lease) -> NoReturn:
         with self._lifecycle.lock:
             if not self._idle:
-                raise _output.JobRelease("the handler process exited before the job started", delay="0s")
+                raise _output.JobRelease(
+                    "the handler process exited before the job started", delay="0s"
+                )
             child = self._idle.pop()
         report = None
         try:
@@ -190,7 +217,11 @@ class ProcessWorker(Worker):
                 # Another worker may get the job as soon as the lease has expired.
                 kill_at = min(kill_at, monotonic() + min(self._kill_after, lease._seconds_left))
                 if monotonic() >= kill_at:
-                    log.warning("job %s: killing its handler, which ignored the request to stop (%s)", lease.job.id, lease.stopped)
+                    log.warning(
+                        "job %s: killing its handler, which ignored the request to stop (%s)",
+                        lease.job.id,
+                        lease.stopped,
+                    )
                     raise _output.Stopped(lease.stopped)
 
 
@@ -223,7 +254,9 @@ class _RemoteLease:
         self._forward("log", str(line), stderr=stderr)
 
     def progress(self, value: Any) -> None:
-        self._forward("_set_progress", _output.encode_field("progress", value, _output.PROGRESS_BYTES_MAX))
+        self._forward(
+            "_set_progress", _output.encode_field("progress", value, _output.PROGRESS_BYTES_MAX)
+        )
 
     @property
     def _seconds_left(self) -> float:
@@ -270,11 +303,17 @@ def serve(target: str, descriptor: int) -> None:
 
     connection.send("ready")
     while claim := connection.recv():
-        lease: Any = (_AsyncChildLease if loop else _ChildLease)(app.client, claim, monotonic(), math.inf, lambda: None)
+        lease: Any = (_AsyncChildLease if loop else _ChildLease)(
+            app.client, claim, monotonic(), math.inf, lambda: None
+        )
         lease._connect(connection, lease._stop)
         finished = threading.Event()
         executor.start(lease._watch, finished)
-        report = loop.run_until_complete(run_async(lease)) if loop else contextvars.Context().run(lease._run_handler, handlers)
+        report = (
+            loop.run_until_complete(run_async(lease))
+            if loop
+            else contextvars.Context().run(lease._run_handler, handlers)
+        )
         finished.set()
         with lease._connection_lock:
             lease._connection = None

@@ -68,7 +68,9 @@ class Route:
     def __init__(self, url: str, proxy: Optional[str]) -> None:
         parts = urlsplit(url)
         if parts.username is not None:
-            raise ValueError("a node address must not contain credentials: pass client and password, or key")
+            raise ValueError(
+                "a node address must not contain credentials: pass client and password, or key"
+            )
         if not parts.hostname:
             raise ValueError(f"invalid node address {url!r}: the host is missing")
         self.is_tls = parts.scheme == "https"
@@ -85,13 +87,17 @@ class Route:
         if proxy is None:
             proxies = urllib.request.getproxies()
             proxy = proxies.get(parts.scheme) or proxies.get("all")
-            if proxy and (urllib.request.proxy_bypass(authority) or urllib.request.proxy_bypass(self.host)):
+            if proxy and (
+                urllib.request.proxy_bypass(authority) or urllib.request.proxy_bypass(self.host)
+            ):
                 return
         if not proxy:
             return
         via = urlsplit(proxy if "://" in proxy else f"http://{proxy}")
         if via.scheme != "http" or not via.hostname:
-            raise ValueError(f'the proxy for {url} must be an http:// URL: pass another as proxy, or proxy="" to connect directly')
+            raise ValueError(
+                f'the proxy for {url} must be an http:// URL: pass another as proxy, or proxy="" to connect directly'
+            )
         self.address = via.hostname, via.port or 80
         credentials = ""
         if via.username is not None:
@@ -102,7 +108,12 @@ class Route:
             self._prefix = f"http://{authority}{self._prefix}"
             self._headers += credentials
 
-    def format_request(self, method: str, target: str, headers: Mapping[str, str], body: bytes) -> bytes:
+    def format_request(
+        self, method: str, target: str, headers: Mapping[str, str], body: bytes
+    ) -> bytes:
         """target: the percent-encoded path and query."""
         length = "" if method == "GET" else f"Content-Length: {len(body)}\r\n"
-        return f"{method} {self._prefix}{target} HTTP/1.1\r\n{self._headers}{format_headers(headers)}{length}\r\n".encode() + body
+        return (
+            f"{method} {self._prefix}{target} HTTP/1.1\r\n{self._headers}{format_headers(headers)}{length}\r\n".encode()
+            + body
+        )

@@ -34,7 +34,9 @@ _Options = TypeVar("_Options", bound=Mapping[str, Any])
 _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 
-def authorization(client: Optional[str], password: Optional[str], key: Optional[str]) -> dict[str, str]:
+def authorization(
+    client: Optional[str], password: Optional[str], key: Optional[str]
+) -> dict[str, str]:
     if (client is None) != (password is None):
         raise ValueError("client and password must be given together")
     if key is not None and client is not None:
@@ -72,7 +74,10 @@ def check_options(options: _Options, kind: Any) -> _Options:
     for name in options:
         if name not in known:
             similar = difflib.get_close_matches(name, known, 1)
-            raise TypeError(f"unknown option {name!r}: " + (f"did you mean {similar[0]!r}?" if similar else f"see {kind.__name__}"))
+            raise TypeError(
+                f"unknown option {name!r}: "
+                + (f"did you mean {similar[0]!r}?" if similar else f"see {kind.__name__}")
+            )
     return options
 
 
@@ -144,7 +149,9 @@ def with_idempotency_key(options: Mapping[str, Any]) -> dict[str, Any]:
     return {"idempotency_key": random_key(), **to_wire(options)}
 
 
-def batches(items: Iterable[Mapping[str, Any]]) -> Iterator[tuple[Optional[str], list[int], list[bytes]]]:
+def batches(
+    items: Iterable[Mapping[str, Any]],
+) -> Iterator[tuple[Optional[str], list[int], list[bytes]]]:
     """Splits tasks or jobs in the API's format into request-sized batches, each for one queue.
 
     Yields the queue, the positions of the batch's items in `items`, and the encoded items.
@@ -153,7 +160,10 @@ def batches(items: Iterable[Mapping[str, Any]]) -> Iterator[tuple[Optional[str],
     sizes: dict[Optional[str], int] = {}
     for position, item in enumerate(items):
         queue, body = queue_of(item), encode(item)
-        if queue in pending and (len(pending[queue][0]) == _BATCH_ITEMS_MAX or sizes[queue] + len(body) >= BATCH_BYTES_MAX):
+        if queue in pending and (
+            len(pending[queue][0]) == _BATCH_ITEMS_MAX
+            or sizes[queue] + len(body) >= BATCH_BYTES_MAX
+        ):
             yield (queue, *pending.pop(queue))
             del sizes[queue]
         positions, bodies = pending.setdefault(queue, ([], []))
@@ -199,7 +209,9 @@ def decode(response: Response) -> Any:
         return json.loads(response.body.decode())
     except ValueError as error:
         # For example, a proxy has truncated the response, or has replaced it with an HTML page.
-        raise errors.MaybeDone(f"the response with HTTP status {response.status} is not valid JSON: {error}") from None
+        raise errors.MaybeDone(
+            f"the response with HTTP status {response.status} is not valid JSON: {error}"
+        ) from None
 
 
 def filter_to_wire(filter: Mapping[str, Any]) -> dict[str, Any]:
@@ -225,11 +237,15 @@ def error_from_response(response: Response) -> errors.BoomerangError:
         return errors.error_from_problem(decode(response))
     retry_after = response.headers.get("retry-after", "")
     return errors.error_from_status(
-        response.status, response.body.decode(errors="replace"), timedelta(seconds=int(retry_after)) if retry_after.isdecimal() else None
+        response.status,
+        response.body.decode(errors="replace"),
+        timedelta(seconds=int(retry_after)) if retry_after.isdecimal() else None,
     )
 
 
-def map_batch_index(error: errors.InvalidRequest, positions: Sequence[int]) -> errors.InvalidRequest:
+def map_batch_index(
+    error: errors.InvalidRequest, positions: Sequence[int]
+) -> errors.InvalidRequest:
     """Makes the `tasks[N]` or `jobs[N]` index in a batch's error refer to the caller's full list.
 
     positions: the index of each of the batch's items in that list.
@@ -238,7 +254,10 @@ def map_batch_index(error: errors.InvalidRequest, positions: Sequence[int]) -> e
     def replace(match: re.Match[str]) -> str:
         return f"{match[1]}[{positions[int(match[2])]}]"
 
-    detail, field = (re.sub(r"^(tasks|jobs)\[(\d+)\]", replace, text) for text in (error.detail, error.field or ""))
+    detail, field = (
+        re.sub(r"^(tasks|jobs)\[(\d+)\]", replace, text)
+        for text in (error.detail, error.field or "")
+    )
     mapped = errors.InvalidRequest(detail, advice=error.advice, status=error.status)
     mapped.field = field or None
     return mapped
@@ -257,4 +276,8 @@ def after_retry(
 
     After an unknown outcome, a later rejection does not prove that the item was not stored.
     """
-    return previous if isinstance(previous, errors.MaybeDone) and isinstance(result, errors.BoomerangError) else result
+    return (
+        previous
+        if isinstance(previous, errors.MaybeDone) and isinstance(result, errors.BoomerangError)
+        else result
+    )

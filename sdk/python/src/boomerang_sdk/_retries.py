@@ -66,7 +66,9 @@ class Nodes:
             raise ValueError("url is empty: pass at least one node address")
         for url in urls:
             if not url.startswith(("http://", "https://")):
-                raise ValueError(f"invalid node address {url!r}: must start with http:// or https://")
+                raise ValueError(
+                    f"invalid node address {url!r}: must start with http:// or https://"
+                )
         self.urls = [url.rstrip("/") for url in urls]
         self.url = self.urls[0]
         self.silent_at = dict.fromkeys(self.urls, -math.inf)
@@ -82,12 +84,22 @@ class Nodes:
 
     def find(self, location: str) -> Optional[str]:
         """Returns the configured address that a redirect's `Location` points to, unless silent."""
-        return next((url for url in self.urls if location.startswith(f"{url}/v1/") and not self.is_silent(url)), None)
+        return next(
+            (
+                url
+                for url in self.urls
+                if location.startswith(f"{url}/v1/") and not self.is_silent(url)
+            ),
+            None,
+        )
 
     def after(self, url: str, busy: Sequence[str] = ()) -> str:
         """Returns the next address, if possible one that is neither silent nor in `busy`."""
         start = self.urls.index(url) + 1
-        return min(self.urls[start:] + self.urls[:start], key=lambda other: (self.is_silent(other), other in busy))
+        return min(
+            self.urls[start:] + self.urls[:start],
+            key=lambda other: (self.is_silent(other), other in busy),
+        )
 
     def rotate_from(self, url: str, *, is_down: bool) -> None:
         """Moves on from `url` to the next node, unless another call has already done so.
@@ -107,7 +119,9 @@ class Nodes:
         rejected_by: the addresses of the earlier rejections. This method adds to it.
         """
         url = error._url
-        if url not in self.urls or (len(rejected_by) >= _RECONNECTS_MAX if len(self) == 1 else set(rejected_by) - {url}):
+        if url not in self.urls or (
+            len(rejected_by) >= _RECONNECTS_MAX if len(self) == 1 else set(rejected_by) - {url}
+        ):
             return True
         if len(self) == 1 or not rejected_by:
             rejected_by.append(url)
@@ -147,7 +161,10 @@ class Nodes:
         self._tokens += tokens
 
     def is_silent(self, url: str) -> bool:
-        return self._responded_at[url] < self.silent_at[url] and time.monotonic() < self.silent_at[url] + _SILENT_SECONDS
+        return (
+            self._responded_at[url] < self.silent_at[url]
+            and time.monotonic() < self.silent_at[url] + _SILENT_SECONDS
+        )
 
 
 class Attempts:
@@ -158,7 +175,15 @@ class Attempts:
     """
 
     def __init__(
-        self, nodes: Nodes, *, idempotent: bool, timeout: float, attempt_timeout: float, hedge_delay: float, wait: float, redirects: bool
+        self,
+        nodes: Nodes,
+        *,
+        idempotent: bool,
+        timeout: float,
+        attempt_timeout: float,
+        hedge_delay: float,
+        wait: float,
+        redirects: bool,
     ) -> None:
         self.nodes = nodes
         self.url = nodes.url

@@ -115,11 +115,15 @@ class AsyncSocket(asyncio.BufferedProtocol):
             resolve(self._waiter)
 
     async def connect(self, host: str, port: int, deadline: float) -> None:
-        self._transport, _ = await self._within(deadline, self._loop.create_connection(lambda: self, host, port))
+        self._transport, _ = await self._within(
+            deadline, self._loop.create_connection(lambda: self, host, port)
+        )
         self._descriptor = self._transport.get_extra_info("socket").fileno()
 
     async def start_tls(self, context: ssl.SSLContext, host: str, deadline: float) -> None:
-        transport = await self._within(deadline, self._loop.start_tls(self._transport, self, context, server_hostname=host))
+        transport = await self._within(
+            deadline, self._loop.start_tls(self._transport, self, context, server_hostname=host)
+        )
         if transport is None:
             raise ConnectionError("connection closed during the TLS handshake")
         self._transport = transport
@@ -149,7 +153,12 @@ class AsyncSocket(asyncio.BufferedProtocol):
 
     def is_idle(self) -> bool:
         # Also ask the kernel, because the event loop may not have run since the peer closed.
-        return not (self._closed or self._chunks or self._transport.is_closing() or _is_readable(self._descriptor))
+        return not (
+            self._closed
+            or self._chunks
+            or self._transport.is_closing()
+            or _is_readable(self._descriptor)
+        )
 
     def interrupt(self) -> None:
         with suppress(RuntimeError):  # The event loop is closed.

@@ -29,9 +29,13 @@ _DURATION = re.compile("".join(rf"(?:([0-9]+) *(?:{'|'.join(names)}) *)?" for na
 
 def _check_type(value: object, option: str) -> None:
     if isinstance(value, (int, float)):
-        raise TypeError(f'{option}={value!r} has no unit: pass a string such as "90s" or "250ms", or timedelta(seconds={value!r})')
+        raise TypeError(
+            f'{option}={value!r} has no unit: pass a string such as "90s" or "250ms", or timedelta(seconds={value!r})'
+        )
     if not isinstance(value, (str, timedelta)):
-        raise TypeError(f'{option}={value!r} is not a duration: pass a string such as "90s", or a timedelta')
+        raise TypeError(
+            f'{option}={value!r} is not a duration: pass a string such as "90s", or a timedelta'
+        )
 
 
 def duration_to_wire(value: Duration, option: str) -> str:
@@ -45,7 +49,11 @@ def duration_to_wire(value: Duration, option: str) -> str:
     if value < timedelta():
         raise ValueError(f"{option}={value!r} must not be negative")
     ms = -(-value // _MS)
-    return next(f"{ms // size}{names[0]}" for names, size in _UNITS.items() if ms % size == 0) if ms else "0s"
+    return (
+        next(f"{ms // size}{names[0]}" for names, size in _UNITS.items() if ms % size == 0)
+        if ms
+        else "0s"
+    )
 
 
 def timestamp_to_wire(value: Instant) -> str:
@@ -57,7 +65,9 @@ def timestamp_to_wire(value: Instant) -> str:
     if isinstance(value, str):
         return value
     if value.tzinfo is None:
-        raise ValueError(f"{value!r} has no time zone: use an aware datetime, such as datetime.now(timezone.utc)")
+        raise ValueError(
+            f"{value!r} has no time zone: use an aware datetime, such as datetime.now(timezone.utc)"
+        )
     return (_EPOCH - (_EPOCH - value) // _MS * _MS).isoformat(timespec="milliseconds")
 
 
@@ -65,7 +75,9 @@ def timestamp_to_wire(value: Instant) -> str:
 def parse_duration(value: str, option: str = "duration") -> timedelta:
     match = _DURATION.fullmatch(value.strip())
     if not match or not match[0]:
-        raise ValueError(f'{option}={value!r} is not a duration with a unit, such as "90s", "1h30m" or "3 days"')
+        raise ValueError(
+            f'{option}={value!r} is not a duration with a unit, such as "90s", "1h30m" or "3 days"'
+        )
     return _MS * sum(int(count) * size for count, size in zip(match.groups("0"), _UNITS.values()))
 
 

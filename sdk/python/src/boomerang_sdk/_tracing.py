@@ -32,7 +32,10 @@ def continue_trace(traceparent: Optional[str]) -> Iterator[None]:
         yield
         return
     span = trace.get_current_span(_propagator.extract({"traceparent": traceparent}))
-    if span.get_span_context().trace_id in (trace.INVALID_TRACE_ID, trace.get_current_span().get_span_context().trace_id):
+    if span.get_span_context().trace_id in (
+        trace.INVALID_TRACE_ID,
+        trace.get_current_span().get_span_context().trace_id,
+    ):
         yield
         return
     token = context.attach(trace.set_span_in_context(span))

@@ -25,7 +25,17 @@ import secrets
 import socket
 from collections import deque
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Callable, Iterator, Mapping, NamedTuple, Optional, Sequence, Union
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Callable,
+    Iterator,
+    Mapping,
+    NamedTuple,
+    Optional,
+    Sequence,
+    Union,
+)
 
 from . import _output
 from ._client import Boomerang
@@ -130,7 +140,9 @@ class Worker:
         self._reports = _ReportQueue(self._lifecycle)
         self._upkeep = _Upkeep(self._lifecycle, self._slots, self._executor)
         self._api = _WorkerApi(self._lifecycle, client, self.id, self._heartbeat_interval)
-        self._registration = _Registration(self._lifecycle, self._slots, self._api, profile, self._heartbeat_interval)
+        self._registration = _Registration(
+            self._lifecycle, self._slots, self._api, profile, self._heartbeat_interval
+        )
 
     def run(self) -> None:
         """Processes jobs until the worker is stopped, or drained with `terminate`.
@@ -190,7 +202,9 @@ class Worker:
 
     def _wait_for_jobs(self, deadline: float) -> None:
         """Returns early if another call of `stop` shortens the grace period."""
-        self._slots.until(lambda: not self._slots.leases or self._lifecycle.grace_deadline < deadline, deadline)
+        self._slots.until(
+            lambda: not self._slots.leases or self._lifecycle.grace_deadline < deadline, deadline
+        )
 
     def _repeat(self, action: Callable[[], Any], should_stop: Callable[[], bool]) -> None:
         """Runs `action` in a loop. Backs off after a transient error, and stops on any other."""
@@ -204,7 +218,9 @@ class Worker:
             except Exception as error:
                 failures += 1
                 delay = backoff(failures)
-                is_fatal = isinstance(error, _FATAL) and self._client._nodes.is_confirmed(error, rejected_by)
+                is_fatal = isinstance(error, _FATAL) and self._client._nodes.is_confirmed(
+                    error, rejected_by
+                )
                 if isinstance(error, BoomerangError) and not is_fatal:
                     delay = backoff(failures, error.retry_after)
                     log.warning("worker %s: %s; retrying in %.1f s", self.id, error.detail, delay)
@@ -234,10 +250,15 @@ class Worker:
             return None
         return {"queues": self._queues, "slots": slots, "free": self._slots.free_resources()}
 
-    def _start_jobs(self, claim: Optional[Mapping[str, Any]], claimed: list[_wire.Lease], sent_at: float) -> None:
+    def _start_jobs(
+        self, claim: Optional[Mapping[str, Any]], claimed: list[_wire.Lease], sent_at: float
+    ) -> None:
         """Ends the claim's reservation and starts the jobs that it returned."""
         with self._lifecycle.lock:
-            leases = [Lease(self._client, item, sent_at, self._heartbeat_interval, self._upkeep.wake) for item in claimed]
+            leases = [
+                Lease(self._client, item, sent_at, self._heartbeat_interval, self._upkeep.wake)
+                for item in claimed
+            ]
             self._slots.occupy(leases, reserved=claim["slots"] if claim else 0)
             for lease in leases:
                 if self._lifecycle.stopping:
@@ -270,7 +291,11 @@ class Worker:
         sent_at = monotonic()
         try:
             response, sent_at = self._api.report(batch, claim)
-            stored = {lease for lease, result in zip(leases, response["results"]) if "problem" not in result}
+            stored = {
+                lease
+                for lease, result in zip(leases, response["results"])
+                if "problem" not in result
+            }
             claimed = response["leases"]
         except Exception as error:
             log.warning("worker %s: %s; reporting %d jobs separately", self.id, error, len(batch))
@@ -375,7 +400,10 @@ class _Slots:
     def status(self) -> dict[str, Any]:
         """Returns the body of the worker's heartbeat."""
         with self._lifecycle.lock:
-            return {**self._resources.usage(self._running_jobs()), "jobs": [lease.job.id for lease in self.leases]}
+            return {
+                **self._resources.usage(self._running_jobs()),
+                "jobs": [lease.job.id for lease in self.leases],
+            }
 
     def until(self, predicate: Callable[[], object], deadline: float) -> None:
         """Waits for a condition on `leases` or on the lifecycle."""
@@ -495,14 +523,21 @@ class _Upkeep:
                     lease._start_upkeep(self._executor)
             self._is_outdated = False
             self._next_due = min((lease._upkeep_at for lease in leases), default=math.inf)
-            self._became_outdated.until(lambda: self._is_outdated or self._lifecycle.ended, self._next_due)
+            self._became_outdated.until(
+                lambda: self._is_outdated or self._lifecycle.ended, self._next_due
+            )
 
 
 class _Registration:
     """Keeps the worker registered with the cluster."""
 
     def __init__(
-        self, lifecycle: _Lifecycle, slots: _Slots, api: _WorkerApi, profile: Mapping[str, Any], heartbeat_interval: float
+        self,
+        lifecycle: _Lifecycle,
+        slots: _Slots,
+        api: _WorkerApi,
+        profile: Mapping[str, Any],
+        heartbeat_interval: float,
     ) -> None:
         self.prepare: Optional[Callable[[], Any]] = None
         """Runs before the first registration, with the same retries."""
@@ -546,7 +581,13 @@ class _Registration:
 class _WorkerApi:
     """Sends the worker's requests. `poll` and `report` also return when the request was sent."""
 
-    def __init__(self, lifecycle: _Lifecycle, client: Boomerang, worker_id: str, heartbeat_interval: float) -> None:
+    def __init__(
+        self,
+        lifecycle: _Lifecycle,
+        client: Boomerang,
+        worker_id: str,
+        heartbeat_interval: float,
+    ) -> None:
         self.worker_id = worker_id
         self._lifecycle = lifecycle
         self._client = client
@@ -556,7 +597,9 @@ class _WorkerApi:
         body = {**claim, "wait": f"{math.ceil(wait * 1_000)}ms"}
         return self._send_claim("/poll", body, self._client._attempt_timeout, wait)
 
-    def report(self, batch: list[_Finished], claim: Optional[Mapping[str, Any]]) -> tuple[_wire.ReportResults, float]:
+    def report(
+        self, batch: list[_Finished], claim: Optional[Mapping[str, Any]]
+    ) -> tuple[_wire.ReportResults, float]:
         reports = b",".join(item.encoded for item in batch)
         if claim:
             body = b'{"reports":[%b],"claim":%b}' % (reports, encode(claim))
@@ -566,12 +609,22 @@ class _WorkerApi:
         response = self.send("POST", "/report", body, traffic="polls", timeout=_REPORT_TIMEOUT)
         return response, sent_at
 
-    def send(self, method: str, suffix: str, body: Optional[object] = None, *, timeout: float = math.inf, **options: Any) -> Any:
+    def send(
+        self,
+        method: str,
+        suffix: str,
+        body: Optional[object] = None,
+        *,
+        timeout: float = math.inf,
+        **options: Any,
+    ) -> Any:
         path = resource_path("workers", self.worker_id, suffix)
         options = {"idempotent": True, "traffic": "heartbeats", **options}
         return self._client._request(method, path, body, single_attempt_timeout=timeout, **options)
 
-    def _send_claim(self, suffix: str, body: object, timeout: float, wait: float = 0.0) -> tuple[Any, float]:
+    def _send_claim(
+        self, suffix: str, body: object, timeout: float, wait: float = 0.0
+    ) -> tuple[Any, float]:
         """Sends a request that claims jobs.
 
         While the claim's outcome is unknown, it repeats the request until the leases would have
@@ -585,13 +638,25 @@ class _WorkerApi:
         while True:
             sent_at = monotonic()
             try:
-                response = self.send("POST", suffix, body, claim=claim, traffic="polls", timeout=timeout + wait, wait=wait)
+                response = self.send(
+                    "POST",
+                    suffix,
+                    body,
+                    claim=claim,
+                    traffic="polls",
+                    timeout=timeout + wait,
+                    wait=wait,
+                )
                 return response, sent_at
             except BoomerangError as error:
-                limit = _REPEAT_CLAIM_WHILE_STOPPING if lifecycle.stopping else self._repeat_claim_for
+                limit = (
+                    _REPEAT_CLAIM_WHILE_STOPPING if lifecycle.stopping else self._repeat_claim_for
+                )
                 if not claim.is_repeat or lifecycle.ended or monotonic() > due_at + limit:
                     raise
-                if not isinstance(error, RETRYABLE) and self._client._nodes.is_confirmed(error, rejected_by):
+                if not isinstance(error, RETRYABLE) and self._client._nodes.is_confirmed(
+                    error, rejected_by
+                ):
                     raise
                 if not failures:
                     log.warning("worker %s: %s; repeating the claim", self.worker_id, error.detail)

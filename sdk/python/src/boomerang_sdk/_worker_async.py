@@ -24,7 +24,17 @@ import secrets
 import socket
 from collections import deque
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Callable, Iterator, Mapping, NamedTuple, Optional, Sequence, Union
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Callable,
+    Iterator,
+    Mapping,
+    NamedTuple,
+    Optional,
+    Sequence,
+    Union,
+)
 
 from . import _output
 from ._client_async import AsyncBoomerang
@@ -129,7 +139,9 @@ class AsyncWorker:
         self._reports = _ReportQueue(self._lifecycle)
         self._upkeep = _Upkeep(self._lifecycle, self._slots, self._executor)
         self._api = _WorkerApi(self._lifecycle, client, self.id, self._heartbeat_interval)
-        self._registration = _Registration(self._lifecycle, self._slots, self._api, profile, self._heartbeat_interval)
+        self._registration = _Registration(
+            self._lifecycle, self._slots, self._api, profile, self._heartbeat_interval
+        )
 
     async def run(self) -> None:
         """Processes jobs until the worker is stopped, or drained with `terminate`.
@@ -167,7 +179,9 @@ class AsyncWorker:
 
     async def _run(self) -> None:
         lifecycle = self._lifecycle
-        heartbeat_task = AsyncBackground(self._repeat, self._registration.renew, lambda: lifecycle.ended)
+        heartbeat_task = AsyncBackground(
+            self._repeat, self._registration.renew, lambda: lifecycle.ended
+        )
         poll_task = AsyncBackground(self._repeat, self._poll, lambda: lifecycle.stopping)
         AsyncBackground(self._repeat, self._upkeep.start_due, lambda: lifecycle.ended)
         for _ in range(_REPORTS_IN_FLIGHT):
@@ -189,7 +203,9 @@ class AsyncWorker:
 
     async def _wait_for_jobs(self, deadline: float) -> None:
         """Returns early if another call of `stop` shortens the grace period."""
-        await self._slots.until(lambda: not self._slots.leases or self._lifecycle.grace_deadline < deadline, deadline)
+        await self._slots.until(
+            lambda: not self._slots.leases or self._lifecycle.grace_deadline < deadline, deadline
+        )
 
     async def _repeat(self, action: Callable[[], Any], should_stop: Callable[[], bool]) -> None:
         """Runs `action` in a loop. Backs off after a transient error, and stops on any other."""
@@ -203,7 +219,9 @@ class AsyncWorker:
             except Exception as error:
                 failures += 1
                 delay = backoff(failures)
-                is_fatal = isinstance(error, _FATAL) and self._client._nodes.is_confirmed(error, rejected_by)
+                is_fatal = isinstance(error, _FATAL) and self._client._nodes.is_confirmed(
+                    error, rejected_by
+                )
                 if isinstance(error, BoomerangError) and not is_fatal:
                     delay = backoff(failures, error.retry_after)
                     log.warning("worker %s: %s; retrying in %.1f s", self.id, error.detail, delay)
@@ -233,10 +251,15 @@ class AsyncWorker:
             return None
         return {"queues": self._queues, "slots": slots, "free": self._slots.free_resources()}
 
-    def _start_jobs(self, claim: Optional[Mapping[str, Any]], claimed: list[_wire.Lease], sent_at: float) -> None:
+    def _start_jobs(
+        self, claim: Optional[Mapping[str, Any]], claimed: list[_wire.Lease], sent_at: float
+    ) -> None:
         """Ends the claim's reservation and starts the jobs that it returned."""
         with self._lifecycle.lock:
-            leases = [AsyncLease(self._client, item, sent_at, self._heartbeat_interval, self._upkeep.wake) for item in claimed]
+            leases = [
+                AsyncLease(self._client, item, sent_at, self._heartbeat_interval, self._upkeep.wake)
+                for item in claimed
+            ]
             self._slots.occupy(leases, reserved=claim["slots"] if claim else 0)
             for lease in leases:
                 if self._lifecycle.stopping:
@@ -269,7 +292,11 @@ class AsyncWorker:
         sent_at = monotonic()
         try:
             response, sent_at = await self._api.report(batch, claim)
-            stored = {lease for lease, result in zip(leases, response["results"]) if "problem" not in result}
+            stored = {
+                lease
+                for lease, result in zip(leases, response["results"])
+                if "problem" not in result
+            }
             claimed = response["leases"]
         except Exception as error:
             log.warning("worker %s: %s; reporting %d jobs separately", self.id, error, len(batch))
@@ -374,7 +401,10 @@ class _Slots:
     def status(self) -> dict[str, Any]:
         """Returns the body of the worker's heartbeat."""
         with self._lifecycle.lock:
-            return {**self._resources.usage(self._running_jobs()), "jobs": [lease.job.id for lease in self.leases]}
+            return {
+                **self._resources.usage(self._running_jobs()),
+                "jobs": [lease.job.id for lease in self.leases],
+            }
 
     async def until(self, predicate: Callable[[], object], deadline: float) -> None:
         """Waits for a condition on `leases` or on the lifecycle."""
@@ -494,14 +524,21 @@ class _Upkeep:
                     lease._start_upkeep(self._executor)
             self._is_outdated = False
             self._next_due = min((lease._upkeep_at for lease in leases), default=math.inf)
-            await self._became_outdated.until(lambda: self._is_outdated or self._lifecycle.ended, self._next_due)
+            await self._became_outdated.until(
+                lambda: self._is_outdated or self._lifecycle.ended, self._next_due
+            )
 
 
 class _Registration:
     """Keeps the worker registered with the cluster."""
 
     def __init__(
-        self, lifecycle: _Lifecycle, slots: _Slots, api: _WorkerApi, profile: Mapping[str, Any], heartbeat_interval: float
+        self,
+        lifecycle: _Lifecycle,
+        slots: _Slots,
+        api: _WorkerApi,
+        profile: Mapping[str, Any],
+        heartbeat_interval: float,
     ) -> None:
         self.prepare: Optional[Callable[[], Any]] = None
         """Runs before the first registration, with the same retries."""
@@ -545,7 +582,13 @@ class _Registration:
 class _WorkerApi:
     """Sends the worker's requests. `poll` and `report` also return when the request was sent."""
 
-    def __init__(self, lifecycle: _Lifecycle, client: AsyncBoomerang, worker_id: str, heartbeat_interval: float) -> None:
+    def __init__(
+        self,
+        lifecycle: _Lifecycle,
+        client: AsyncBoomerang,
+        worker_id: str,
+        heartbeat_interval: float,
+    ) -> None:
         self.worker_id = worker_id
         self._lifecycle = lifecycle
         self._client = client
@@ -555,22 +598,38 @@ class _WorkerApi:
         body = {**claim, "wait": f"{math.ceil(wait * 1_000)}ms"}
         return await self._send_claim("/poll", body, self._client._attempt_timeout, wait)
 
-    async def report(self, batch: list[_Finished], claim: Optional[Mapping[str, Any]]) -> tuple[_wire.ReportResults, float]:
+    async def report(
+        self, batch: list[_Finished], claim: Optional[Mapping[str, Any]]
+    ) -> tuple[_wire.ReportResults, float]:
         reports = b",".join(item.encoded for item in batch)
         if claim:
             body = b'{"reports":[%b],"claim":%b}' % (reports, encode(claim))
             return await self._send_claim("/report", body, _REPORT_TIMEOUT)
         body = b'{"reports":[%b]}' % reports
         sent_at = monotonic()
-        response = await self.send("POST", "/report", body, traffic="polls", timeout=_REPORT_TIMEOUT)
+        response = await self.send(
+            "POST", "/report", body, traffic="polls", timeout=_REPORT_TIMEOUT
+        )
         return response, sent_at
 
-    async def send(self, method: str, suffix: str, body: Optional[object] = None, *, timeout: float = math.inf, **options: Any) -> Any:
+    async def send(
+        self,
+        method: str,
+        suffix: str,
+        body: Optional[object] = None,
+        *,
+        timeout: float = math.inf,
+        **options: Any,
+    ) -> Any:
         path = resource_path("workers", self.worker_id, suffix)
         options = {"idempotent": True, "traffic": "heartbeats", **options}
-        return await self._client._request(method, path, body, single_attempt_timeout=timeout, **options)
+        return await self._client._request(
+            method, path, body, single_attempt_timeout=timeout, **options
+        )
 
-    async def _send_claim(self, suffix: str, body: object, timeout: float, wait: float = 0.0) -> tuple[Any, float]:
+    async def _send_claim(
+        self, suffix: str, body: object, timeout: float, wait: float = 0.0
+    ) -> tuple[Any, float]:
         """Sends a request that claims jobs.
 
         While the claim's outcome is unknown, it repeats the request until the leases would have
@@ -584,13 +643,25 @@ class _WorkerApi:
         while True:
             sent_at = monotonic()
             try:
-                response = await self.send("POST", suffix, body, claim=claim, traffic="polls", timeout=timeout + wait, wait=wait)
+                response = await self.send(
+                    "POST",
+                    suffix,
+                    body,
+                    claim=claim,
+                    traffic="polls",
+                    timeout=timeout + wait,
+                    wait=wait,
+                )
                 return response, sent_at
             except BoomerangError as error:
-                limit = _REPEAT_CLAIM_WHILE_STOPPING if lifecycle.stopping else self._repeat_claim_for
+                limit = (
+                    _REPEAT_CLAIM_WHILE_STOPPING if lifecycle.stopping else self._repeat_claim_for
+                )
                 if not claim.is_repeat or lifecycle.ended or monotonic() > due_at + limit:
                     raise
-                if not isinstance(error, RETRYABLE) and self._client._nodes.is_confirmed(error, rejected_by):
+                if not isinstance(error, RETRYABLE) and self._client._nodes.is_confirmed(
+                    error, rejected_by
+                ):
                     raise
                 if not failures:
                     log.warning("worker %s: %s; repeating the claim", self.worker_id, error.detail)

@@ -126,7 +126,10 @@ class Workflow:
 
     def __init__(self, name: str, **options: Unpack[WorkflowOptions]) -> None:
         self.name = name
-        self.definition: dict[str, Any] = {**to_wire(check_options(options, WorkflowOptions)), "steps": []}
+        self.definition: dict[str, Any] = {
+            **to_wire(check_options(options, WorkflowOptions)),
+            "steps": [],
+        }
         """The definition as JSON, as it is sent to the server."""
         self.handlers: dict[str, Callable[..., Any]] = {}
         """The steps' handler functions, keyed by `WORKFLOW.STEP`. Pass them to a `Worker`."""
@@ -156,12 +159,17 @@ class Workflow:
         if "after" in wire:
             wire["after"] = [step.id if isinstance(step, Step) else step for step in wire["after"]]
         if "templates" in wire:
-            wire["templates"] = {name: self._step_to_wire(f"{id}.{name}", action) for name, action in wire["templates"].items()}
+            wire["templates"] = {
+                name: self._step_to_wire(f"{id}.{name}", action)
+                for name, action in wire["templates"].items()
+            }
         if "compensate" in wire:
             wire["compensate"] = self._step_to_wire(f"{id}.compensate", wire["compensate"])
         if callable(wire.get("handler")):
             name = f"{self.name}.{id}"
             if self.handlers.setdefault(name, wire["handler"]) != wire["handler"]:
-                raise ValueError(f"two steps have the handler name {name!r}; give one another id or original_id")
+                raise ValueError(
+                    f"two steps have the handler name {name!r}; give one another id or original_id"
+                )
             wire["handler"] = name
         return wire

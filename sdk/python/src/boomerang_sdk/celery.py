@@ -73,9 +73,19 @@ def _future_eta(headers: Mapping[str, Any]) -> Optional[datetime]:
 
 def _ssl_context(setting: object) -> ssl.SSLContext:
     """setting: `broker_use_ssl`, or the URL's `ssl` or `ssl_*` parameters."""
-    files = {name.removeprefix("ssl_"): value for name, value in setting.items()} if isinstance(setting, Mapping) else {}
-    if files.pop("cert_reqs", ssl.CERT_REQUIRED) != ssl.CERT_REQUIRED or files.keys() - {"ca_certs", "certfile", "keyfile"}:
-        raise ValueError("broker_use_ssl: Boomerang always verifies the server, so set only ca_certs, certfile and keyfile")
+    files = (
+        {name.removeprefix("ssl_"): value for name, value in setting.items()}
+        if isinstance(setting, Mapping)
+        else {}
+    )
+    if files.pop("cert_reqs", ssl.CERT_REQUIRED) != ssl.CERT_REQUIRED or files.keys() - {
+        "ca_certs",
+        "certfile",
+        "keyfile",
+    }:
+        raise ValueError(
+            "broker_use_ssl: Boomerang always verifies the server, so set only ca_certs, certfile and keyfile"
+        )
     context = ssl.create_default_context(cafile=files.get("ca_certs"))
     if "certfile" in files:
         context.load_cert_chain(files["certfile"], files.get("keyfile"))
@@ -146,7 +156,9 @@ class _Claimer(Worker):
     def __init__(self, channel: Channel, queues: Sequence[str], prefetch: int) -> None:
         """prefetch: the number of jobs to hold. With 0, only `claim_one` claims any."""
         worker_id = f"celery-{secrets.token_hex(6)}"
-        super().__init__(channel.connection.boomerang, {}, queues=queues, concurrency=prefetch or 1, id=worker_id)
+        super().__init__(
+            channel.connection.boomerang, {}, queues=queues, concurrency=prefetch or 1, id=worker_id
+        )
         self.channel = channel
         self._slots.resize(prefetch)
         self._inbox: _Inbox = channel.connection.inbox if prefetch else _Inbox()
@@ -159,7 +171,9 @@ class _Claimer(Worker):
 
     def claim_one(self) -> Optional[_Claim]:
         # A message that the caller has just requeued must be available again.
-        self._slots.until(lambda: len(self._slots.leases) == len(self._unsettled), monotonic() + _RELEASE_TIMEOUT)
+        self._slots.until(
+            lambda: len(self._slots.leases) == len(self._unsettled), monotonic() + _RELEASE_TIMEOUT
+        )
         sent_at = monotonic()
         with suppress(NotFound):
             path = resource_path("queues", self._queues[0], "/poll")
@@ -229,7 +243,12 @@ class _QoS(virtual.QoS):
         self._settle(delivery_tag, _COMPLETE)
 
     def reject(self, delivery_tag: str, requeue: bool = False) -> None:
-        self._settle(delivery_tag, _RELEASE if requeue else _dead_letter("rejected by the consumer, whose log has the reason"))
+        self._settle(
+            delivery_tag,
+            _RELEASE
+            if requeue
+            else _dead_letter("rejected by the consumer, whose log has the reason"),
+        )
 
     def restore_unacked(self) -> list[Any]:
         for delivery_tag in list(self.claims):
@@ -279,7 +298,9 @@ class Channel(virtual.Channel):
         if exchange and "task" in message["headers"]:
             self._declare_task_queues()
             if not self._lookup(exchange, routing_key):
-                raise LookupError(f"no queue is bound to exchange {exchange!r} with routing key {routing_key!r}: add one to task_queues")
+                raise LookupError(
+                    f"no queue is bound to exchange {exchange!r} with routing key {routing_key!r}: add one to task_queues"
+                )
         return super().basic_publish(message, exchange, routing_key, **options)
 
     def _declare_task_queues(self) -> None:
@@ -300,13 +321,21 @@ class Channel(virtual.Channel):
             "priority": self._get_message_priority(message, self.reverse_priorities) or None,
         }
         if "task" in headers:
-            job.update(name=_shorten(headers["task"]), labels={"task_id": _shorten(headers.get("id"))}, due=_future_eta(headers))
-        self.connection.boomerang.create_job(json.dumps({**message, "properties": properties}), **job)
+            job.update(
+                name=_shorten(headers["task"]),
+                labels={"task_id": _shorten(headers.get("id"))},
+                due=_future_eta(headers),
+            )
+        self.connection.boomerang.create_job(
+            json.dumps({**message, "properties": properties}), **job
+        )
 
     def prepare_queue_arguments(self, arguments: Any, **options: Any) -> Any:
         return base.to_rabbitmq_queue_arguments(arguments, **options)
 
-    def _new_queue(self, queue: str, auto_delete: bool = False, arguments: Any = None, **_: Any) -> None:
+    def _new_queue(
+        self, queue: str, auto_delete: bool = False, arguments: Any = None, **_: Any
+    ) -> None:
         """The first job creates the queue."""
         if auto_delete and "x-expires" in (arguments or {}):
             raise NotImplementedError(
@@ -324,7 +353,9 @@ class Channel(virtual.Channel):
         response = {"more": True}
         with suppress(NotFound):
             while response["more"]:
-                response = self.connection.boomerang._request("POST", resource_path("queues", queue, "/purge"))
+                response = self.connection.boomerang._request(
+                    "POST", resource_path("queues", queue, "/purge")
+                )
                 purged += response["purged"]
         return purged
 
@@ -334,7 +365,9 @@ class Channel(virtual.Channel):
         claim = self._getters[queue].claim_one()
         return claim and self._accept(claim, no_ack)
 
-    def basic_consume(self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **options: Any) -> None:
+    def basic_consume(
+        self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **options: Any
+    ) -> None:
         super().basic_consume(queue, no_ack, callback, consumer_tag, **options)
         self.connection._callbacks[queue] = callback
         self._no_ack[queue] = no_ack
@@ -345,7 +378,9 @@ class Channel(virtual.Channel):
             super().basic_cancel(consumer_tag)
             self._retire_claimer()
 
-    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
+    def basic_qos(
+        self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False
+    ) -> None:
         super().basic_qos(prefetch_size, prefetch_count, apply_global)
         if self._claimer:
             self._claimer.set_prefetch(self._prefetch)
@@ -357,7 +392,9 @@ class Channel(virtual.Channel):
     def start_claiming(self) -> None:
         """`basic_consume` cannot do this, because Celery calls it once for each of its queues."""
         if self._active_queues and not self._claimer:
-            self._claimer = self._start_claimer(list(dict.fromkeys(self._active_queues)), self._prefetch)
+            self._claimer = self._start_claimer(
+                list(dict.fromkeys(self._active_queues)), self._prefetch
+            )
 
     def _start_claimer(self, queues: Sequence[str], prefetch: int) -> _Claimer:
         self._claimers = [claimer for claimer in self._claimers if not claimer._lifecycle.ended]
@@ -388,12 +425,20 @@ class Channel(virtual.Channel):
         try:
             raw = json.loads(job.payload)
             raw["properties"]["delivery_tag"] = delivery_tag
-            raw["properties"]["delivery_info"]["redelivered"] = bool(job.last_attempt and job.last_attempt.claim > 1)
+            raw["properties"]["delivery_info"]["redelivered"] = bool(
+                job.last_attempt and job.last_attempt.claim > 1
+            )
             message = self.Message(raw, channel=self)
         except Exception as error:
             # The error itself can contain the whole payload.
-            log.warning("job %s: the payload is not a kombu message: %s", job.id, type(error).__name__)
-            claim.settle(_dead_letter("the payload is not a kombu message: submit other jobs to another queue"))
+            log.warning(
+                "job %s: the payload is not a kombu message: %s", job.id, type(error).__name__
+            )
+            claim.settle(
+                _dead_letter(
+                    "the payload is not a kombu message: submit other jobs to another queue"
+                )
+            )
             return None
         self.qos.claims[delivery_tag] = claim
         if no_ack:
@@ -430,8 +475,13 @@ class Transport(virtual.Transport):
     def establish_connection(self) -> Any:
         settings = self.client
         # kombu has chosen the first address. The client moves on to the others by itself.
-        addresses = [(settings.hostname, settings.port), *((url.hostname, url.port) for url in map(url_to_parts, settings.alt))]
-        by_url = {self._node_url(host or "localhost", port): (host, port) for host, port in addresses}
+        addresses = [
+            (settings.hostname, settings.port),
+            *((url.hostname, url.port) for url in map(url_to_parts, settings.alt)),
+        ]
+        by_url = {
+            self._node_url(host or "localhost", port): (host, port) for host, port in addresses
+        }
         self.boomerang = Boomerang(
             list(by_url),
             client=settings.userid,
@@ -439,9 +489,15 @@ class Transport(virtual.Transport):
             key=None if settings.userid else settings.password,
             namespace=settings.virtual_host.strip("/") or None,
             ssl_context=_ssl_context(settings.ssl) if settings.ssl else None,
-            **{name: value for name, value in settings.transport_options.items() if name in _CLIENT_OPTIONS},
+            **{
+                name: value
+                for name, value in settings.transport_options.items()
+                if name in _CLIENT_OPTIONS
+            },
         )
-        self.boomerang._request("GET", "/v1/session", single_attempt_timeout=settings.connect_timeout or math.inf)
+        self.boomerang._request(
+            "GET", "/v1/session", single_attempt_timeout=settings.connect_timeout or math.inf
+        )
         # Celery logs this address as the one that it is connected to.
         settings.hostname, settings.port = by_url[self.boomerang._nodes.url]
         return super().establish_connection()

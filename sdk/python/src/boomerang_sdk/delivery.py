@@ -25,10 +25,16 @@ class Rejected(Exception):
     retry_after: minimum delay before the next attempt. Applies only to status 429 or 503.
     """
 
-    def __init__(self, message: str, *, status: int = 422, retry_after: Optional[Duration] = None) -> None:
+    def __init__(
+        self, message: str, *, status: int = 422, retry_after: Optional[Duration] = None
+    ) -> None:
         super().__init__(message)
         self.status = status
-        self.headers = {} if retry_after is None else {"Retry-After": str(math.ceil(to_seconds(retry_after, "retry_after")))}
+        self.headers = (
+            {}
+            if retry_after is None
+            else {"Retry-After": str(math.ceil(to_seconds(retry_after, "retry_after")))}
+        )
 
 
 class Fence(NamedTuple):
@@ -108,12 +114,18 @@ class Delivery:
                 traceparent=headers.get("traceparent"),
                 content_type=headers.get("content-type", "application/octet-stream"),
                 body=body,
-                dead_letter=DeadLetterCopy(dead_letter_id, int(headers["x-boomerang-dead-attempts"]), decoded_header("dead-error") or "")
+                dead_letter=DeadLetterCopy(
+                    dead_letter_id,
+                    int(headers["x-boomerang-dead-attempts"]),
+                    decoded_header("dead-error") or "",
+                )
                 if dead_letter_id
                 else None,
             )
         except (KeyError, ValueError) as error:
-            raise Rejected(f"not a Boomerang delivery: missing or invalid header: {error}", status=400) from None
+            raise Rejected(
+                f"not a Boomerang delivery: missing or invalid header: {error}", status=400
+            ) from None
 
 
 def signing_key(secret: str) -> bytes:
@@ -131,21 +143,39 @@ def signing_key(secret: str) -> bytes:
     return key
 
 
-def verify(keys: Sequence[bytes], headers: Mapping[str, str], body: bytes, *, now: float, tolerance: float) -> None:
+def verify(
+    keys: Sequence[bytes], headers: Mapping[str, str], body: bytes, *, now: float, tolerance: float
+) -> None:
     """Verifies a Standard Webhooks signature.
 
     Raises `Rejected` unless one of `keys` signed the request within `tolerance` seconds of `now`.
     The request may carry several signatures, of which one must match.
     """
     try:
-        id, timestamp, signatures = (headers[f"webhook-{name}"] for name in ("id", "timestamp", "signature"))
+        id, timestamp, signatures = (
+            headers[f"webhook-{name}"] for name in ("id", "timestamp", "signature")
+        )
         signed_at = int(timestamp)
     except (KeyError, ValueError):
-        raise Rejected("missing or invalid webhook-id, webhook-timestamp or webhook-signature header", status=401) from None
+        raise Rejected(
+            "missing or invalid webhook-id, webhook-timestamp or webhook-signature header",
+            status=401,
+        ) from None
     if abs(now - signed_at) > tolerance:
-        raise Rejected("webhook-timestamp is outside the tolerance: the request is too old or a clock is skewed", status=401)
+        raise Rejected(
+            "webhook-timestamp is outside the tolerance: the request is too old or a clock is skewed",
+            status=401,
+        )
     signed = f"{id}.{timestamp}.".encode() + body
-    expected = [b"v1," + base64.b64encode(hmac.new(key, signed, hashlib.sha256).digest()) for key in keys]
+    expected = [
+        b"v1," + base64.b64encode(hmac.new(key, signed, hashlib.sha256).digest()) for key in keys
+    ]
     # Build a list instead of short-circuiting, so that timing does not reveal which pair matched.
-    if not any([hmac.compare_digest(signature, given.encode()) for signature in expected for given in signatures.split()]):
+    if not any(
+        [
+            hmac.compare_digest(signature, given.encode())
+            for signature in expected
+            for given in signatures.split()
+        ]
+    ):
         raise Rejected("webhook-signature does not match any of the receiver's secrets", status=401)

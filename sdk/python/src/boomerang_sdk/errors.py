@@ -139,7 +139,12 @@ def error_from_problem(problem: _wire.Problem) -> BoomerangError:
     error_class = _CLASSES.get(problem["code"], BoomerangError)
     retry_after_ms = problem.get("retry_after_ms")
     retry_after = None if retry_after_ms is None else timedelta(milliseconds=retry_after_ms)
-    error = error_class(problem["detail"], advice=problem["advice"], status=problem["status"], retry_after=retry_after)
+    error = error_class(
+        problem["detail"],
+        advice=problem["advice"],
+        status=problem["status"],
+        retry_after=retry_after,
+    )
     if isinstance(error, InvalidRequest):
         error.field = problem.get("field")
     if isinstance(error, TooLate):
@@ -151,5 +156,9 @@ def error_from_problem(problem: _wire.Problem) -> BoomerangError:
 
 def error_from_status(status: int, text: str, retry_after: Optional[timedelta]) -> BoomerangError:
     """Converts an error response that has no RFC 9457 problem body, such as one from a proxy."""
-    error_class = {429: Overloaded, 503: Unreachable, 502: MaybeDone, 504: MaybeDone}.get(status, BoomerangError)
-    return error_class(f"HTTP status {status}: {text[:200]}", status=status, retry_after=retry_after)
+    error_class = {429: Overloaded, 503: Unreachable, 502: MaybeDone, 504: MaybeDone}.get(
+        status, BoomerangError
+    )
+    return error_class(
+        f"HTTP status {status}: {text[:200]}", status=status, retry_after=retry_after
+    )

@@ -119,8 +119,32 @@ __all__ = [
 ]
 
 
-DURATION_FIELDS = ["delay", "elapsed", "every", "expires_after", "grace", "idempotency_ttl", "interval", "interval_max", "keep", "lease", "phase", "rate_period", "spread", "timeout"]
-OBJECT_FIELDS = ["callback", "container", "credentials", "job", "resources", "retry", "tls", "workflow"]
+DURATION_FIELDS = [
+    "delay",
+    "elapsed",
+    "every",
+    "expires_after",
+    "grace",
+    "idempotency_ttl",
+    "interval",
+    "interval_max",
+    "keep",
+    "lease",
+    "phase",
+    "rate_period",
+    "spread",
+    "timeout",
+]
+OBJECT_FIELDS = [
+    "callback",
+    "container",
+    "credentials",
+    "job",
+    "resources",
+    "retry",
+    "tls",
+    "workflow",
+]
 
 
 Backoff = Literal["fixed", "exponential"]
@@ -152,7 +176,28 @@ first instance.
 - `both`: The task is due at both instances.
 """
 
-EventKind = Literal["unknown", "created", "changed", "paused", "resumed", "cancelled", "dispatched", "succeeded", "retried", "failed", "leadership_gained", "leadership_lost", "missed", "node_up", "node_down", "worker_up", "worker_dead", "run_started", "run_changed", "run_ended"]
+EventKind = Literal[
+    "unknown",
+    "created",
+    "changed",
+    "paused",
+    "resumed",
+    "cancelled",
+    "dispatched",
+    "succeeded",
+    "retried",
+    "failed",
+    "leadership_gained",
+    "leadership_lost",
+    "missed",
+    "node_up",
+    "node_down",
+    "worker_up",
+    "worker_dead",
+    "run_started",
+    "run_changed",
+    "run_ended",
+]
 """The event type.
 
 - `dispatched`: An attempt was dispatched.
@@ -172,7 +217,9 @@ steps changed state.
 - `run_ended`: A workflow run finished. `failure` is empty if it succeeded.
 """
 
-JobAttemptState = Literal["running", "succeeded", "failed", "released", "expired", "timed_out", "cancelled", "suspended"]
+JobAttemptState = Literal[
+    "running", "succeeded", "failed", "released", "expired", "timed_out", "cancelled", "suspended"
+]
 """The state or outcome of an attempt.
 
 - `released`: The worker returned the job to the queue.
@@ -181,7 +228,9 @@ JobAttemptState = Literal["running", "succeeded", "failed", "released", "expired
 - `suspended`: The worker suspended the job until a step ends.
 """
 
-JobState = Literal["queued", "running", "succeeded", "failed", "cancelled", "scheduled", "retrying", "waiting"]
+JobState = Literal[
+    "queued", "running", "succeeded", "failed", "cancelled", "scheduled", "retrying", "waiting"
+]
 """The lifecycle state of a job.
 
 - `queued`: Due, and on its first attempt. `waiting_on` says why it has not started.
@@ -270,7 +319,9 @@ retried. The default lets one occurrence wait.
 PullPolicy = Literal["if_missing", "always", "never"]
 """When to pull the image."""
 
-RunState = Literal["queued", "running", "paused", "succeeded", "failed", "cancelled", "scheduled", "waiting"]
+RunState = Literal[
+    "queued", "running", "paused", "succeeded", "failed", "cancelled", "scheduled", "waiting"
+]
 """The lifecycle state of a workflow run.
 
 - `queued`: Due, and waiting for other runs with the same concurrency key or for the previous
@@ -282,10 +333,30 @@ holder of its key.
 ScheduleChange = Literal["created", "replaced", "unchanged"]
 """Effect of the request on the schedule."""
 
-State = Literal["scheduled", "retrying", "running", "paused", "queued", "succeeded", "failed", "cancelled", "waiting"]
+State = Literal[
+    "scheduled",
+    "retrying",
+    "running",
+    "paused",
+    "queued",
+    "succeeded",
+    "failed",
+    "cancelled",
+    "waiting",
+]
 """The state of a task, job or run."""
 
-StepState = Literal["pending", "ready", "running", "succeeded", "failed", "skipped", "omitted", "cancelled", "waiting"]
+StepState = Literal[
+    "pending",
+    "ready",
+    "running",
+    "succeeded",
+    "failed",
+    "skipped",
+    "omitted",
+    "cancelled",
+    "waiting",
+]
 """The lifecycle state of a step.
 
 - `pending`: Waiting for the steps that it depends on.
@@ -297,7 +368,9 @@ StepState = Literal["pending", "ready", "running", "succeeded", "failed", "skipp
 running.
 """
 
-TaskState = Literal["scheduled", "retrying", "running", "paused", "queued", "succeeded", "failed", "cancelled"]
+TaskState = Literal[
+    "scheduled", "retrying", "running", "paused", "queued", "succeeded", "failed", "cancelled"
+]
 """The state of a task. For a recurring task that has not ended, the state of its current
 occurrence.
 
@@ -308,7 +381,19 @@ occurrence.
 destination or the previous holder of its key.
 """
 
-WaitingReason = Literal["due_time", "backoff", "no_worker", "no_handler", "paused", "rate_limit", "concurrency", "order", "resources", "signal", "child"]
+WaitingReason = Literal[
+    "due_time",
+    "backoff",
+    "no_worker",
+    "no_handler",
+    "paused",
+    "rate_limit",
+    "concurrency",
+    "order",
+    "resources",
+    "signal",
+    "child",
+]
 """What the item waits for.
 
 - `due_time`: It is not due yet.
@@ -1761,17 +1846,18 @@ class JobScheduleOptions(TypedDict, total=False):
 
 @dataclass(frozen=True)
 class BulkChange:
-    """An action applied to every task, job or workflow run that matches a filter. The cluster
-    executes it in the background, so it continues even if the client or a node fails.
+    """An action applied to every task, job, workflow run or dead letter that matches a filter.
+    The cluster executes it in the background, so it continues even if the client or a node
+    fails.
     """
 
     id: str
     client: str
     """The client that started the change."""
     resource: str
-    """One of `tasks`, `jobs`, `runs`."""
+    """One of `tasks`, `jobs`, `runs`, `dead_letters`."""
     action: str
-    """One of `cancel`, `pause`, `resume`, `trigger`, `retry`."""
+    """One of `cancel`, `pause`, `resume`, `trigger`, `retry`, `replay`, `purge`."""
     dry_run: bool
     state: str
     """A change starts as `running`, and ends in any other state. One of `running`, `done`,
@@ -1785,7 +1871,7 @@ class BulkChange:
     done: int
     """Number of items changed."""
     not_found: int
-    """Number of items that ended after they were found but before they could be changed."""
+    """Number of items that were found, but ended or were removed before they could be changed."""
     too_late: int
     """Number of items not changed because an attempt may have been in flight."""
     started: datetime
@@ -1799,22 +1885,25 @@ class BulkChange:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> BulkChange:
-        return _construct(cls, {
-            "id": wire["id"],
-            "client": wire["client"],
-            "resource": wire["resource"],
-            "action": wire["action"],
-            "dry_run": wire["dry_run"],
-            "state": wire["state"],
-            "found": wire["found"],
-            "done": wire["done"],
-            "not_found": wire["not_found"],
-            "too_late": wire["too_late"],
-            "started": parse_timestamp(wire["started"]),
-            "updated": parse_timestamp(wire["updated"]),
-            "error": wire.get("error"),
-            "rejected": wire["rejected"],
-        })
+        return _construct(
+            cls,
+            {
+                "id": wire["id"],
+                "client": wire["client"],
+                "resource": wire["resource"],
+                "action": wire["action"],
+                "dry_run": wire["dry_run"],
+                "state": wire["state"],
+                "found": wire["found"],
+                "done": wire["done"],
+                "not_found": wire["not_found"],
+                "too_late": wire["too_late"],
+                "started": parse_timestamp(wire["started"]),
+                "updated": parse_timestamp(wire["updated"]),
+                "error": wire.get("error"),
+                "rejected": wire["rejected"],
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -1828,10 +1917,13 @@ class Cancelled:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Cancelled:
-        return _construct(cls, {
-            "state": wire["state"],
-            "in_flight": wire["in_flight"],
-        })
+        return _construct(
+            cls,
+            {
+                "state": wire["state"],
+                "in_flight": wire["in_flight"],
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -1845,11 +1937,14 @@ class ChildCounts:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> ChildCounts:
-        return _construct(cls, {
-            "unfinished": wire["unfinished"],
-            "succeeded": wire["succeeded"],
-            "failed": wire["failed"],
-        })
+        return _construct(
+            cls,
+            {
+                "unfinished": wire["unfinished"],
+                "succeeded": wire["succeeded"],
+                "failed": wire["failed"],
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -1869,13 +1964,16 @@ class Created:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Created:
-        return _construct(cls, {
-            "id": wire["id"],
-            "state": wire.get("state"),
-            "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
-            "duplicate": wire["duplicate"],
-            "replaced": wire["replaced"],
-        })
+        return _construct(
+            cls,
+            {
+                "id": wire["id"],
+                "state": wire.get("state"),
+                "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
+                "duplicate": wire["duplicate"],
+                "replaced": wire["replaced"],
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -1927,30 +2025,37 @@ class DeadLetter:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> DeadLetter:
-        return _construct(cls, {
-            "payload": decode_field(wire, "payload"),
-            "content_type": wire.get("content_type"),
-            "correlation_id": wire.get("correlation_id"),
-            "traceparent": wire.get("traceparent"),
-            "id": wire["id"],
-            "task": wire.get("task"),
-            "job": wire.get("job"),
-            "handler": wire.get("handler"),
-            "client": wire["client"],
-            "name": wire.get("name"),
-            "labels": wire["labels"],
-            "occurrence": wire["occurrence"],
-            "due": parse_timestamp(wire["due"]),
-            "failed": parse_timestamp(wire["failed"]),
-            "attempts": wire["attempts"],
-            "failure": None if wire.get("failure") is None else Failure.of(wire["failure"]),
-            "callback": None if wire.get("callback") is None else _parse_CallbackDetails(wire["callback"]),
-            "retry": None if wire.get("retry") is None else _parse_Retry(wire["retry"]),
-            "destination": wire.get("destination"),
-            "copy": wire.get("copy"),
-            "key": wire.get("key"),
-            "job_template": None if wire.get("job_template") is None else _parse_JobTemplate(wire["job_template"]),
-        })
+        return _construct(
+            cls,
+            {
+                "payload": decode_field(wire, "payload"),
+                "content_type": wire.get("content_type"),
+                "correlation_id": wire.get("correlation_id"),
+                "traceparent": wire.get("traceparent"),
+                "id": wire["id"],
+                "task": wire.get("task"),
+                "job": wire.get("job"),
+                "handler": wire.get("handler"),
+                "client": wire["client"],
+                "name": wire.get("name"),
+                "labels": wire["labels"],
+                "occurrence": wire["occurrence"],
+                "due": parse_timestamp(wire["due"]),
+                "failed": parse_timestamp(wire["failed"]),
+                "attempts": wire["attempts"],
+                "failure": None if wire.get("failure") is None else Failure.of(wire["failure"]),
+                "callback": None
+                if wire.get("callback") is None
+                else _parse_CallbackDetails(wire["callback"]),
+                "retry": None if wire.get("retry") is None else _parse_Retry(wire["retry"]),
+                "destination": wire.get("destination"),
+                "copy": wire.get("copy"),
+                "key": wire.get("key"),
+                "job_template": None
+                if wire.get("job_template") is None
+                else _parse_JobTemplate(wire["job_template"]),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -1998,22 +2103,25 @@ class Destination:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Destination:
-        return _construct(cls, {
-            "name": wire["name"],
-            "url": wire["url"],
-            "method": wire.get("method"),
-            "timeout": None if wire.get("timeout") is None else parse_duration(wire["timeout"]),
-            "rate_limit": wire["rate_limit"],
-            "rate_period": parse_duration(wire["rate_period"]),
-            "concurrency": wire["concurrency"],
-            "allowed_clients": wire["allowed_clients"],
-            "header_names": wire["header_names"],
-            "secret_count": wire["secret_count"],
-            "paused": wire["paused"],
-            "updated": parse_timestamp(wire["updated"]),
-            "credential_names": wire.get("credential_names") or [],
-            "mechanism": wire.get("mechanism"),
-        })
+        return _construct(
+            cls,
+            {
+                "name": wire["name"],
+                "url": wire["url"],
+                "method": wire.get("method"),
+                "timeout": None if wire.get("timeout") is None else parse_duration(wire["timeout"]),
+                "rate_limit": wire["rate_limit"],
+                "rate_period": parse_duration(wire["rate_period"]),
+                "concurrency": wire["concurrency"],
+                "allowed_clients": wire["allowed_clients"],
+                "header_names": wire["header_names"],
+                "secret_count": wire["secret_count"],
+                "paused": wire["paused"],
+                "updated": parse_timestamp(wire["updated"]),
+                "credential_names": wire.get("credential_names") or [],
+                "mechanism": wire.get("mechanism"),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2074,25 +2182,28 @@ class Event:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Event:
-        return _construct(cls, {
-            "id": wire["id"],
-            "kind": wire["event"],
-            "at": parse_timestamp(wire["at"]),
-            "node": wire["node"],
-            "count": wire["count"],
-            "task": wire.get("task"),
-            "client": wire.get("client"),
-            "name": wire.get("name"),
-            "labels": wire.get("labels") or {},
-            "attempt": wire.get("attempt"),
-            "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
-            "failure": wire.get("failure"),
-            "shard": wire.get("shard"),
-            "about_node": wire.get("about_node"),
-            "worker": wire.get("worker"),
-            "correlation_id": wire.get("correlation_id"),
-            "occurrence": wire.get("occurrence"),
-        })
+        return _construct(
+            cls,
+            {
+                "id": wire["id"],
+                "kind": wire["event"],
+                "at": parse_timestamp(wire["at"]),
+                "node": wire["node"],
+                "count": wire["count"],
+                "task": wire.get("task"),
+                "client": wire.get("client"),
+                "name": wire.get("name"),
+                "labels": wire.get("labels") or {},
+                "attempt": wire.get("attempt"),
+                "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
+                "failure": wire.get("failure"),
+                "shard": wire.get("shard"),
+                "about_node": wire.get("about_node"),
+                "worker": wire.get("worker"),
+                "correlation_id": wire.get("correlation_id"),
+                "occurrence": wire.get("occurrence"),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2106,10 +2217,13 @@ class EventPage:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> EventPage:
-        return _construct(cls, {
-            "events": [Event.of(item) for item in wire["events"]],
-            "next": wire["next"],
-        })
+        return _construct(
+            cls,
+            {
+                "events": [Event.of(item) for item in wire["events"]],
+                "next": wire["next"],
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2128,12 +2242,15 @@ class EventRun:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> EventRun:
-        return _construct(cls, {
-            "workflow": wire["workflow"],
-            "id": wire.get("id"),
-            "duplicate": wire["duplicate"],
-            "error": wire.get("error"),
-        })
+        return _construct(
+            cls,
+            {
+                "workflow": wire["workflow"],
+                "id": wire.get("id"),
+                "duplicate": wire["duplicate"],
+                "error": wire.get("error"),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2155,13 +2272,16 @@ class Failure:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Failure:
-        return _construct(cls, {
-            "kind": wire["class"],
-            "error": wire["error"],
-            "at": None if wire.get("at") is None else parse_timestamp(wire["at"]),
-            "http_status": wire.get("http_status"),
-            "response_body": wire.get("response_body"),
-        })
+        return _construct(
+            cls,
+            {
+                "kind": wire["class"],
+                "error": wire["error"],
+                "at": None if wire.get("at") is None else parse_timestamp(wire["at"]),
+                "http_status": wire.get("http_status"),
+                "response_body": wire.get("response_body"),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2269,54 +2389,71 @@ class Job:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Job:
-        return _construct(cls, {
-            "payload": decode_field(wire, "payload"),
-            "content_type": wire.get("content_type"),
-            "traceparent": wire.get("traceparent"),
-            "id": wire["id"],
-            "queue": wire["queue"],
-            "partition": wire["partition"],
-            "client": wire["client"],
-            "state": wire["state"],
-            "cancelling": wire["cancelling"],
-            "name": wire.get("name"),
-            "labels": wire["labels"],
-            "command": wire.get("command"),
-            "handler": wire.get("handler"),
-            "env": wire.get("env") or {},
-            "working_dir": wire.get("working_dir"),
-            "user": wire.get("user"),
-            "container": None if wire.get("container") is None else _parse_Container(wire["container"]),
-            "priority": wire["priority"],
-            "resources": None if wire.get("resources") is None else _parse_Resources(wire["resources"]),
-            "created": parse_timestamp(wire["created"]),
-            "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
-            "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
-            "attempt": wire["attempt"],
-            "attempts_max": wire["attempts_max"],
-            "lease": parse_duration(wire["lease"]),
-            "timeout": None if wire.get("timeout") is None else parse_duration(wire["timeout"]),
-            "idempotency_key": wire.get("idempotency_key"),
-            "key": wire.get("key"),
-            "concurrency_key": wire.get("concurrency_key"),
-            "task": wire.get("task"),
-            "may_control": wire["may_control"],
-            "run": wire.get("run"),
-            "waiting_on": None if wire.get("waiting_on") is None else WaitingOn.of(wire["waiting_on"]),
-            "expires_at": None if wire.get("expires_at") is None else parse_timestamp(wire["expires_at"]),
-            "failure": None if wire.get("failure") is None else Failure.of(wire["failure"]),
-            "dead_letter": wire.get("dead_letter"),
-            "cancelled_by": wire.get("cancelled_by"),
-            "scheduled_for": None if wire.get("scheduled_for") is None else parse_timestamp(wire["scheduled_for"]),
-            "dead_letters": wire.get("dead_letters"),
-            "step_count": wire["step_count"],
-            "parent": wire.get("parent"),
-            "children": None if wire.get("children") is None else ChildCounts.of(wire["children"]),
-            "progress": decode_field(wire, "progress"),
-            "last_attempt": None if wire.get("last_attempt") is None else JobAttempt.of(wire["last_attempt"]),
-            "correlation_id": wire.get("correlation_id") or wire["id"],
-            "result": decode_field(wire.get("last_attempt") or {}, "result"),
-        })
+        return _construct(
+            cls,
+            {
+                "payload": decode_field(wire, "payload"),
+                "content_type": wire.get("content_type"),
+                "traceparent": wire.get("traceparent"),
+                "id": wire["id"],
+                "queue": wire["queue"],
+                "partition": wire["partition"],
+                "client": wire["client"],
+                "state": wire["state"],
+                "cancelling": wire["cancelling"],
+                "name": wire.get("name"),
+                "labels": wire["labels"],
+                "command": wire.get("command"),
+                "handler": wire.get("handler"),
+                "env": wire.get("env") or {},
+                "working_dir": wire.get("working_dir"),
+                "user": wire.get("user"),
+                "container": None
+                if wire.get("container") is None
+                else _parse_Container(wire["container"]),
+                "priority": wire["priority"],
+                "resources": None
+                if wire.get("resources") is None
+                else _parse_Resources(wire["resources"]),
+                "created": parse_timestamp(wire["created"]),
+                "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
+                "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
+                "attempt": wire["attempt"],
+                "attempts_max": wire["attempts_max"],
+                "lease": parse_duration(wire["lease"]),
+                "timeout": None if wire.get("timeout") is None else parse_duration(wire["timeout"]),
+                "idempotency_key": wire.get("idempotency_key"),
+                "key": wire.get("key"),
+                "concurrency_key": wire.get("concurrency_key"),
+                "task": wire.get("task"),
+                "may_control": wire["may_control"],
+                "run": wire.get("run"),
+                "waiting_on": None
+                if wire.get("waiting_on") is None
+                else WaitingOn.of(wire["waiting_on"]),
+                "expires_at": None
+                if wire.get("expires_at") is None
+                else parse_timestamp(wire["expires_at"]),
+                "failure": None if wire.get("failure") is None else Failure.of(wire["failure"]),
+                "dead_letter": wire.get("dead_letter"),
+                "cancelled_by": wire.get("cancelled_by"),
+                "scheduled_for": None
+                if wire.get("scheduled_for") is None
+                else parse_timestamp(wire["scheduled_for"]),
+                "dead_letters": wire.get("dead_letters"),
+                "step_count": wire["step_count"],
+                "parent": wire.get("parent"),
+                "children": None
+                if wire.get("children") is None
+                else ChildCounts.of(wire["children"]),
+                "progress": decode_field(wire, "progress"),
+                "last_attempt": None
+                if wire.get("last_attempt") is None
+                else JobAttempt.of(wire["last_attempt"]),
+                "correlation_id": wire.get("correlation_id") or wire["id"],
+                "result": decode_field(wire.get("last_attempt") or {}, "result"),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2361,21 +2498,26 @@ class JobAttempt:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> JobAttempt:
-        return _construct(cls, {
-            "result": decode_field(wire, "result"),
-            "exit_code": wire.get("exit_code"),
-            "error": wire.get("error"),
-            "stack": wire.get("stack"),
-            "log_tail": wire.get("log_tail"),
-            "attempt": wire["attempt"],
-            "claim": wire["claim"],
-            "state": wire["state"],
-            "worker_id": wire["worker_id"],
-            "token": wire["token"],
-            "started": parse_timestamp(wire["started"]),
-            "lease_until": None if wire.get("lease_until") is None else parse_timestamp(wire["lease_until"]),
-            "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
-        })
+        return _construct(
+            cls,
+            {
+                "result": decode_field(wire, "result"),
+                "exit_code": wire.get("exit_code"),
+                "error": wire.get("error"),
+                "stack": wire.get("stack"),
+                "log_tail": wire.get("log_tail"),
+                "attempt": wire["attempt"],
+                "claim": wire["claim"],
+                "state": wire["state"],
+                "worker_id": wire["worker_id"],
+                "token": wire["token"],
+                "started": parse_timestamp(wire["started"]),
+                "lease_until": None
+                if wire.get("lease_until") is None
+                else parse_timestamp(wire["lease_until"]),
+                "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2423,20 +2565,23 @@ class JobStep:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> JobStep:
-        return _construct(cls, {
-            "kind": wire["kind"],
-            "name": wire["name"],
-            "occurrence": wire["occurrence"],
-            "state": wire["state"],
-            "started": parse_timestamp(wire["started"]),
-            "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
-            "until": None if wire.get("until") is None else parse_timestamp(wire["until"]),
-            "error": wire.get("error"),
-            "child": wire.get("child"),
-            "error_type": wire.get("error_type"),
-            "failures": wire["failures"],
-            "result": decode_field(wire, "result"),
-        })
+        return _construct(
+            cls,
+            {
+                "kind": wire["kind"],
+                "name": wire["name"],
+                "occurrence": wire["occurrence"],
+                "state": wire["state"],
+                "started": parse_timestamp(wire["started"]),
+                "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
+                "until": None if wire.get("until") is None else parse_timestamp(wire["until"]),
+                "error": wire.get("error"),
+                "child": wire.get("child"),
+                "error_type": wire.get("error_type"),
+                "failures": wire["failures"],
+                "result": decode_field(wire, "result"),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2491,21 +2636,28 @@ class Occurrence:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Occurrence:
-        return _construct(cls, {
-            "occurrence": wire["occurrence"],
-            "outcome": wire["outcome"],
-            "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
-            "dispatched": None if wire.get("dispatched") is None else parse_timestamp(wire["dispatched"]),
-            "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
-            "attempts": wire["attempts"],
-            "failure": None if wire.get("failure") is None else Failure.of(wire["failure"]),
-            "count": wire["count"],
-            "reason": wire.get("reason"),
-            "spread": None if wire.get("spread") is None else parse_duration(wire["spread"]),
-            "fired": None if wire.get("fired") is None else parse_timestamp(wire["fired"]),
-            "last_due": None if wire.get("last_due") is None else parse_timestamp(wire["last_due"]),
-            "task": wire.get("task"),
-        })
+        return _construct(
+            cls,
+            {
+                "occurrence": wire["occurrence"],
+                "outcome": wire["outcome"],
+                "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
+                "dispatched": None
+                if wire.get("dispatched") is None
+                else parse_timestamp(wire["dispatched"]),
+                "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
+                "attempts": wire["attempts"],
+                "failure": None if wire.get("failure") is None else Failure.of(wire["failure"]),
+                "count": wire["count"],
+                "reason": wire.get("reason"),
+                "spread": None if wire.get("spread") is None else parse_duration(wire["spread"]),
+                "fired": None if wire.get("fired") is None else parse_timestamp(wire["fired"]),
+                "last_due": None
+                if wire.get("last_due") is None
+                else parse_timestamp(wire["last_due"]),
+                "task": wire.get("task"),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2520,11 +2672,14 @@ class Paused:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Paused:
-        return _construct(cls, {
-            "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
-            "paused": wire["paused"],
-            "attempt_in_flight": wire.get("attempt_in_flight"),
-        })
+        return _construct(
+            cls,
+            {
+                "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
+                "paused": wire["paused"],
+                "attempt_in_flight": wire.get("attempt_in_flight"),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2548,13 +2703,18 @@ class Preview:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Preview:
-        return _construct(cls, {
-            "instants": [] if wire.get("instants") is None else [PreviewedTime.of(item) for item in wire["instants"]],
-            "explanation": wire.get("explanation"),
-            "zone": wire.get("zone"),
-            "zones_version": wire.get("zones_version"),
-            "times": [parse_timestamp(item) for item in wire["times"]],
-        })
+        return _construct(
+            cls,
+            {
+                "instants": []
+                if wire.get("instants") is None
+                else [PreviewedTime.of(item) for item in wire["instants"]],
+                "explanation": wire.get("explanation"),
+                "zone": wire.get("zone"),
+                "zones_version": wire.get("zones_version"),
+                "times": [parse_timestamp(item) for item in wire["times"]],
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2585,15 +2745,18 @@ class PreviewedTime:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> PreviewedTime:
-        return _construct(cls, {
-            "due": parse_timestamp(wire["due"]),
-            "local": wire["local"],
-            "viewer_local": wire.get("viewer_local"),
-            "abbreviation": wire["abbreviation"],
-            "dst": wire.get("dst"),
-            "excluded_by": wire.get("excluded_by"),
-            "spread": None if wire.get("spread") is None else parse_duration(wire["spread"]),
-        })
+        return _construct(
+            cls,
+            {
+                "due": parse_timestamp(wire["due"]),
+                "local": wire["local"],
+                "viewer_local": wire.get("viewer_local"),
+                "abbreviation": wire["abbreviation"],
+                "dst": wire.get("dst"),
+                "excluded_by": wire.get("excluded_by"),
+                "spread": None if wire.get("spread") is None else parse_duration(wire["spread"]),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2622,14 +2785,17 @@ class Queue:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Queue:
-        return _construct(cls, {
-            "name": wire["name"],
-            "settings": _parse_QueueSettings(wire["settings"]),
-            "counts": QueueCounts.of(wire["counts"]),
-            "oldest": None if wire.get("oldest") is None else parse_timestamp(wire["oldest"]),
-            "workers": wire["workers"],
-            "missing_handlers": wire["missing_handlers"],
-        })
+        return _construct(
+            cls,
+            {
+                "name": wire["name"],
+                "settings": _parse_QueueSettings(wire["settings"]),
+                "counts": QueueCounts.of(wire["counts"]),
+                "oldest": None if wire.get("oldest") is None else parse_timestamp(wire["oldest"]),
+                "workers": wire["workers"],
+                "missing_handlers": wire["missing_handlers"],
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2651,15 +2817,18 @@ class QueueCounts:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> QueueCounts:
-        return _construct(cls, {
-            "pending": wire["pending"],
-            "running": wire["running"],
-            "succeeded": wire["succeeded"],
-            "failed": wire["failed"],
-            "cancelled": wire["cancelled"],
-            "due": wire["due"],
-            "due_estimated": wire["due_estimated"],
-        })
+        return _construct(
+            cls,
+            {
+                "pending": wire["pending"],
+                "running": wire["running"],
+                "succeeded": wire["succeeded"],
+                "failed": wire["failed"],
+                "cancelled": wire["cancelled"],
+                "due": wire["due"],
+                "due_estimated": wire["due_estimated"],
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2677,38 +2846,43 @@ class QueueKey:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> QueueKey:
-        return _construct(cls, {
-            "key": wire["key"],
-            "pending": wire["pending"],
-            "running": wire["running"],
-            "overrides": None if wire.get("overrides") is None else _parse_KeyOverrides(wire["overrides"]),
-            "waiting_on": None if wire.get("waiting_on") is None else WaitingOn.of(wire["waiting_on"]),
-        })
+        return _construct(
+            cls,
+            {
+                "key": wire["key"],
+                "pending": wire["pending"],
+                "running": wire["running"],
+                "overrides": None
+                if wire.get("overrides") is None
+                else _parse_KeyOverrides(wire["overrides"]),
+                "waiting_on": None
+                if wire.get("waiting_on") is None
+                else WaitingOn.of(wire["waiting_on"]),
+            },
+        )
 
 
 @dataclass(frozen=True)
 class Replayed:
-    """The result of replaying one dead letter."""
+    """The task or job that replaced a dead letter."""
 
-    id: str
     task: Optional[str]
-    """ID of the task that delivers the occurrence again. Unset in a dry run, or if the dead
-    letter no longer existed. A one-time task keeps its ID, unless another task now holds its
-    key. Deliveries always carry the original task ID and occurrence number.
+    """ID of the task that delivers the occurrence again. A one-time task keeps its ID, unless
+    another task now holds its key. Deliveries always carry the original task ID and
+    occurrence number.
     """
     job: Optional[str]
     """Instead of `task`: the ID of the failed job, which is queued again."""
-    error: Optional[str]
-    """Why a job's dead letter was kept: another job holds its key, or a quota is reached."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Replayed:
-        return _construct(cls, {
-            "id": wire["id"],
-            "task": wire.get("task"),
-            "job": wire.get("job"),
-            "error": wire.get("error"),
-        })
+        return _construct(
+            cls,
+            {
+                "task": wire.get("task"),
+                "job": wire.get("job"),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2719,9 +2893,12 @@ class Rescheduled:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Rescheduled:
-        return _construct(cls, {
-            "due": parse_timestamp(wire["due"]),
-        })
+        return _construct(
+            cls,
+            {
+                "due": parse_timestamp(wire["due"]),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2733,10 +2910,13 @@ class Retried:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Retried:
-        return _construct(cls, {
-            "due": parse_timestamp(wire["due"]),
-            "state": wire["state"],
-        })
+        return _construct(
+            cls,
+            {
+                "due": parse_timestamp(wire["due"]),
+                "state": wire["state"],
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2797,33 +2977,42 @@ class Run:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Run:
-        return _construct(cls, {
-            "id": wire["id"],
-            "workflow": wire["workflow"],
-            "version": wire["version"],
-            "state": wire["state"],
-            "reason": wire.get("reason"),
-            "client": wire["client"],
-            "name": wire.get("name"),
-            "labels": wire["labels"],
-            "key": wire.get("key"),
-            "created": parse_timestamp(wire["created"]),
-            "due": parse_timestamp(wire["due"]),
-            "started": None if wire.get("started") is None else parse_timestamp(wire["started"]),
-            "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
-            "input": wire.get("input"),
-            "output": wire.get("output"),
-            "concurrency_key": wire.get("concurrency_key"),
-            "started_by": wire["started_by"],
-            "steps": StepCounts.of(wire["steps"]),
-            "may_cancel": wire["may_cancel"],
-            "may_signal": wire["may_signal"],
-            "may_control": wire["may_control"],
-            "waiting_for": [WaitingStep.of(item) for item in wire["waiting_for"]],
-            "waiting_on": None if wire.get("waiting_on") is None else WaitingOn.of(wire["waiting_on"]),
-            "cancelled_by": wire.get("cancelled_by"),
-            "scheduled_for": None if wire.get("scheduled_for") is None else parse_timestamp(wire["scheduled_for"]),
-        })
+        return _construct(
+            cls,
+            {
+                "id": wire["id"],
+                "workflow": wire["workflow"],
+                "version": wire["version"],
+                "state": wire["state"],
+                "reason": wire.get("reason"),
+                "client": wire["client"],
+                "name": wire.get("name"),
+                "labels": wire["labels"],
+                "key": wire.get("key"),
+                "created": parse_timestamp(wire["created"]),
+                "due": parse_timestamp(wire["due"]),
+                "started": None
+                if wire.get("started") is None
+                else parse_timestamp(wire["started"]),
+                "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
+                "input": wire.get("input"),
+                "output": wire.get("output"),
+                "concurrency_key": wire.get("concurrency_key"),
+                "started_by": wire["started_by"],
+                "steps": StepCounts.of(wire["steps"]),
+                "may_cancel": wire["may_cancel"],
+                "may_signal": wire["may_signal"],
+                "may_control": wire["may_control"],
+                "waiting_for": [WaitingStep.of(item) for item in wire["waiting_for"]],
+                "waiting_on": None
+                if wire.get("waiting_on") is None
+                else WaitingOn.of(wire["waiting_on"]),
+                "cancelled_by": wire.get("cancelled_by"),
+                "scheduled_for": None
+                if wire.get("scheduled_for") is None
+                else parse_timestamp(wire["scheduled_for"]),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2853,15 +3042,18 @@ class RunCancelled:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> RunCancelled:
-        return _construct(cls, {
-            "state": wire["state"],
-            "in_flight": wire["in_flight"],
-            "not_started": wire["not_started"],
-            "possibly_in_flight": wire["possibly_in_flight"],
-            "not_started_count": wire["not_started_count"],
-            "possibly_in_flight_count": wire["possibly_in_flight_count"],
-            "in_progress": wire.get("in_progress") or False,
-        })
+        return _construct(
+            cls,
+            {
+                "state": wire["state"],
+                "in_flight": wire["in_flight"],
+                "not_started": wire["not_started"],
+                "possibly_in_flight": wire["possibly_in_flight"],
+                "not_started_count": wire["not_started_count"],
+                "possibly_in_flight_count": wire["possibly_in_flight_count"],
+                "in_progress": wire.get("in_progress") or False,
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2881,14 +3073,17 @@ class RunCreated:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> RunCreated:
-        return _construct(cls, {
-            "id": wire["id"],
-            "state": wire["state"],
-            "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
-            "version": wire["version"],
-            "duplicate": wire["duplicate"],
-            "replaced": wire["replaced"],
-        })
+        return _construct(
+            cls,
+            {
+                "id": wire["id"],
+                "state": wire["state"],
+                "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
+                "version": wire["version"],
+                "duplicate": wire["duplicate"],
+                "replaced": wire["replaced"],
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2906,13 +3101,16 @@ class RunHistoryEntry:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> RunHistoryEntry:
-        return _construct(cls, {
-            "at": parse_timestamp(wire["at"]),
-            "step": wire.get("step"),
-            "what": wire["what"],
-            "reason": wire.get("reason"),
-            "client": wire.get("client"),
-        })
+        return _construct(
+            cls,
+            {
+                "at": parse_timestamp(wire["at"]),
+                "step": wire.get("step"),
+                "what": wire["what"],
+                "reason": wire.get("reason"),
+                "client": wire.get("client"),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -2975,28 +3173,35 @@ class RunStep:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> RunStep:
-        return _construct(cls, {
-            "id": wire["id"],
-            "kind": wire["kind"],
-            "after": wire["after"],
-            "parent": wire.get("parent"),
-            "state": wire["state"],
-            "reason": wire.get("reason"),
-            "started": None if wire.get("started") is None else parse_timestamp(wire["started"]),
-            "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
-            "attempts": wire["attempts"],
-            "output": wire.get("output"),
-            "task": wire.get("task"),
-            "job": wire.get("job"),
-            "child_run": wire.get("child_run"),
-            "children": wire["children"],
-            "finally_": wire["finally"],
-            "may_decide": wire["may_decide"],
-            "compensates": wire.get("compensates"),
-            "waiting_on": None if wire.get("waiting_on") is None else WaitingOn.of(wire["waiting_on"]),
-            "attempts_max": wire.get("attempts_max"),
-            "last_error": wire.get("last_error"),
-        })
+        return _construct(
+            cls,
+            {
+                "id": wire["id"],
+                "kind": wire["kind"],
+                "after": wire["after"],
+                "parent": wire.get("parent"),
+                "state": wire["state"],
+                "reason": wire.get("reason"),
+                "started": None
+                if wire.get("started") is None
+                else parse_timestamp(wire["started"]),
+                "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
+                "attempts": wire["attempts"],
+                "output": wire.get("output"),
+                "task": wire.get("task"),
+                "job": wire.get("job"),
+                "child_run": wire.get("child_run"),
+                "children": wire["children"],
+                "finally_": wire["finally"],
+                "may_decide": wire["may_decide"],
+                "compensates": wire.get("compensates"),
+                "waiting_on": None
+                if wire.get("waiting_on") is None
+                else WaitingOn.of(wire["waiting_on"]),
+                "attempts_max": wire.get("attempts_max"),
+                "last_error": wire.get("last_error"),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -3062,34 +3267,47 @@ class Schedule:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Schedule:
-        return _construct(cls, {
-            "payload": decode_field(wire, "payload"),
-            "content_type": wire.get("content_type"),
-            "correlation_id": wire.get("correlation_id"),
-            "traceparent": wire.get("traceparent"),
-            "name": wire["name"],
-            "id": wire["id"],
-            "client": wire["client"],
-            "state": wire["state"],
-            "version": wire["version"],
-            "labels": wire["labels"],
-            "created": parse_timestamp(wire["created"]),
-            "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
-            "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
-            "job": None if wire.get("job") is None else _parse_JobTemplate(wire["job"]),
-            "workflow": None if wire.get("workflow") is None else _parse_WorkflowTarget(wire["workflow"]),
-            "callback": None if wire.get("callback") is None else _parse_CallbackDetails(wire["callback"]),
-            "occurrence": wire["occurrence"],
-            "attempt": wire["attempt"],
-            "retry": None if wire.get("retry") is None else _parse_Retry(wire["retry"]),
-            "dead_letters": wire.get("dead_letters"),
-            "last_failure": None if wire.get("last_failure") is None else Failure.of(wire["last_failure"]),
-            "pause_note": wire.get("pause_note"),
-            "expires_after": None if wire.get("expires_after") is None else parse_duration(wire["expires_after"]),
-            "waiting_on": None if wire.get("waiting_on") is None else WaitingOn.of(wire["waiting_on"]),
-            "cancelled_by": wire.get("cancelled_by"),
-            "timetable": _parse_Timetable(wire),
-        })
+        return _construct(
+            cls,
+            {
+                "payload": decode_field(wire, "payload"),
+                "content_type": wire.get("content_type"),
+                "correlation_id": wire.get("correlation_id"),
+                "traceparent": wire.get("traceparent"),
+                "name": wire["name"],
+                "id": wire["id"],
+                "client": wire["client"],
+                "state": wire["state"],
+                "version": wire["version"],
+                "labels": wire["labels"],
+                "created": parse_timestamp(wire["created"]),
+                "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
+                "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
+                "job": None if wire.get("job") is None else _parse_JobTemplate(wire["job"]),
+                "workflow": None
+                if wire.get("workflow") is None
+                else _parse_WorkflowTarget(wire["workflow"]),
+                "callback": None
+                if wire.get("callback") is None
+                else _parse_CallbackDetails(wire["callback"]),
+                "occurrence": wire["occurrence"],
+                "attempt": wire["attempt"],
+                "retry": None if wire.get("retry") is None else _parse_Retry(wire["retry"]),
+                "dead_letters": wire.get("dead_letters"),
+                "last_failure": None
+                if wire.get("last_failure") is None
+                else Failure.of(wire["last_failure"]),
+                "pause_note": wire.get("pause_note"),
+                "expires_after": None
+                if wire.get("expires_after") is None
+                else parse_duration(wire["expires_after"]),
+                "waiting_on": None
+                if wire.get("waiting_on") is None
+                else WaitingOn.of(wire["waiting_on"]),
+                "cancelled_by": wire.get("cancelled_by"),
+                "timetable": _parse_Timetable(wire),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -3107,11 +3325,14 @@ class ScheduleStored:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> ScheduleStored:
-        return _construct(cls, {
-            "id": wire["id"],
-            "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
-            "change": wire["change"],
-        })
+        return _construct(
+            cls,
+            {
+                "id": wire["id"],
+                "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
+                "change": wire["change"],
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -3130,15 +3351,18 @@ class StepCounts:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> StepCounts:
-        return _construct(cls, {
-            "pending": wire["pending"],
-            "running": wire["running"],
-            "succeeded": wire["succeeded"],
-            "failed": wire["failed"],
-            "skipped": wire["skipped"],
-            "omitted": wire["omitted"],
-            "cancelled": wire["cancelled"],
-        })
+        return _construct(
+            cls,
+            {
+                "pending": wire["pending"],
+                "running": wire["running"],
+                "succeeded": wire["succeeded"],
+                "failed": wire["failed"],
+                "skipped": wire["skipped"],
+                "omitted": wire["omitted"],
+                "cancelled": wire["cancelled"],
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -3152,10 +3376,13 @@ class StepsRecorded:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> StepsRecorded:
-        return _construct(cls, {
-            "steps": [JobStep.of(item) for item in wire["steps"]],
-            "cancel": wire["cancel"],
-        })
+        return _construct(
+            cls,
+            {
+                "steps": [JobStep.of(item) for item in wire["steps"]],
+                "cancel": wire["cancel"],
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -3181,18 +3408,25 @@ class StoredWorkflow:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> StoredWorkflow:
-        return _construct(cls, {
-            "name": wire["name"],
-            "version": wire["version"],
-            "latest_version": wire["latest_version"],
-            "description": wire["description"],
-            "client": wire["client"],
-            "created": None if wire.get("created") is None else parse_timestamp(wire["created"]),
-            "step_count": wire["step_count"],
-            "events": wire["events"],
-            "definition": wire.get("definition"),
-            "graph": [] if wire.get("graph") is None else [WorkflowNode.of(item) for item in wire["graph"]],
-        })
+        return _construct(
+            cls,
+            {
+                "name": wire["name"],
+                "version": wire["version"],
+                "latest_version": wire["latest_version"],
+                "description": wire["description"],
+                "client": wire["client"],
+                "created": None
+                if wire.get("created") is None
+                else parse_timestamp(wire["created"]),
+                "step_count": wire["step_count"],
+                "events": wire["events"],
+                "definition": wire.get("definition"),
+                "graph": []
+                if wire.get("graph") is None
+                else [WorkflowNode.of(item) for item in wire["graph"]],
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -3285,42 +3519,55 @@ class Task:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Task:
-        return _construct(cls, {
-            "payload": decode_field(wire, "payload"),
-            "content_type": wire.get("content_type"),
-            "correlation_id": wire.get("correlation_id"),
-            "traceparent": wire.get("traceparent"),
-            "id": wire["id"],
-            "client": wire["client"],
-            "state": wire["state"],
-            "version": wire["version"],
-            "name": wire.get("name"),
-            "schedule": wire.get("schedule") or False,
-            "labels": wire["labels"],
-            "key": wire.get("key"),
-            "created": parse_timestamp(wire["created"]),
-            "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
-            "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
-            "first_due": parse_timestamp(wire["first_due"]),
-            "every": None if wire.get("every") is None else parse_duration(wire["every"]),
-            "missed": wire.get("missed"),
-            "missed_max": wire.get("missed_max"),
-            "overlap": wire.get("overlap"),
-            "count": wire.get("count"),
-            "until": None if wire.get("until") is None else parse_timestamp(wire["until"]),
-            "timetable": None if wire.get("timetable") is None else _parse_Timetable(wire["timetable"]),
-            "occurrence": wire["occurrence"],
-            "attempt": wire["attempt"],
-            "callback": None if wire.get("callback") is None else _parse_CallbackDetails(wire["callback"]),
-            "retry": None if wire.get("retry") is None else _parse_Retry(wire["retry"]),
-            "dead_letters": wire.get("dead_letters"),
-            "last_failure": None if wire.get("last_failure") is None else Failure.of(wire["last_failure"]),
-            "pause_note": wire.get("pause_note"),
-            "expires_after": None if wire.get("expires_after") is None else parse_duration(wire["expires_after"]),
-            "waiting_on": None if wire.get("waiting_on") is None else WaitingOn.of(wire["waiting_on"]),
-            "cancelled_by": wire.get("cancelled_by"),
-            "job": None if wire.get("job") is None else _parse_JobTemplate(wire["job"]),
-        })
+        return _construct(
+            cls,
+            {
+                "payload": decode_field(wire, "payload"),
+                "content_type": wire.get("content_type"),
+                "correlation_id": wire.get("correlation_id"),
+                "traceparent": wire.get("traceparent"),
+                "id": wire["id"],
+                "client": wire["client"],
+                "state": wire["state"],
+                "version": wire["version"],
+                "name": wire.get("name"),
+                "schedule": wire.get("schedule") or False,
+                "labels": wire["labels"],
+                "key": wire.get("key"),
+                "created": parse_timestamp(wire["created"]),
+                "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
+                "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
+                "first_due": parse_timestamp(wire["first_due"]),
+                "every": None if wire.get("every") is None else parse_duration(wire["every"]),
+                "missed": wire.get("missed"),
+                "missed_max": wire.get("missed_max"),
+                "overlap": wire.get("overlap"),
+                "count": wire.get("count"),
+                "until": None if wire.get("until") is None else parse_timestamp(wire["until"]),
+                "timetable": None
+                if wire.get("timetable") is None
+                else _parse_Timetable(wire["timetable"]),
+                "occurrence": wire["occurrence"],
+                "attempt": wire["attempt"],
+                "callback": None
+                if wire.get("callback") is None
+                else _parse_CallbackDetails(wire["callback"]),
+                "retry": None if wire.get("retry") is None else _parse_Retry(wire["retry"]),
+                "dead_letters": wire.get("dead_letters"),
+                "last_failure": None
+                if wire.get("last_failure") is None
+                else Failure.of(wire["last_failure"]),
+                "pause_note": wire.get("pause_note"),
+                "expires_after": None
+                if wire.get("expires_after") is None
+                else parse_duration(wire["expires_after"]),
+                "waiting_on": None
+                if wire.get("waiting_on") is None
+                else WaitingOn.of(wire["waiting_on"]),
+                "cancelled_by": wire.get("cancelled_by"),
+                "job": None if wire.get("job") is None else _parse_JobTemplate(wire["job"]),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -3350,17 +3597,22 @@ class TaskAttempt:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> TaskAttempt:
-        return _construct(cls, {
-            "occurrence": wire["occurrence"],
-            "attempt": wire["attempt"],
-            "state": wire["state"],
-            "started": None if wire.get("started") is None else parse_timestamp(wire["started"]),
-            "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
-            "error": wire.get("error"),
-            "http_status": wire.get("http_status"),
-            "response_body": wire.get("response_body"),
-            "kind": wire.get("class"),
-        })
+        return _construct(
+            cls,
+            {
+                "occurrence": wire["occurrence"],
+                "attempt": wire["attempt"],
+                "state": wire["state"],
+                "started": None
+                if wire.get("started") is None
+                else parse_timestamp(wire["started"]),
+                "ended": None if wire.get("ended") is None else parse_timestamp(wire["ended"]),
+                "error": wire.get("error"),
+                "http_status": wire.get("http_status"),
+                "response_body": wire.get("response_body"),
+                "kind": wire.get("class"),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -3375,10 +3627,13 @@ class Triggered:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Triggered:
-        return _construct(cls, {
-            "id": wire["id"],
-            "due": parse_timestamp(wire["due"]),
-        })
+        return _construct(
+            cls,
+            {
+                "id": wire["id"],
+                "due": parse_timestamp(wire["due"]),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -3392,10 +3647,13 @@ class Updated:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> Updated:
-        return _construct(cls, {
-            "version": wire["version"],
-            "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
-        })
+        return _construct(
+            cls,
+            {
+                "version": wire["version"],
+                "due": None if wire.get("due") is None else parse_timestamp(wire["due"]),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -3428,12 +3686,15 @@ class WaitingOn:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> WaitingOn:
-        return _construct(cls, {
-            "reason": wire["reason"],
-            "until": None if wire.get("until") is None else parse_timestamp(wire["until"]),
-            "message": wire.get("message"),
-            "subject": wire.get("subject"),
-        })
+        return _construct(
+            cls,
+            {
+                "reason": wire["reason"],
+                "until": None if wire.get("until") is None else parse_timestamp(wire["until"]),
+                "message": wire.get("message"),
+                "subject": wire.get("subject"),
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -3450,12 +3711,15 @@ class WaitingStep:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> WaitingStep:
-        return _construct(cls, {
-            "step": wire["step"],
-            "kind": wire["kind"],
-            "since": parse_timestamp(wire["since"]),
-            "may_decide": wire["may_decide"],
-        })
+        return _construct(
+            cls,
+            {
+                "step": wire["step"],
+                "kind": wire["kind"],
+                "since": parse_timestamp(wire["since"]),
+                "may_decide": wire["may_decide"],
+            },
+        )
 
 
 @dataclass(frozen=True)
@@ -3480,15 +3744,18 @@ class WorkflowNode:
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> WorkflowNode:
-        return _construct(cls, {
-            "id": wire["id"],
-            "kind": wire["kind"],
-            "when": wire["when"],
-            "fans_out": wire["fans_out"],
-            "finally_": wire["finally"],
-            "compensates": wire.get("compensates"),
-            "after": wire["after"],
-        })
+        return _construct(
+            cls,
+            {
+                "id": wire["id"],
+                "kind": wire["kind"],
+                "when": wire["when"],
+                "fans_out": wire["fans_out"],
+                "finally_": wire["finally"],
+                "compensates": wire.get("compensates"),
+                "after": wire["after"],
+            },
+        )
 
 
 def _parse_CallbackDetails(wire: Mapping[str, Any]) -> CallbackDetails:

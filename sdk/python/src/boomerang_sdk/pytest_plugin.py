@@ -12,7 +12,8 @@ from .testing import DevNode
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
-        "markers", "boomerang_node(app, start, replay, args, timeout): options for the boomerang_node fixture; see DevNode"
+        "markers",
+        "boomerang_node(app, start, replay, args, timeout): options for the boomerang_node fixture; see DevNode",
     )
 
 
@@ -25,5 +26,8 @@ def boomerang_node(request: pytest.FixtureRequest) -> Iterator[DevNode]:
     marker = request.node.get_closest_marker("boomerang_node")
     options = dict(marker.kwargs) if marker else {}
     app = options.pop("app", None)
-    with DevNode(*marker.args if marker else (), **options) as node, node.serve(app) if app else nullcontext():
+    with (
+        DevNode(*marker.args if marker else (), **options) as node,
+        node.serve(app) if app else nullcontext(),
+    ):
         yield node

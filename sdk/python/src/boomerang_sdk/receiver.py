@@ -55,9 +55,13 @@ class Receiver:
         tolerance: Duration = "5m",
     ) -> None:
         self._handler = handler
-        self._keys = [signing_key(secret) for secret in ([secrets] if isinstance(secrets, str) else secrets)]
+        self._keys = [
+            signing_key(secret) for secret in ([secrets] if isinstance(secrets, str) else secrets)
+        ]
         if not self._keys:
-            raise ValueError("secrets is empty: at least one secret is required to verify deliveries")
+            raise ValueError(
+                "secrets is empty: at least one secret is required to verify deliveries"
+            )
         self._store: Store = MemoryStore() if store is None else store
         self._tolerance = to_seconds(tolerance, "tolerance")
 
@@ -96,9 +100,20 @@ class Receiver:
         if claim == "done":
             return _ACKNOWLEDGED
         if claim == "stale":
-            return _rejection(Rejected("stale delivery: the same or a newer attempt of this occurrence was already received", status=409))
+            return _rejection(
+                Rejected(
+                    "stale delivery: the same or a newer attempt of this occurrence was already received",
+                    status=409,
+                )
+            )
         if claim == "busy":
-            return _rejection(Rejected("an earlier attempt of this occurrence is still being handled", status=503, retry_after="1s"))
+            return _rejection(
+                Rejected(
+                    "an earlier attempt of this occurrence is still being handled",
+                    status=503,
+                    retry_after="1s",
+                )
+            )
         succeeded = False
         try:
             with continue_trace(delivery.traceparent):
@@ -114,19 +129,32 @@ class Receiver:
             # Release the claim on cancellation too, or every retry would be rejected as busy.
             await _maybe_await(self._store.done(delivery, succeeded))
 
-    def wsgi(self, environ: dict[str, Any], start_response: Callable[[str, list[tuple[str, str]]], object]) -> list[bytes]:
+    def wsgi(
+        self,
+        environ: dict[str, Any],
+        start_response: Callable[[str, list[tuple[str, str]]], object],
+    ) -> list[bytes]:
         """Serves the receiver as a WSGI application."""
-        headers = {name[5:].replace("_", "-"): value for name, value in environ.items() if name.startswith("HTTP_")}
+        headers = {
+            name[5:].replace("_", "-"): value
+            for name, value in environ.items()
+            if name.startswith("HTTP_")
+        }
         headers["content-type"] = environ.get("CONTENT_TYPE", "")
         size = int(environ.get("CONTENT_LENGTH") or 0)
         if size < 0:
             # `read` would take a negative size to mean no limit.
             response = _rejection(Rejected("Content-Length is negative", status=400))
         elif size > _BODY_BYTES_MAX:
-            response = _rejection(Rejected("request body exceeds the 16 MiB payload limit", status=413))
+            response = _rejection(
+                Rejected("request body exceeds the 16 MiB payload limit", status=413)
+            )
         else:
             response = self.handle(headers, environ["wsgi.input"].read(size))
-        start_response(f"{response.status} {responses.get(response.status, 'Rejected')}", [*response.headers.items()])
+        start_response(
+            f"{response.status} {responses.get(response.status, 'Rejected')}",
+            [*response.headers.items()],
+        )
         return [response.body.encode()]
 
 
@@ -141,4 +169,8 @@ async def _maybe_await(value: Any) -> Any:
 
 
 def _rejection(rejected: Rejected) -> ReceiverResponse:
-    return ReceiverResponse(str(rejected), rejected.status, {"Content-Type": "text/plain; charset=utf-8", **rejected.headers})
+    return ReceiverResponse(
+        str(rejected),
+        rejected.status,
+        {"Content-Type": "text/plain; charset=utf-8", **rejected.headers},
+    )

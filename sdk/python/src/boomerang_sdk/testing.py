@@ -52,7 +52,12 @@ class DevNode:
     """
 
     def __init__(
-        self, *, start: Optional[Instant] = None, replay: bool = True, args: Sequence[str] = (), timeout: Duration = "30s"
+        self,
+        *,
+        start: Optional[Instant] = None,
+        replay: bool = True,
+        args: Sequence[str] = (),
+        timeout: Duration = "30s",
     ) -> None:
         """
         start: the clock's initial time. Default: the real time.
@@ -66,15 +71,30 @@ class DevNode:
         """
         seconds = to_seconds(timeout, "timeout")
         binary = _find_server(seconds)
-        clock = "--virtual-clock" if start is None else f"--virtual-clock={timestamp_to_wire(start)}"
+        clock = (
+            "--virtual-clock" if start is None else f"--virtual-clock={timestamp_to_wire(start)}"
+        )
         self._log = tempfile.TemporaryFile()
         directory = tempfile.mkdtemp(prefix="boomerang-")
         addresses = ["--tcp-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"]
-        command = [binary, "dev", clock, "--data-dir", f"{directory}/data", *addresses, "--keep-jobs", *args]
+        command = [
+            binary,
+            "dev",
+            clock,
+            "--data-dir",
+            f"{directory}/data",
+            *addresses,
+            "--keep-jobs",
+            *args,
+        ]
         if replay:
             command.append("--replay-steps")
         # The node would read these variables as its settings.
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("BOOMERANG_") or name == "BOOMERANG_LOG"}
+        environment = {
+            name: value
+            for name, value in os.environ.items()
+            if not name.startswith("BOOMERANG_") or name == "BOOMERANG_LOG"
+        }
         # In its own session, the supervisor survives Ctrl-C and can clean up.
         process = subprocess.Popen(
             ["/bin/sh", "-c", _SUPERVISOR, directory, *command],
@@ -124,7 +144,9 @@ class DevNode:
         The worker is ready on entry, so an advance runs every job that becomes due.
         """
         if not isinstance(app, App):
-            raise TypeError("serve needs an App: for an AsyncApp, use `async with node.serve_async(app)`")
+            raise TypeError(
+                "serve needs an App: for an AsyncApp, use `async with node.serve_async(app)`"
+            )
         original = app.client
         app.client = self.client
         try:
@@ -141,7 +163,9 @@ class DevNode:
             app.client = original
 
     @asynccontextmanager
-    async def serve_async(self, app: AsyncApp, **options: Unpack[WorkerOptions]) -> AsyncIterator[None]:
+    async def serve_async(
+        self, app: AsyncApp, **options: Unpack[WorkerOptions]
+    ) -> AsyncIterator[None]:
         """Like `serve`, on the running event loop. Advance the clock with `advance_async`."""
         original = app.client
         try:
@@ -198,8 +222,16 @@ class DevNode:
         try:
             return f"http://{json.loads(line)['http']}"
         except (ValueError, LookupError, TypeError):
-            cause = f"it was not ready after {seconds:g} s" if timed_out.is_set() else f"it printed {line!r}" if line else "it exited"
-            raise RuntimeError(f"the Boomerang node did not start: {cause}. Its log:\n{self.log}") from None
+            cause = (
+                f"it was not ready after {seconds:g} s"
+                if timed_out.is_set()
+                else f"it printed {line!r}"
+                if line
+                else "it exited"
+            )
+            raise RuntimeError(
+                f"the Boomerang node did not start: {cause}. Its log:\n{self.log}"
+            ) from None
 
 
 def _find_server(timeout: float) -> str:
@@ -229,7 +261,9 @@ def _packaged_server() -> Optional[str]:
 def _version_mismatch(binary: str, timeout: float) -> Optional[str]:
     try:
         expected = metadata.version("boomerang-sdk")
-        printed = subprocess.run([binary, "--version"], capture_output=True, text=True, timeout=timeout).stdout
+        printed = subprocess.run(
+            [binary, "--version"], capture_output=True, text=True, timeout=timeout
+        ).stdout
     except (metadata.PackageNotFoundError, OSError, subprocess.TimeoutExpired):
         # A source tree has no version, and starting a broken server gives the better error.
         return None

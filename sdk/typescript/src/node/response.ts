@@ -31,7 +31,9 @@ export class ResponseParser implements HttpResponse {
   #partial: Buffer | undefined;
 
   get headers(): HttpResponse["headers"] {
-    return { get: (name) => new RegExp(`\r\n${name}:([^\r]*)`, "i").exec(this.#head)?.[1]!.trim() ?? null };
+    return {
+      get: (name) => new RegExp(`\r\n${name}:([^\r]*)`, "i").exec(this.#head)?.[1]!.trim() ?? null,
+    };
   }
 
   /**
@@ -60,7 +62,8 @@ export class ResponseParser implements HttpResponse {
       const terminator = this.#next === "head" ? "\r\n\r\n" : "\r\n";
       const end = data.indexOf(terminator, offset, "latin1");
       if (end < 0) {
-        if (data.length - offset > HEAD_BYTES_MAX) throw new Error("the response headers are too large");
+        if (data.length - offset > HEAD_BYTES_MAX)
+          throw new Error("the response headers are too large");
         this.#partial = Buffer.from(data.subarray(offset));
         return false;
       }
@@ -77,7 +80,8 @@ export class ResponseParser implements HttpResponse {
 
   #append(part: Buffer): void {
     const size = this.#bodyBytes + part.length;
-    if (size > BODY_BYTES_MAX) throw new Error(`the response is larger than ${BODY_BYTES_MAX >> 20} MiB`);
+    if (size > BODY_BYTES_MAX)
+      throw new Error(`the response is larger than ${BODY_BYTES_MAX >> 20} MiB`);
     if (!this.#body || size > this.#body.length) {
       const larger = Buffer.allocUnsafe(Math.min(2 * size, BODY_BYTES_MAX));
       this.#body?.copy(larger, 0, 0, this.#bodyBytes);
@@ -101,12 +105,14 @@ export class ResponseParser implements HttpResponse {
     this.#next = "end";
     if (this.status === 204 || this.status === 304) return;
     if (TRANSFER_ENCODING.test(head)) {
-      if (this.headers.get("Transfer-Encoding")?.toLowerCase() !== "chunked") throw new Error("unsupported Transfer-Encoding");
+      if (this.headers.get("Transfer-Encoding")?.toLowerCase() !== "chunked")
+        throw new Error("unsupported Transfer-Encoding");
       this.#next = "chunk-size";
       return;
     }
     const length = CONTENT_LENGTH.exec(head);
-    if (length ? REPEATED_CONTENT_LENGTH.test(head) : this.headers.get("Content-Length") !== null) throw new Error("invalid Content-Length");
+    if (length ? REPEATED_CONTENT_LENGTH.test(head) : this.headers.get("Content-Length") !== null)
+      throw new Error("invalid Content-Length");
     this.#bodyBytesLeft = length ? Number(length[1]) : Infinity;
     if (!length) this.keepAlive = false;
   }

@@ -13,7 +13,14 @@ import type { components } from "../openapi.js";
 import { checkOptions } from "../options.js";
 import { durationToWire, toMillis } from "../times.js";
 import { REGISTERED } from "../worker.js";
-import { type App, type AppWorkerOptions, Boomerang, type BoomerangOptions, type Duration, type Instant } from "./index.js";
+import {
+  type App,
+  type AppWorkerOptions,
+  Boomerang,
+  type BoomerangOptions,
+  type Duration,
+  type Instant,
+} from "./index.js";
 
 type ClockTime = components["schemas"]["ClockTime"];
 
@@ -83,7 +90,9 @@ function packagedServer(): string | undefined {
   let entry: string;
   try {
     // A linked SDK is outside the application's `node_modules`.
-    entry = load.resolve("boomerang-server", { paths: [process.cwd(), fileURLToPath(new URL(".", import.meta.url))] });
+    entry = load.resolve("boomerang-server", {
+      paths: [process.cwd(), fileURLToPath(new URL(".", import.meta.url))],
+    });
   } catch {
     return undefined;
   }
@@ -94,7 +103,9 @@ async function findServer(chosen: string | undefined): Promise<string> {
   const binary = chosen || packagedServer() || "boomerang";
   const { version } = load("boomerang-sdk/package.json") as { version: string };
   // Ignores a failure, because starting a broken server gives the better error.
-  const printed = await new Promise<string>((resolve) => execFile(binary, ["--version"], { timeout: START_TIMEOUT_MS }, (_, text) => resolve(text)));
+  const printed = await new Promise<string>((resolve) =>
+    execFile(binary, ["--version"], { timeout: START_TIMEOUT_MS }, (_, text) => resolve(text)),
+  );
   const actual = printed.replace("boomerang ", "").trim();
   if (actual && actual !== version) {
     const mismatch = `the Boomerang server ${binary} has version ${actual}, but boomerang-sdk has ${version}: install boomerang-server@${version}`;
@@ -112,23 +123,49 @@ export async function startTestNode(options: TestNodeOptions = {}): Promise<Test
   checkOptions(options, "start", "binary", "replay", "args", { clientOptions: CLIENT_OPTIONS });
   const { start, replay = true, args = [], clientOptions } = options;
   const binary = await findServer(options.binary ?? process.env["BOOMERANG_BIN"]);
-  const clock = start === undefined ? "--virtual-clock" : `--virtual-clock=${start instanceof Date ? start.toISOString() : start}`;
+  const clock =
+    start === undefined
+      ? "--virtual-clock"
+      : `--virtual-clock=${start instanceof Date ? start.toISOString() : start}`;
   const directory = mkdtempSync(join(tmpdir(), "boomerang-test-"));
-  const command = [binary, "dev", clock, "--data-dir", join(directory, "data"), "--tcp-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"];
+  const command = [
+    binary,
+    "dev",
+    clock,
+    "--data-dir",
+    join(directory, "data"),
+    "--tcp-addr",
+    "127.0.0.1:0",
+    "--http-addr",
+    "127.0.0.1:0",
+  ];
   command.push("--keep-jobs", ...(replay ? ["--replay-steps"] : []));
   // Settings for the developer's real nodes must not apply to this one.
-  const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("BOOMERANG_") || name === "BOOMERANG_LOG"));
+  const env = Object.fromEntries(
+    Object.entries(process.env).filter(
+      ([name]) => !name.startsWith("BOOMERANG_") || name === "BOOMERANG_LOG",
+    ),
+  );
   // In its own process group, the supervisor survives Ctrl-C and can clean up.
-  const child = spawn("/bin/sh", ["-c", SUPERVISOR, directory, ...command, ...args], { env, detached: true });
+  const child = spawn("/bin/sh", ["-c", SUPERVISOR, directory, ...command, ...args], {
+    env,
+    detached: true,
+  });
   const handles = [child, child.stdin as Socket, child.stdout as Socket, child.stderr as Socket];
 
   let log = "";
-  child.stderr.setEncoding("utf8").on("data", (text: string) => (log = (log + text).slice(-LOG_CHARS_MAX)));
+  child.stderr
+    .setEncoding("utf8")
+    .on("data", (text: string) => (log = (log + text).slice(-LOG_CHARS_MAX)));
   const exited = new Promise<string>((resolve) => {
     child.on("error", (error) => resolve(error.message));
     child.on("close", (status, signal) => {
       const isMissing = status === 126 || status === 127;
-      resolve(isMissing ? "cannot execute it; install boomerang-server, set BOOMERANG_BIN or add it to PATH" : `it exited with ${signal ?? `status ${status}`}`);
+      resolve(
+        isMissing
+          ? "cannot execute it; install boomerang-server, set BOOMERANG_BIN or add it to PATH"
+          : `it exited with ${signal ?? `status ${status}`}`,
+      );
     });
   });
   const appStops: (() => Promise<void>)[] = [];
@@ -149,7 +186,10 @@ export async function startTestNode(options: TestNodeOptions = {}): Promise<Test
     const line = await new Promise<string>((resolve, reject) => {
       createInterface({ input: child.stdout }).once("line", resolve);
       void exited.then((reason) => reject(new Error(reason)));
-      timer = setTimeout(() => reject(new Error(`it was not ready after ${START_TIMEOUT_MS / 1_000} s`)), START_TIMEOUT_MS);
+      timer = setTimeout(
+        () => reject(new Error(`it was not ready after ${START_TIMEOUT_MS / 1_000} s`)),
+        START_TIMEOUT_MS,
+      );
     });
     const url = `http://${(JSON.parse(line) as { http: string }).http}`;
     const client = new Boomerang({ ...clientOptions, url });
@@ -157,7 +197,10 @@ export async function startTestNode(options: TestNodeOptions = {}): Promise<Test
     const admin = new Boomerang({ url });
     const advance = async (target: object, options: AdvanceOptions = {}) => {
       const { timeout = "1m" } = checkOptions(options, "timeout");
-      const request = { body: { ...target, timeout: durationToWire(timeout, "timeout") }, wait: toMillis(timeout, "timeout") };
+      const request = {
+        body: { ...target, timeout: durationToWire(timeout, "timeout") },
+        wait: toMillis(timeout, "timeout"),
+      };
       return new Date((await admin[SEND]<ClockTime>("POST", "/v1/clock/advance", request)).now);
     };
     const run = async (app: App, options: AppWorkerOptions = {}) => {
@@ -177,14 +220,18 @@ export async function startTestNode(options: TestNodeOptions = {}): Promise<Test
       client,
       run,
       now: async () => new Date((await admin[SEND]<ClockTime>("GET", "/v1/clock", {})).now),
-      advance: async (duration, options) => advance({ by: durationToWire(duration, "duration") }, options),
+      advance: async (duration, options) =>
+        advance({ by: durationToWire(duration, "duration") }, options),
       advanceTo: (time, options) => advance({ to: time }, options),
       log: () => log,
       stop,
     };
   } catch (cause) {
     await stop();
-    throw new Error(`could not start "${binary} dev": ${(cause as Error).message}\n${log}`.trimEnd(), { cause });
+    throw new Error(
+      `could not start "${binary} dev": ${(cause as Error).message}\n${log}`.trimEnd(),
+      { cause },
+    );
   } finally {
     clearTimeout(timer);
   }

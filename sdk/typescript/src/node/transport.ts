@@ -8,7 +8,13 @@ import * as https from "node:https";
 import * as net from "node:net";
 import * as tls from "node:tls";
 
-import { type HttpRequest, type HttpResponse, type TlsOptions, type Transport, networkError } from "../transport.js";
+import {
+  type HttpRequest,
+  type HttpResponse,
+  type TlsOptions,
+  type Transport,
+  networkError,
+} from "../transport.js";
 import { Alarm } from "../waiting.js";
 import { ResponseParser } from "./response.js";
 
@@ -36,12 +42,20 @@ export class NodeTransport implements Transport {
       const { method, url, target, headers, body = "", attempt } = request;
       let pool = this.#pools.get(url);
       if (!pool) this.#pools.set(url, (pool = new Pool(new URL(url), this.#secureContext)));
-      if (headers !== this.#headers) [this.#headerLines, this.#headers] = [encodeHeaders(headers), headers];
+      if (headers !== this.#headers)
+        [this.#headerLines, this.#headers] = [encodeHeaders(headers), headers];
       const length = method === "GET" ? "" : `Content-Length: ${Buffer.byteLength(body)}\r\n`;
       const message = `${method} ${pool.pathPrefix}${target} HTTP/1.1\r\nHost: ${pool.host}\r\n${this.#headerLines}${length}\r\n${body}`;
       const now = performance.now();
       const connection = attempt.newConnection ? new Connection(pool) : pool.take(now);
-      connection.send({ request, message, deadline: now + attempt.timeout, maybeSent: false, resolve, reject });
+      connection.send({
+        request,
+        message,
+        deadline: now + attempt.timeout,
+        maybeSent: false,
+        resolve,
+        reject,
+      });
     });
   }
 
@@ -63,7 +77,12 @@ export class NodeTransport implements Transport {
           },
         });
         try {
-          resolve(new Response(body, { status: response.statusCode, headers: response.headers as Record<string, string> }));
+          resolve(
+            new Response(body, {
+              status: response.statusCode,
+              headers: response.headers as Record<string, string>,
+            }),
+          );
         } catch (error) {
           reject(error);
         }
@@ -79,7 +98,10 @@ function encodeHeaders(headers: Record<string, string>): string {
     const value = untrimmed.trim();
     // A line break would let the value add headers or a whole request. It may also be a secret, so
     // the error does not show it.
-    if (/[^\t -~]/.test(value)) throw new TypeError(`the value of the ${name} header must consist of printable ASCII characters`);
+    if (/[^\t -~]/.test(value))
+      throw new TypeError(
+        `the value of the ${name} header must consist of printable ASCII characters`,
+      );
     lines += `${name}: ${value}\r\n`;
   }
   return lines;
@@ -136,11 +158,23 @@ class Connection {
   constructor(pool: Pool) {
     const isSecure = pool.url.protocol === "https:";
     const host = pool.url.hostname.replace(/^\[|\]$/g, "");
-    const onread = { buffer: READ_BUFFER, callback: (length: number) => (this.#read(READ_BUFFER.subarray(0, length)), true) };
-    const options = { host, port: Number(pool.url.port) || (isSecure ? 443 : 80), autoSelectFamily: true, onread };
+    const onread = {
+      buffer: READ_BUFFER,
+      callback: (length: number) => (this.#read(READ_BUFFER.subarray(0, length)), true),
+    };
+    const options = {
+      host,
+      port: Number(pool.url.port) || (isSecure ? 443 : 80),
+      autoSelectFamily: true,
+      onread,
+    };
     this.#pool = pool;
     this.#socket = isSecure
-      ? tls.connect({ ...options, servername: net.isIP(host) ? undefined : host, secureContext: pool.secureContext })
+      ? tls.connect({
+          ...options,
+          servername: net.isIP(host) ? undefined : host,
+          secureContext: pool.secureContext,
+        })
       : net.connect(options);
     this.#socket.once(isSecure ? "secureConnect" : "connect", () => {
       this.#socket.setNoDelay();
@@ -159,7 +193,12 @@ class Connection {
     this.#socket.ref();
     exchange.request.attempt.abort = this.#abort;
     if (this.#state !== "connecting") return this.#write();
-    this.#alarm.setBy((this.deadline = Math.min(exchange.deadline, performance.now() + exchange.request.attempt.connectTimeout)));
+    this.#alarm.setBy(
+      (this.deadline = Math.min(
+        exchange.deadline,
+        performance.now() + exchange.request.attempt.connectTimeout,
+      )),
+    );
   }
 
   close(): void {
@@ -198,7 +237,8 @@ class Connection {
 
   #disconnected(error: Error): void {
     // The server may have closed the idle connection just as the request was sent.
-    const shouldResend = this.#state === "reused" && !this.#response && this.#exchange?.request.idempotent;
+    const shouldResend =
+      this.#state === "reused" && !this.#response && this.#exchange?.request.idempotent;
     if (!shouldResend) return this.#fail(error);
     this.close();
     new Connection(this.#pool).send(this.#takeExchange()!);
@@ -208,14 +248,23 @@ class Connection {
 
   #checkDeadline(): void {
     if (performance.now() < this.deadline) this.#alarm.setBy(this.deadline);
-    else this.#fail(new Error(this.#state === "connecting" ? "connection timed out" : "request timed out"));
+    else
+      this.#fail(
+        new Error(this.#state === "connecting" ? "connection timed out" : "request timed out"),
+      );
   }
 
   /** Closes the connection, and rejects the request in flight, if any. */
   #fail(error: NodeJS.ErrnoException): void {
     this.close();
     const exchange = this.#takeExchange();
-    exchange?.reject(networkError(`${exchange.request.url}: ${error.message || error.code}`, exchange.maybeSent, error));
+    exchange?.reject(
+      networkError(
+        `${exchange.request.url}: ${error.message || error.code}`,
+        exchange.maybeSent,
+        error,
+      ),
+    );
   }
 
   #takeExchange(): Exchange | undefined {
