@@ -1,4 +1,4 @@
-"""Generates the SDKs' types from docs/openapi.json. `sdk/run generate` runs it with its formatters."""
+"""Generates the SDKs' types from docs/openapi.json. Run it as `sdk/run generate`."""
 
 import argparse
 import sys

@@ -31,8 +31,8 @@ Schema = dict[str, Any]
 @dataclass(frozen=True)
 class Type:
     kind: str
-    """`string`, `integer`, `int64`, `number`, `boolean`, `duration`, `timestamp`, `command`, `enum`,
-    `object`, or `any` for JSON that the SDK does not interpret."""
+    """`string`, `integer`, `int64`, `number`, `boolean`, `duration`, `timestamp`, `command`,
+    `enum`, `object`, or `any` for JSON that the SDK does not interpret."""
     name: str = ""
     """The name of an enum or object."""
     container: str = ""
@@ -150,7 +150,7 @@ def run_formatter(command: list[str], code: str, language: str) -> str:
 
 
 def wrap(text: str, width: int) -> str:
-    """Wraps each paragraph and list item of a description, and ends each paragraph with a period."""
+    """Wraps each paragraph and list item of a description, and ends paragraphs with a period."""
     paragraphs = []
     for paragraph in text.strip().split("\n\n"):
         items = re.split(

@@ -38,24 +38,39 @@ resume_worker get_workflow list_workflows delete_workflow create_run publish_wor
 list_runs list_run_steps get_run_history update_run cancel_run retry_run cancel_runs retry_runs
 pause_run resume_run signal_run approve_step reject_step complete_step
 """.split()
-# The POST operations that the cluster executes at most once per request ID, like any PUT, PATCH or DELETE.
-STATE_CHANGES = r"/v1/runs/complete|.*}/(pause|resume|cancel|retry|trigger|backfill|drain|approve|reject|signals/{\w+})"
+# The POST operations that the cluster executes at most once per request ID, like any PUT, PATCH
+# or DELETE.
+STATE_CHANGES = (
+    r"/v1/runs/complete"
+    r"|.*}/(pause|resume|cancel|retry|trigger|backfill|drain|approve|reject|signals/{\w+})"
+)
 # The schemas that handwritten code sends, receives, and uses without exporting them.
 REQUESTS = "NewTask NewJob NewJobStep TaskUpdate".split()
 RESPONSES = "TaskCreated JobCreated TaskUpdated Problem".split()
-PRIVATE = """WorkerProfile WorkerLoad WorkerPoll WorkerInstructions WorkerState Lease Leases LeaseHeartbeat
-LeaseExtended AttemptEnd LogAppend LogChunk JobLog""".split()
+PRIVATE = """
+WorkerProfile WorkerLoad WorkerPoll WorkerInstructions WorkerState Lease Leases LeaseHeartbeat
+LeaseExtended AttemptEnd LogAppend LogChunk JobLog
+""".split()
 # Optional fields whose zero value differs from their absence. So do all nullable booleans.
-POINTERS = """TaskUpdate.delay TaskUpdate.dead_letters Reschedule.delay AttemptEnd.delay RetryPolicy.jitter_percent
-QueueSettings.rate_limit QueueSettings.concurrency_per_key QueueSettings.max_length JobAttempt.exit_code
-QueueSettings.concurrency QueueSettings.rate_limit_per_key QueueSettings.dead_letters KeyOverrides.concurrency
-KeyOverrides.rate_limit JobChange.delay JobChange.priority NewJob.dead_letters Event.occurrence Event.shard
-NewJobStep.delay JobOptions.priority JobOptions.dead_letters""".split()
+POINTERS = """
+TaskUpdate.delay TaskUpdate.dead_letters Reschedule.delay AttemptEnd.delay
+RetryPolicy.jitter_percent QueueSettings.rate_limit QueueSettings.concurrency_per_key
+QueueSettings.max_length JobAttempt.exit_code QueueSettings.concurrency
+QueueSettings.rate_limit_per_key QueueSettings.dead_letters KeyOverrides.concurrency
+KeyOverrides.rate_limit JobChange.delay JobChange.priority NewJob.dead_letters Event.occurrence
+Event.shard NewJobStep.delay JobOptions.priority JobOptions.dead_letters
+""".split()
 # `Step` is the function that runs a durable step.
 RENAMED = {"Step": "RunStep"}
-NO_WAIT = '// Return at once instead of waiting for the change to end. See [Client.GetBulkChange].\nNoWait bool `json:"-"`'
+NO_WAIT = (
+    "// Return at once instead of waiting for the change to end. See [Client.GetBulkChange].\n"
+    'NoWait bool `json:"-"`'
+)
 EXTRA_FIELDS = {
-    "TaskUpdate": '// If not 0, fail with [ErrConflict] unless the task has this version.\nExpectedVersion int64 `json:"-"`',
+    "TaskUpdate": (
+        "// If not 0, fail with [ErrConflict] unless the task has this version.\n"
+        'ExpectedVersion int64 `json:"-"`'
+    ),
     **{f"{kind}BulkRequest": NO_WAIT for kind in ("Task", "Job", "Run", "DeadLetter")},
 }
 INITIALISMS = {word: word.upper() for word in "id url ttl http http2 cpu tls ca dst ms".split()} | {
@@ -144,10 +159,12 @@ def struct(source: Object, go_name: str, is_request: bool) -> str:
                 f'{member}Base64 []byte `json:"{field.name}_base64,omitzero"`',
             ]
             encode.append(
-                f"if w.{member}, w.{member}Base64, err = splitValue(v.{member}); err != nil {{\nreturn nil, err\n}}"
+                f"if w.{member}, w.{member}Base64, err = splitValue(v.{member}); err != nil {{\n"
+                "return nil, err\n}"
             )
             decode.append(
-                f"if value := joinValue(w.{member}, w.{member}Base64); !value.IsZero() {{\nv.{member} = value\n}}"
+                f"if value := joinValue(w.{member}, w.{member}Base64); !value.IsZero() {{\n"
+                f"v.{member} = value\n}}"
             )
         elif kind.endswith("time.Duration") or (kind == "time.Time" and is_request):
             wire = kind.replace("time.Duration", "duration").replace("time.Time", "timestamp")
@@ -236,18 +253,19 @@ def method(entry: str) -> str:
         signature.append(f"opts *{declare(query, True)}")
         members.append("query: opts")
 
-    request = f"request{{{', '.join(members)}}}"
+    prelude += f"r := request{{{', '.join(members)}}}\n"
     if not response:
-        result, call = "error", f"c.do(ctx, {request}, nil)"
+        result, call = "error", "c.do(ctx, r, nil)"
     elif is_list:
         item = go_type(replace(listed[0].type, container=""), False)
         result = f"iter.Seq2[*{item}, error]" if is_paged else f"([]{item}, error)"
-        call = f'{"paginate" if is_paged else "fetchList"}[{item}](ctx, c, {request}, "{listed[0].name}")'
+        function = "paginate" if is_paged else "fetchList"
+        call = f'{function}[{item}](ctx, c, r, "{listed[0].name}")'
     else:
         item = declare(response, False)
-        result, call = f"(*{item}, error)", f"fetch[{item}](ctx, c, {request})"
+        result, call = f"(*{item}, error)", f"fetch[{item}](ctx, c, r)"
         if item == "BulkChange" and "requestBody" in operation:
-            call = f"c.bulk(ctx, {request}, params.NoWait)"
+            call = "c.bulk(ctx, r, params.NoWait)"
 
     # "Create or update a queue" becomes "PutQueue creates or updates a queue".
     summary = re.sub(
@@ -257,12 +275,16 @@ def method(entry: str) -> str:
     )
     text = f"{name} {summary}.\n\n{operation.get('description', '')}"
     if operation_id == "list_events":
-        text = "ListEvents returns one page of recent events, oldest first. [Client.Events] streams them"
-    return f"{comment(text)}func (c *Client) {name}({', '.join(signature)}) {result} {{\n{prelude}return {call}\n}}\n"
+        text = (
+            "ListEvents returns one page of recent events, oldest first. "
+            "[Client.Events] streams them"
+        )
+    declaration = f"func (c *Client) {name}({', '.join(signature)}) {result}"
+    return f"{comment(text)}{declaration} {{\n{prelude}return {call}\n}}\n"
 
 
 def job_options() -> str:
-    """Declares the options of a typed job, and returns the conversions that must cover every field."""
+    """Declares a typed job's options, and returns the conversions that must cover every field."""
     set_by_definition = [
         "handler",
         "payload",

@@ -1,4 +1,4 @@
-"""Selects and names the types of the Python and TypeScript SDKs. Go uses the schemas as they are."""
+"""Selects and names the types of the Python and TypeScript SDKs. Go uses the schemas unchanged."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from api import SCHEMAS, Field, Object, Type, query_object, schema_object, step_
 # The schemas that the clients send and return. The schemas that these refer to are included too.
 # `CallbackDetails` counts as an input so that a stored callback can be passed on as a `Callback`.
 INPUT_SCHEMAS = """
-NewTask TaskUpdate CallbackDetails NewSchedule Timetable NewDestination NewJob JobChange QueueSettings KeyOverrides NewRun
-NewJobStep
+NewTask TaskUpdate CallbackDetails NewSchedule Timetable NewDestination NewJob JobChange
+QueueSettings KeyOverrides NewRun NewJobStep
 """.split()
 RESULT_SCHEMAS = """
-Task TaskAttempt TaskUpdated PauseResult TriggerResult Occurrence DeadLetter ReplayedDeadLetter Events
-Schedule ScheduleStored NextTimes Destination Job JobStep StepsRecorded Queue QueueKey Rescheduled BulkChange
-Workflow WorkflowEventRun RunCreated Run Step RunHistoryEntry RunCancelled
+Task TaskAttempt TaskUpdated PauseResult TriggerResult Occurrence DeadLetter ReplayedDeadLetter
+Events Schedule ScheduleStored NextTimes Destination Job JobStep StepsRecorded Queue QueueKey
+Rescheduled BulkChange Workflow WorkflowEventRun RunCreated Run Step RunHistoryEntry RunCancelled
 """.split()
 FILTER_OPERATIONS = {
     "TaskFilter": "list_tasks",
@@ -60,7 +60,8 @@ COMPUTED_FIELDS = {
         Field(
             "result",
             Type("any"),
-            "The result of the last attempt. Omitted in lists. Bytes that are valid JSON or UTF-8 are decoded",
+            "The result of the last attempt. Omitted in lists. "
+            "Bytes that are valid JSON or UTF-8 are decoded",
         ),
     ],
     "Schedule": [
@@ -78,8 +79,10 @@ DESCRIPTIONS = {
     "CreateOptions": "The options for creating a task, job or run that all three have",
     "Created": "The result of creating a task or job. A quorum of nodes has it on disk",
     "Created.state": "Absent if the request repeats one whose task is no longer retained",
-    "Created.duplicate": """Whether this item already had the `key` or `idempotency_key`, so nothing was stored. That includes
-        an item that this call created before the client retried a lost response""",
+    "Created.duplicate": (
+        "Whether this item already had the `key` or `idempotency_key`, so nothing was stored. "
+        "That includes an item that this call created before the client retried a lost response"
+    ),
     "Created.replaced": "Whether the item replaced or follows another one with the same `key`",
     "Cancelled": "The result of cancelling a task or job",
     "Cancelled.state": "`cancelled`, or `running` until a job's worker has stopped",
@@ -90,8 +93,11 @@ DESCRIPTIONS = {
     "Event.id": "Pass it as `after` to resume after this event",
     "Events.next": "Pass it as `after` to get the next page",
     **{
-        f"{name}.idempotency_key": """Repeating a request with the same idempotency key returns the original item. Default: a new
-        random key for each call. Set your own to deduplicate across calls and processes"""
+        f"{name}.idempotency_key": (
+            "Repeating a request with the same idempotency key returns the original item. "
+            "Default: a new random key for each call. "
+            "Set your own to deduplicate across calls and processes"
+        )
         for name in ["CreateOptions", *COMMON_SCHEMAS["CreateOptions"]]
     },
 }
@@ -187,7 +193,8 @@ INPUTS = with_references(
 _RETURNED = with_references(
     [*map(schema_object, RESULT_SCHEMAS), *map(common_object, ["Created", "Cancelled", "Retried"])]
 )
-# An input that a result contains, such as a retry policy, keeps its type so that it can be sent again.
+# An input that a result contains, such as a retry policy, keeps its type so that it can be sent
+# again.
 RETURNED_INPUTS = {name: value for name, value in _RETURNED.items() if name in INPUTS}
 RESULTS = {name: value for name, value in _RETURNED.items() if name not in INPUTS}
 
@@ -228,6 +235,6 @@ def input_fields_of_kind(kind: str) -> list[str]:
 
 
 def empty_value(field: Field) -> str:
-    """Returns `list`, `map` or `boolean` if a result has an empty value in place of an absent one."""
+    """Returns `list`, `map` or `boolean` if a result has an empty value instead of none."""
     is_flag = field.type.kind == "boolean" and not field.nullable
     return "" if field.required else field.type.container or ("boolean" if is_flag else "")

@@ -1,4 +1,4 @@
-"""Generates models.py, _wire.pyi, and the blocking modules, such as _client.py from _client_async.py."""
+"""Generates models.py, _wire.pyi, and a blocking copy of each *_async.py module."""
 
 from __future__ import annotations
 
@@ -55,7 +55,9 @@ WIRE_SCHEMAS = (
     "JobLog Lease LeaseExtended LogChunk Problem ReportResults WorkerInstructions".split()
 )
 
-MODELS_PRELUDE = """
+MODELS_PRELUDE = '''\
+"""The types of the API. Inputs are typed dictionaries, and results are dataclasses."""
+
 from __future__ import annotations
 
 from dataclasses import dataclass
@@ -73,19 +75,20 @@ def _construct(cls: type[_T], fields: dict[str, Any]) -> _T:
     result = object.__new__(cls)
     result.__dict__.update(fields)
     return result
-"""
+'''
 
 WIRE_PRELUDE = """from typing import Any, TypedDict
 
 from typing_extensions import NotRequired
 """
 
+ASYNC_MODULES = [path.stem.removesuffix("_async") for path in PACKAGE.glob("*_async.py")]
 # Applied in order to the whole source, including comments. Each pattern matches at a word's start.
 # `formatted` then removes the unused imports.
 BLOCKING_SUBSTITUTIONS = {
     r"async (def|for|with)": r"\1",
     r"await ": "",
-    r"(_app|_client|_coalescer|_context|_credentials|_events|_hedging|_http|_lease|_worker)_async": r"\1",
+    rf"({'|'.join(ASYNC_MODULES)})_async": r"\1",
     r"Async(Boomerang|Events|Worker|Lease|Coalescer|Http|Connection|Exchange|Race|Socket)": r"\1",
     r"Async(Runtime|Monitor|Promise|Permits|Flag|Background|Executor|Interruptible)": r"\1",
     r"Async(App|Context|Steps|JobDefinition|JobHandle|RenewableKey)": r"\1",
@@ -156,7 +159,8 @@ def typed_dict(source: Object) -> str:
             + f'        "{field.name}": {input_type(source, field)},\n'
             for field in source.fields
         )
-        return f'{name} = TypedDict(\n    "{name}",\n    {{\n{entries}    }},\n    total=False,\n)\n{docstring(source.description, "")}'
+        code = f'{name} = TypedDict("{name}", {{\n{entries}}}, total=False)\n'
+        return code + docstring(source.description, "")
     members = {True: "", False: ""}
     for field in source.fields:
         members[field.required] += (
@@ -166,7 +170,8 @@ def typed_dict(source: Object) -> str:
     if not members[True]:
         return f"class {name}(TypedDict, total=False):\n{body}"
     # Python 3.9 has no `Required`.
-    return f"class _{name}Required(TypedDict):\n{members[True]}\n\nclass {name}(_{name}Required, total=False):\n{body}"
+    base = f"class _{name}Required(TypedDict):\n{members[True]}"
+    return f"{base}\n\nclass {name}(_{name}Required, total=False):\n{body}"
 
 
 def convert(type: Type, value: str, has_times: bool) -> str:
@@ -230,13 +235,16 @@ def input_parser(source: Object) -> str:
     required = ", ".join(
         f'"{field.name}": wire["{field.name}"]' for field in source.fields if field.required
     )
-    code = f"def _parse_{name}(wire: Mapping[str, Any]) -> {name}:\n    parsed: {name} = {{{required}}}\n"
+    code = f"def _parse_{name}(wire: Mapping[str, Any]) -> {name}:\n"
+    code += f"    parsed: {name} = {{{required}}}\n"
     for field in source.fields:
         key = f'"{field.name}"'
         if field.binary:
-            code += f'    if {key} in wire or "{field.name}_base64" in wire:\n        parsed[{key}] = decode_field(wire, {key})\n'
+            code += f'    if {key} in wire or "{field.name}_base64" in wire:\n'
+            code += f"        parsed[{key}] = decode_field(wire, {key})\n"
         elif not field.required:
-            code += f"    if wire.get({key}) is not None:\n        parsed[{key}] = {convert(field.type, f'wire[{key}]', has_times=False)}\n"
+            value = convert(field.type, f"wire[{key}]", has_times=False)
+            code += f"    if wire.get({key}) is not None:\n        parsed[{key}] = {value}\n"
     return code + "    return parsed\n"
 
 
@@ -252,7 +260,7 @@ def generate_models() -> str:
     )
     return "\n\n".join(
         [
-            f'# {HEADER}\n"""The types of the API. Inputs are typed dictionaries, and results are dataclasses."""\n{MODELS_PRELUDE}',
+            f"# {HEADER}\n{MODELS_PRELUDE}",
             "__all__ = [\n" + "".join(f'    "{name}",\n' for name in names) + "]\n",
             "".join(
                 f"{kind.upper()}_FIELDS = {json.dumps(models.input_fields_of_kind(kind))}\n"

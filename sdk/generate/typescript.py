@@ -1,4 +1,4 @@
-"""Generates the public types (models.ts), their conversions (wire.ts) and the inputs' field names (fields.ts)."""
+"""Generates the types (models.ts), their conversions (wire.ts) and their fields (fields.ts)."""
 
 from __future__ import annotations
 
@@ -114,7 +114,8 @@ def interface(source: Object) -> str:
         f"{comment(field.description, '  ')}  {member(source, field)};\n"
         for field in fields(source)
     )
-    return f"{comment(source.description)}export interface {public_name(source.name)} {{\n{members}}}\n"
+    name = public_name(source.name)
+    return f"{comment(source.description)}export interface {name} {{\n{members}}}\n"
 
 
 def convert(type: Type, value: str, has_dates: bool) -> str:
@@ -164,16 +165,18 @@ def parser(source: Object) -> str:
         for field in source.fields:
             value = f"wire.{field.name}"
             if field.binary:
-                body += f"  if ({value} !== undefined || {value}_base64 != null) parsed.{camel(field.name)} = {read(source, field)};\n"
+                body += f"  if ({value} !== undefined || {value}_base64 != null)"
+                body += f" parsed.{camel(field.name)} = {read(source, field)};\n"
             elif not field.required:
-                body += f"  if ({value} != null) parsed.{camel(field.name)} = {convert(field.type, value, has_dates=False)};\n"
+                converted = convert(field.type, value, has_dates=False)
+                body += f"  if ({value} != null) parsed.{camel(field.name)} = {converted};\n"
         body += "  return parsed;\n"
     schemas = " | ".join(map(json.dumps, models.COMMON_SCHEMAS.get(source.name, [source.name])))
     return f"export function parse{name}(wire: Wire[{schemas}]): models.{name} {{\n{body}}}\n"
 
 
 def field_tables(source: Object) -> list[str]:
-    """Returns the declarations that `checkOptions` needs for an input, each after those that it refers to."""
+    """Returns the tables that `checkOptions` needs for an input, each after those that it uses."""
     nested = [
         table
         for field in source.fields
@@ -181,7 +184,8 @@ def field_tables(source: Object) -> list[str]:
         for table in field_tables(INPUTS[field.type.name])
     ]
     members = "".join(
-        f"  {camel(field.name)}: {public_name(field.type.name) if field.type.kind == 'object' else 'true'},\n"
+        f"  {camel(field.name)}: "
+        f"{public_name(field.type.name) if field.type.kind == 'object' else 'true'},\n"
         for field in fields(source)
     )
     return [*nested, f"export const {public_name(source.name)} = {{\n{members}}} as const;\n"]
@@ -203,7 +207,8 @@ def generate() -> dict[Path, str]:
     wire = [
         f"// {HEADER}\n{WIRE_PRELUDE}",
         *(
-            f"export const {kind.upper()}_FIELDS = {json.dumps([camel(name) for name in models.input_fields_of_kind(kind)])};\n"
+            f"export const {kind.upper()}_FIELDS = "
+            f"{json.dumps([camel(name) for name in models.input_fields_of_kind(kind)])};\n"
             for kind in ("duration", "object")
         ),
         *map(parser, (RETURNED_INPUTS | RESULTS).values()),

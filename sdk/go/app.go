@@ -32,7 +32,11 @@ type App struct {
 
 // EnqueueMiddleware may change the jobs, and must then call next or return an error. Each Payload
 // starts as a [Value] that holds JSON.
-type EnqueueMiddleware func(ctx context.Context, jobs []NewJob, next func(context.Context) error) error
+type EnqueueMiddleware func(
+	ctx context.Context,
+	jobs []NewJob,
+	next func(context.Context) error,
+) error
 
 // Middleware wraps a job's handler. It may replace job.Payload, which next decodes and validates.
 // If the job suspends or snoozes, next returns no result and no error, and [Lease.Suspended] is
@@ -119,7 +123,8 @@ func (a *App) submit(ctx context.Context, jobs []NewJob, send func(context.Conte
 		return err
 	}
 	return errors.New(
-		"boomerang: an EnqueueMiddleware returned nil without a successful call of next: return an error",
+		"boomerang: an EnqueueMiddleware returned nil without a successful call of next: " +
+			"return an error",
 	)
 }
 
@@ -307,12 +312,8 @@ func (d *Definition[In, Out]) Schedule(
 		panic(fmt.Sprintf("boomerang: schedule %q is declared twice: use another name", name))
 	}
 	if schedule.Job != nil {
-		panic(
-			fmt.Sprintf(
-				"boomerang: schedule %q sets Job: pass the job's options to Define instead",
-				name,
-			),
-		)
+		const format = "boomerang: schedule %q sets Job: pass the job's options to Define instead"
+		panic(fmt.Sprintf(format, name))
 	}
 	if d.app.schedules == nil {
 		d.app.schedules = map[string]func(context.Context) error{}
@@ -375,7 +376,9 @@ type JobError struct {
 	Message string
 }
 
-func (e *JobError) Error() string { return fmt.Sprintf("job %s did not succeed: %s", e.ID, e.Message) }
+func (e *JobError) Error() string {
+	return fmt.Sprintf("job %s did not succeed: %s", e.ID, e.Message)
+}
 
 // Result waits until the job has finished or ctx ends. If the job did not succeed, the error is a
 // [*JobError].
@@ -391,9 +394,7 @@ func (h *Handle[Out]) Result(ctx context.Context) (result Out, err error) {
 	case job.Handler != h.handler:
 		return result, fmt.Errorf(
 			"boomerang: job %s has the handler %q, not %q: check the ID or key",
-			job.ID,
-			job.Handler,
-			h.handler,
+			job.ID, job.Handler, h.handler,
 		)
 	case job.Failure != nil:
 		return result, &JobError{job.ID, job.Failure.Error}
@@ -401,11 +402,8 @@ func (h *Handle[Out]) Result(ctx context.Context) (result Out, err error) {
 		return result, &JobError{job.ID, string(job.State)}
 	}
 	if result, err = decode[Out](job.LastAttempt.Result); err != nil {
-		return result, fmt.Errorf(
-			"boomerang: the result of job %s does not fit its type: %w",
-			job.ID,
-			err,
-		)
+		return result, fmt.Errorf("boomerang: the result of job %s does not fit its type: %w",
+			job.ID, err)
 	}
 	return result, nil
 }

@@ -76,12 +76,8 @@ func startApp(t *testing.T, app *App, config WorkerConfig) {
 // startJob runs a new job with this handler.
 func startJob(t *testing.T, config Config, handler func(ctx context.Context) error) *Handle[any] {
 	app, opts := newApp(t, config)
-	job := Define(
-		app,
-		"job",
-		func(ctx context.Context, _ any) (any, error) { return nil, handler(ctx) },
-		opts,
-	)
+	job := Define(app, "job",
+		func(ctx context.Context, _ any) (any, error) { return nil, handler(ctx) }, opts)
 	handle := must(job.Enqueue(t.Context(), nil, nil))
 	startApp(t, app, WorkerConfig{})
 	return handle
@@ -100,11 +96,8 @@ func TestOptionsOverrideDefaults(t *testing.T) {
 	overrides := &JobOptions{Labels: map[string]string{"b": "2"}, Priority: Ptr(0)}
 	handles := must(charge.EnqueueMany(t.Context(), []order{{"ada", 1}, {"bob", 2}}, overrides))
 	job := must(charge.HandleByKey("bob").Get(t.Context()))
-	equal(
-		t,
-		[]any{job.ID, job.Priority, job.Timeout, job.ConcurrencyKey},
-		[]any{handles[1].ID, 0, time.Hour, "bob"},
-	)
+	equal(t, []any{job.ID, job.Priority, job.Timeout, job.ConcurrencyKey},
+		[]any{handles[1].ID, 0, time.Hour, "bob"})
 	equal(t, job.Labels, map[string]string{"a": "1", "b": "2"})
 	equal(t, len(opts.Labels), 1)
 	equal(
@@ -128,11 +121,8 @@ func TestOptionsOverrideDefaults(t *testing.T) {
 		),
 		"would merge",
 	)
-	handles, err := charge.EnqueueMany(
-		t.Context(),
-		[]order{{"bob", 1}, {"cy", 2}},
-		&JobOptions{Priority: Ptr(0), OnConflict: OnConflictReject},
-	)
+	handles, err := charge.EnqueueMany(t.Context(), []order{{"bob", 1}, {"cy", 2}},
+		&JobOptions{Priority: Ptr(0), OnConflict: OnConflictReject})
 	is(t, err, ErrConflict)
 	equal(t, []bool{handles[0] == nil, handles[1] == nil}, []bool{true, false})
 }
@@ -142,13 +132,15 @@ func TestInvalidPayloadFailsPermanently(t *testing.T) {
 	job := Define(app, "value", echo[order], opts)
 	Define(app, "pointer", echo[*order], opts)
 	startApp(t, app, WorkerConfig{})
-	for want, payload := range map[string]any{"Cents": object{"Cents": "ten"}, "Customer is empty": object{}, "null": nil} {
+	for want, payload := range map[string]any{
+		"Cents":             object{"Cents": "ten"},
+		"Customer is empty": object{},
+		"null":              nil,
+	} {
 		for _, job.name = range []string{"value", "pointer"} {
 			created := must(
-				app.Client.CreateJob(
-					t.Context(),
-					NewJob{Queue: opts.Queue, Handler: job.name, Payload: payload},
-				),
+				app.Client.CreateJob(t.Context(),
+					NewJob{Queue: opts.Queue, Handler: job.name, Payload: payload}),
 			)
 			contains(t, errorOf(job.Handle(created.ID).Result(t.Context())), want)
 		}
@@ -194,14 +186,20 @@ func TestStoredResultMustFitItsType(t *testing.T) {
 func TestMisuseOfStepsFailsPermanently(t *testing.T) {
 	for want, handler := range map[string]func(context.Context) error{
 		"cannot be nested": func(ctx context.Context) error {
-			return errorOf(Step(ctx, "outer", func(ctx context.Context) (int, error) { return Step(ctx, "inner", returning(1)) }))
+			return errorOf(Step(ctx, "outer", func(ctx context.Context) (int, error) {
+				return Step(ctx, "inner", returning(1))
+			}))
 		},
 		`"captured" is inside another step`: func(ctx context.Context) error {
-			return errorOf(Step(ctx, "outer", func(context.Context) (int, error) { return Step(ctx, "captured", returning(1)) }))
+			return errorOf(Step(ctx, "outer", func(context.Context) (int, error) {
+				return Step(ctx, "captured", returning(1))
+			}))
 		},
 		"run at once": func(ctx context.Context) error {
 			return errorOf(Step(ctx, "same", func(context.Context) (int, error) {
-				return 0, concurrently(1, func(int) error { return errorOf(Step(ctx, "same", returning(1))) })
+				return 0, concurrently(1, func(int) error {
+					return errorOf(Step(ctx, "same", returning(1)))
+				})
 			}))
 		},
 		"cannot be stored": func(ctx context.Context) error {
@@ -240,10 +238,8 @@ func TestRetryReopensFailureThatEscapedButNotHandledOne(t *testing.T) {
 			return 1, nil
 		}
 		_, _ = Step(ctx, "first card", pay)
-		return errors.Join(
-			errorOf(Step(ctx, "second card", pay)),
-			errorOf(Step(ctx, "audit", returning(1))),
-		)
+		return errors.Join(errorOf(Step(ctx, "second card", pay)),
+			errorOf(Step(ctx, "audit", returning(1))))
 	})
 	contains(t, errorOf(job.Result(t.Context())), "second card")
 	must((<-clients).RetryJob(t.Context(), job.ID))
@@ -317,7 +313,8 @@ func TestHandlerMayReturnBeforeSleepingGoroutine(t *testing.T) {
 	job := startJob(t, Config{}, func(ctx context.Context) error {
 		return errorOf(Step(ctx, "winner", func(context.Context) (any, error) {
 			go sleepLong(ctx)
-			for lease := LeaseFromContext(ctx); must(lease.worker.client.GetJob(ctx, lease.jobID)).StepCount == 0; {
+			lease := LeaseFromContext(ctx)
+			for must(lease.worker.client.GetJob(ctx, lease.jobID)).StepCount == 0 {
 			}
 			return nil, nil
 		}))
@@ -345,11 +342,9 @@ func TestNoStepStartsAfterCancellation(t *testing.T) {
 	startJob(t, Config{}, func(ctx context.Context) error {
 		lease := LeaseFromContext(ctx)
 		must(
-			Step(
-				ctx,
-				"cancel",
-				func(ctx context.Context) (any, error) { return lease.worker.client.CancelJob(ctx, lease.jobID) },
-			),
+			Step(ctx, "cancel", func(ctx context.Context) (any, error) {
+				return lease.worker.client.CancelJob(ctx, lease.jobID)
+			}),
 		)
 		errs <- errorOf(Step(context.WithoutCancel(ctx), "after", returning(1)))
 		return ctx.Err()
@@ -382,10 +377,8 @@ func TestConcurrentStepsShareRequestsAndSurviveLostResponse(t *testing.T) {
 		})
 	})
 	must(job.Result(t.Context()))
-	if stored := must(
-		job.Get(t.Context()),
-	).StepCount; stored != steps || runs.Load() != steps ||
-		batches.Load() > steps/2 {
+	stored := must(job.Get(t.Context())).StepCount
+	if stored != steps || runs.Load() != steps || batches.Load() > steps/2 {
 		t.Fatalf("%d steps stored by %d runs in %d requests", stored, runs.Load(), batches.Load())
 	}
 }
@@ -410,11 +403,8 @@ func TestCallAllSplitsLargeRequestsAndKeepsPartialResults(t *testing.T) {
 		return nil, err
 	}, opts)
 	startApp(t, app, WorkerConfig{Concurrency: 8})
-	equal(
-		t,
-		must(must(parent.Enqueue(t.Context(), nil, nil)).Result(t.Context())),
-		[]int{0, 50_001, 50_023},
-	)
+	equal(t, must(must(parent.Enqueue(t.Context(), nil, nil)).Result(t.Context())),
+		[]int{0, 50_001, 50_023})
 }
 
 func TestMiddlewareSeesEveryJobAndNoSuspensionError(t *testing.T) {
@@ -437,32 +427,28 @@ func TestMiddlewareSeesEveryJobAndNoSuspensionError(t *testing.T) {
 		}
 	}}
 	opts.Retry = &RetryPolicy{Attempts: 7}
-	child := Define(
-		app,
-		"child",
-		echo[int],
-		opts,
-	).Schedule(opts.Queue, 2, NewSchedule{Every: 100 * day, Start: time.Now().Add(day)})
+	child := Define(app, "child", echo[int], opts).
+		Schedule(opts.Queue, 2, NewSchedule{Every: 100 * day, Start: time.Now().Add(day)})
 	parent := Define(app, "parent", func(ctx context.Context, number int) (int, error) {
 		if LeaseFromContext(ctx).Job().LastAttempt.Claim == 1 {
-			return Step(
-				ctx,
-				"limited",
-				func(ctx context.Context) (int, error) { return 0, Snooze(ctx, 0, ReleaseScopeJob) },
-			)
+			return Step(ctx, "limited", func(ctx context.Context) (int, error) {
+				return 0, Snooze(ctx, 0, ReleaseScopeJob)
+			})
 		}
 		return Call(ctx, child, number, nil)
 	}, opts)
 	startApp(t, app, WorkerConfig{})
 	equal(t, must(must(parent.Enqueue(t.Context(), 1, nil)).Result(t.Context())), 100)
-	for _, want := range []string{"parent <nil> <nil> true", "parent <nil> <nil> true", "child 100 <nil> false", "parent 100 <nil> false"} {
+	for _, want := range []string{
+		"parent <nil> <nil> true",
+		"parent <nil> <nil> true",
+		"child 100 <nil> false",
+		"parent 100 <nil> false",
+	} {
 		contains(t, <-events, want)
 	}
-	contains(
-		t,
-		errorOf(parent.Enqueue(t.Context(), 1, &JobOptions{Name: "dropped"})),
-		"EnqueueMiddleware returned nil",
-	)
+	contains(t, errorOf(parent.Enqueue(t.Context(), 1, &JobOptions{Name: "dropped"})),
+		"EnqueueMiddleware returned nil")
 
 	schedule := must(app.Client.GetSchedule(t.Context(), opts.Queue))
 	contains(t, string(must(marshal(schedule))), `"payload":20`)
@@ -504,18 +490,11 @@ func TestStuckHandlerIsReportedAndKeepsItsSlot(t *testing.T) {
 	app.Client.config.Logger = slog.New(slog.NewTextHandler(lines, nil))
 	must(app.Client.PutQueue(t.Context(), opts.Queue, QueueSettings{OnWorkerDead: "wait"}))
 	unblock := make(chan struct{})
-	job := Define(
-		app,
-		"job",
-		func(context.Context, any) (any, error) { return <-unblock, nil },
-		opts,
-	)
+	job := Define(app, "job", func(context.Context, any) (any, error) { return <-unblock, nil },
+		opts)
 	must(
-		job.Enqueue(
-			t.Context(),
-			nil,
-			&JobOptions{Timeout: 200 * time.Millisecond, Retry: &RetryPolicy{Attempts: 1}},
-		),
+		job.Enqueue(t.Context(), nil,
+			&JobOptions{Timeout: 200 * time.Millisecond, Retry: &RetryPolicy{Attempts: 1}}),
 	)
 	next := must(job.Enqueue(t.Context(), nil, &JobOptions{Delay: time.Millisecond}))
 	startApp(t, app, WorkerConfig{HeartbeatInterval: 200 * time.Millisecond})
@@ -552,11 +531,8 @@ func TestCredentialsAreRenewed(t *testing.T) {
 	expect := func(key string, wantCalls int, want error) {
 		t.Helper()
 		accepted.Store("Bearer " + key)
-		is(
-			t,
-			concurrently(4, func(int) error { return client.DeleteQueue(t.Context(), "q") }),
-			want,
-		)
+		is(t, concurrently(4, func(int) error { return client.DeleteQueue(t.Context(), "q") }),
+			want)
 		equal(t, calls, wantCalls)
 	}
 	expect("key1", 1, nil)

@@ -53,10 +53,8 @@ func BenchmarkJobs(b *testing.B) {
 						must(typed.Enqueue(context.Background(), payload, nil))
 					} else {
 						must(
-							client.CreateJob(
-								context.Background(),
-								NewJob{Queue: queue, Handler: "low_level", Payload: payload},
-							),
+							client.CreateJob(context.Background(),
+								NewJob{Queue: queue, Handler: "low_level", Payload: payload}),
 						)
 					}
 				}

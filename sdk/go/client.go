@@ -144,17 +144,17 @@ func NewClient(config Config) (*Client, error) {
 	case config.Key != "":
 		c.header.Set("Authorization", "Bearer "+config.Key)
 	case config.Client != "":
-		c.header.Set(
-			"Authorization",
-			"Basic "+base64.StdEncoding.EncodeToString([]byte(config.Client+":"+config.Password)),
-		)
+		credentials := []byte(config.Client + ":" + config.Password)
+		c.header.Set("Authorization", "Basic "+base64.StdEncoding.EncodeToString(credentials))
 	}
 	config.Timeout = cmp.Or(config.Timeout, 30*time.Second)
 	config.AttemptTimeout = cmp.Or(config.AttemptTimeout, 10*time.Second)
 	config.HedgeDelay = cmp.Or(config.HedgeDelay, 400*time.Millisecond)
 	config.Logger = cmp.Or(config.Logger, slog.Default())
 	shared := &http.Client{
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+		CheckRedirect: func(*http.Request, []*http.Request) error {
+			return http.ErrUseLastResponse
+		},
 	}
 	if config.HTTPClient != nil {
 		shared.Transport = cmp.Or(config.HTTPClient.Transport, http.DefaultTransport)
@@ -269,11 +269,8 @@ func (r *request) encode(namespace string) (target string, body []byte, err erro
 			)
 		}
 		for prefix, parameter := range scopeParameters {
-			if rest, ok := strings.CutPrefix(
-				arg,
-				parameter+"=",
-			); ok && i == 0 &&
-				strings.HasPrefix(r.path, prefix) {
+			rest, ok := strings.CutPrefix(arg, parameter+"=")
+			if ok && i == 0 && strings.HasPrefix(r.path, prefix) {
 				scope, key, _ := strings.Cut(rest, "/key:")
 				scope, _ = url.PathUnescape(scope)
 				values.Set(parameter, scope)
@@ -333,11 +330,8 @@ func (c *Client) do(ctx context.Context, r request, result any) error {
 		call.header.Set("Boomerang-Request-Id", r.claim.id)
 	}
 	if r.noBackoff {
-		call.attemptTimeout = min(
-			call.attemptTimeout,
-			cmp.Or(r.timeout, call.attemptTimeout),
-			time.Until(r.retries.deadline),
-		)
+		call.attemptTimeout = min(call.attemptTimeout, cmp.Or(r.timeout, call.attemptTimeout),
+			time.Until(r.retries.deadline))
 		r.retries.deadline = time.Now().Add(call.attemptTimeout)
 	} else {
 		maps.Copy(call.header, traceHeader(c.traceparent(ctx)))
@@ -347,12 +341,8 @@ func (c *Client) do(ctx context.Context, r request, result any) error {
 		return err
 	}
 	if err := json.Unmarshal(data, result); err != nil {
-		return fmt.Errorf(
-			"boomerang: invalid response to %s %s: %w",
-			r.method,
-			r.retries.node.url+target,
-			err,
-		)
+		return fmt.Errorf("boomerang: invalid response to %s %s: %w",
+			r.method, r.retries.node.url+target, err)
 	}
 	return nil
 }
@@ -506,14 +496,8 @@ func (r *retries) delayAfter(ctx context.Context, err error) (delay time.Duratio
 // sleep waits after err. If ctx ends first, it returns the call's error.
 func (r *retries) sleep(ctx context.Context, delay time.Duration, err error) error {
 	if ctx.Err() == nil {
-		r.client.config.Logger.WarnContext(
-			ctx,
-			"request failed, retrying",
-			"error",
-			err,
-			"delay",
-			delay,
-		)
+		r.client.config.Logger.WarnContext(ctx, "request failed, retrying",
+			"error", err, "delay", delay)
 	}
 	if !sleep(ctx, delay) {
 		// Keep the last failure, which explains why the call took so long.

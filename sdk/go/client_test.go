@@ -47,15 +47,21 @@ func sendUnsafe(t *testing.T, client *Client) error {
 func TestRequestEncoding(t *testing.T) {
 	due := time.Date(2030, 1, 1, 1, 0, 0, 1, time.FixedZone("", 3600))
 	for want, value := range map[string]any{
-		`{}`:                                      NewJob{},
-		`{"payload":{"a":"<b>"}}`:                 NewJob{Payload: object{"a": "<b>"}},
-		`{"payload":false}`:                       NewJob{Payload: false},
-		`{"payload_base64":"AP8="}`:               NewJob{Payload: []byte{0, 255}},
-		`{"delay":"4w2d1h1ms"}`:                   NewJob{Delay: 30*day + time.Hour + 1},
-		`{"due":"2030-01-01T00:00:00.001Z"}`:      NewJob{Due: due},
-		`{"delay":"0s"}`:                          TaskUpdate{Delay: Ptr(time.Duration(0))},
-		`{"max_length":0,"paused":false}`:         QueueSettings{MaxLength: Ptr[int64](0), Paused: Ptr(false)},
-		`{"url":"http://a.example","secrets":[]}`: NewDestination{URL: "http://a.example", Secrets: []string{}},
+		`{}`:                                 NewJob{},
+		`{"payload":{"a":"<b>"}}`:            NewJob{Payload: object{"a": "<b>"}},
+		`{"payload":false}`:                  NewJob{Payload: false},
+		`{"payload_base64":"AP8="}`:          NewJob{Payload: []byte{0, 255}},
+		`{"delay":"4w2d1h1ms"}`:              NewJob{Delay: 30*day + time.Hour + 1},
+		`{"due":"2030-01-01T00:00:00.001Z"}`: NewJob{Due: due},
+		`{"delay":"0s"}`:                     TaskUpdate{Delay: Ptr(time.Duration(0))},
+		`{"max_length":0,"paused":false}`: QueueSettings{
+			MaxLength: Ptr[int64](0),
+			Paused:    Ptr(false),
+		},
+		`{"url":"http://a.example","secrets":[]}`: NewDestination{
+			URL:     "http://a.example",
+			Secrets: []string{},
+		},
 	} {
 		equal(t, string(must(marshal(value))), want)
 	}
@@ -143,7 +149,10 @@ func TestRedirectGoesOnlyToConfiguredNodes(t *testing.T) {
 			io.WriteString(w, `{"name": "forwarded"}`)
 		}
 	})
-	for want, urls := range map[string][]string{"leader " + testPassword: {follower, leader}, "forwarded": {follower}} {
+	for want, urls := range map[string][]string{
+		"leader " + testPassword: {follower, leader},
+		"forwarded":              {follower},
+	} {
 		client := newClient(t, Config{URLs: urls, Redirects: true, HTTPClient: http.DefaultClient})
 		equal(t, must(client.GetQueue(t.Context(), "queue")).Name, want)
 	}
@@ -167,12 +176,8 @@ func createTogether(t *testing.T, jobs []NewJob) ([]Result[JobCreated], map[stri
 			),
 		},
 	)
-	key, busy := createLane{
-		resource: "jobs",
-		queue:    rand.Text(),
-	}, &lane[*createCall]{
-		senders: laneRequestsMax,
-	}
+	key := createLane{resource: "jobs", queue: rand.Text()}
+	busy := &lane[*createCall]{senders: laneRequestsMax}
 	client.creates.lanes = map[createLane]*lane[*createCall]{key: busy}
 	results := make([]Result[JobCreated], len(jobs))
 	var calls sync.WaitGroup
@@ -296,10 +301,8 @@ func TestCreateJobsKeepsInputOrderAcrossQueues(t *testing.T) {
 		equal(t, must(client.GetJob(t.Context(), result.Created.ID)).Queue, jobs[i].Queue)
 	}
 
-	results, err := client.CreateJobs(
-		t.Context(),
-		[]NewJob{{Queue: a}, {Queue: b}, {Queue: b, Delay: -time.Second}},
-	)
+	results, err := client.CreateJobs(t.Context(),
+		[]NewJob{{Queue: a}, {Queue: b}, {Queue: b, Delay: -time.Second}})
 	equal(t, err.(*Error).Field, "jobs[2].delay")
 	check(results[0].Err)
 	is(t, results[1].Err, ErrInvalidRequest)
@@ -314,16 +317,13 @@ func TestCreateTasksRetriesOnlyTransientItems(t *testing.T) {
 		} else {
 			io.WriteString(
 				w,
-				`{"results": [{"id": "a"}, {"problem": {"code": "not_leader"}}, {"problem": {"code": "conflict"}}]}`,
+				`{"results": [{"id": "a"}, {"problem": {"code": "not_leader"}}, `+
+					`{"problem": {"code": "conflict"}}]}`,
 			)
 		}
 	})
-	results := must(
-		newClient(
-			t,
-			Config{URLs: []string{node}},
-		).CreateTasks(t.Context(), []NewTask{{}, {Name: "b"}, {}}),
-	)
+	client := newClient(t, Config{URLs: []string{node}})
+	results := must(client.CreateTasks(t.Context(), []NewTask{{}, {Name: "b"}, {}}))
 	equal(t, results[1], Result[TaskCreated]{Created: &TaskCreated{ID: "b"}})
 	is(t, results[2].Err, ErrConflict)
 }
@@ -424,11 +424,7 @@ func TestNodeAcceptsEveryWorkflowField(t *testing.T) {
 	client := newClient(t, Config{})
 	must(client.PutDestination(t.Context(), "d", NewDestination{URL: "http://a.example"}))
 	defer client.DeleteDestination(t.Context(), "d")
-	_, err := client.PutWorkflow(
-		t.Context(),
-		"all",
-		definition,
-		&PutWorkflowOptions{Secret: "s", ValidateOnly: true},
-	)
+	_, err := client.PutWorkflow(t.Context(), "all", definition,
+		&PutWorkflowOptions{Secret: "s", ValidateOnly: true})
 	equal(t, err, nil)
 }

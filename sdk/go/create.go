@@ -193,7 +193,8 @@ func (c *Client) sendCreates(lane createLane, calls []*createCall) {
 	for _, call := range calls {
 		switch {
 		case call.taken.Swap(true):
-		case (call.key != "" && keys[call.key]) || (call.idempotencyKey != "" && keys[call.idempotencyKey]):
+		case (call.key != "" && keys[call.key]) ||
+			(call.idempotencyKey != "" && keys[call.idempotencyKey]):
 			go call.sendAlone(false)
 		default:
 			keys[call.key], keys[call.idempotencyKey] = true, true
@@ -252,13 +253,8 @@ func (c *Client) sendBatch(
 		return nil, err
 	}
 	if len(response.Results) != len(items) {
-		return nil, maybeDone(
-			fmt.Errorf(
-				"the node returned %d results for %d items",
-				len(response.Results),
-				len(items),
-			),
-		)
+		return nil, maybeDone(fmt.Errorf("the node returned %d results for %d items",
+			len(response.Results), len(items)))
 	}
 	return response.Results, nil
 }

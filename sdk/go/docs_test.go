@@ -11,7 +11,8 @@ import (
 
 // codeBlocks returns a Markdown file's blocks in one language, concatenated.
 func codeBlocks(path, language string) (code string) {
-	for _, match := range regexp.MustCompile("(?s)```"+language+"\n(.*?)```").FindAllSubmatch(must(os.ReadFile(path)), -1) {
+	block := regexp.MustCompile("(?s)```" + language + "\n(.*?)```")
+	for _, match := range block.FindAllSubmatch(must(os.ReadFile(path)), -1) {
 		code += string(match[1])
 	}
 	return code
@@ -22,18 +23,13 @@ func codeBlocks(path, language string) (code string) {
 func runInModule(t *testing.T, file, code, command string) (string, error) {
 	directory := t.TempDir()
 	check(os.WriteFile(filepath.Join(directory, file), []byte(code), 0o600))
-	setUp := "go mod init example\ngo mod edit -replace example.com/boomerang=" + must(
-		os.Getwd(),
-	) + "\n"
+	setUp := "go mod init example\n" +
+		"go mod edit -replace example.com/boomerang=" + must(os.Getwd()) + "\n"
 	install := regexp.MustCompile("go get .*\n").FindString(codeBlocks("README.md", "sh"))
 	script := exec.CommandContext(t.Context(), "sh", "-ec", setUp+install+command)
 	script.Dir = directory
-	script.Env = append(
-		os.Environ(),
-		"GOPROXY=off",
-		"BOOMERANG_URL="+nodeURL,
-		"BOOMERANG_PASSWORD="+testPassword,
-	)
+	script.Env = append(os.Environ(), "GOPROXY=off", "BOOMERANG_URL="+nodeURL,
+		"BOOMERANG_PASSWORD="+testPassword)
 	output, err := script.CombinedOutput()
 	return string(output), err
 }
@@ -49,7 +45,8 @@ func TestReadme(t *testing.T) {
 func TestGuide(t *testing.T) {
 	t.Parallel()
 	const imports = `package billing
-		import ("context"; "crypto/aes"; "crypto/cipher"; "encoding/json"; "errors"; "log/slog"; "os"; "testing"; "time")
+		import ("context"; "crypto/aes"; "crypto/cipher"; "encoding/json"; "errors")
+		import ("log/slog"; "os"; "testing"; "time")
 		import ("example.com/boomerang"; "example.com/boomerang/boomerangtest")`
 	// The guide's own test runs with its middleware, too.
 	const tests = `
@@ -65,16 +62,13 @@ func TestGuide(t *testing.T) {
 			job, _ := collect.Enqueue(t.Context(), Invoice{"17", "ada"}, nil)
 			err := markPaid(t.Context(), "17")
 			stored, _ := job.Get(t.Context())
-			if result, _ := boomerangtest.Result(node, job); result != "paid" || json.Valid(stored.Payload.Bytes()) {
+			result, _ := boomerangtest.Result(node, job)
+			if result != "paid" || json.Valid(stored.Payload.Bytes()) {
 				t.Fatal(result, err, stored.Payload)
 			}
 		}`
-	code := strings.Replace(
-		codeBlocks("../../docs/guides/go.md", "go"),
-		"package billing",
-		imports,
-		1,
-	) + tests
+	guide := codeBlocks("../../docs/guides/go.md", "go")
+	code := strings.Replace(guide, "package billing", imports, 1) + tests
 	output, err := runInModule(t, "billing_test.go", code, "go test -v -vet=off .")
 	if err != nil || strings.Count(output, "--- PASS") != 2 ||
 		strings.Contains(output, "job failed") {
@@ -92,7 +86,9 @@ func TestCompilerRejectsWrongTypes(t *testing.T) {
 			return send.Handle("id").Result(ctx)
 		}`
 	output, _ := runInModule(t, "main.go", code, "go build .")
-	for _, want := range []string{"unknown field Recipient", "cannot use 17", `cannot use "ada"`, "as int value in return"} {
+	for _, want := range []string{
+		"unknown field Recipient", "cannot use 17", `cannot use "ada"`, "as int value in return",
+	} {
 		contains(t, output, want)
 	}
 }

@@ -66,7 +66,9 @@ func (e *Error) Is(target error) bool { return target == errorCode(e.Code) }
 func (e *Error) Unwrap() error { return e.cause }
 
 // RetryAfter returns how long the node asks the client to wait before retrying, or 0.
-func (e *Error) RetryAfter() time.Duration { return time.Duration(e.RetryAfterMS) * time.Millisecond }
+func (e *Error) RetryAfter() time.Duration {
+	return time.Duration(e.RetryAfterMS) * time.Millisecond
+}
 
 func maybeDone(cause error) *Error {
 	const advice = "check whether the request took effect before retrying"
@@ -74,7 +76,8 @@ func maybeDone(cause error) *Error {
 	var last *Error
 	if errors.As(cause, &last) {
 		// Do not wrap it, or errors.Is would also report that the request was not executed.
-		detail, cause = "an earlier attempt may have been executed; last error: "+last.Detail, last.cause
+		detail = "an earlier attempt may have been executed; last error: " + last.Detail
+		cause = last.cause
 	}
 	return &Error{
 		Problem: Problem{Code: "maybe_done", Detail: detail, Advice: advice},
@@ -92,18 +95,11 @@ func unreachable(cause error) *Error {
 
 // isTransient reports whether resending the request may succeed.
 func isTransient(err error) bool {
-	return isAny(
-		err,
-		ErrMaybeDone,
-		ErrSessionExpired,
-		ErrNotLeader,
-		ErrOverloaded,
-		ErrLimitReached,
-		ErrUnreachable,
-	)
+	return isAny(err, ErrMaybeDone, ErrSessionExpired, ErrNotLeader, ErrOverloaded, ErrLimitReached,
+		ErrUnreachable)
 }
 
-// isNodeDown reports whether err suggests that the node cannot serve requests, and is not just busy.
+// isNodeDown reports whether err suggests that the node is unable to serve, and not just busy.
 func isNodeDown(err error) bool { return isAny(err, ErrUnreachable, ErrNotLeader, ErrMaybeDone) }
 
 func isAny(err error, targets ...error) bool {

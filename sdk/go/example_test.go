@@ -94,12 +94,8 @@ func ExampleClient_PutWorkflow() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	if err := client.SignalRun(
-		ctx,
-		created.ID,
-		"name",
-		boomerang.RunSignal{Payload: "Ada"},
-	); err != nil {
+	signal := boomerang.RunSignal{Payload: "Ada"}
+	if err := client.SignalRun(ctx, created.ID, "name", signal); err != nil {
 		log.Fatal(err)
 	}
 	run, err := client.WaitForRun(ctx, created.ID)

@@ -326,8 +326,9 @@ func (h *hedgedCall) newest() *attempt {
 }
 
 func (h *hedgedCall) payForHedge(overdue *attempt) bool {
+	n := overdue.node.Load()
 	switch {
-	case !h.hasLeftSilentNode && h.client.nodes.foundSilentSince(overdue.node.Load(), overdue.started):
+	case !h.hasLeftSilentNode && h.client.nodes.foundSilentSince(n, overdue.started):
 		h.hasLeftSilentNode = true
 	case h.client.budget.take():
 		h.tokensSpent++
@@ -352,10 +353,8 @@ func (h *hedgedCall) addAttempt(n *node) *attempt {
 		a.header.Set("Boomerang-Repeat", "true")
 		a.wait = 0
 	}
-	a.ctx, a.cancel = context.WithTimeout(
-		h.ctx,
-		min(h.attemptTimeout, h.retries.deadline.Sub(a.started)),
-	)
+	timeout := min(h.attemptTimeout, h.retries.deadline.Sub(a.started))
+	a.ctx, a.cancel = context.WithTimeout(h.ctx, timeout)
 	if h.resend == unsafeToResend && h.client.config.isHedgingOn() {
 		// Such a request may move on only while it is still connecting. The limit grows, so that a
 		// slow network still connects.
@@ -420,11 +419,8 @@ func (h *hedgedCall) win(winner *attempt) {
 	for _, loser := range h.inFlight[:slices.Index(h.inFlight, winner)] {
 		c.nodes.current.Store(winner.node.Load())
 		// The node may have answered other calls just after this response was due.
-		c.nodes.markSilent(
-			loser.node.Load(),
-			loser.started,
-			loser.started.Add(loser.wait+c.config.HedgeDelay/2),
-		)
+		overdueAt := loser.started.Add(loser.wait + c.config.HedgeDelay/2)
+		c.nodes.markSilent(loser.node.Load(), loser.started, overdueAt)
 	}
 	h.remove(winner)
 }

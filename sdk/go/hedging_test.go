@@ -84,10 +84,8 @@ func TestHedgesStayWithinBudget(t *testing.T) {
 	started := time.Now()
 	getQueues(t, client, calls)
 	extra := int(requests.Load()) - calls
-	if limit := tokensMax + calls/10 + int(
-		time.Since(started).Seconds(),
-	) + 1; extra == 0 ||
-		extra > limit {
+	limit := tokensMax + calls/10 + int(time.Since(started).Seconds()) + 1
+	if extra == 0 || extra > limit {
 		t.Fatalf("got %d extra requests, want 1 to %d", extra, limit)
 	}
 }
@@ -105,11 +103,8 @@ func TestSlowFirstAttemptOutlivesHedges(t *testing.T) {
 		}
 		return true
 	})
-	getQueues(
-		t,
-		hedgingClient(t, Config{URLs: []string{node}, HedgeDelay: 200 * time.Millisecond}),
-		1,
-	)
+	getQueues(t, hedgingClient(t, Config{URLs: []string{node}, HedgeDelay: 200 * time.Millisecond}),
+		1)
 }
 
 func TestCallIsNotHedgedIfUnsafeOrTurnedOff(t *testing.T) {
@@ -241,10 +236,8 @@ func TestWaitsLengthenAndLeaveSilentNode(t *testing.T) {
 func TestClaimIsRepeatedFromFirstUnknownOutcome(t *testing.T) {
 	node, sent := scriptedNode(t, "not_leader", "maybe_done", "overloaded", "unauthorized")
 	worker := must(
-		NewWorker(
-			newClient(t, Config{URLs: []string{node}}),
-			WorkerConfig{Handlers: map[string]Handler{"": nil}},
-		),
+		NewWorker(newClient(t, Config{URLs: []string{node}}),
+			WorkerConfig{Handlers: map[string]Handler{"": nil}}),
 	)
 	worker.ctx = t.Context()
 	must(worker.sendClaim(worker.request("/poll", nil), nil))
@@ -254,7 +247,10 @@ func TestClaimIsRepeatedFromFirstUnknownOutcome(t *testing.T) {
 }
 
 func TestOnlyConfirmedRejectionEndsWorker(t *testing.T) {
-	for name, want := range map[string]struct{ addresses, rejections int }{"one address": {1, 2}, "two addresses": {2, 1}} {
+	for name, want := range map[string]struct{ addresses, rejections int }{
+		"one address":   {1, 2},
+		"two addresses": {2, 1},
+	} {
 		t.Run(name, func(t *testing.T) {
 			var requests atomic.Int32
 			node := fakeNode(t, func(w http.ResponseWriter, _ *http.Request) {
@@ -303,12 +299,8 @@ func TestRejectedHedgeMovesOnAndKeepsOutcomeUnknown(t *testing.T) {
 			`{"results": [{"problem": {"code": "overloaded", "retry_after_ms": 3600000}}]}`,
 		)
 	})
-	results := must(
-		hedgingClient(
-			t,
-			Config{URLs: []string{silent, busy}},
-		).CreateJobs(t.Context(), []NewJob{{}}),
-	)
+	client := hedgingClient(t, Config{URLs: []string{silent, busy}})
+	results := must(client.CreateJobs(t.Context(), []NewJob{{}}))
 	is(t, results[0].Err, ErrMaybeDone)
 }
 
@@ -319,13 +311,14 @@ func TestBatchLeavesNodeThatRejectsItsItems(t *testing.T) {
 			`{"results": [{"problem": {"code": "not_leader", "retry_after_ms": 3600000}}]}`,
 		)
 	})
-	check(
-		must(newClient(t, Config{URLs: []string{cutOff, nodeURL}}).CreateJobs(t.Context(), []NewJob{{Queue: t.Name()}}))[0].Err,
-	)
+	client := newClient(t, Config{URLs: []string{cutOff, nodeURL}})
+	check(must(client.CreateJobs(t.Context(), []NewJob{{Queue: t.Name()}}))[0].Err)
 }
 
 func TestSingleAddressGetsNewConnection(t *testing.T) {
-	for _, name := range []string{"HTTP/1.1", "HTTP/2", "HTTP/2 wrapped", "HTTP/1.1 not_leader", "HTTP/2 not_leader"} {
+	for _, name := range []string{
+		"HTTP/1.1", "HTTP/2", "HTTP/2 wrapped", "HTTP/1.1 not_leader", "HTTP/2 not_leader",
+	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			var dead atomic.Value // The client's end of the first connection.
@@ -400,10 +393,8 @@ func TestJobWhoseClaimResponseIsLostRunsOnce(t *testing.T) {
 	proxy := freezableNode(t, func(r *http.Response) {
 		body, _ := io.ReadAll(r.Body)
 		r.Body = io.NopCloser(bytes.NewReader(body))
-		if action := path.Base(
-			r.Request.URL.Path,
-		); bytes.Contains(body, []byte(`"valid_for_ms"`)) &&
-			action != "heartbeat" {
+		action := path.Base(r.Request.URL.Path)
+		if bytes.Contains(body, []byte(`"valid_for_ms"`)) && action != "heartbeat" {
 			if _, wasLost := lost.Swap(action, true); !wasLost {
 				<-r.Request.Context().Done()
 			}

@@ -23,7 +23,8 @@ const (
 	logChunkBytes       = 4 << 10
 	logChunksPerRequest = 64
 	logPendingBytesMax  = 4 << 20
-	logDroppedMarker    = "[lines are missing here: they were written faster than they could be stored]\n"
+	logDroppedMarker    = "[lines are missing here: " +
+		"they were written faster than they could be stored]\n"
 
 	// Maximum wait for pending log lines and progress before the outcome is reported.
 	flushTimeout = 5 * time.Second
@@ -224,9 +225,8 @@ func (b *logBuffer) write(data []byte, stderr bool) {
 	}
 	b.written += int64(len(data))
 	for len(data) > 0 {
-		if n := len(
-			b.chunks,
-		); n == 0 || b.chunks[n-1].Stderr != stderr ||
+		n := len(b.chunks)
+		if n == 0 || b.chunks[n-1].Stderr != stderr ||
 			len(b.chunks[n-1].Text.binary) == logChunkBytes {
 			b.chunks = append(b.chunks, wireLogChunk{Stderr: stderr})
 		}
@@ -269,22 +269,10 @@ func (l *Lease) run(steps []JobStep) {
 	defer func() {
 		stack := ""
 		if value := recover(); value != nil {
-			err, stack = &jobFailure{
-				error: fmt.Errorf("%v", value),
-			}, fmt.Sprintf(
-				"panic: %.200v\n\n%s",
-				value,
-				debug.Stack(),
-			)
-			l.worker.logger.Error(
-				"job handler panicked",
-				"job",
-				l.jobID,
-				"error",
-				err,
-				"stack",
-				stack,
-			)
+			err = &jobFailure{error: fmt.Errorf("%v", value)}
+			stack = fmt.Sprintf("panic: %.200v\n\n%s", value, debug.Stack())
+			l.worker.logger.Error("job handler panicked",
+				"job", l.jobID, "error", err, "stack", stack)
 		}
 		l.finish(result, err, stack)
 	}()
@@ -298,11 +286,8 @@ func (l *Lease) callHandler(job *Job, steps []JobStep) (Value, error) {
 	}
 	handler := l.worker.config.Handlers[job.Handler]
 	if handler == nil {
-		return Value{}, Release(
-			fmt.Errorf("this worker has no handler '%s'", job.Handler),
-			unknownHandlerDelay,
-			ReleaseScopeJob,
-		)
+		return Value{}, Release(fmt.Errorf("this worker has no handler '%s'", job.Handler),
+			unknownHandlerDelay, ReleaseScopeJob)
 	}
 	if err := l.loadSteps(steps); err != nil {
 		return Value{}, err
@@ -337,10 +322,9 @@ func (l *Lease) finish(result Value, err error, stack string) {
 		switch cause := context.Cause(l.handlerCtx); {
 		case errors.As(err, &failure) && failure.release != "":
 			outcome = "release"
-			end.Error, end.Delay, end.Scope = truncate(
-				err.Error(),
-				errorBytesMax,
-			), failure.delay, failure.release
+			end.Error = truncate(err.Error(), errorBytesMax)
+			end.Delay = failure.delay
+			end.Scope = failure.release
 		case failure != nil:
 			end.Retryable, end.Delay = Ptr(!failure.permanent), failure.delay
 		case cause == ErrShutdown:
@@ -351,13 +335,8 @@ func (l *Lease) finish(result Value, err error, stack string) {
 			l.warn("job handler failed", "error", truncate(err.Error(), errorBytesMax))
 		}
 		if outcome == "fail" {
-			end.Error, end.Stack = truncate(
-				err.Error(),
-				errorBytesMax,
-			), truncate(
-				stack,
-				stackBytesMax,
-			)
+			end.Error = truncate(err.Error(), errorBytesMax)
+			end.Stack = truncate(stack, stackBytesMax)
 		}
 	}
 	end.LogTail = l.flush()
@@ -388,11 +367,8 @@ func (l *Lease) flush() string {
 	var timeout <-chan time.Time
 	for {
 		l.mu.Lock()
-		pending, tail := l.progress != nil ||
-			l.log.sent < l.log.written, truncate(
-			string(l.log.tail),
-			logTailBytes,
-		)
+		pending := l.progress != nil || l.log.sent < l.log.written
+		tail := truncate(string(l.log.tail), logTailBytes)
 		l.mu.Unlock()
 		if !pending || l.Remaining() == 0 {
 			return tail
@@ -429,15 +405,9 @@ func (l *Lease) warnIfStuck() {
 	}
 	stuck := l.worker.stuck.Add(1)
 	defer l.worker.stuck.Add(-1)
-	l.warn(
-		"job handler ignores its context, its slot is stuck until it returns",
-		"cause",
-		context.Cause(l.handlerCtx),
-		"stuck_slots",
-		stuck,
-		"slots",
-		l.worker.config.Concurrency,
-	)
+	l.warn("job handler ignores its context, its slot is stuck until it returns",
+		"cause", context.Cause(l.handlerCtx),
+		"stuck_slots", stuck, "slots", l.worker.config.Concurrency)
 	<-l.handled
 }
 
@@ -487,21 +457,16 @@ func (l *Lease) heartbeat() error {
 	var response wireLeaseExtended
 	sent := time.Now()
 	defer l.flushed.notify()
-	if err := l.send(
-		"heartbeat",
-		wireLeaseHeartbeat{Token: l.token, Progress: *cmp.Or(progress, &Value{})},
-		&response,
-	); err != nil {
+	body := wireLeaseHeartbeat{Token: l.token, Progress: *cmp.Or(progress, &Value{})}
+	if err := l.send("heartbeat", body, &response); err != nil {
 		if l.ctx.Err() == nil && !errors.Is(err, ErrStaleLease) {
 			l.warn("job heartbeat failed", "error", err)
 		}
 		return err
 	}
 	l.mu.Lock()
-	if expires := sent.Add(
-		time.Duration(response.ValidForMS) * time.Millisecond,
-	); !l.expires.IsZero() &&
-		expires.After(l.expires) {
+	expires := sent.Add(time.Duration(response.ValidForMS) * time.Millisecond)
+	if !l.expires.IsZero() && expires.After(l.expires) {
 		l.expires = expires
 	}
 	if l.progress == progress {

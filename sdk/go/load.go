@@ -43,11 +43,8 @@ func (m *loadMeter) measure() *machineLoad {
 	meminfo, _ := fs.ReadFile(m.proc, "meminfo")
 	var user, nice, system, idle, iowait, irq, softirq, steal, totalKiB, availableKiB int64
 	if !scanAfter(stat, "cpu ", &user, &nice, &system, &idle, &iowait, &irq, &softirq, &steal) ||
-		!scanAfter(
-			meminfo,
-			"MemTotal:",
-			&totalKiB,
-		) || !scanAfter(meminfo, "MemAvailable:", &availableKiB) {
+		!scanAfter(meminfo, "MemTotal:", &totalKiB) ||
+		!scanAfter(meminfo, "MemAvailable:", &availableKiB) {
 		return nil
 	}
 	usedKiB := max(0, totalKiB-availableKiB)
@@ -62,21 +59,11 @@ func (m *loadMeter) measure() *machineLoad {
 	isOverloaded := max(cpuPercent, memoryPercent) > m.percentMax
 	wasOverloaded := m.load != nil && m.load.isOverloaded
 	if isOverloaded && !wasOverloaded {
-		m.logger.Info(
-			"machine overloaded, pausing jobs with resources",
-			"cpu_percent",
-			cpuPercent,
-			"memory_percent",
-			memoryPercent,
-		)
+		m.logger.Info("machine overloaded, pausing jobs with resources",
+			"cpu_percent", cpuPercent, "memory_percent", memoryPercent)
 	} else if wasOverloaded && !isOverloaded {
-		m.logger.Info(
-			"machine recovered, resuming jobs with resources",
-			"cpu_percent",
-			cpuPercent,
-			"memory_percent",
-			memoryPercent,
-		)
+		m.logger.Info("machine recovered, resuming jobs with resources",
+			"cpu_percent", cpuPercent, "memory_percent", memoryPercent)
 	}
 	cores := strings.Count(string(stat), "\ncpu")
 	return &machineLoad{cores * 10 * int(cpuPercent), usedKiB << 10, isOverloaded}

@@ -14,7 +14,8 @@ import (
 //
 // A finished task is available, without its payload, until its retention period ends.
 func (c *Client) GetTask(ctx context.Context, id string) (*Task, error) {
-	return fetch[Task](ctx, c, request{method: "GET", path: "/v1/tasks/%s", args: []string{id}})
+	r := request{method: "GET", path: "/v1/tasks/%s", args: []string{id}}
+	return fetch[Task](ctx, c, r)
 }
 
 // ListTasks lists tasks.
@@ -22,17 +23,14 @@ func (c *Client) GetTask(ctx context.Context, id string) (*Task, error) {
 // Unfinished tasks come first, sorted by due time unless the filter implies another order.
 // Finished tasks follow, newest first.
 func (c *Client) ListTasks(ctx context.Context, opts *ListTasksOptions) iter.Seq2[*Task, error] {
-	return paginate[Task](ctx, c, request{method: "GET", path: "/v1/tasks", query: opts}, "tasks")
+	r := request{method: "GET", path: "/v1/tasks", query: opts}
+	return paginate[Task](ctx, c, r, "tasks")
 }
 
 // ListTaskAttempts lists the attempts of a task.
 func (c *Client) ListTaskAttempts(ctx context.Context, id string) ([]TaskAttempt, error) {
-	return fetchList[TaskAttempt](
-		ctx,
-		c,
-		request{method: "GET", path: "/v1/tasks/%s/attempts", args: []string{id}},
-		"attempts",
-	)
+	r := request{method: "GET", path: "/v1/tasks/%s/attempts", args: []string{id}}
+	return fetchList[TaskAttempt](ctx, c, r, "attempts")
 }
 
 // GetTaskHistory gets the history of a task.
@@ -43,12 +41,8 @@ func (c *Client) GetTaskHistory(
 	id string,
 	opts *GetTaskHistoryOptions,
 ) iter.Seq2[*Occurrence, error] {
-	return paginate[Occurrence](
-		ctx,
-		c,
-		request{method: "GET", path: "/v1/tasks/%s/history", args: []string{id}, query: opts},
-		"occurrences",
-	)
+	r := request{method: "GET", path: "/v1/tasks/%s/history", args: []string{id}, query: opts}
+	return paginate[Occurrence](ctx, c, r, "occurrences")
 }
 
 // GetTaskNextTimes lists the next due times of a task.
@@ -57,11 +51,8 @@ func (c *Client) GetTaskNextTimes(
 	id string,
 	opts *GetTaskNextTimesOptions,
 ) (*NextTimes, error) {
-	return fetch[NextTimes](
-		ctx,
-		c,
-		request{method: "GET", path: "/v1/tasks/%s/next-times", args: []string{id}, query: opts},
-	)
+	r := request{method: "GET", path: "/v1/tasks/%s/next-times", args: []string{id}, query: opts}
+	return fetch[NextTimes](ctx, c, r)
 }
 
 // CancelTask cancels a task.
@@ -69,16 +60,13 @@ func (c *Client) GetTaskNextTimes(
 // No attempt starts afterwards, but in_flight reports one that may still be delivered. Succeeds
 // if the task is already cancelled, and fails with too_late if it has succeeded or failed.
 func (c *Client) CancelTask(ctx context.Context, id string) (*TaskCancelled, error) {
-	return fetch[TaskCancelled](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/tasks/%s/cancel",
-			args:   []string{id},
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/tasks/%s/cancel",
+		args:   []string{id},
+		resend: stateChange,
+	}
+	return fetch[TaskCancelled](ctx, c, r)
 }
 
 // RetryTask retries a task.
@@ -86,16 +74,13 @@ func (c *Client) CancelTask(ctx context.Context, id string) (*TaskCancelled, err
 // The task keeps its ID, is due immediately and has its full number of attempts. Fails with
 // conflict unless the task has failed and its dead letter is still stored.
 func (c *Client) RetryTask(ctx context.Context, id string) (*TaskRetried, error) {
-	return fetch[TaskRetried](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/tasks/%s/retry",
-			args:   []string{id},
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/tasks/%s/retry",
+		args:   []string{id},
+		resend: stateChange,
+	}
+	return fetch[TaskRetried](ctx, c, r)
 }
 
 // PauseTask pauses a task.
@@ -106,31 +91,25 @@ func (c *Client) PauseTask(
 	id string,
 	opts *PauseTaskOptions,
 ) (*PauseResult, error) {
-	return fetch[PauseResult](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/tasks/%s/pause",
-			args:   []string{id},
-			resend: stateChange,
-			query:  opts,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/tasks/%s/pause",
+		args:   []string{id},
+		resend: stateChange,
+		query:  opts,
+	}
+	return fetch[PauseResult](ctx, c, r)
 }
 
 // ResumeTask resumes a task.
 func (c *Client) ResumeTask(ctx context.Context, id string) (*PauseResult, error) {
-	return fetch[PauseResult](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/tasks/%s/resume",
-			args:   []string{id},
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/tasks/%s/resume",
+		args:   []string{id},
+		resend: stateChange,
+	}
+	return fetch[PauseResult](ctx, c, r)
 }
 
 // TriggerTask triggers a task now.
@@ -138,16 +117,13 @@ func (c *Client) ResumeTask(ctx context.Context, id string) (*PauseResult, error
 // A one-time task becomes due immediately. For a recurring task, a one-time copy of the task is
 // created and delivered immediately, and the regular due times do not change.
 func (c *Client) TriggerTask(ctx context.Context, id string) (*TriggerResult, error) {
-	return fetch[TriggerResult](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/tasks/%s/trigger",
-			args:   []string{id},
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/tasks/%s/trigger",
+		args:   []string{id},
+		resend: stateChange,
+	}
+	return fetch[TriggerResult](ctx, c, r)
 }
 
 // BackfillTask backfills past occurrences of a task.
@@ -160,44 +136,32 @@ func (c *Client) BackfillTask(
 	id string,
 	params BackfillRange,
 ) (*BackfillResult, error) {
-	return fetch[BackfillResult](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/tasks/%s/backfill",
-			args:   []string{id},
-			body:   params,
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/tasks/%s/backfill",
+		args:   []string{id},
+		body:   params,
+		resend: stateChange,
+	}
+	return fetch[BackfillResult](ctx, c, r)
 }
 
 // CancelTasks cancels tasks that match a filter.
 func (c *Client) CancelTasks(ctx context.Context, params TaskBulkRequest) (*BulkChange, error) {
-	return c.bulk(
-		ctx,
-		request{method: "POST", path: "/v1/tasks/cancel", body: params},
-		params.NoWait,
-	)
+	r := request{method: "POST", path: "/v1/tasks/cancel", body: params}
+	return c.bulk(ctx, r, params.NoWait)
 }
 
 // RetryTasks retries tasks that match a filter.
 func (c *Client) RetryTasks(ctx context.Context, params TaskBulkRequest) (*BulkChange, error) {
-	return c.bulk(
-		ctx,
-		request{method: "POST", path: "/v1/tasks/retry", body: params},
-		params.NoWait,
-	)
+	r := request{method: "POST", path: "/v1/tasks/retry", body: params}
+	return c.bulk(ctx, r, params.NoWait)
 }
 
 // GetBulkChange gets the progress of a bulk change.
 func (c *Client) GetBulkChange(ctx context.Context, id string) (*BulkChange, error) {
-	return fetch[BulkChange](
-		ctx,
-		c,
-		request{method: "GET", path: "/v1/bulk/%s", args: []string{id}},
-	)
+	r := request{method: "GET", path: "/v1/bulk/%s", args: []string{id}}
+	return fetch[BulkChange](ctx, c, r)
 }
 
 // StopBulkChange stops a bulk change.
@@ -205,11 +169,8 @@ func (c *Client) GetBulkChange(ctx context.Context, id string) (*BulkChange, err
 // Changes already made are not undone. Items are processed in batches of up to 1,000, and the
 // current batch is still completed.
 func (c *Client) StopBulkChange(ctx context.Context, id string) (*BulkChange, error) {
-	return fetch[BulkChange](
-		ctx,
-		c,
-		request{method: "POST", path: "/v1/bulk/%s/stop", args: []string{id}, resend: idempotent},
-	)
+	r := request{method: "POST", path: "/v1/bulk/%s/stop", args: []string{id}, resend: idempotent}
+	return fetch[BulkChange](ctx, c, r)
 }
 
 // PutSchedule creates or replaces a schedule.
@@ -225,26 +186,20 @@ func (c *Client) PutSchedule(
 	name string,
 	params NewSchedule,
 ) (*ScheduleStored, error) {
-	return fetch[ScheduleStored](
-		ctx,
-		c,
-		request{
-			method: "PUT",
-			path:   "/v1/schedules/%s",
-			args:   []string{name},
-			body:   params,
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "PUT",
+		path:   "/v1/schedules/%s",
+		args:   []string{name},
+		body:   params,
+		resend: stateChange,
+	}
+	return fetch[ScheduleStored](ctx, c, r)
 }
 
 // GetSchedule gets a schedule.
 func (c *Client) GetSchedule(ctx context.Context, name string) (*Schedule, error) {
-	return fetch[Schedule](
-		ctx,
-		c,
-		request{method: "GET", path: "/v1/schedules/%s", args: []string{name}},
-	)
+	r := request{method: "GET", path: "/v1/schedules/%s", args: []string{name}}
+	return fetch[Schedule](ctx, c, r)
 }
 
 // ListSchedules lists schedules.
@@ -255,28 +210,21 @@ func (c *Client) ListSchedules(
 	ctx context.Context,
 	opts *ListSchedulesOptions,
 ) iter.Seq2[*Schedule, error] {
-	return paginate[Schedule](
-		ctx,
-		c,
-		request{method: "GET", path: "/v1/schedules", query: opts},
-		"schedules",
-	)
+	r := request{method: "GET", path: "/v1/schedules", query: opts}
+	return paginate[Schedule](ctx, c, r, "schedules")
 }
 
 // DeleteSchedule deletes a schedule.
 //
 // No attempt starts afterwards, but one that is in flight may still be delivered.
 func (c *Client) DeleteSchedule(ctx context.Context, name string) error {
-	return c.do(
-		ctx,
-		request{
-			method: "DELETE",
-			path:   "/v1/schedules/%s",
-			args:   []string{name},
-			resend: stateChange,
-		},
-		nil,
-	)
+	r := request{
+		method: "DELETE",
+		path:   "/v1/schedules/%s",
+		args:   []string{name},
+		resend: stateChange,
+	}
+	return c.do(ctx, r, nil)
 }
 
 // PreviewSchedule previews a timetable.
@@ -285,11 +233,8 @@ func (c *Client) DeleteSchedule(ctx context.Context, name string) error {
 // of a schedule named preview. To address such a schedule, percent-encode a letter:
 // /v1/schedules/%70review.
 func (c *Client) PreviewSchedule(ctx context.Context, params PreviewRequest) (*NextTimes, error) {
-	return fetch[NextTimes](
-		ctx,
-		c,
-		request{method: "POST", path: "/v1/schedules/preview", body: params, resend: idempotent},
-	)
+	r := request{method: "POST", path: "/v1/schedules/preview", body: params, resend: idempotent}
+	return fetch[NextTimes](ctx, c, r)
 }
 
 // GetScheduleNextTimes lists the next due times of a schedule.
@@ -298,16 +243,13 @@ func (c *Client) GetScheduleNextTimes(
 	name string,
 	opts *GetScheduleNextTimesOptions,
 ) (*NextTimes, error) {
-	return fetch[NextTimes](
-		ctx,
-		c,
-		request{
-			method: "GET",
-			path:   "/v1/schedules/%s/next-times",
-			args:   []string{name},
-			query:  opts,
-		},
-	)
+	r := request{
+		method: "GET",
+		path:   "/v1/schedules/%s/next-times",
+		args:   []string{name},
+		query:  opts,
+	}
+	return fetch[NextTimes](ctx, c, r)
 }
 
 // GetScheduleHistory gets the history of a schedule.
@@ -316,12 +258,8 @@ func (c *Client) GetScheduleHistory(
 	name string,
 	opts *GetScheduleHistoryOptions,
 ) iter.Seq2[*Occurrence, error] {
-	return paginate[Occurrence](
-		ctx,
-		c,
-		request{method: "GET", path: "/v1/schedules/%s/history", args: []string{name}, query: opts},
-		"occurrences",
-	)
+	r := request{method: "GET", path: "/v1/schedules/%s/history", args: []string{name}, query: opts}
+	return paginate[Occurrence](ctx, c, r, "occurrences")
 }
 
 // BackfillSchedule backfills past occurrences of a schedule.
@@ -330,17 +268,14 @@ func (c *Client) BackfillSchedule(
 	name string,
 	params BackfillRange,
 ) (*BackfillResult, error) {
-	return fetch[BackfillResult](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/schedules/%s/backfill",
-			args:   []string{name},
-			body:   params,
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/schedules/%s/backfill",
+		args:   []string{name},
+		body:   params,
+		resend: stateChange,
+	}
+	return fetch[BackfillResult](ctx, c, r)
 }
 
 // PauseSchedule pauses a schedule.
@@ -349,31 +284,25 @@ func (c *Client) PauseSchedule(
 	name string,
 	opts *PauseScheduleOptions,
 ) (*PauseResult, error) {
-	return fetch[PauseResult](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/schedules/%s/pause",
-			args:   []string{name},
-			resend: stateChange,
-			query:  opts,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/schedules/%s/pause",
+		args:   []string{name},
+		resend: stateChange,
+		query:  opts,
+	}
+	return fetch[PauseResult](ctx, c, r)
 }
 
 // ResumeSchedule resumes a schedule.
 func (c *Client) ResumeSchedule(ctx context.Context, name string) (*PauseResult, error) {
-	return fetch[PauseResult](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/schedules/%s/resume",
-			args:   []string{name},
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/schedules/%s/resume",
+		args:   []string{name},
+		resend: stateChange,
+	}
+	return fetch[PauseResult](ctx, c, r)
 }
 
 // TriggerSchedule triggers a schedule now.
@@ -381,16 +310,13 @@ func (c *Client) ResumeSchedule(ctx context.Context, name string) (*PauseResult,
 // Creates a one-time copy of the schedule's task, which is delivered immediately. The regular
 // due times do not change.
 func (c *Client) TriggerSchedule(ctx context.Context, name string) (*TriggerResult, error) {
-	return fetch[TriggerResult](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/schedules/%s/trigger",
-			args:   []string{name},
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/schedules/%s/trigger",
+		args:   []string{name},
+		resend: stateChange,
+	}
+	return fetch[TriggerResult](ctx, c, r)
 }
 
 // PutDestination creates or replaces a destination.
@@ -402,87 +328,69 @@ func (c *Client) PutDestination(
 	name string,
 	params NewDestination,
 ) (*Destination, error) {
-	return fetch[Destination](
-		ctx,
-		c,
-		request{
-			method: "PUT",
-			path:   "/v1/destinations/%s",
-			args:   []string{name},
-			body:   params,
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "PUT",
+		path:   "/v1/destinations/%s",
+		args:   []string{name},
+		body:   params,
+		resend: stateChange,
+	}
+	return fetch[Destination](ctx, c, r)
 }
 
 // GetDestination gets a destination.
 func (c *Client) GetDestination(ctx context.Context, name string) (*Destination, error) {
-	return fetch[Destination](
-		ctx,
-		c,
-		request{method: "GET", path: "/v1/destinations/%s", args: []string{name}},
-	)
+	r := request{method: "GET", path: "/v1/destinations/%s", args: []string{name}}
+	return fetch[Destination](ctx, c, r)
 }
 
 // ListDestinations lists destinations.
 func (c *Client) ListDestinations(ctx context.Context) ([]Destination, error) {
-	return fetchList[Destination](
-		ctx,
-		c,
-		request{method: "GET", path: "/v1/destinations"},
-		"destinations",
-	)
+	r := request{method: "GET", path: "/v1/destinations"}
+	return fetchList[Destination](ctx, c, r, "destinations")
 }
 
 // DeleteDestination deletes a destination.
 //
 // The attempts of tasks that still refer to it fail and are retried.
 func (c *Client) DeleteDestination(ctx context.Context, name string) error {
-	return c.do(
-		ctx,
-		request{
-			method: "DELETE",
-			path:   "/v1/destinations/%s",
-			args:   []string{name},
-			resend: stateChange,
-		},
-		nil,
-	)
+	r := request{
+		method: "DELETE",
+		path:   "/v1/destinations/%s",
+		args:   []string{name},
+		resend: stateChange,
+	}
+	return c.do(ctx, r, nil)
 }
 
 // PauseDestination pauses a destination.
 //
 // Tasks that become due wait until it is resumed, without using an attempt.
 func (c *Client) PauseDestination(ctx context.Context, name string) (*Destination, error) {
-	return fetch[Destination](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/destinations/%s/pause",
-			args:   []string{name},
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/destinations/%s/pause",
+		args:   []string{name},
+		resend: stateChange,
+	}
+	return fetch[Destination](ctx, c, r)
 }
 
 // ResumeDestination resumes a destination.
 func (c *Client) ResumeDestination(ctx context.Context, name string) (*Destination, error) {
-	return fetch[Destination](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/destinations/%s/resume",
-			args:   []string{name},
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/destinations/%s/resume",
+		args:   []string{name},
+		resend: stateChange,
+	}
+	return fetch[Destination](ctx, c, r)
 }
 
 // ListEvents returns one page of recent events, oldest first. [Client.Events] streams them.
 func (c *Client) ListEvents(ctx context.Context, opts *ListEventsOptions) (*Events, error) {
-	return fetch[Events](ctx, c, request{method: "GET", path: "/v1/events", query: opts})
+	r := request{method: "GET", path: "/v1/events", query: opts}
+	return fetch[Events](ctx, c, r)
 }
 
 // ListDeadLetters lists dead letters.
@@ -492,35 +400,25 @@ func (c *Client) ListDeadLetters(
 	ctx context.Context,
 	opts *ListDeadLettersOptions,
 ) iter.Seq2[*DeadLetter, error] {
-	return paginate[DeadLetter](
-		ctx,
-		c,
-		request{method: "GET", path: "/v1/dead-letters", query: opts},
-		"dead_letters",
-	)
+	r := request{method: "GET", path: "/v1/dead-letters", query: opts}
+	return paginate[DeadLetter](ctx, c, r, "dead_letters")
 }
 
 // GetDeadLetter gets a dead letter.
 func (c *Client) GetDeadLetter(ctx context.Context, id string) (*DeadLetter, error) {
-	return fetch[DeadLetter](
-		ctx,
-		c,
-		request{method: "GET", path: "/v1/dead-letters/%s", args: []string{id}},
-	)
+	r := request{method: "GET", path: "/v1/dead-letters/%s", args: []string{id}}
+	return fetch[DeadLetter](ctx, c, r)
 }
 
 // DeleteDeadLetter deletes a dead letter.
 func (c *Client) DeleteDeadLetter(ctx context.Context, id string) error {
-	return c.do(
-		ctx,
-		request{
-			method: "DELETE",
-			path:   "/v1/dead-letters/%s",
-			args:   []string{id},
-			resend: stateChange,
-		},
-		nil,
-	)
+	r := request{
+		method: "DELETE",
+		path:   "/v1/dead-letters/%s",
+		args:   []string{id},
+		resend: stateChange,
+	}
+	return c.do(ctx, r, nil)
 }
 
 // ReplayDeadLetter replaies a dead letter.
@@ -532,16 +430,13 @@ func (c *Client) ReplayDeadLetter(
 	id string,
 	params DeadLetterReplay,
 ) (*ReplayedDeadLetter, error) {
-	return fetch[ReplayedDeadLetter](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/dead-letters/%s/replay",
-			args:   []string{id},
-			body:   params,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/dead-letters/%s/replay",
+		args:   []string{id},
+		body:   params,
+	}
+	return fetch[ReplayedDeadLetter](ctx, c, r)
 }
 
 // ReplayDeadLetters replaies dead letters that match a filter.
@@ -551,11 +446,8 @@ func (c *Client) ReplayDeadLetters(
 	ctx context.Context,
 	params DeadLetterBulkRequest,
 ) (*BulkChange, error) {
-	return c.bulk(
-		ctx,
-		request{method: "POST", path: "/v1/dead-letters/replay", body: params},
-		params.NoWait,
-	)
+	r := request{method: "POST", path: "/v1/dead-letters/replay", body: params}
+	return c.bulk(ctx, r, params.NoWait)
 }
 
 // PurgeDeadLetters purges dead letters that match a filter.
@@ -563,18 +455,16 @@ func (c *Client) PurgeDeadLetters(
 	ctx context.Context,
 	params DeadLetterBulkRequest,
 ) (*BulkChange, error) {
-	return c.bulk(
-		ctx,
-		request{method: "POST", path: "/v1/dead-letters/purge", body: params},
-		params.NoWait,
-	)
+	r := request{method: "POST", path: "/v1/dead-letters/purge", body: params}
+	return c.bulk(ctx, r, params.NoWait)
 }
 
 // GetJob gets a job.
 //
 // A finished job is available until its queue's retention period ends.
 func (c *Client) GetJob(ctx context.Context, id string) (*Job, error) {
-	return fetch[Job](ctx, c, request{method: "GET", path: "/v1/jobs/%s", args: []string{id}})
+	r := request{method: "GET", path: "/v1/jobs/%s", args: []string{id}}
+	return fetch[Job](ctx, c, r)
 }
 
 // ListJobs lists jobs.
@@ -582,7 +472,8 @@ func (c *Client) GetJob(ctx context.Context, id string) (*Job, error) {
 // Returns the newest first. A client with only the worker role may use state=running to list
 // the jobs that it has claimed.
 func (c *Client) ListJobs(ctx context.Context, opts *ListJobsOptions) iter.Seq2[*Job, error] {
-	return paginate[Job](ctx, c, request{method: "GET", path: "/v1/jobs", query: opts}, "jobs")
+	r := request{method: "GET", path: "/v1/jobs", query: opts}
+	return paginate[Job](ctx, c, r, "jobs")
 }
 
 // ListJobAttempts lists the attempts of a job.
@@ -594,12 +485,8 @@ func (c *Client) ListJobAttempts(
 	id string,
 	opts *ListJobAttemptsOptions,
 ) ([]JobAttempt, error) {
-	return fetchList[JobAttempt](
-		ctx,
-		c,
-		request{method: "GET", path: "/v1/jobs/%s/attempts", args: []string{id}, query: opts},
-		"attempts",
-	)
+	r := request{method: "GET", path: "/v1/jobs/%s/attempts", args: []string{id}, query: opts}
+	return fetchList[JobAttempt](ctx, c, r, "attempts")
 }
 
 // ListJobSteps lists the steps of a job.
@@ -611,12 +498,8 @@ func (c *Client) ListJobSteps(
 	id string,
 	opts *ListJobStepsOptions,
 ) iter.Seq2[*JobStep, error] {
-	return paginate[JobStep](
-		ctx,
-		c,
-		request{method: "GET", path: "/v1/jobs/%s/steps", args: []string{id}, query: opts},
-		"steps",
-	)
+	r := request{method: "GET", path: "/v1/jobs/%s/steps", args: []string{id}, query: opts}
+	return paginate[JobStep](ctx, c, r, "steps")
 }
 
 // SignalJob sends a signal to a job.
@@ -627,17 +510,14 @@ func (c *Client) SignalJob(ctx context.Context, id string, signal string, params
 	if params.IdempotencyKey == "" {
 		params.IdempotencyKey = randomKey()
 	}
-	return c.do(
-		ctx,
-		request{
-			method: "POST",
-			path:   "/v1/jobs/%s/signals/%s",
-			args:   []string{id, signal},
-			body:   params,
-			resend: stateChange,
-		},
-		nil,
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/jobs/%s/signals/%s",
+		args:   []string{id, signal},
+		body:   params,
+		resend: stateChange,
+	}
+	return c.do(ctx, r, nil)
 }
 
 // UpdateJob changes a job.
@@ -645,17 +525,14 @@ func (c *Client) SignalJob(ctx context.Context, id string, signal string, params
 // Changes the due time, payload or priority. Fails with too_late if the job is running or has
 // finished.
 func (c *Client) UpdateJob(ctx context.Context, id string, params JobChange) (*Rescheduled, error) {
-	return fetch[Rescheduled](
-		ctx,
-		c,
-		request{
-			method: "PATCH",
-			path:   "/v1/jobs/%s",
-			args:   []string{id},
-			body:   params,
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "PATCH",
+		path:   "/v1/jobs/%s",
+		args:   []string{id},
+		body:   params,
+		resend: stateChange,
+	}
+	return fetch[Rescheduled](ctx, c, r)
 }
 
 // CancelJob cancels a job.
@@ -664,16 +541,13 @@ func (c *Client) UpdateJob(ctx context.Context, id string, params JobChange) (*R
 // next heartbeat, and no further attempt starts. Succeeds if the job is already cancelled, and
 // fails with too_late if it has succeeded or failed.
 func (c *Client) CancelJob(ctx context.Context, id string) (*JobCancelled, error) {
-	return fetch[JobCancelled](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/jobs/%s/cancel",
-			args:   []string{id},
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/jobs/%s/cancel",
+		args:   []string{id},
+		resend: stateChange,
+	}
+	return fetch[JobCancelled](ctx, c, r)
 }
 
 // RetryJob retries a job.
@@ -681,50 +555,44 @@ func (c *Client) CancelJob(ctx context.Context, id string) (*JobCancelled, error
 // A failed or cancelled job gets its full number of attempts again, and stops being a dead
 // letter. A retrying job skips its backoff. Fails with conflict in any other state.
 func (c *Client) RetryJob(ctx context.Context, id string) (*JobRetried, error) {
-	return fetch[JobRetried](
-		ctx,
-		c,
-		request{method: "POST", path: "/v1/jobs/%s/retry", args: []string{id}, resend: stateChange},
-	)
+	r := request{method: "POST", path: "/v1/jobs/%s/retry", args: []string{id}, resend: stateChange}
+	return fetch[JobRetried](ctx, c, r)
 }
 
 // CancelJobs cancels jobs that match a filter.
 func (c *Client) CancelJobs(ctx context.Context, params JobBulkRequest) (*BulkChange, error) {
-	return c.bulk(
-		ctx,
-		request{method: "POST", path: "/v1/jobs/cancel", body: params},
-		params.NoWait,
-	)
+	r := request{method: "POST", path: "/v1/jobs/cancel", body: params}
+	return c.bulk(ctx, r, params.NoWait)
 }
 
 // RetryJobs retries jobs that match a filter.
 func (c *Client) RetryJobs(ctx context.Context, params JobBulkRequest) (*BulkChange, error) {
-	return c.bulk(ctx, request{method: "POST", path: "/v1/jobs/retry", body: params}, params.NoWait)
+	r := request{method: "POST", path: "/v1/jobs/retry", body: params}
+	return c.bulk(ctx, r, params.NoWait)
 }
 
 // PutQueue creates or updates a queue.
 func (c *Client) PutQueue(ctx context.Context, name string, params QueueSettings) (*Queue, error) {
-	return fetch[Queue](
-		ctx,
-		c,
-		request{
-			method: "PUT",
-			path:   "/v1/queues/%s",
-			args:   []string{name},
-			body:   params,
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "PUT",
+		path:   "/v1/queues/%s",
+		args:   []string{name},
+		body:   params,
+		resend: stateChange,
+	}
+	return fetch[Queue](ctx, c, r)
 }
 
 // GetQueue gets a queue.
 func (c *Client) GetQueue(ctx context.Context, name string) (*Queue, error) {
-	return fetch[Queue](ctx, c, request{method: "GET", path: "/v1/queues/%s", args: []string{name}})
+	r := request{method: "GET", path: "/v1/queues/%s", args: []string{name}}
+	return fetch[Queue](ctx, c, r)
 }
 
 // ListQueues lists queues.
 func (c *Client) ListQueues(ctx context.Context) ([]Queue, error) {
-	return fetchList[Queue](ctx, c, request{method: "GET", path: "/v1/queues"}, "queues")
+	r := request{method: "GET", path: "/v1/queues"}
+	return fetchList[Queue](ctx, c, r, "queues")
 }
 
 // DeleteQueue deletes an empty queue.
@@ -732,11 +600,8 @@ func (c *Client) ListQueues(ctx context.Context) ([]Queue, error) {
 // Fails with conflict if the queue has jobs in any state, including finished jobs that are
 // still retained. Purge it with everything first.
 func (c *Client) DeleteQueue(ctx context.Context, name string) error {
-	return c.do(
-		ctx,
-		request{method: "DELETE", path: "/v1/queues/%s", args: []string{name}, resend: stateChange},
-		nil,
-	)
+	r := request{method: "DELETE", path: "/v1/queues/%s", args: []string{name}, resend: stateChange}
+	return c.do(ctx, r, nil)
 }
 
 // PauseQueue pauses a queue.
@@ -744,30 +609,24 @@ func (c *Client) DeleteQueue(ctx context.Context, name string) error {
 // A paused queue leases no jobs to workers. It still accepts new jobs, and running jobs
 // continue.
 func (c *Client) PauseQueue(ctx context.Context, name string) (*Queue, error) {
-	return fetch[Queue](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/queues/%s/pause",
-			args:   []string{name},
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/queues/%s/pause",
+		args:   []string{name},
+		resend: stateChange,
+	}
+	return fetch[Queue](ctx, c, r)
 }
 
 // ResumeQueue resumes a queue.
 func (c *Client) ResumeQueue(ctx context.Context, name string) (*Queue, error) {
-	return fetch[Queue](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/queues/%s/resume",
-			args:   []string{name},
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/queues/%s/resume",
+		args:   []string{name},
+		resend: stateChange,
+	}
+	return fetch[Queue](ctx, c, r)
 }
 
 // ListQueueKeys lists the concurrency keys with the longest backlogs.
@@ -776,12 +635,8 @@ func (c *Client) ListQueueKeys(
 	name string,
 	opts *ListQueueKeysOptions,
 ) ([]QueueKey, error) {
-	return fetchList[QueueKey](
-		ctx,
-		c,
-		request{method: "GET", path: "/v1/queues/%s/keys", args: []string{name}, query: opts},
-		"keys",
-	)
+	r := request{method: "GET", path: "/v1/queues/%s/keys", args: []string{name}, query: opts}
+	return fetchList[QueueKey](ctx, c, r, "keys")
 }
 
 // PutQueueKey overrides the limits of a concurrency key.
@@ -793,62 +648,50 @@ func (c *Client) PutQueueKey(
 	key string,
 	params KeyOverrides,
 ) (*QueueKey, error) {
-	return fetch[QueueKey](
-		ctx,
-		c,
-		request{
-			method: "PUT",
-			path:   "/v1/queues/%s/keys/%s",
-			args:   []string{name, key},
-			body:   params,
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "PUT",
+		path:   "/v1/queues/%s/keys/%s",
+		args:   []string{name, key},
+		body:   params,
+		resend: stateChange,
+	}
+	return fetch[QueueKey](ctx, c, r)
 }
 
 // DeleteQueueKey removes the overrides of a concurrency key.
 //
 // Also ends a block that a worker has put on the key.
 func (c *Client) DeleteQueueKey(ctx context.Context, name string, key string) error {
-	return c.do(
-		ctx,
-		request{
-			method: "DELETE",
-			path:   "/v1/queues/%s/keys/%s",
-			args:   []string{name, key},
-			resend: stateChange,
-		},
-		nil,
-	)
+	r := request{
+		method: "DELETE",
+		path:   "/v1/queues/%s/keys/%s",
+		args:   []string{name, key},
+		resend: stateChange,
+	}
+	return c.do(ctx, r, nil)
 }
 
 // DrainWorker drains a worker.
 func (c *Client) DrainWorker(ctx context.Context, id string, opts *DrainWorkerOptions) error {
-	return c.do(
-		ctx,
-		request{
-			method: "POST",
-			path:   "/v1/workers/%s/drain",
-			args:   []string{id},
-			resend: stateChange,
-			query:  opts,
-		},
-		nil,
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/workers/%s/drain",
+		args:   []string{id},
+		resend: stateChange,
+		query:  opts,
+	}
+	return c.do(ctx, r, nil)
 }
 
 // ResumeWorker stops draining a worker.
 func (c *Client) ResumeWorker(ctx context.Context, id string) error {
-	return c.do(
-		ctx,
-		request{
-			method: "POST",
-			path:   "/v1/workers/%s/resume",
-			args:   []string{id},
-			resend: stateChange,
-		},
-		nil,
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/workers/%s/resume",
+		args:   []string{id},
+		resend: stateChange,
+	}
+	return c.do(ctx, r, nil)
 }
 
 // GetWorkflow gets a workflow.
@@ -857,11 +700,8 @@ func (c *Client) GetWorkflow(
 	name string,
 	opts *GetWorkflowOptions,
 ) (*Workflow, error) {
-	return fetch[Workflow](
-		ctx,
-		c,
-		request{method: "GET", path: "/v1/workflows/%s", args: []string{name}, query: opts},
-	)
+	r := request{method: "GET", path: "/v1/workflows/%s", args: []string{name}, query: opts}
+	return fetch[Workflow](ctx, c, r)
 }
 
 // ListWorkflows lists workflows.
@@ -871,28 +711,21 @@ func (c *Client) ListWorkflows(
 	ctx context.Context,
 	opts *ListWorkflowsOptions,
 ) iter.Seq2[*Workflow, error] {
-	return paginate[Workflow](
-		ctx,
-		c,
-		request{method: "GET", path: "/v1/workflows", query: opts},
-		"workflows",
-	)
+	r := request{method: "GET", path: "/v1/workflows", query: opts}
+	return paginate[Workflow](ctx, c, r, "workflows")
 }
 
 // DeleteWorkflow deletes a workflow.
 //
 // Deletes all its versions. Runs that have already started continue.
 func (c *Client) DeleteWorkflow(ctx context.Context, name string) error {
-	return c.do(
-		ctx,
-		request{
-			method: "DELETE",
-			path:   "/v1/workflows/%s",
-			args:   []string{name},
-			resend: stateChange,
-		},
-		nil,
-	)
+	r := request{
+		method: "DELETE",
+		path:   "/v1/workflows/%s",
+		args:   []string{name},
+		resend: stateChange,
+	}
+	return c.do(ctx, r, nil)
 }
 
 // CreateRun creates a run.
@@ -902,11 +735,8 @@ func (c *Client) CreateRun(ctx context.Context, params NewRun) (*RunCreated, err
 	if params.IdempotencyKey == "" {
 		params.IdempotencyKey = randomKey()
 	}
-	return fetch[RunCreated](
-		ctx,
-		c,
-		request{method: "POST", path: "/v1/runs", body: params, resend: idempotent},
-	)
+	r := request{method: "POST", path: "/v1/runs", body: params, resend: idempotent}
+	return fetch[RunCreated](ctx, c, r)
 }
 
 // PublishWorkflowEvent publishes an event.
@@ -921,30 +751,28 @@ func (c *Client) PublishWorkflowEvent(
 	if params.IdempotencyKey == "" {
 		params.IdempotencyKey = randomKey()
 	}
-	return fetchList[WorkflowEventRun](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/workflow-events/%s",
-			args:   []string{event},
-			body:   params,
-			resend: idempotent,
-		},
-		"runs",
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/workflow-events/%s",
+		args:   []string{event},
+		body:   params,
+		resend: idempotent,
+	}
+	return fetchList[WorkflowEventRun](ctx, c, r, "runs")
 }
 
 // GetRun gets a run.
 func (c *Client) GetRun(ctx context.Context, id string) (*Run, error) {
-	return fetch[Run](ctx, c, request{method: "GET", path: "/v1/runs/%s", args: []string{id}})
+	r := request{method: "GET", path: "/v1/runs/%s", args: []string{id}}
+	return fetch[Run](ctx, c, r)
 }
 
 // ListRuns lists runs.
 //
 // Returns the newest first.
 func (c *Client) ListRuns(ctx context.Context, opts *ListRunsOptions) iter.Seq2[*Run, error] {
-	return paginate[Run](ctx, c, request{method: "GET", path: "/v1/runs", query: opts}, "runs")
+	r := request{method: "GET", path: "/v1/runs", query: opts}
+	return paginate[Run](ctx, c, r, "runs")
 }
 
 // ListRunSteps lists the steps of a run.
@@ -955,12 +783,8 @@ func (c *Client) ListRunSteps(
 	id string,
 	opts *ListRunStepsOptions,
 ) iter.Seq2[*RunStep, error] {
-	return paginate[RunStep](
-		ctx,
-		c,
-		request{method: "GET", path: "/v1/runs/%s/steps", args: []string{id}, query: opts},
-		"steps",
-	)
+	r := request{method: "GET", path: "/v1/runs/%s/steps", args: []string{id}, query: opts}
+	return paginate[RunStep](ctx, c, r, "steps")
 }
 
 // GetRunHistory gets the history of a run.
@@ -971,12 +795,8 @@ func (c *Client) GetRunHistory(
 	id string,
 	opts *GetRunHistoryOptions,
 ) iter.Seq2[*RunHistoryEntry, error] {
-	return paginate[RunHistoryEntry](
-		ctx,
-		c,
-		request{method: "GET", path: "/v1/runs/%s/history", args: []string{id}, query: opts},
-		"entries",
-	)
+	r := request{method: "GET", path: "/v1/runs/%s/history", args: []string{id}, query: opts}
+	return paginate[RunHistoryEntry](ctx, c, r, "entries")
 }
 
 // UpdateRun reschedules a run.
@@ -987,17 +807,14 @@ func (c *Client) UpdateRun(
 	id string,
 	params Reschedule,
 ) (*Rescheduled, error) {
-	return fetch[Rescheduled](
-		ctx,
-		c,
-		request{
-			method: "PATCH",
-			path:   "/v1/runs/%s",
-			args:   []string{id},
-			body:   params,
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "PATCH",
+		path:   "/v1/runs/%s",
+		args:   []string{id},
+		body:   params,
+		resend: stateChange,
+	}
+	return fetch[Rescheduled](ctx, c, r)
 }
 
 // CancelRun cancels a run or a step.
@@ -1010,17 +827,14 @@ func (c *Client) CancelRun(
 	id string,
 	params RunCancellation,
 ) (*RunCancelled, error) {
-	return fetch[RunCancelled](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/runs/%s/cancel",
-			args:   []string{id},
-			body:   params,
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/runs/%s/cancel",
+		args:   []string{id},
+		body:   params,
+		resend: stateChange,
+	}
+	return fetch[RunCancelled](ctx, c, r)
 }
 
 // RetryRun retries a run.
@@ -1029,56 +843,45 @@ func (c *Client) CancelRun(
 // Fails with conflict unless the run has failed or been cancelled. With step, the run may also
 // have succeeded.
 func (c *Client) RetryRun(ctx context.Context, id string, params RunRetry) (*RunRetried, error) {
-	return fetch[RunRetried](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/runs/%s/retry",
-			args:   []string{id},
-			body:   params,
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/runs/%s/retry",
+		args:   []string{id},
+		body:   params,
+		resend: stateChange,
+	}
+	return fetch[RunRetried](ctx, c, r)
 }
 
 // CancelRuns cancels runs that match a filter.
 func (c *Client) CancelRuns(ctx context.Context, params RunBulkRequest) (*BulkChange, error) {
-	return c.bulk(
-		ctx,
-		request{method: "POST", path: "/v1/runs/cancel", body: params},
-		params.NoWait,
-	)
+	r := request{method: "POST", path: "/v1/runs/cancel", body: params}
+	return c.bulk(ctx, r, params.NoWait)
 }
 
 // RetryRuns retries runs that match a filter.
 func (c *Client) RetryRuns(ctx context.Context, params RunBulkRequest) (*BulkChange, error) {
-	return c.bulk(ctx, request{method: "POST", path: "/v1/runs/retry", body: params}, params.NoWait)
+	r := request{method: "POST", path: "/v1/runs/retry", body: params}
+	return c.bulk(ctx, r, params.NoWait)
 }
 
 // PauseRun pauses a run.
 //
 // No new steps start. Steps that have already started continue.
 func (c *Client) PauseRun(ctx context.Context, id string) (*Run, error) {
-	return fetch[Run](
-		ctx,
-		c,
-		request{method: "POST", path: "/v1/runs/%s/pause", args: []string{id}, resend: stateChange},
-	)
+	r := request{method: "POST", path: "/v1/runs/%s/pause", args: []string{id}, resend: stateChange}
+	return fetch[Run](ctx, c, r)
 }
 
 // ResumeRun resumes a run.
 func (c *Client) ResumeRun(ctx context.Context, id string) (*Run, error) {
-	return fetch[Run](
-		ctx,
-		c,
-		request{
-			method: "POST",
-			path:   "/v1/runs/%s/resume",
-			args:   []string{id},
-			resend: stateChange,
-		},
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/runs/%s/resume",
+		args:   []string{id},
+		resend: stateChange,
+	}
+	return fetch[Run](ctx, c, r)
 }
 
 // SignalRun sends a signal to a run.
@@ -1086,17 +889,14 @@ func (c *Client) ResumeRun(ctx context.Context, id string) (*Run, error) {
 // If no step is waiting for the signal yet, it is stored until one is. If the same signal is
 // sent several times, only the first takes effect.
 func (c *Client) SignalRun(ctx context.Context, id string, signal string, params RunSignal) error {
-	return c.do(
-		ctx,
-		request{
-			method: "POST",
-			path:   "/v1/runs/%s/signals/%s",
-			args:   []string{id, signal},
-			body:   params,
-			resend: stateChange,
-		},
-		nil,
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/runs/%s/signals/%s",
+		args:   []string{id, signal},
+		body:   params,
+		resend: stateChange,
+	}
+	return c.do(ctx, r, nil)
 }
 
 // ApproveStep approves a step.
@@ -1109,17 +909,14 @@ func (c *Client) ApproveStep(
 	step string,
 	params StepDecision,
 ) error {
-	return c.do(
-		ctx,
-		request{
-			method: "POST",
-			path:   "/v1/runs/%s/steps/%s/approve",
-			args:   []string{id, step},
-			body:   params,
-			resend: stateChange,
-		},
-		nil,
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/runs/%s/steps/%s/approve",
+		args:   []string{id, step},
+		body:   params,
+		resend: stateChange,
+	}
+	return c.do(ctx, r, nil)
 }
 
 // RejectStep rejects a step.
@@ -1132,17 +929,14 @@ func (c *Client) RejectStep(
 	step string,
 	params StepDecision,
 ) error {
-	return c.do(
-		ctx,
-		request{
-			method: "POST",
-			path:   "/v1/runs/%s/steps/%s/reject",
-			args:   []string{id, step},
-			body:   params,
-			resend: stateChange,
-		},
-		nil,
-	)
+	r := request{
+		method: "POST",
+		path:   "/v1/runs/%s/steps/%s/reject",
+		args:   []string{id, step},
+		body:   params,
+		resend: stateChange,
+	}
+	return c.do(ctx, r, nil)
 }
 
 // CompleteStep completes a step by its token.
@@ -1151,11 +945,8 @@ func (c *Client) RejectStep(
 // for its result yet, the result is stored until it is. Fails with too_late if the step has
 // ended.
 func (c *Client) CompleteStep(ctx context.Context, params StepCompletion) error {
-	return c.do(
-		ctx,
-		request{method: "POST", path: "/v1/runs/complete", body: params, resend: stateChange},
-		nil,
-	)
+	r := request{method: "POST", path: "/v1/runs/complete", body: params, resend: stateChange}
+	return c.do(ctx, r, nil)
 }
 
 // applyTo copies the fields that are set. The job's Labels must not be nil.

@@ -49,16 +49,8 @@ func startCluster(nodes int, serverFlags ...string) *testCluster {
 		panic(`set BOOMERANG_BIN to the server that "make build" built`)
 	}
 	args := []string{
-		"run",
-		"--nodes",
-		strconv.Itoa(nodes),
-		"--program",
-		server,
-		"--password",
-		testPassword,
-		"--",
-		"--callback-allow",
-		"127.0.0.1",
+		"run", "--nodes", strconv.Itoa(nodes), "--program", server, "--password", testPassword,
+		"--", "--callback-allow", "127.0.0.1",
 	}
 	launcher := exec.Command(
 		filepath.Join(filepath.Dir(server), "cluster"),

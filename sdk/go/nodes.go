@@ -76,10 +76,9 @@ func (l *nodeList) next(previous *node, excluded ...*node) *node {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	start := slices.Index(l.all, previous) + 1
-	allowed := slices.DeleteFunc(
-		slices.Concat(l.all[start:], l.all[:start]),
-		func(n *node) bool { return slices.Contains(excluded, n) },
-	)
+	allowed := slices.DeleteFunc(slices.Concat(l.all[start:], l.all[:start]), func(n *node) bool {
+		return slices.Contains(excluded, n)
+	})
 	if len(allowed) == 0 {
 		return l.all[start%len(l.all)]
 	}

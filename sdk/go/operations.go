@@ -67,24 +67,16 @@ func (c *Client) bulk(ctx context.Context, r request, noWait bool) (*BulkChange,
 // WaitForJob waits until a job has succeeded, failed or been cancelled, or until ctx ends. The
 // result is in LastAttempt.
 func (c *Client) WaitForJob(ctx context.Context, id string) (*Job, error) {
-	return waitFor(
-		ctx,
-		c,
-		"/v1/jobs/%s",
-		id,
-		func(job *Job) (string, string) { return job.ID, string(job.State) },
-	)
+	return waitFor(ctx, c, "/v1/jobs/%s", id, func(job *Job) (string, string) {
+		return job.ID, string(job.State)
+	})
 }
 
 // WaitForRun waits until a run has succeeded, failed or been cancelled, or until ctx ends.
 func (c *Client) WaitForRun(ctx context.Context, id string) (*Run, error) {
-	return waitFor(
-		ctx,
-		c,
-		"/v1/runs/%s",
-		id,
-		func(run *Run) (string, string) { return run.ID, string(run.State) },
-	)
+	return waitFor(ctx, c, "/v1/runs/%s", id, func(run *Run) (string, string) {
+		return run.ID, string(run.State)
+	})
 }
 
 func waitFor[T any](
@@ -94,20 +86,15 @@ func waitFor[T any](
 	status func(*T) (id, state string),
 ) (*T, error) {
 	for {
-		item, err := longPoll[T](
-			ctx,
-			c,
-			request{method: http.MethodGet, path: path, args: []string{id}, values: url.Values{}},
-		)
+		item, err := longPoll[T](ctx, c,
+			request{method: http.MethodGet, path: path, args: []string{id}, values: url.Values{}})
 		if err != nil {
 			return nil, cmp.Or(ctx.Err(), err)
 		}
 		// Keep waiting for this item, even if another one takes its key.
 		var state string
-		if id, state = status(
-			item,
-		); state == "succeeded" || state == "failed" ||
-			state == "cancelled" {
+		id, state = status(item)
+		if state == "succeeded" || state == "failed" || state == "cancelled" {
 			return item, nil
 		}
 	}
@@ -275,10 +262,8 @@ func (c *Client) streamEvents(
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	idle := time.AfterFunc(
-		c.config.AttemptTimeout,
-		func() { cancel(errors.New("the event stream timed out")) },
-	)
+	idle := time.AfterFunc(c.config.AttemptTimeout,
+		func() { cancel(errors.New("the event stream timed out")) })
 	defer idle.Stop()
 	header := c.header.Clone()
 	header.Set("Accept", "text/event-stream")

@@ -125,7 +125,8 @@ func checkTimestamp(header http.Header, now time.Time, tolerance time.Duration) 
 	}
 	if now.Sub(time.Unix(seconds, 0)).Abs() > tolerance {
 		return unauthorized(
-			"webhook-timestamp is outside the tolerance: the request is too old or a clock is skewed",
+			"webhook-timestamp is outside the tolerance: " +
+				"the request is too old or a clock is skewed",
 		)
 	}
 	return nil
@@ -248,18 +249,12 @@ func (r *Receiver) ServeHTTP(w http.ResponseWriter, request *http.Request) {
 	}
 	rejection := &Rejection{Message: "the handler failed", Status: http.StatusInternalServerError}
 	if !errors.As(err, &rejection) {
-		r.config.Logger.ErrorContext(
-			request.Context(),
-			"delivery handler failed",
-			"delivery",
-			delivery.Key,
-			"error",
-			err,
-		)
+		r.config.Logger.ErrorContext(request.Context(), "delivery handler failed",
+			"delivery", delivery.Key, "error", err)
 	}
 	if rejection.RetryAfter > 0 {
-		w.Header().
-			Set("Retry-After", strconv.FormatInt(int64((rejection.RetryAfter-1)/time.Second)+1, 10))
+		seconds := int64((rejection.RetryAfter-1)/time.Second) + 1
+		w.Header().Set("Retry-After", strconv.FormatInt(seconds, 10))
 	}
 	status := rejection.Status
 	if status < 400 || status > 599 {
@@ -313,14 +308,8 @@ func (r *Receiver) handle(ctx context.Context, delivery *Delivery) (err error) {
 		}
 		// Release the claim even if the request was cancelled, or every retry would find it busy.
 		if err := r.config.Store.Done(context.WithoutCancel(ctx), delivery, succeeded); err != nil {
-			r.config.Logger.ErrorContext(
-				ctx,
-				"delivery outcome not stored",
-				"delivery",
-				delivery.Key,
-				"error",
-				err,
-			)
+			r.config.Logger.ErrorContext(ctx, "delivery outcome not stored",
+				"delivery", delivery.Key, "error", err)
 		}
 	}()
 	err = r.config.Handler(ctx, delivery)

@@ -33,8 +33,14 @@ func signedRequest(task string, seq int, signed time.Time) *http.Request {
 	mac := hmac.New(sha256.New, []byte("secret"))
 	fmt.Fprintf(mac, "%s.0.%d.body", task, signed.Unix())
 	for name, value := range map[string]any{
-		"Webhook-Id": task + ".0", "Webhook-Timestamp": signed.Unix(), "Webhook-Signature": "v1," + base64.StdEncoding.EncodeToString(mac.Sum(nil)),
-		"X-Boomerang-Task-Id": task, "X-Boomerang-Occurrence": 0, "X-Boomerang-Attempt": 1, "X-Boomerang-Due": 0, "X-Boomerang-Fence": fmt.Sprint("1.", seq),
+		"Webhook-Id":             task + ".0",
+		"Webhook-Timestamp":      signed.Unix(),
+		"Webhook-Signature":      "v1," + base64.StdEncoding.EncodeToString(mac.Sum(nil)),
+		"X-Boomerang-Task-Id":    task,
+		"X-Boomerang-Occurrence": 0,
+		"X-Boomerang-Attempt":    1,
+		"X-Boomerang-Due":        0,
+		"X-Boomerang-Fence":      fmt.Sprint("1.", seq),
 	} {
 		r.Header.Set(name, fmt.Sprint(value))
 	}
@@ -86,11 +92,9 @@ func TestReceiverDeduplicatesAndFences(t *testing.T) {
 	equal(t, deliver("a", 1, succeed), "409 []")
 	equal(
 		t,
-		deliver(
-			"a",
-			2,
-			func() error { return &Rejection{Status: 429, RetryAfter: 1500 * time.Millisecond} },
-		),
+		deliver("a", 2, func() error {
+			return &Rejection{Status: 429, RetryAfter: 1500 * time.Millisecond}
+		}),
 		"429 [2]",
 	)
 	equal(t, deliver("a", 3, func() error { return &Rejection{Status: 200} }), "422 []")

@@ -141,14 +141,8 @@ func resolve(
 		return nil, errNoJob
 	}
 	if ctx.Value(insideStepKey{}) != nil || isReentered() {
-		return nil, l.steps.interrupt(
-			Permanent(
-				fmt.Errorf(
-					"step %q is inside another step, but steps cannot be nested: move it out",
-					name,
-				),
-			),
-		)
+		const format = "step %q is inside another step, but steps cannot be nested: move it out"
+		return nil, l.steps.interrupt(Permanent(fmt.Errorf(format, name)))
 	}
 	key := stepName{kind, name}
 	steps, open, err := l.begin(key, count)
@@ -177,10 +171,9 @@ func resolve(
 		// Another goroutine's step may be waiting for this one, so ask whether it is still pending.
 		// Only the stored outcome may end the wait.
 		ctx = context.WithoutCancel(ctx)
-		open = slices.DeleteFunc(
-			open,
-			func(step *openStep) bool { return steps[step.index].State != JobStepStatePending },
-		)
+		open = slices.DeleteFunc(open, func(step *openStep) bool {
+			return steps[step.index].State != JobStepStatePending
+		})
 	}
 }
 
@@ -202,7 +195,8 @@ func (l *Lease) awaitOthers(steps []*JobStep, open []*openStep, patience time.Du
 	defer func() { s.parked -= min(len(open), 1) }()
 	if isPending {
 		s.stepError = cmp.Or(s.stepError, open[0].err)
-		// ErrSuspended would stop the other goroutines' steps, and an errgroup would hide their errors.
+		// ErrSuspended would stop the other goroutines' steps, and an errgroup would hide their
+		// errors.
 		linger := s.linger
 		if s.checkReplay() != nil {
 			linger = max(linger, replayLinger)
@@ -223,11 +217,8 @@ func (l *Lease) awaitOthers(steps []*JobStep, open []*openStep, patience time.Du
 	}
 	if !isPending {
 		if len(open) > 0 && open[0].err != nil {
-			l.warn(
-				"job step failed for the last time",
-				"error",
-				truncate(open[0].err.Error(), errorBytesMax),
-			)
+			l.warn("job step failed for the last time",
+				"error", truncate(open[0].err.Error(), errorBytesMax))
 		}
 		return nil
 	}
@@ -336,12 +327,8 @@ func (l *Lease) requestWakeup() {
 			body:   body,
 			resend: idempotent,
 		}
-		if err := l.worker.client.do(
-			l.worker.ctx,
-			r,
-			nil,
-		); err != nil &&
-			!errors.Is(err, ErrStaleLease) {
+		err := l.worker.client.do(l.worker.ctx, r, nil)
+		if err != nil && !errors.Is(err, ErrStaleLease) {
 			l.warn("cannot wake the job for a late step", "error", err)
 		}
 	}()
@@ -367,15 +354,11 @@ func (f storedFailure) Unwrap() error { return f.error }
 func failedSteps(err error) (steps []*openStep) {
 	switch err := err.(type) {
 	case storedFailure:
-		return []*openStep{
-			{
-				request: NewJobStep{
-					Kind:       err.step.Kind,
-					Name:       err.step.Name,
-					Occurrence: err.step.Occurrence,
-				},
-			},
-		}
+		return []*openStep{{request: NewJobStep{
+			Kind:       err.step.Kind,
+			Name:       err.step.Name,
+			Occurrence: err.step.Occurrence,
+		}}}
 	case interface{ Unwrap() error }:
 		return failedSteps(err.Unwrap())
 	case interface{ Unwrap() []error }:
@@ -402,10 +385,9 @@ func isReentered() bool {
 	var callers [128]uintptr
 	count := runtime.Callers(2, callers[:])
 	entry := runtime.FuncForPC(callers[0]).Entry()
-	return slices.ContainsFunc(
-		callers[1:count],
-		func(pc uintptr) bool { return runtime.FuncForPC(pc).Entry() == entry },
-	)
+	return slices.ContainsFunc(callers[1:count], func(pc uintptr) bool {
+		return runtime.FuncForPC(pc).Entry() == entry
+	})
 }
 
 // begin numbers the next count steps. If it returns open steps, the caller must call end.
@@ -440,15 +422,12 @@ func (l *Lease) begin(key stepName, count int) (steps []*JobStep, open []*openSt
 	steps = make([]*JobStep, count)
 	for i := range steps {
 		s.uses[key]++
-		if steps[i] = s.stored[stepID{key, s.uses[key]}]; steps[i] == nil ||
-			steps[i].State == JobStepStatePending {
-			open = append(
-				open,
-				&openStep{
-					index:   i,
-					request: NewJobStep{Kind: key.kind, Name: key.name, Occurrence: s.uses[key]},
-				},
-			)
+		steps[i] = s.stored[stepID{key, s.uses[key]}]
+		if steps[i] == nil || steps[i].State == JobStepStatePending {
+			open = append(open, &openStep{
+				index:   i,
+				request: NewJobStep{Kind: key.kind, Name: key.name, Occurrence: s.uses[key]},
+			})
 		}
 	}
 	s.active = time.Now()
@@ -514,7 +493,8 @@ func (l *Lease) settle(err error) error {
 	case len(s.inFlight) > 0 && err == nil:
 		// The stop has ended the wait for these steps.
 		return context.Cause(l.handlerCtx)
-	case s.stepError != nil && (err == nil && s.suspension == nil || s.suspension == errStepPending):
+	case s.stepError != nil &&
+		(err == nil && s.suspension == nil || s.suspension == errStepPending):
 		return s.stepError
 	case err == nil && s.suspension == nil, s.suspension == errStepPending && isOnlySuspension(err):
 		return s.checkReplay()
@@ -531,12 +511,10 @@ func (s *stepState) checkReplay() error {
 	}
 	for _, step := range s.stored {
 		if step.Kind == JobStepKindRun && step.Occurrence > s.uses[stepName{step.Kind, step.Name}] {
-			return Permanent(
-				fmt.Errorf(
-					"a replay did not reach step %q: step names and control flow must not vary",
-					step.Name,
-				),
-			)
+			return Permanent(fmt.Errorf(
+				"a replay did not reach step %q: step names and control flow must not vary",
+				step.Name,
+			))
 		}
 	}
 	return nil
@@ -548,10 +526,9 @@ func isOnlySuspension(err error) bool {
 	case interface{ Unwrap() error }:
 		return isOnlySuspension(wrapper.Unwrap())
 	case interface{ Unwrap() []error }:
-		return !slices.ContainsFunc(
-			wrapper.Unwrap(),
-			func(err error) bool { return !isOnlySuspension(err) },
-		)
+		return !slices.ContainsFunc(wrapper.Unwrap(), func(err error) bool {
+			return !isOnlySuspension(err)
+		})
 	}
 	return err == ErrSuspended
 }
@@ -587,11 +564,8 @@ func (l *Lease) record(open []*openStep, steps []*JobStep) error {
 		}
 		response, err := l.sendSteps(r)
 		if err == nil && len(response.Steps) != len(r.Steps) {
-			err = fmt.Errorf(
-				"the node returned %d states for %d steps",
-				len(response.Steps),
-				len(r.Steps),
-			)
+			err = fmt.Errorf("the node returned %d states for %d steps",
+				len(response.Steps), len(r.Steps))
 		}
 		if err != nil {
 			err = fmt.Errorf("step %q cannot be stored: %w", name, err)

@@ -261,12 +261,10 @@ func (s *scenario) call(step object, within time.Duration) (any, error) {
 		ctx, cancel := context.WithTimeout(ctx, within)
 		defer cancel()
 		var events []*Event
-		for event, err := range client.Events(ctx, decodeArgument(reflect.TypeFor[*EventsOptions](), args).Interface().(*EventsOptions)) {
-			if events = append(
-				events,
-				event,
-			); err != nil ||
-				len(events) == len(step["expect"].([]any)) {
+		opts := decodeArgument(reflect.TypeFor[*EventsOptions](), args).Interface().(*EventsOptions)
+		for event, err := range client.Events(ctx, opts) {
+			events = append(events, event)
+			if err != nil || len(events) == len(step["expect"].([]any)) {
 				return events, err
 			}
 		}
@@ -461,7 +459,8 @@ func match(path string, expected, actual any) error {
 		if !ok {
 			return mismatch
 		}
-		// The other SDKs copy a job's result from its last attempt, and nest a schedule's timetable.
+		// The other SDKs copy a job's result from its last attempt, and nest a schedule's
+		// timetable.
 		if attempt, ok := fields["last_attempt"].(object); ok {
 			fields["result"] = attempt["result"]
 		}
@@ -487,11 +486,8 @@ func match(path string, expected, actual any) error {
 		return nil
 	case string:
 		// Go omits trailing zeros from timestamps.
-		if parsed, err := time.Parse(
-			time.RFC3339,
-			expected,
-		); err == nil &&
-			actual == parsed.Format(time.RFC3339Nano) {
+		parsed, err := time.Parse(time.RFC3339, expected)
+		if err == nil && actual == parsed.Format(time.RFC3339Nano) {
 			return nil
 		}
 	}
@@ -506,12 +502,8 @@ func (s *scenario) control(name string, args object) (any, error) {
 	switch name {
 	case "start":
 		config := s.config
-		config.Password, config.HTTPClient = cmp.Or(
-			pop(args, "password"),
-			config.Password,
-		), intercept(
-			s.injectFault,
-		)
+		config.Password = cmp.Or(pop(args, "password"), config.Password)
+		config.HTTPClient = intercept(s.injectFault)
 		args["queues"] = []any{args["queues"]}
 		args["load_max"], args["poll_wait"] = 100, cmp.Or(args["poll_wait"], "100ms")
 		options := decodeArgument(reflect.TypeFor[WorkerConfig](), args).Interface().(WorkerConfig)
@@ -651,11 +643,8 @@ func (s *scenario) act(ctx context.Context, job *Job, lease *Lease) (result any,
 		case action.Throw != "":
 			panic("TypeError: " + action.Throw)
 		case action.Release != "":
-			return nil, Release(
-				errors.New(action.Release),
-				parseDuration(action.Delay),
-				action.Scope,
-			)
+			return nil, Release(errors.New(action.Release), parseDuration(action.Delay),
+				action.Scope)
 		case action.Permanent:
 			return nil, Permanent(failure)
 		case action.Delay != nil:

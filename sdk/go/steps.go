@@ -62,11 +62,8 @@ func StepWithRetry[T any](
 			err = fmt.Errorf("it has %d bytes; the limit is %d", len(data), resultBytesMax)
 		}
 		if err != nil {
-			return LeaseFromContext(
-				ctx,
-			).steps.interrupt(
-				Permanent(fmt.Errorf("the result of step %q cannot be stored: %w", name, err)),
-			)
+			err = fmt.Errorf("the result of step %q cannot be stored: %w", name, err)
+			return LeaseFromContext(ctx).steps.interrupt(Permanent(err))
 		}
 		step.Result = Value{json: data}
 		return nil
@@ -217,17 +214,16 @@ func stepResult[T any](step *JobStep) (result T, err error) {
 		err = decoder.Decode(&result)
 		// If the result has more keys when it is encoded again, a field has been added.
 		keyEnd := []byte(`":`)
-		if again, _ := marshal(
-			result,
-		); err == nil &&
-			bytes.Count(again, keyEnd) > bytes.Count(step.Result.json, keyEnd) {
+		again, _ := marshal(result)
+		if err == nil && bytes.Count(again, keyEnd) > bytes.Count(step.Result.json, keyEnd) {
 			err = fmt.Errorf("%T has a new field without the JSON tag omitzero", result)
 		}
 	} else {
 		result, err = decode[T](step.Result)
 	}
 	if err != nil {
-		const format = "the stored result of step %q does not fit its type: %w; use a type that fits, or rename the step"
+		const format = "the stored result of step %q does not fit its type: %w; " +
+			"use a type that fits, or rename the step"
 		return result, Permanent(fmt.Errorf(format, step.Name, err))
 	}
 	return result, nil

@@ -132,7 +132,8 @@ func NewWorker(client *Client, config WorkerConfig) (*Worker, error) {
 	if config.Concurrency < 0 ||
 		min(config.HeartbeatInterval, config.PollWait, config.ShutdownGrace) < 0 {
 		return nil, errors.New(
-			"boomerang: Concurrency, HeartbeatInterval, PollWait and ShutdownGrace must not be negative",
+			"boomerang: Concurrency, HeartbeatInterval, PollWait and ShutdownGrace " +
+				"must not be negative",
 		)
 	}
 	if config.LoadMax < 0 || config.LoadMax > 100 {
@@ -535,11 +536,8 @@ func (w *Worker) sendReports(_ struct{}, reports []*report) {
 		err = w.client.do(w.ctx, r, &response)
 	}
 	if err == nil && len(response.Results) != len(reports) {
-		err = fmt.Errorf(
-			"boomerang: the node returned %d results for %d reports",
-			len(response.Results),
-			len(reports),
-		)
+		err = fmt.Errorf("boomerang: the node returned %d results for %d reports",
+			len(response.Results), len(reports))
 	}
 	for i, report := range reports {
 		if err == nil && response.Results[i].Problem != nil {

@@ -131,12 +131,8 @@ func TestMisbehavingHandlerFailsOnlyItsJob(t *testing.T) {
 		},
 		jobs...)
 	for i, id := range ids {
-		if attempt := must(
-			client.WaitForJob(t.Context(), id),
-		).LastAttempt; !strings.Contains(
-			attempt.Error,
-			jobs[i].Name,
-		) {
+		attempt := must(client.WaitForJob(t.Context(), id)).LastAttempt
+		if !strings.Contains(attempt.Error, jobs[i].Name) {
 			t.Errorf("%s: got %+v", jobs[i].Name, attempt)
 		}
 	}
@@ -157,7 +153,8 @@ func TestLongLogIsStoredInOrder(t *testing.T) {
 		NewJob{},
 	)
 	var log strings.Builder
-	for chunk, err := range client.ReadJobLog(t.Context(), ids[0], &ReadJobLogOptions{Follow: true}) {
+	opts := &ReadJobLogOptions{Follow: true}
+	for chunk, err := range client.ReadJobLog(t.Context(), ids[0], opts) {
 		log.WriteString(must(chunk, err).Text)
 	}
 	if log.String() != want {

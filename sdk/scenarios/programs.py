@@ -535,7 +535,8 @@ def main() -> None:
             print(f"--seed {run.model.seed} --ways {way}, at step {run.point}: {run.violation()}")
             print(f"  program: {json.dumps(run.model.program)}\n  calls: {' '.join(run.calls)}")
         print(
-            f"{way}: {len(failed)} violations in {len(runs)} runs, {time.monotonic() - started:.0f} s",
+            f"{way}: {len(failed)} violations in {len(runs)} runs, "
+            f"{time.monotonic() - started:.0f} s",
             flush=True,
         )
         violations += len(failed)

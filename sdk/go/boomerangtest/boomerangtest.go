@@ -81,15 +81,8 @@ func (n *Node) launch(directory, clockFlag string, options []Option) error {
 	defer log.Close()
 	server := exec.Command(
 		cmp.Or(os.Getenv("BOOMERANG_BIN"), "boomerang"),
-		"dev",
-		clockFlag,
-		"--data-dir",
-		filepath.Join(directory, "data"),
-		"--tcp-addr",
-		"127.0.0.1:0",
-		"--http-addr",
-		"127.0.0.1:0",
-		"--keep-jobs",
+		"dev", clockFlag, "--data-dir", filepath.Join(directory, "data"),
+		"--tcp-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0", "--keep-jobs",
 	)
 	if !slices.Contains(options, NoReplay) {
 		server.Args = append(server.Args, "--replay-steps")
@@ -105,10 +98,8 @@ func (n *Node) launch(directory, clockFlag string, options []Option) error {
 		return err
 	}
 	if err := server.Start(); err != nil {
-		return fmt.Errorf(
-			"%w; put boomerang on the PATH, or set BOOMERANG_BIN to its location",
-			err,
-		)
+		return fmt.Errorf("%w; put boomerang on the PATH, or set BOOMERANG_BIN to its location",
+			err)
 	}
 	n.t.Cleanup(func() {
 		_ = server.Process.Kill()
@@ -180,7 +171,8 @@ func (n *Node) StartApp(app *boomerang.App, config boomerang.WorkerConfig) *boom
 		})
 	case node != n:
 		n.t.Fatal(
-			"boomerangtest: the app is connected to another node: remove t.Parallel, or create an app per test",
+			"boomerangtest: the app is connected to another node: " +
+				"remove t.Parallel, or create an app per test",
 		)
 	}
 	return n.startWorker(config, app.NewWorker)
@@ -197,7 +189,8 @@ func Result[Out any](n *Node, handle *boomerang.Handle[Out]) (Out, error) {
 	}
 	if job.Ended.IsZero() {
 		n.t.Fatalf(
-			"boomerangtest: job %s is still %s: advance the clock or send its signal\nwaiting on: %+v\nlast error: %s",
+			"boomerangtest: job %s is still %s: advance the clock or send its signal\n"+
+				"waiting on: %+v\nlast error: %s",
 			job.ID,
 			job.State,
 			job.WaitingOn,
@@ -230,10 +223,8 @@ func (n *Node) startWorker(
 	case <-ended:
 		n.fail("cannot start the worker", runErr)
 	case <-time.After(startTimeout):
-		n.fail(
-			"cannot start the worker",
-			fmt.Errorf("it has not registered after %v", startTimeout),
-		)
+		n.fail("cannot start the worker",
+			fmt.Errorf("it has not registered after %v", startTimeout))
 	}
 	return worker
 }
@@ -263,11 +254,8 @@ func (n *Node) AdvanceTo(to time.Time) time.Time {
 func (n *Node) advance(field, value string) time.Time {
 	n.t.Helper()
 	timeout := duration(cmp.Or(n.AdvanceTimeout, time.Minute))
-	return n.clock(
-		http.MethodPost,
-		"/v1/clock/advance",
-		fmt.Sprintf(`{%q: %q, "timeout": %q}`, field, value, timeout),
-	)
+	return n.clock(http.MethodPost, "/v1/clock/advance",
+		fmt.Sprintf(`{%q: %q, "timeout": %q}`, field, value, timeout))
 }
 
 // duration rounds up to the node's resolution, as the client does for delays.
@@ -306,10 +294,6 @@ func (n *Node) clock(method, path, body string) time.Time {
 func (n *Node) fail(action string, err error) {
 	n.t.Helper()
 	log, _ := os.ReadFile(n.logPath)
-	n.t.Fatalf(
-		"boomerangtest: %s: %v\nnode log:\n%s",
-		action,
-		err,
-		bytes.TrimSpace(log[max(0, len(log)-16<<10):]),
-	)
+	n.t.Fatalf("boomerangtest: %s: %v\nnode log:\n%s",
+		action, err, bytes.TrimSpace(log[max(0, len(log)-16<<10):]))
 }

@@ -105,12 +105,8 @@ func TestReplayNamesStepThatChanges(t *testing.T) {
 func TestAppSleepsAndRunsSchedulesOnVirtualClock(t *testing.T) {
 	app := &boomerang.App{}
 	var ticks atomic.Int32
-	tick := boomerang.Define(
-		app,
-		"tick",
-		func(context.Context, struct{}) (int32, error) { return ticks.Add(1), nil },
-		nil,
-	)
+	tick := boomerang.Define(app, "tick",
+		func(context.Context, struct{}) (int32, error) { return ticks.Add(1), nil }, nil)
 	tick.Schedule("weekly", struct{}{}, boomerang.NewSchedule{Cron: "0 9 * * MON"})
 	start := time.Date(2027, 3, 2, 0, 0, 0, 0, time.UTC)
 	late := boomerang.Define(
@@ -152,12 +148,8 @@ func runChild(t *testing.T, script string) (output, temporary string) {
 		t.Fatal(err)
 	}
 	child := exec.Command(os.Args[0], "-test.run=^TestChild$")
-	child.Env = append(
-		os.Environ(),
-		"BOOMERANGTEST_CHILD=1",
-		"BOOMERANG_BIN="+server,
-		"TMPDIR="+temporary,
-	)
+	child.Env = append(os.Environ(), "BOOMERANGTEST_CHILD=1", "BOOMERANG_BIN="+server,
+		"TMPDIR="+temporary)
 	data, err := child.CombinedOutput()
 	if err == nil {
 		t.Fatalf("the child passed: %s", data)
@@ -167,10 +159,8 @@ func runChild(t *testing.T, script string) (output, temporary string) {
 
 func TestFailedStartShowsLog(t *testing.T) {
 	output, temporary := runChild(t, "echo disk on fire >&2; exit 1")
-	if files, _ := os.ReadDir(
-		temporary,
-	); !strings.Contains(output, "disk on fire") ||
-		len(files) != 0 {
+	files, _ := os.ReadDir(temporary)
+	if !strings.Contains(output, "disk on fire") || len(files) != 0 {
 		t.Fatalf("left %v, printed %s", files, output)
 	}
 }
@@ -208,11 +198,9 @@ func TestReplayWaitsForSlowGoroutine(t *testing.T) {
 			if attempts.Add(1) > 1 {
 				time.Sleep(500 * time.Millisecond)
 			}
-			result, err := boomerang.Step(
-				ctx,
-				"work",
-				func(context.Context) (int, error) { return 1, nil },
-			)
+			result, err := boomerang.Step(ctx, "work", func(context.Context) (int, error) {
+				return 1, nil
+			})
 			return result, errors.Join(err, <-slept)
 		},
 		nil,

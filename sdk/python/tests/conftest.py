@@ -27,7 +27,10 @@ def busy_node() -> Iterator[str]:
 def certificate(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A self-signed certificate with its key, which serves as CA, server and client."""
     directory = tmp_path_factory.mktemp("tls")
-    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test -keyout key -out cert"
+    command = (
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes "
+        "-subj /CN=test -keyout key -out cert"
+    )
     subprocess.run(
         [*command.split(), "-addext", "subjectAltName=IP:127.0.0.1,DNS:node.test"],
         cwd=directory,

@@ -1,4 +1,4 @@
-"""Runs the programs of sdk/scenarios/programs.py. With the argument `async`, it uses an `AsyncApp`."""
+"""Runs the programs of sdk/scenarios/programs.py. The argument `async` selects an `AsyncApp`."""
 
 from __future__ import annotations
 

@@ -457,9 +457,14 @@ def test_pages_are_fetched_lazily() -> None:
     assert (first.id, first.every, len(node.requests)) == ("a", timedelta(minutes=90), 1)
     assert [task.id for task in tasks] == ["b"]
     assert node.requests[2].url.params.multi_items() == [
-        ("due_after", "1970-01-01T00:00:01.000+00:00"), ("recurring", "true"), ("label", "a=b"), ("label", "c=d*"),
-        ("limit", "1"), ("cursor", "m"), ("namespace", "shop"),
-    ]  # fmt: skip
+        ("due_after", "1970-01-01T00:00:01.000+00:00"),
+        ("recurring", "true"),
+        ("label", "a=b"),
+        ("label", "c=d*"),
+        ("limit", "1"),
+        ("cursor", "m"),
+        ("namespace", "shop"),
+    ]
 
 
 def test_schedule_names_are_escaped_and_validated() -> None:

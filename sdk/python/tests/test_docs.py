@@ -51,7 +51,8 @@ def test_project_readme(node: str, tmp_path: Path) -> None:
         for page in ["README.md", "docs/getting-started.md"]
     )
     install = re.findall(r"```sh\n([^`]*\./sdk/python[^`]*)```", pages)[0]
-    # hatchling and pytest come from this environment, not a registry. To pip, "0" means no isolation.
+    # hatchling and pytest come from this environment, not a registry. To pip, "0" means no
+    # isolation.
     env = environment(node) | {
         "PYTHONPATH": sysconfig.get_path("purelib"),
         "PIP_NO_INDEX": "1",

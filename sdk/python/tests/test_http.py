@@ -120,7 +120,8 @@ def tls_context(
         (OK, 1),
         (b"HTTP/1.1 100 Continue\r\n\r\n" + OK, 1),
         (
-            b'HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2;a=b\r\n{"\r\n7\r\nnow":0}\r\n0\r\nTrailer: x\r\n\r\n',
+            b'HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2;a=b\r\n{"\r\n7\r\nnow":0}\r\n'
+            b"0\r\nTrailer: x\r\n\r\n",
             1,
         ),
         (OK.replace(b"OK", b"OK\r\nConnection: Close"), 2),

@@ -83,7 +83,10 @@ def test_close_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_node_does_not_outlive_a_killed_process(tmp_path: Path) -> None:
-    script = "import os, boomerang_sdk.testing as t; node = t.DevNode(); print(node.url, flush=True); os.kill(os.getpid(), 9)"
+    script = (
+        "import os, boomerang_sdk.testing as t; node = t.DevNode(); "
+        "print(node.url, flush=True); os.kill(os.getpid(), 9)"
+    )
     environment = {**os.environ, "PYTHONPATH": str(SDK / "src"), "TMPDIR": str(tmp_path)}
     url = subprocess.run(
         [sys.executable, "-c", script], env=environment, stdout=subprocess.PIPE, text=True
@@ -124,7 +127,8 @@ def install_packages(
     install(environment, "boomerang_server", server, "../boomerang")
     program = environment / "boomerang"
     program.write_text(
-        f'#!/bin/sh\n[ "$1" != --version ] || exec echo boomerang {server}\necho packaged >&2\nexec "{SERVER}" "$@"\n'
+        f'#!/bin/sh\n[ "$1" != --version ] || exec echo boomerang {server}\necho packaged >&2\n'
+        f'exec "{SERVER}" "$@"\n'
     )
     program.chmod(0o755)
     monkeypatch.syspath_prepend(environment / "lib")

@@ -24,7 +24,8 @@ async_app = AsyncApp()
 
 @app.job()
 def act(ctx, action):
-    ctx.progress([os.getpid(), *([subprocess.Popen(["sleep", "600"]).pid] if action == "hang" else [])])
+    children = [subprocess.Popen(["sleep", "600"]).pid] if action == "hang" else []
+    ctx.progress([os.getpid(), *children])
     logging.info("doing %s", action)
     if action == "hang":
         # Holds the interpreter's lock, so no other thread of this process runs.

@@ -65,7 +65,9 @@ export class JobFailed extends Error {
 
   constructor(readonly job: Job) {
     super(
-      `job ${job.id} ${job.state === "cancelled" ? "was cancelled" : `failed: ${job.lastAttempt?.error ?? "no attempt started"}`}`,
+      job.state === "cancelled"
+        ? `job ${job.id} was cancelled`
+        : `job ${job.id} failed: ${job.lastAttempt?.error ?? "no attempt started"}`,
     );
   }
 }

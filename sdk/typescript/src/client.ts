@@ -705,7 +705,8 @@ export class Boomerang {
       yield* page.events;
       after = page.next;
     }
-    const target = `/v1/events${queryString({ ...filterToWire(filter), namespace: this.#namespace })}`;
+    const query = queryString({ ...filterToWire(filter), namespace: this.#namespace });
+    const target = `/v1/events${query}`;
     let hasRenewedKey = false;
     let retries = this.#newRetries();
     for (;;) {

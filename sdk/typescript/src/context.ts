@@ -44,9 +44,9 @@ export type CallStepOptions = ChildOptions & { name?: string };
  * already ended returns its stored outcome. A repeated name is numbered in the order of the calls,
  * so concurrent branches need distinct names.
  *
- * If a step has to wait or will be retried, its promise never settles in this attempt, so no `catch`
- * or `finally` block runs: use `defer` to clean up. `Promise.race` and `Promise.any` are not
- * supported.
+ * If a step has to wait or will be retried, its promise never settles in this attempt, so no
+ * `catch` or `finally` block runs: use `defer` to clean up. `Promise.race` and `Promise.any` are
+ * not supported.
  */
 export interface JobContext extends Omit<Lease, "sleep"> {
   readonly job: Job;
@@ -84,7 +84,10 @@ export interface JobContext extends Omit<Lease, "sleep"> {
     payloads: Iterable<NoInfer<Payload>>,
     options?: CallStepOptions,
   ): Promise<Result[]>;
-  /** Like `callAll`, but resolves to each child's result or `ChildFailed`, as `Promise.allSettled` does. */
+  /**
+   * Like `callAll`, but resolves to each child's result or `ChildFailed`, as `Promise.allSettled`
+   * does.
+   */
   callAllSettled<Payload, Result>(
     job: JobDefinition<Payload, any, any, Result>,
     payloads: Iterable<NoInfer<Payload>>,
@@ -213,9 +216,10 @@ class StepPromise<T> extends Promise<T> {
 /**
  * The context of one attempt.
  *
- * The promise of a step that is pending or will be retried never settles. Once no other step is running or being recorded,
- * `run` abandons the handler. Rejecting the promise instead would end the process whenever a
- * handler awaits its branches in turn, because the later rejections would be unhandled.
+ * The promise of a step that is pending or will be retried never settles. Once no other step is
+ * running or being recorded, `run` abandons the handler. Rejecting the promise instead would end
+ * the process whenever a handler awaits its branches in turn, because the later rejections would be
+ * unhandled.
  */
 export class Attempt implements JobContext {
   readonly job: Job;
@@ -447,7 +451,8 @@ export class Attempt implements JobContext {
     if (callback === this.#lastCallback && !callback.name) {
       const advice = "use the timeout of a wait, or race inside one step";
       throw (this.#fatalError ??= permanentFailure(
-        `Promise.race or Promise.any over steps could pick another winner in the next attempt; ${advice}`,
+        "Promise.race or Promise.any over steps could pick another winner in the next " +
+          `attempt; ${advice}`,
       ));
     }
     this.#lastCallback = callback;
@@ -461,7 +466,8 @@ export class Attempt implements JobContext {
       if (this.#active)
         return this.#lease.warn(
           new Error(
-            "a step is still running; if it contains a sleep, wait or call, it never ends, so move that out",
+            "a step is still running; " +
+              "if it contains a sleep, wait or call, it never ends, so move that out",
           ),
         );
       if (this.#held.length) {
@@ -498,7 +504,8 @@ export class Attempt implements JobContext {
       else if (this.#ending === "returned") {
         this.#lease.warn(
           new Error(
-            `${describe({ kind, name, occurrence: 1 })} was reached after the handler had returned, and does not run; add the missing await`,
+            `${describe({ kind, name, occurrence: 1 })} was reached after the handler had ` +
+              "returned, and does not run; add the missing await",
           ),
         );
       }
@@ -510,7 +517,8 @@ export class Attempt implements JobContext {
     // Calls in one turn, as from `items.map`, have the same order in every attempt.
     if (uses.unsettled && uses.turn !== this.#turn) {
       const problem =
-        "is used by concurrent branches, whose results could be swapped in the next attempt; give each its own name";
+        "is used by concurrent branches, whose results could be swapped in the next attempt; " +
+        "give each its own name";
       throw (this.#fatalError ??= permanentFailure(
         `${describe({ kind, name, occurrence: 1 })} ${problem}`,
       ));
@@ -535,7 +543,7 @@ export class Attempt implements JobContext {
     return step !== undefined && !step.error;
   }
 
-  /** Calls a step's function and records its outcome. Resolves to what it has thrown, if anything. */
+  /** Calls a step's function and records its outcome. Resolves to its error, if any. */
   async #execute(
     id: StepId,
     run: () => unknown,

@@ -268,7 +268,8 @@ export class Creator {
     items: { json: string }[],
     options: RequestOptions,
   ): Promise<Result[]> {
-    const body = `{${queue === undefined ? "" : `"queue":${JSON.stringify(queue)},`}"${collection}":${jsonArray(items)}}`;
+    const queueField = queue === undefined ? "" : `"queue":${JSON.stringify(queue)},`;
+    const body = `{${queueField}"${collection}":${jsonArray(items)}}`;
     // The items can belong to shards with different leaders, so a redirect would not help.
     const request = {
       ...options,

@@ -205,7 +205,9 @@ export class ActiveLease implements Lease {
    * one lease duration, unless the handler should stop.
    */
   async recordSteps(steps: string[]): Promise<JobStep[]> {
-    const json = `{"job_id":${JSON.stringify(this.job.id)},"token":${JSON.stringify(this.token)},"steps":[${steps.join(",")}]}`;
+    const json =
+      `{"job_id":${JSON.stringify(this.job.id)},"token":${JSON.stringify(this.token)},` +
+      `"steps":[${steps.join(",")}]}`;
     const deadline = performance.now() + this.#durationMs;
     for (let failures = 1; ; failures++) {
       try {
@@ -379,7 +381,8 @@ export class ActiveLease implements Lease {
     )
       return;
     const advice =
-      "its slot takes no other job until it returns; make it honor the abort signal, or restart the worker";
+      "its slot takes no other job until it returns; " +
+      "make it honor the abort signal, or restart the worker";
     this.warn(
       new Error(`the handler is stuck: it was told to stop (${this.stopped}), and ${advice}`),
     );

@@ -12,7 +12,7 @@ export interface Node {
   silentAt: number;
 }
 
-/** The configured nodes. All calls start at the current node, until it fails or loses to a hedge. */
+/** The configured nodes. Calls start at the current node, until it fails or loses to a hedge. */
 export class NodeList {
   readonly #nodes: Node[];
   readonly #rejections = new WeakMap<Error, Node>();

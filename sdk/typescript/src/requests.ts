@@ -29,8 +29,10 @@ type Collection =
   | "runs"
   | "bulk";
 
-const STATE_CHANGES =
-  /^\/v1\/(runs\/complete|[^/]+\/[^/]+\/(pause|resume|cancel|retry|trigger|backfill|drain|leave|signals\/[^/]+|steps\/[^/]+\/(approve|reject)))$/;
+const STATE_CHANGES = new RegExp(
+  "^/v1/(runs/complete|[^/]+/[^/]+/(pause|resume|cancel|retry|trigger|backfill|drain|leave" +
+    "|signals/[^/]+|steps/[^/]+/(approve|reject)))$",
+);
 
 /** Whether the request needs a request ID, with which the server executes it at most once. */
 export function changesState(method: string, path: string): boolean {

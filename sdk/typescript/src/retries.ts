@@ -109,7 +109,8 @@ export class RetryState {
    */
   final(error: BoomerangError): BoomerangError {
     if (!this.maybeDone || !isTransientRejection(error)) return error;
-    const detail = `an earlier attempt may have been executed; the last attempt failed: ${error.detail}`;
+    const detail =
+      "an earlier attempt may have been executed; " + `the last attempt failed: ${error.detail}`;
     return new MaybeDone(detail, {
       advice: error.advice,
       retryAfterMs: error.retryAfterMs,

@@ -41,13 +41,15 @@ export function toMillis(duration: Duration, option = "duration"): number {
     const match = DURATION.exec(duration.trim());
     if (!match?.[0])
       throw new RangeError(
-        `${option}: "${duration}" is not a duration with a unit, such as "90s", "1h30m" or "3 days"`,
+        `${option}: "${duration}" is not a duration with a unit, ` +
+          `such as "90s", "1h30m" or "3 days"`,
       );
     return UNITS.reduce((sum, { ms }, index) => sum + Number(match[index + 1] ?? 0) * ms, 0);
   }
   if (typeof duration === "number") {
     throw new TypeError(
-      `${option}: ${duration} has no unit; pass a string such as "90s" or "250ms", or { milliseconds: ${duration} }`,
+      `${option}: ${duration} has no unit; ` +
+        `pass a string such as "90s" or "250ms", or { milliseconds: ${duration} }`,
     );
   }
   // Read the fields by name, because those of a `Temporal.Duration` are getters on its prototype.
@@ -64,7 +66,8 @@ export function toMillis(duration: Duration, option = "duration"): number {
     !fields.every(([field]) => Number.isFinite(parts[field]))
   ) {
     throw new TypeError(
-      `${option} is not a duration; pass a string such as "90s", or an object such as { minutes: 1, seconds: 30 }`,
+      `${option} is not a duration; ` +
+        `pass a string such as "90s", or an object such as { minutes: 1, seconds: 30 }`,
     );
   }
   return fields.reduce((sum, [field, ms]) => sum + parts[field]! * ms, 0);

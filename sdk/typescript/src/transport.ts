@@ -92,8 +92,10 @@ export class FetchTransport implements Transport {
 }
 
 // Error codes which mean that no connection was established, so the request was not sent.
-const NOT_CONNECTED =
-  /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|EHOSTUNREACH|ENETUNREACH|UND_ERR_CONNECT_TIMEOUT|ERR_TLS_.*|.*_CERT.*|CERT_.*)$/;
+const NOT_CONNECTED = new RegExp(
+  "^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|EHOSTUNREACH|ENETUNREACH|UND_ERR_CONNECT_TIMEOUT" +
+    "|ERR_TLS_.*|.*_CERT.*|CERT_.*)$",
+);
 
 /**
  * Converts a `fetch` failure. Browsers do not expose the cause, so in a browser the result is

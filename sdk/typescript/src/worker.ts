@@ -344,9 +344,10 @@ export class Worker {
     const slots = this.#claimableSlots(leases.length);
     // The reported leases keep their slots until the response arrives.
     const reserved = Math.max(0, slots - leases.length);
+    const claim = slots ? `,"claim":${JSON.stringify(this.#claim(slots, leases))}` : "";
     const request = {
       ...BATCH_REQUEST,
-      body: `{"reports":${jsonArray(reports)}${slots ? `,"claim":${JSON.stringify(this.#claim(slots, leases))}` : ""}}`,
+      body: `{"reports":${jsonArray(reports)}${claim}}`,
     };
     this.#reservedSlots += reserved;
     if (slots) this.#claimsInFlight += 1;

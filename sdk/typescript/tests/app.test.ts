@@ -286,7 +286,7 @@ test("a test node names a step that a replay does not reach", async (t) => {
   );
 });
 
-test("catch, finally and allSettled do not see a suspension, and process.emit is unchanged", async (t) => {
+test("catch, finally and allSettled see no suspension; process.emit is unchanged", async (t) => {
   const seen: string[] = [];
   const job = await setUp(t).run(async ({ sleep, step }) => {
     await sleep("1h")
@@ -327,7 +327,7 @@ test("steps that start together, or follow each other, can share a name", async 
   ]);
 });
 
-test("branches that used one name at different times fail on replay instead of swapping results", async (t) => {
+test("branches that reuse a name fail on replay instead of swapping results", async (t) => {
   const job = await setUp(t).run(async ({ step, sleep }) => {
     const branch = (name: string, before?: Promise<unknown>) =>
       step(name, () => before).then(() => step("save", () => name));
@@ -414,7 +414,7 @@ for (const [name, handler, pattern] of MISTAKES) {
   });
 }
 
-test("without Node.js APIs, concurrent steps work and a directly nested step is detected", async (t) => {
+test("without Node.js APIs, steps run concurrently and direct nesting is detected", async (t) => {
   const { scope } = platform;
   platform.scope = undefined;
   t.after(() => (platform.scope = scope));
@@ -428,7 +428,7 @@ test("without Node.js APIs, concurrent steps work and a directly nested step is 
   await assert.rejects(job.result(), failsAtOnce(/step "outer" uses another step/));
 });
 
-test("an attempt that fails lets its running steps finish, and a step that is not awaited can fail it", async (t) => {
+test("a failing attempt lets its steps finish, and an unawaited step can fail it", async (t) => {
   let executions = 0;
   const job = await setUp(t).run(async ({ step, job }) => {
     const slow = step(
@@ -442,7 +442,7 @@ test("an attempt that fails lets its running steps finish, and a step that is no
   assert.equal(executions, 1);
 });
 
-test("a step's failure is retried although another branch waits while the handler cleans up", async (t) => {
+test("a failed step is retried although another branch waits during cleanup", async (t) => {
   const job = await setUp(t).run(async ({ step, sleep }) => {
     try {
       await Promise.all([sleep("1h"), step("a", () => assert.fail("declined"))]);
@@ -509,7 +509,7 @@ test("a stopping worker does not wait for a step that the handler has left behin
   await job.cancel();
 });
 
-test("middleware wraps jobs, children and schedules, and sees no suspension as an error", async (t) => {
+test("middleware wraps jobs, children and schedules; a suspension is no error", async (t) => {
   const { app, queue, start } = setUp(t);
   const child = defineJob("child", { queue, payload: z.number(), result: z.number() });
   const parent = defineJob("parent", {

@@ -239,7 +239,7 @@ test("a non-idempotent request is not retried after an unknown outcome", async (
   }
 });
 
-test("a timeout reports the last error, or MaybeDone if any attempt may have been executed", async () => {
+test("a timeout reports the last error, or MaybeDone after an unknown outcome", async () => {
   const busy = problem(503, "overloaded", { retry_after_ms: 60_000 });
   await assert.rejects(
     mockClient([busy]).client.createTask({}),
@@ -560,7 +560,8 @@ test("pages are fetched on demand", async () => {
   for await (const { id } of tasks) rest.push(id);
   assert.deepEqual(rest, ["b"]);
   const expected =
-    "due_after=1970-01-01T00:00:01.000Z recurring=true label=a=b label=c=d* limit=1 cursor=m namespace=shop";
+    "due_after=1970-01-01T00:00:01.000Z recurring=true label=a=b label=c=d* limit=1 cursor=m " +
+    "namespace=shop";
   assert.equal(
     [...new URL(requests[2]!.url).searchParams].map((pair) => pair.join("=")).join(" "),
     expected,

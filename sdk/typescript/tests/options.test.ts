@@ -11,8 +11,12 @@ import * as testing from "../src/node/testing.js";
 
 const ENTRY_POINTS = ["src/index.ts", "src/node/testing.ts"];
 /** Object types that are values, not options. `toMillis` checks the fields of a duration. */
-const VALUE_TYPES =
-  /^(JobStep|Date|AbortSignal|Headers|Request|Uint8Array|DurationLike|Schema|OpenTelemetry|Store|Node(Request|Response)|Delivery|Step|Job|BoomerangError)$/;
+const VALUE_TYPES = new RegExp(
+  "^(JobStep|Date|AbortSignal|Headers|Request|Uint8Array|DurationLike|Schema|OpenTelemetry" +
+    "|Store|Node(Request|Response)|Delivery|Step|Job|BoomerangError)$",
+);
+const OPTION_TYPES =
+  /Options$|^(Middleware|Store|OpenTelemetry|Node(Request|Response)|StepAction|Compensation)$/;
 
 const program = ts.createProgram(ENTRY_POINTS, {
   strict: true,
@@ -140,12 +144,7 @@ function* publicFunctions(
         yield [name, signature, (args) => value(...args)];
     }
     // Applications implement these.
-    if (
-      /Options$|^(Middleware|Store|OpenTelemetry|Node(Request|Response)|StepAction|Compensation)$/.test(
-        name,
-      )
-    )
-      continue;
+    if (OPTION_TYPES.test(name)) continue;
     if (!(symbol.flags & (ts.SymbolFlags.Class | ts.SymbolFlags.Interface))) continue;
     for (const method of checker
       .getDeclaredTypeOfSymbol(symbol)
@@ -169,7 +168,7 @@ async function errorOf(call: () => any): Promise<string> {
   }
 }
 
-test("every function rejects an unknown option before it sends a request, and accepts its declared options", async (t) => {
+test("every function accepts its options, and rejects others before any request", async (t) => {
   const node = await testing.startTestNode({ clientOptions: { fetch } });
   t.after(node.stop);
   // Makes further calls of `startTestNode` fail once they have accepted their options.
@@ -215,7 +214,8 @@ test("every function rejects an unknown option before it sends a request, and ac
 
 test("the error names the nested option and the valid ones", async () => {
   const message =
-    'unknown option "retry.max"; the options are: attempts, backoff, interval, intervalMax, jitterPercent';
+    'unknown option "retry.max"; the options are: ' +
+    "attempts, backoff, interval, intervalMax, jitterPercent";
   await assert.rejects(client.createJob({ retry: { max: 1 } as never }), { message });
   await assert.rejects(
     client.cancelJobs({ queue: "a" }, true as never),

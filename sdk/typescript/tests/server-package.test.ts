@@ -148,7 +148,8 @@ test("a test node runs the packaged program without the launcher", async () => {
 
 test("a version mismatch names the fix, and is only a warning with BOOMERANG_BIN", async () => {
   const root = project(withVersion("0.0.1", `exec "${process.env["BOOMERANG_BIN"]}" "$@"`));
-  const mismatch = `has version 0.0.1, but boomerang-sdk has ${version}: install boomerang-server@${version}`;
+  const mismatch =
+    `has version 0.0.1, but boomerang-sdk has ${version}: ` + `install boomerang-server@${version}`;
   const found = await runTestNode(root);
   assert.deepEqual([found.status, found.stderr.includes(mismatch)], [1, true], found.stderr);
   const chosen = await runTestNode(root, {

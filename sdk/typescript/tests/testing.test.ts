@@ -60,8 +60,9 @@ test("a failed start reports the cause and the node's log", async () => {
 
 test("a node does not outlive the process that started it", async () => {
   for (const ending of ["", "process.kill(process.pid, 'SIGKILL')"]) {
+    const testing = new URL("../src/node/testing.js", import.meta.url);
     const script = `
-      const { startTestNode } = await import("${new URL("../src/node/testing.js", import.meta.url)}");
+      const { startTestNode } = await import("${testing}");
       const { url } = await startTestNode();
       process.stdout.write(url, () => { ${ending} });`;
     const child = spawn(process.execPath, ["--input-type=module", "--eval", script], {

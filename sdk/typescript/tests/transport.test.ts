@@ -33,7 +33,8 @@ test("responses are parsed however they are split", () => {
   for (const [response, ...expected] of [
     ["HTTP/1.1 200 OK\r\nX-Content-Length: 1\r\ncontent-length: 4\r\n\r\na€", 200, "a€", true],
     [
-      "HTTP/1.1 200 OK\r\nTransfer-Encoding: Chunked\r\n\r\n1;a=b\r\na\r\nA\r\n€1234567\r\n0\r\nA: b\r\n\r\n",
+      "HTTP/1.1 200 OK\r\nTransfer-Encoding: Chunked\r\n\r\n1;a=b\r\na\r\nA\r\n€1234567\r\n" +
+        "0\r\nA: b\r\n\r\n",
       200,
       "a€1234567",
       true,
@@ -181,7 +182,8 @@ test("HTTPS verifies the server and presents the client certificate", async (t) 
   const directory = await mkdtemp(join(tmpdir(), "boomerang-"));
   t.after(() => rm(directory, { recursive: true }));
   const flags =
-    "-x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test -addext subjectAltName=DNS:localhost";
+    "-x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test -addext " +
+    "subjectAltName=DNS:localhost";
   await run("openssl", ["req", ...flags.split(" "), "-keyout", "key", "-out", "cert"], {
     cwd: directory,
   });

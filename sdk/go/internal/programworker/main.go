@@ -122,12 +122,8 @@ func (a *attempt) perform(ctx context.Context, action action) (any, error) {
 			payloads = append(payloads, payload{a.number, child})
 		}
 		job := boomerang.JobOptions{Timeout: boomerang.LeaseFromContext(ctx).Job().Timeout}
-		return boomerang.CallAll(
-			ctx,
-			program,
-			payloads,
-			&boomerang.CallOptions{Step: action.Call, Job: job},
-		)
+		return boomerang.CallAll(ctx, program, payloads,
+			&boomerang.CallOptions{Step: action.Call, Job: job})
 	}
 	time.Sleep(time.Duration(action.Pause) * time.Millisecond)
 	return nil, nil

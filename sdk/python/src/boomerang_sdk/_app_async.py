@@ -175,7 +175,8 @@ class AsyncApp:
         await call_next(jobs)
         if not results:
             raise TypeError(
-                "enqueue middleware returned, but no job was stored: it must call call_next or raise"
+                "enqueue middleware returned, but no job was stored: "
+                "it must call call_next or raise"
             )
         return results[-1]
 
@@ -201,7 +202,8 @@ class AsyncJobDefinition(Generic[P, R]):
         parameters = list(inspect.signature(handler).parameters)
         if len(parameters) != 2:
             raise TypeError(
-                f"job {name!r}: the handler must take a context and a payload, which may have the type None"
+                f"job {name!r}: the handler must take a context and a payload, "
+                "which may have the type None"
             )
         self.name = name
         self.queue = defaults.get("queue", "default")
@@ -228,7 +230,8 @@ class AsyncJobDefinition(Generic[P, R]):
         check_options(options, EnqueueOptions)
         if "key" in options or "idempotency_key" in options:
             raise TypeError(
-                "enqueue_many would give all jobs one key: declare key as a function of the payload, or use enqueue"
+                "enqueue_many would give all jobs one key: "
+                "declare key as a function of the payload, or use enqueue"
             )
         created = await self._app._enqueue(
             [self._new_job(payload, options) for payload in payloads], self._app.client.create_jobs
@@ -293,7 +296,8 @@ class AsyncJobDefinition(Generic[P, R]):
         """Adds the declaration's defaults to the options of a workflow step."""
         if "concurrency_key" in self._computed and "concurrency_key" not in options:
             raise TypeError(
-                f"a workflow cannot compute the concurrency_key of job {self.name!r}: set it on the step"
+                f"a workflow cannot compute the concurrency_key of job {self.name!r}: "
+                "set it on the step"
             )
         defaults = {
             option: value

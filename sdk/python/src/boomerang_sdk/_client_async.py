@@ -1187,7 +1187,8 @@ class AsyncBoomerang:
         """Sends a request with retries and returns the decoded response body.
 
         body: a JSON value, or bytes that are already encoded.
-        idempotent: the request is safe to repeat as it is. Implied for a GET, state change or claim.
+        idempotent: the request is safe to repeat as it is. Implied for a GET, state change or
+            claim.
         wait: seconds that the node may long-poll, added to the timeouts.
         single_attempt_timeout: if set, limits the call to this many seconds, and to the retries
             that need no backoff. For callers that have their own retry loop.

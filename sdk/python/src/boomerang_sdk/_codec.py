@@ -77,7 +77,8 @@ def json_value(value: Any) -> Any:
         _number(value)
     elif value is not None and not isinstance(value, (str, int)):
         raise ValidationError(
-            f"{type(value).__name__} is not a JSON value: convert it, or declare it in a type annotation"
+            f"{type(value).__name__} is not a JSON value: "
+            "convert it, or declare it in a type annotation"
         )
     return value
 
@@ -161,7 +162,8 @@ def _union(members: list[Codec]) -> Codec:
         index, encoded = first_match(encoders, value)
         if first_match(decoders, encoded)[0] != index:
             raise ValidationError(
-                "would be read as an earlier member of the union: reorder them, or give each a Literal field"
+                "would be read as an earlier member of the union: "
+                "reorder them, or give each a Literal field"
             )
         return encoded
 
@@ -337,7 +339,8 @@ def _type_hints(owner: Any, name: str, namespace: Any = None) -> dict[str, Any]:
         return typing.get_type_hints(owner, namespace)
     except (NameError, TypeError) as error:
         raise TypeError(
-            f"cannot evaluate the annotations of {name}: {error}. Define its types first, at module level"
+            f"cannot evaluate the annotations of {name}: {error}. "
+            "Define its types first, at module level"
         ) from None
 
 

@@ -83,7 +83,7 @@ class Runtime:
 
     @staticmethod
     def current_task() -> object:
-        """Identifies a branch of a handler: a function that a thread pool runs, or else a thread."""
+        """Identifies a branch of a handler: a function in a thread pool, or else a thread."""
         frame = inspect.currentframe()
         while frame and frame.f_globals.get("__name__") != "concurrent.futures.thread":
             frame = frame.f_back

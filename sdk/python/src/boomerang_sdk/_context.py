@@ -327,7 +327,10 @@ class Context(Steps):
         return list(zip(self._number("call", name, len(payloads)), payloads))
 
     def _number(self, kind: str, name: str, count: int = 1) -> list[_Step]:
-        """Identifies the next `count` steps. It runs in the caller, so `gather` keeps their order."""
+        """Identifies the next `count` steps.
+
+        It runs in the caller, so `gather` keeps their order.
+        """
         if outer := current_step.get():
             self._end(
                 JobFailure(
@@ -343,7 +346,8 @@ class Context(Steps):
         ):
             self._end(
                 JobFailure(
-                    f"a step's name needs 1 to {_NAME_BYTES_MAX} bytes and no control characters: {name!r}",
+                    f"a step's name needs 1 to {_NAME_BYTES_MAX} bytes "
+                    f"and no control characters: {name!r}",
                     permanent=True,
                 )
             )
@@ -359,7 +363,8 @@ class Context(Steps):
             if user is not task:
                 self._end(
                     JobFailure(
-                        f"two threads or tasks use step {name!r}, and could swap results: name each one",
+                        f"two threads or tasks use step {name!r}, and could swap results: "
+                        "name each one",
                         permanent=True,
                     )
                 )
@@ -371,7 +376,7 @@ class Context(Steps):
 
     @contextmanager
     def _activity(self, step: _Step) -> Iterator[None]:
-        """Admits a step that has not ended. The attempt is not reported before the block has ended."""
+        """Admits a step that has not ended. The attempt's report waits for the block to end."""
         with self._lease._state.lock:
             self._check()
             # An async branch may have received `Suspended` as a value, and must not act on it.
@@ -453,7 +458,8 @@ class Context(Steps):
                 self._suspended_tasks.add(Runtime.current_task())
             raise self._suspension
         if any(step["state"] == "failed" for step in stored):
-            # The other branches go first, or their steps would count as having survived the failure.
+            # The other branches go first, or their steps would count as having survived the
+            # failure.
             with self._lease._state.lock:
                 self._held_failures += 1
             try:
@@ -517,7 +523,7 @@ class Context(Steps):
             raise self._ending
 
     def _settle(self, handler: Callable[[], R]) -> R:
-        """Runs the handler or its middleware, waits for running steps, and raises what ends the attempt."""
+        """Runs a handler or middleware, waits for its steps, and raises what ends the attempt."""
         error = None
         try:
             result = handler()

@@ -218,7 +218,8 @@ class Lease:
             lambda: self._finished or self._closed, monotonic() + _STUCK_AFTER
         ):
             self._logger.warning(
-                "job %s: handler %r ignores the request to stop (%s), so its slot is stuck until it returns; "
+                "job %s: handler %r ignores the request to stop (%s), "
+                "so its slot is stuck until it returns; "
                 "call check() regularly, or run the worker command with --processes",
                 self.job.id,
                 self.job.handler,

@@ -96,14 +96,18 @@ class Route:
         via = urlsplit(proxy if "://" in proxy else f"http://{proxy}")
         if via.scheme != "http" or not via.hostname:
             raise ValueError(
-                f'the proxy for {url} must be an http:// URL: pass another as proxy, or proxy="" to connect directly'
+                f"the proxy for {url} must be an http:// URL: "
+                'pass another as proxy, or proxy="" to connect directly'
             )
         self.address = via.hostname, via.port or 80
         credentials = ""
         if via.username is not None:
-            credentials = f"Proxy-Authorization: {basic_credentials(unquote(via.username), unquote(via.password or ''))}\r\n"
+            basic = basic_credentials(unquote(via.username), unquote(via.password or ""))
+            credentials = f"Proxy-Authorization: {basic}\r\n"
         if self.is_tls:
-            self.tunnel_request = f"CONNECT {bracketed_host}:{port} HTTP/1.1\r\nHost: {bracketed_host}:{port}\r\n{credentials}\r\n".encode()
+            target = f"{bracketed_host}:{port}"
+            request = f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{credentials}\r\n"
+            self.tunnel_request = request.encode()
         else:
             self._prefix = f"http://{authority}{self._prefix}"
             self._headers += credentials
@@ -113,7 +117,5 @@ class Route:
     ) -> bytes:
         """target: the percent-encoded path and query."""
         length = "" if method == "GET" else f"Content-Length: {len(body)}\r\n"
-        return (
-            f"{method} {self._prefix}{target} HTTP/1.1\r\n{self._headers}{format_headers(headers)}{length}\r\n".encode()
-            + body
-        )
+        start = f"{method} {self._prefix}{target} HTTP/1.1\r\n"
+        return f"{start}{self._headers}{format_headers(headers)}{length}\r\n".encode() + body

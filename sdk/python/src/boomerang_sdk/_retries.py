@@ -23,7 +23,8 @@ _SILENT_SECONDS = 10.0
 _TOKENS_MAX = 20.0
 _TOKENS_PER_CALL = 0.1
 _STATE_CHANGES = re.compile(
-    r"/v1/(runs/complete|[^/]+/[^/]+/(pause|resume|cancel|retry|trigger|backfill|drain|leave|signals/[^/]+|steps/[^/]+/(approve|reject)))$"
+    r"/v1/(runs/complete|[^/]+/[^/]+/(pause|resume|cancel|retry|trigger|backfill|drain|leave"
+    r"|signals/[^/]+|steps/[^/]+/(approve|reject)))$"
 )
 
 LONG_POLL_SECONDS_MIN = 1.0

@@ -30,7 +30,8 @@ _DURATION = re.compile("".join(rf"(?:([0-9]+) *(?:{'|'.join(names)}) *)?" for na
 def _check_type(value: object, option: str) -> None:
     if isinstance(value, (int, float)):
         raise TypeError(
-            f'{option}={value!r} has no unit: pass a string such as "90s" or "250ms", or timedelta(seconds={value!r})'
+            f"{option}={value!r} has no unit: "
+            f'pass a string such as "90s" or "250ms", or timedelta(seconds={value!r})'
         )
     if not isinstance(value, (str, timedelta)):
         raise TypeError(

@@ -89,7 +89,7 @@ class StepOptions(_FanOutOptions, total=False):
     compensate: Compensation
     """Undoes the step if the run later fails or is cancelled."""
     original_id: str
-    """The first ID of a renamed step. Its handlers keep their names, which older runs still call."""
+    """The first ID of a renamed step. Its handlers keep the names that older runs call."""
 
 
 class WorkflowOptions(TypedDict, total=False):

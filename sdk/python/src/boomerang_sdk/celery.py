@@ -44,7 +44,8 @@ _CLIENT_OPTIONS = ("timeout", "attempt_timeout", "hedge_delay", "proxy")
 _KEY_PROPERTY = "boomerang_idempotency_key"
 # The node's limit on a job's name and on a label's value.
 _NAME_BYTES_MAX = 128
-# Lets a steady stream of tasks share their claims and acknowledgements, each of which is a disk sync.
+# Lets a steady stream of tasks share their claims and acknowledgements, each of which is a disk
+# sync.
 _POLL_PAUSE_SECONDS = 0.02
 
 _COMPLETE: _output.Report = ("complete", {})
@@ -84,7 +85,8 @@ def _ssl_context(setting: object) -> ssl.SSLContext:
         "keyfile",
     }:
         raise ValueError(
-            "broker_use_ssl: Boomerang always verifies the server, so set only ca_certs, certfile and keyfile"
+            "broker_use_ssl: Boomerang always verifies the server, "
+            "so set only ca_certs, certfile and keyfile"
         )
     context = ssl.create_default_context(cafile=files.get("ca_certs"))
     if "certfile" in files:
@@ -292,14 +294,16 @@ class Channel(virtual.Channel):
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **options: Any) -> Any:
         if exchange and self.typeof(exchange).type == "fanout":
             raise NotImplementedError(
-                f"exchange {exchange!r}: Boomerang does not broadcast, so revoke, remote control and Broadcast queues are unavailable; "
+                f"exchange {exchange!r}: Boomerang does not broadcast, "
+                "so revoke, remote control and Broadcast queues are unavailable; "
                 "to cancel a task, cancel the job that has its ID in the label task_id"
             )
         if exchange and "task" in message["headers"]:
             self._declare_task_queues()
             if not self._lookup(exchange, routing_key):
                 raise LookupError(
-                    f"no queue is bound to exchange {exchange!r} with routing key {routing_key!r}: add one to task_queues"
+                    f"no queue is bound to exchange {exchange!r} with routing key "
+                    f"{routing_key!r}: add one to task_queues"
                 )
         return super().basic_publish(message, exchange, routing_key, **options)
 
@@ -339,7 +343,8 @@ class Channel(virtual.Channel):
         """The first job creates the queue."""
         if auto_delete and "x-expires" in (arguments or {}):
             raise NotImplementedError(
-                f"queue {queue!r}: Boomerang has no temporary queues, so inspect, event monitors and the rpc:// result backend "
+                f"queue {queue!r}: Boomerang has no temporary queues, "
+                "so inspect, event monitors and the rpc:// result backend "
                 "are unavailable; use Boomerang's panel, and another result backend"
             )
 

@@ -163,7 +163,8 @@ def verify(
         ) from None
     if abs(now - signed_at) > tolerance:
         raise Rejected(
-            "webhook-timestamp is outside the tolerance: the request is too old or a clock is skewed",
+            "webhook-timestamp is outside the tolerance: "
+            "the request is too old or a clock is skewed",
             status=401,
         )
     signed = f"{id}.{timestamp}.".encode() + body

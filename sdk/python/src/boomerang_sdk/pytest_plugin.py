@@ -13,7 +13,8 @@ from .testing import DevNode
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
-        "boomerang_node(app, start, replay, args, timeout): options for the boomerang_node fixture; see DevNode",
+        "boomerang_node(app, start, replay, args, timeout): "
+        "options for the boomerang_node fixture; see DevNode",
     )
 
 

@@ -102,7 +102,8 @@ class Receiver:
         if claim == "stale":
             return _rejection(
                 Rejected(
-                    "stale delivery: the same or a newer attempt of this occurrence was already received",
+                    "stale delivery: the same or a newer attempt of this occurrence was "
+                    "already received",
                     status=409,
                 )
             )

@@ -239,7 +239,10 @@ def _find_server(timeout: float) -> str:
     name = chosen or _packaged_server() or "boomerang"
     binary = shutil.which(name)
     if binary is None:
-        fix = "install the SDK with its extra [server], add the server to PATH, or set BOOMERANG_BIN to its path"
+        fix = (
+            "install the SDK with its extra [server], add the server to PATH, "
+            "or set BOOMERANG_BIN to its path"
+        )
         raise RuntimeError(f"cannot find the Boomerang server {name!r}: {fix}")
     mismatch = _version_mismatch(binary, timeout)
     if mismatch and not chosen:
@@ -271,7 +274,10 @@ def _version_mismatch(binary: str, timeout: float) -> Optional[str]:
     # Python spells 1.0.0-beta.1 as 1.0.0b1.
     if not actual or re.sub(r"-(a|b|rc)[a-z]*\.", r"\1", actual) == expected:
         return None
-    return f"the Boomerang server {binary} has version {actual}, but boomerang-sdk has {expected}: install boomerang-server=={expected}"
+    return (
+        f"the Boomerang server {binary} has version {actual}, but boomerang-sdk has {expected}: "
+        f"install boomerang-server=={expected}"
+    )
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:

@@ -45,11 +45,15 @@ export interface TestNodeOptions {
   /** The clock's initial time. Default: the real time. */
   start?: Instant;
   /**
-   * The server program. Default: `BOOMERANG_BIN`, or else the one in the package `boomerang-server`,
-   * or else `boomerang` on the `PATH`. The last two must have the SDK's version.
+   * The server program. Default: `BOOMERANG_BIN`, or else the one in the package
+   * `boomerang-server`, or else `boomerang` on the `PATH`. The last two must have the SDK's
+   * version.
    */
   binary?: string;
-  /** Whether a handler runs from the top after each step, as if its worker had crashed. Default: true. */
+  /**
+   * Whether a handler runs from the top after each step, as if its worker had crashed.
+   * Default: true.
+   */
   replay?: boolean;
   /** Additional arguments for `boomerang dev`. */
   args?: readonly string[];
@@ -108,7 +112,9 @@ async function findServer(chosen: string | undefined): Promise<string> {
   );
   const actual = printed.replace("boomerang ", "").trim();
   if (actual && actual !== version) {
-    const mismatch = `the Boomerang server ${binary} has version ${actual}, but boomerang-sdk has ${version}: install boomerang-server@${version}`;
+    const mismatch =
+      `the Boomerang server ${binary} has version ${actual}, but boomerang-sdk has ${version}: ` +
+      `install boomerang-server@${version}`;
     if (!chosen) throw new Error(`${mismatch}, or set BOOMERANG_BIN to use this server anyway`);
     process.emitWarning(`${mismatch}, and remove BOOMERANG_BIN or the option "binary"`);
   }

@@ -45,7 +45,9 @@ export class NodeTransport implements Transport {
       if (headers !== this.#headers)
         [this.#headerLines, this.#headers] = [encodeHeaders(headers), headers];
       const length = method === "GET" ? "" : `Content-Length: ${Buffer.byteLength(body)}\r\n`;
-      const message = `${method} ${pool.pathPrefix}${target} HTTP/1.1\r\nHost: ${pool.host}\r\n${this.#headerLines}${length}\r\n${body}`;
+      const message =
+        `${method} ${pool.pathPrefix}${target} HTTP/1.1\r\n` +
+        `Host: ${pool.host}\r\n${this.#headerLines}${length}\r\n${body}`;
       const now = performance.now();
       const connection = attempt.newConnection ? new Connection(pool) : pool.take(now);
       connection.send({
