@@ -6,7 +6,7 @@
 use std::hint::black_box;
 
 use boomerang_core::timetable::{Context, Timetable, Zone};
-use boomerang_core::{Callback, GroupId, Outcome, Owner, Policy, Protocol, Retry, Slot, TaskId};
+use boomerang_core::{Callback, GroupId, ItemId, Outcome, Owner, Policy, Protocol, Retry, Slot};
 use boomerang_rocksdb_build as _;
 use boomerang_schema::format::Format;
 use boomerang_schema::overlay::{Overlay, sort_writes};
@@ -27,12 +27,12 @@ const TIMERS: u64 = 10_000;
 const SPREAD_MS: u64 = 10_000;
 
 /// Deterministic pseudo-random due times and task IDs.
-fn tasks(count: u64) -> impl Iterator<Item = (u64, TaskId)> {
+fn tasks(count: u64) -> impl Iterator<Item = (u64, ItemId)> {
     let bits = (0..count).map(|number| number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    bits.map(|bits| (NOW_MS + 1 + bits % SPREAD_MS, TaskId::new(NOW_MS, Slot(0), bits)))
+    bits.map(|bits| (NOW_MS + 1 + bits % SPREAD_MS, ItemId::new(NOW_MS, Slot(0), bits)))
 }
 
-fn entry(now_ms: u64, request: impl Fn((u64, TaskId)) -> Request) -> Batch {
+fn entry(now_ms: u64, request: impl Fn((u64, ItemId)) -> Request) -> Batch {
     let requests = tasks(REQUESTS).map(request).collect();
     Batch {
         format: Format::NEWEST,
@@ -96,8 +96,8 @@ fn wheel(criterion: &mut Criterion) {
         wheel
     };
     let cancel =
-        |wheel: &mut Wheel<TaskId>| assert!(ids.iter().all(|id| wheel.cancel(id).is_some()));
-    let expire = |wheel: &mut Wheel<TaskId>| {
+        |wheel: &mut Wheel<ItemId>| assert!(ids.iter().all(|id| wheel.cancel(id).is_some()));
+    let expire = |wheel: &mut Wheel<ItemId>| {
         let mut expired_timers = Vec::with_capacity(timers.len());
         wheel.expire(NOW_MS + SPREAD_MS, usize::MAX, &mut expired_timers);
         expired_timers

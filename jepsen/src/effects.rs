@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_core::{Fence, TaskId};
+use boomerang_core::{Fence, ItemId};
 
 #[derive(Debug, Default)]
 pub struct Effects {
-    occurrences: BTreeMap<(TaskId, u64), OccurrenceState>,
+    occurrences: BTreeMap<(ItemId, u64), OccurrenceState>,
 }
 
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ impl Effects {
     /// accepts the attempt, has not applied the effect yet, and has seen no higher fencing token.
     pub fn try_apply(
         &mut self,
-        task: TaskId,
+        task: ItemId,
         occurrence: u64,
         fence: Fence,
         accepted: bool,
@@ -45,7 +45,7 @@ mod tests {
 
     #[test]
     fn effect_applies_once_and_ignores_stale_tokens() {
-        let task = TaskId::new(1, Slot(0), 7);
+        let task = ItemId::new(1, Slot(0), 7);
         let fence = |term, seq| Fence { term, seq };
         let mut effects = Effects::default();
         assert!(

@@ -120,7 +120,7 @@ metrics! {
     pub backup_last_success_timestamp_seconds: Gauge,
     /// Dead letters in the shards that this node leads
     pub dead_letters: Gauge,
-    /// Dead letters whose copy has not reached the dead-letter destination yet, in the shards that
+    /// Dead letters whose copy has not reached the dead-letter URL yet, in the shards that
     /// this node leads
     pub dead_letter_copies_pending: Gauge,
     /// Dead letters removed by the age or count limits

@@ -47,7 +47,7 @@ const FRONTEND_BLOCKING_THREADS_PER_WORKER: usize = 8;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Niceness added per priority level. Under contention, a thread gets half the CPU time of a thread
 /// one level above it.
-const NICE_STEP: i32 = 3;
+const NICE_INCREMENT: i32 = 3;
 const NICE_MAX: i32 = 19;
 /// Listen backlog, capped by the OS limit. With the default of 128, most clients that reconnect
 /// after a restart are dropped and retry only after 1, 3, 7 and 15 seconds.
@@ -56,12 +56,12 @@ const BACKLOG: i32 = 16_384;
 /// Lowers this thread's priority by one level, so that the dedicated runtimes run first. Threads
 /// that it spawns inherit the level. Repeated calls do not lower it further.
 pub fn lower_priority() {
-    increase_niceness(NICE_STEP);
+    increase_niceness(NICE_INCREMENT);
 }
 
 /// Lowers this thread's priority by two levels, below the threads that called [`lower_priority`].
 pub fn lower_priority_further() {
-    increase_niceness(2 * NICE_STEP);
+    increase_niceness(2 * NICE_INCREMENT);
 }
 
 /// Raises this thread's niceness to `increment` above the baseline, which is the niceness that the
@@ -226,7 +226,7 @@ mod tests {
             });
             (own_niceness, child_thread.join().unwrap())
         });
-        let [once, twice] = [1, 2].map(|times| NICE_MAX.min(before + times * NICE_STEP));
+        let [once, twice] = [1, 2].map(|times| NICE_MAX.min(before + times * NICE_INCREMENT));
         assert_eq!(
             worker.join().unwrap(),
             (once, (once, once, twice)),

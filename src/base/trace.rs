@@ -11,7 +11,7 @@ use std::fmt;
 use std::sync::OnceLock;
 
 use boomerang_core::locks::Mutex;
-use boomerang_core::{Headers, NamespaceId, TaskId};
+use boomerang_core::{Headers, ItemId, NamespaceId};
 use prometheus_client::metrics::counter::Counter;
 use rand::RngExt;
 use tokio::sync::mpsc;
@@ -60,7 +60,7 @@ pub struct SpanKey(u64);
 
 impl SpanKey {
     /// The key of a task, job or workflow run.
-    pub fn new(id: TaskId) -> Self {
+    pub fn new(id: ItemId) -> Self {
         let id = u128::from_be_bytes(*id.as_bytes());
         Self(0).with((id >> 64) as u64).with(id as u64)
     }
@@ -223,7 +223,7 @@ impl Span {
     }
 
     /// Adds the messaging attributes of a task or job.
-    pub fn with_message(self, id: TaskId, headers: Option<&Headers>) -> Self {
+    pub fn with_message(self, id: ItemId, headers: Option<&Headers>) -> Self {
         let span =
             self.with_text("messaging.system", "boomerang").with_text("messaging.message.id", id);
         match headers.and_then(Headers::correlation_id) {
@@ -297,7 +297,7 @@ mod tests {
     const ALWAYS: Sampler = Sampler { parent_based: true, ratio: 1.0 };
 
     fn key(number: u64) -> SpanKey {
-        SpanKey::new(TaskId::new(1, Slot(0), number))
+        SpanKey::new(ItemId::new(1, Slot(0), number))
     }
 
     #[test]

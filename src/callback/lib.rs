@@ -52,8 +52,8 @@ use boomerang_base::opaque::Opaque;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{
     BROKER_SERVERS_MAX, Callback, ClientId, ClientNumber, Delivery, Endpoint, Failure,
-    FailureClass, GroupId, InstantMs, NamespaceId, Outcome, Owner, Policy, Protocol, Secret, Tags,
-    TaskId,
+    FailureClass, GroupId, InstantMs, ItemId, NamespaceId, Outcome, Owner, Policy, Protocol,
+    Secret, Tags,
 };
 use boomerang_faults::Fault;
 use boomerang_schema::rows::job_steps::ParentCall;
@@ -107,7 +107,7 @@ pub struct WaitingAttempt {
     pub client: ClientNumber,
     pub group: GroupId,
     pub term: u64,
-    pub task: TaskId,
+    pub task: ItemId,
     /// The due time that the task's timer had when it was passed to the dispatcher.
     pub due_ms: InstantMs,
     /// See [`attempt_bytes`].
@@ -208,7 +208,7 @@ pub trait JobRunner: Send + Sync + 'static {
     fn run(&self, origin: JobOrigin, delivery: Delivery) -> BoxFuture<'_, Outcome>;
 
     /// Whether a run of this client may yet be retried, which would resume its child runs.
-    fn may_retry_run(&self, run: TaskId, owner: Owner, client: ClientId) -> BoxFuture<'_, bool>;
+    fn may_retry_run(&self, run: ItemId, owner: Owner, client: ClientId) -> BoxFuture<'_, bool>;
 }
 
 /// Task data that a job needs in addition to the delivery.
@@ -433,7 +433,7 @@ impl Callbacks {
     }
 
     /// See [`JobRunner::may_retry_run`].
-    pub async fn may_retry_run(&self, run: TaskId, owner: Owner, client: ClientId) -> bool {
+    pub async fn may_retry_run(&self, run: ItemId, owner: Owner, client: ClientId) -> bool {
         self.inner.job_runner.wait().await.may_retry_run(run, owner, client).await
     }
 

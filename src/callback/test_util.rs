@@ -44,7 +44,7 @@ impl Publisher for FakePublisher {
 }
 
 pub fn waiting_attempt(number: u64) -> WaitingAttempt {
-    let task = TaskId::new(1_000, Slot(0), number);
+    let task = ItemId::new(1_000, Slot(0), number);
     WaitingAttempt {
         namespace: NamespaceId::DEFAULT,
         client: ClientNumber(1),

@@ -8,9 +8,9 @@
 //!     --> transfer leadership to the row's first voter
 //! ```
 //!
-//! Each step is derived from the group's current state alone, so a new leader can continue
-//! regardless of who started the previous step or whether it finished. A step is taken only when
-//! all earlier membership changes are committed.
+//! Each action is derived from the group's current state alone, so a new leader can continue
+//! regardless of who started the previous action or whether it finished. An action is taken only
+//! when all earlier membership changes are committed.
 //!
 //! To keep the group available, voters change only when the new ones have caught up and a quorum of
 //! the new set is responsive.
@@ -51,7 +51,7 @@ use crate::{Cluster, PlacementRow};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long to wait for a membership change before evaluating the group again. The change may still
 /// commit later.
-const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+const ACTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// A replica that has not responded for this long counts as unresponsive.
 const HEARTBEAT_AGE_MAX: Duration = Duration::from_secs(2);
 /// Maximum lag, in entries, for a transfer target. Lower than [`VOTER_LAG_MAX`], because writes
@@ -98,7 +98,7 @@ struct LeaderView {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-enum Step {
+enum Action {
     /// The membership matches the row.
     #[error("converged")]
     Converged,
@@ -171,16 +171,17 @@ impl LeaderView {
         2 * voters.intersection(&self.responsive).count() > voters.len()
     }
 
-    /// The next step towards `row`.
-    fn next_step(&self, row: &PlacementRow) -> Step {
+    /// The next action towards `row`.
+    fn next_action(&self, row: &PlacementRow) -> Action {
         if !self.committed {
-            return Step::Wait("the last membership change is not committed");
+            return Action::Wait("the last membership change is not committed");
         }
         if self.joint {
-            return Step::LeaveJoint;
+            return Action::LeaveJoint;
         }
         if !self.voters.contains(&self.leader) {
-            return self.transfer_step(self.staying_voters(row).chain(self.voters.iter().copied()));
+            return self
+                .transfer_action(self.staying_voters(row).chain(self.voters.iter().copied()));
         }
         let is_needed = |id: &ReplicaId| {
             self.voters.contains(id) || row.replicas.iter().any(|assigned| assigned.replica == *id)
@@ -188,15 +189,15 @@ impl LeaderView {
         let unwanted: BTreeSet<ReplicaId> =
             self.members.keys().filter(|id| !is_needed(id)).copied().collect();
         if !unwanted.is_empty() {
-            return Step::RemoveLearners(unwanted);
+            return Action::RemoveLearners(unwanted);
         }
         if let Some(assigned) =
             row.replicas.iter().find(|assigned| !self.members.contains_key(&assigned.replica))
         {
-            return Step::AddLearner(assigned.replica, assigned.node_id);
+            return Action::AddLearner(assigned.replica, assigned.node_id);
         }
         let desired: BTreeSet<ReplicaId> = row.voters().map(|assigned| assigned.replica).collect();
-        if desired == self.voters { Step::Converged } else { self.voter_step(row, desired) }
+        if desired == self.voters { Action::Converged } else { self.voter_action(row, desired) }
     }
 
     /// The current voters that `row` keeps. They are in row order, so that the preferred leader is
@@ -208,10 +209,10 @@ impl LeaderView {
     }
 
     /// Transfers leadership to the first eligible replica in `targets`.
-    fn transfer_step(&self, mut targets: impl Iterator<Item = ReplicaId>) -> Step {
+    fn transfer_action(&self, mut targets: impl Iterator<Item = ReplicaId>) -> Action {
         match targets.find(|replica| self.could_lead(*replica)) {
-            Some(target) => Step::LeaderTransfer(target),
-            None => Step::Wait("no remaining voter is ready to lead"),
+            Some(target) => Action::LeaderTransfer(target),
+            None => Action::Wait("no remaining voter is ready to lead"),
         }
     }
 
@@ -223,7 +224,7 @@ impl LeaderView {
         row: &PlacementRow,
         desired: &BTreeSet<ReplicaId>,
         ready_voter: ReplicaId,
-    ) -> Step {
+    ) -> Action {
         let is_blocking = |voter: &ReplicaId| {
             self.members.get(voter).is_some_and(|node| row.replica_on(*node).is_some())
         };
@@ -233,9 +234,9 @@ impl LeaderView {
         let remaining_voters =
             || self.voters.iter().copied().filter(|voter| Some(voter) != removed_voter);
         match removed_voter {
-            None => Step::Wait("the new voters have not caught up"),
+            None => Action::Wait("the new voters have not caught up"),
             Some(voter) if *voter == self.leader && self.voters.len() > 1 => {
-                self.transfer_step(remaining_voters())
+                self.transfer_action(remaining_voters())
             }
             // A sole voter stays until a second voter has been added.
             Some(voter) => {
@@ -243,8 +244,8 @@ impl LeaderView {
                 let voters: BTreeSet<ReplicaId> =
                     remaining_voters().chain(retained_leader).chain([ready_voter]).collect();
                 match self.has_responsive_quorum(&voters) {
-                    true => Step::ChangeVoters(voters),
-                    false => Step::Wait("no quorum of the new voters is responsive"),
+                    true => Action::ChangeVoters(voters),
+                    false => Action::Wait("no quorum of the new voters is responsive"),
                 }
             }
         }
@@ -274,43 +275,43 @@ impl LeaderView {
     }
 
     /// Removes the blocking voter. The group has one voter fewer until the new one has joined.
-    fn remove_blocking_voter(&self, row: &PlacementRow) -> Step {
+    fn remove_blocking_voter(&self, row: &PlacementRow) -> Action {
         let removed_voter = self.blocking_voter(row);
         let remaining_voters: BTreeSet<ReplicaId> =
             self.voters.iter().copied().filter(|voter| Some(*voter) != removed_voter).collect();
         if !self.has_responsive_quorum(&remaining_voters) {
-            return Step::Wait(
+            return Action::Wait(
                 "an old voter blocks a new one, and no quorum of the others is responsive",
             );
         }
         if removed_voter == Some(self.leader) {
-            self.transfer_step(remaining_voters.into_iter())
+            self.transfer_action(remaining_voters.into_iter())
         } else {
-            Step::ChangeVoters(remaining_voters)
+            Action::ChangeVoters(remaining_voters)
         }
     }
 
-    fn voter_step(&self, row: &PlacementRow, desired: BTreeSet<ReplicaId>) -> Step {
+    fn voter_action(&self, row: &PlacementRow, desired: BTreeSet<ReplicaId>) -> Action {
         let new_voters = || desired.difference(&self.voters).copied();
         if !new_voters().all(|replica| self.is_caught_up(replica, VOTER_LAG_MAX)) {
             let ready = new_voters().find(|replica| self.is_caught_up(*replica, VOTER_LAG_MAX));
             return match ready {
                 Some(ready) => self.replace_one_voter(row, &desired, ready),
-                None if self.blocking_voter(row).is_some() => Step::Wait(OCCUPIED),
-                None => Step::Wait("the new voters have not caught up"),
+                None if self.blocking_voter(row).is_some() => Action::Wait(OCCUPIED),
+                None => Action::Wait("the new voters have not caught up"),
             };
         }
         if !self.has_responsive_quorum(&desired) {
-            return Step::Wait("no quorum of the new voters is responsive");
+            return Action::Wait("no quorum of the new voters is responsive");
         }
         if desired.contains(&self.leader) {
-            return Step::ChangeVoters(desired);
+            return Action::ChangeVoters(desired);
         }
         // The leader is being removed, so it must transfer leadership.
         match self.staying_voters(row).next() {
-            Some(_) => self.transfer_step(self.staying_voters(row)),
+            Some(_) => self.transfer_action(self.staying_voters(row)),
             // Every current voter is being removed, so add the new ones alongside them first.
-            None => Step::ChangeVoters(&desired | &self.voters),
+            None => Action::ChangeVoters(&desired | &self.voters),
         }
     }
 }
@@ -374,10 +375,10 @@ struct Transfer {
 struct Converger {
     cluster: Cluster,
     progress: BTreeMap<GroupId, GroupProgress>,
-    /// Groups with a step in progress.
+    /// Groups with an action in progress.
     busy: BTreeSet<GroupId>,
-    /// The steps in progress. Each returns its group.
-    steps: JoinSet<(GroupId, Option<Transfer>)>,
+    /// The actions in progress. Each returns its group.
+    actions: JoinSet<(GroupId, Option<Transfer>)>,
     backoff: TransferBackoff,
     /// The group whose leader transfer is in progress. Only one runs at a time, across all groups.
     transferring: Option<GroupId>,
@@ -390,7 +391,7 @@ pub async fn converge(cluster: Cluster) {
         cluster,
         progress: BTreeMap::new(),
         busy: BTreeSet::new(),
-        steps: JoinSet::new(),
+        actions: JoinSet::new(),
         backoff: TransferBackoff::default(),
         transferring: None,
     };
@@ -399,14 +400,14 @@ pub async fn converge(cluster: Cluster) {
     loop {
         tokio::select! {
             biased;
-            Some(finished) = converger.steps.join_next() => {
-                let (group, transfer) = finished.expect("a step does not panic");
+            Some(finished) = converger.actions.join_next() => {
+                let (group, transfer) = finished.expect("an action does not panic");
                 if let Some(transfer) = transfer {
                     converger.backoff.record(transfer);
                 }
                 converger.busy.remove(&group);
                 converger.transferring.take_if(|id| *id == group);
-                // Start the group's next step right away.
+                // Start the group's next action right away.
                 converger.evaluate(group);
             }
             changed = tables.changed() => match changed {
@@ -443,9 +444,9 @@ impl Converger {
             return;
         };
 
-        let step = view.next_step(row);
+        let action = view.next_action(row);
         let progress = self.progress.entry(id).or_default();
-        progress.occupied_since = (step == Step::Wait(OCCUPIED))
+        progress.occupied_since = (action == Action::Wait(OCCUPIED))
             .then(|| progress.occupied_since.unwrap_or_else(Instant::now));
         let cluster = &self.cluster;
         let is_gone = |voter: ReplicaId, node: u64| {
@@ -454,39 +455,39 @@ impl Converger {
         let blocked_too_long = progress.occupied_since.is_some_and(|since| {
             since.elapsed() >= BLOCKING_VOTER_TIMEOUT || view.is_blocking_voter_lost(row, is_gone)
         });
-        match if blocked_too_long { view.remove_blocking_voter(row) } else { step } {
-            Step::Converged | Step::Wait(_)
+        match if blocked_too_long { view.remove_blocking_voter(row) } else { action } {
+            Action::Converged | Action::Wait(_)
                 if view.committed && self.cluster.avoids_leadership() =>
             {
                 let voters = view.staying_voters(row).chain(view.voters.iter().copied());
-                let step = view.transfer_step(voters.filter(|replica| *replica != view.leader));
-                self.start_step(group, step, "leadership avoidance");
+                let action = view.transfer_action(voters.filter(|replica| *replica != view.leader));
+                self.start_action(group, action, "leadership avoidance");
             }
-            Step::Converged => {
+            Action::Converged => {
                 let target = self.transfer_target(id, row, &view);
                 let progress = self.progress.entry(id).or_default();
                 match progress.plan_transfer(target) {
                     Some(TransferTarget { replica, cause, .. }) => {
-                        self.start_step(group, Step::LeaderTransfer(replica), cause);
+                        self.start_action(group, Action::LeaderTransfer(replica), cause);
                     }
                     None => progress.wait_reason = None,
                 }
             }
-            step => self.start_step(group, step, "membership change"),
+            action => self.start_action(group, action, "membership change"),
         }
     }
 
-    fn start_step(&mut self, group: Group, step: Step, transfer_cause: &'static str) {
+    fn start_action(&mut self, group: Group, action: Action, transfer_cause: &'static str) {
         let progress = self.progress.entry(group.id).or_default();
         let id = group.id;
-        let wait_reason = if let Step::Wait(reason) = step { Some(reason) } else { None };
+        let wait_reason = if let Action::Wait(reason) = action { Some(reason) } else { None };
         if wait_reason.is_some() && wait_reason != progress.wait_reason {
             tracing::debug!(shard = %id, reason = wait_reason, "membership change is waiting");
         }
         progress.wait_reason = wait_reason;
-        match step {
-            Step::Converged | Step::Wait(_) => {}
-            Step::LeaderTransfer(to) => {
+        match action {
+            Action::Converged | Action::Wait(_) => {}
+            Action::LeaderTransfer(to) => {
                 let Some(Member { node_id }) = group.members().remove(&to) else { return };
                 if self.transferring.is_some() || self.cluster.stopping() {
                     return;
@@ -494,7 +495,7 @@ impl Converger {
                 self.transferring = Some(id);
                 self.busy.insert(id);
                 let cluster = self.cluster.clone();
-                self.steps.spawn(async move {
+                self.actions.spawn(async move {
                     group.log_transfer(to, transfer_cause);
                     let term = group.term();
                     let leader_state = cluster.leader_state();
@@ -516,10 +517,10 @@ impl Converger {
                     (id, Some(Transfer { node_id, has_succeeded }))
                 });
             }
-            step => {
+            action => {
                 self.busy.insert(id);
-                self.steps.spawn(async move {
-                    change_membership(&group, step).await;
+                self.actions.spawn(async move {
+                    change_membership(&group, action).await;
                     (id, None)
                 });
             }
@@ -560,39 +561,39 @@ impl Converger {
     }
 }
 
-/// Executes a step that appends a membership entry to the Raft log.
-async fn change_membership(group: &Group, step: Step) {
-    tracing::info!(shard = %group.id, %step, "changing membership");
+/// Executes an action that appends a membership entry to the Raft log.
+async fn change_membership(group: &Group, action: Action) {
+    tracing::info!(shard = %group.id, %action, "changing membership");
     let raft = &group.raft;
     let change = async {
-        match &step {
-            Step::AddLearner(replica, node_id) => {
+        match &action {
+            Action::AddLearner(replica, node_id) => {
                 let member = Member { node_id: *node_id };
                 raft.add_learner(*replica, member, false).await
             }
             // Removed voters stay on as learners, so they learn of the change and do not campaign.
-            Step::ChangeVoters(voters) => raft.change_membership(voters.clone(), true).await,
-            Step::RemoveLearners(replicas) => {
+            Action::ChangeVoters(voters) => raft.change_membership(voters.clone(), true).await,
+            Action::RemoveLearners(replicas) => {
                 raft.change_membership(ChangeMembers::RemoveNodes(replicas.clone()), true).await
             }
             // A change that adds an empty set of voters turns a joint configuration into a uniform
             // one.
-            Step::LeaveJoint => {
+            Action::LeaveJoint => {
                 raft.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), true).await
             }
-            Step::Converged | Step::Wait(_) | Step::LeaderTransfer(_) => {
+            Action::Converged | Action::Wait(_) | Action::LeaderTransfer(_) => {
                 unreachable!("not a membership change")
             }
         }
     };
-    match timeout(STEP_TIMEOUT, change).await {
+    match timeout(ACTION_TIMEOUT, change).await {
         Ok(Ok(_)) => {}
         Ok(Err(error)) => {
-            tracing::info!(shard = %group.id, %step, %error, "membership change failed, will retry");
+            tracing::info!(shard = %group.id, %action, %error, "membership change failed, will retry");
             // Give the cause time to clear before retrying.
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Err(_) => tracing::info!(shard = %group.id, %step, "membership change timed out"),
+        Err(_) => tracing::info!(shard = %group.id, %action, "membership change timed out"),
     }
 }
 
@@ -636,34 +637,34 @@ mod tests {
         ids.iter().copied().collect()
     }
 
-    /// The view after `step`, assuming that new replicas catch up immediately.
-    fn apply_step(before: &LeaderView, step: &Step) -> LeaderView {
+    /// The view after `action`, assuming that new replicas catch up immediately.
+    fn apply_action(before: &LeaderView, action: &Action) -> LeaderView {
         let mut view = before.clone();
-        match step {
-            Step::AddLearner(replica, node) => {
+        match action {
+            Action::AddLearner(replica, node) => {
                 view.members.insert(*replica, *node);
                 view.matching.insert(*replica, view.last_index);
                 view.responsive.insert(*replica);
             }
-            Step::ChangeVoters(voters) => view.voters = voters.clone(),
-            Step::LeaderTransfer(to) => view.leader = *to,
-            Step::RemoveLearners(replicas) => view.members.retain(|id, _| !replicas.contains(id)),
-            Step::LeaveJoint => view.joint = false,
-            Step::Converged | Step::Wait(_) => panic!("not an executable step: {step:?}"),
+            Action::ChangeVoters(voters) => view.voters = voters.clone(),
+            Action::LeaderTransfer(to) => view.leader = *to,
+            Action::RemoveLearners(replicas) => view.members.retain(|id, _| !replicas.contains(id)),
+            Action::LeaveJoint => view.joint = false,
+            Action::Converged | Action::Wait(_) => panic!("not an executable action: {action:?}"),
         }
         view
     }
 
-    fn steps(mut view: LeaderView, row: &PlacementRow) -> Vec<Step> {
-        let mut steps = Vec::new();
+    fn actions(mut view: LeaderView, row: &PlacementRow) -> Vec<Action> {
+        let mut actions = Vec::new();
         loop {
-            let step = view.next_step(row);
-            if step == Step::Converged {
-                return steps;
+            let action = view.next_action(row);
+            if action == Action::Converged {
+                return actions;
             }
-            view = apply_step(&view, &step);
-            steps.push(step);
-            assert!(steps.len() < 20, "{steps:?}");
+            view = apply_action(&view, &action);
+            actions.push(action);
+            assert!(actions.len() < 20, "{actions:?}");
         }
     }
 
@@ -672,10 +673,10 @@ mod tests {
         let with_backlog =
             |replica| LeaderView { backlogged: set(&[replica]), ..view(&[1, 2, 3], &[4]) };
         assert_eq!(
-            with_backlog(4).next_step(&row(&[1, 2, 4], &[])),
-            Step::Wait("the new voters have not caught up")
+            with_backlog(4).next_action(&row(&[1, 2, 4], &[])),
+            Action::Wait("the new voters have not caught up")
         );
-        assert_eq!(with_backlog(2).next_step(&row(&[2, 3, 4], &[])), Step::LeaderTransfer(3));
+        assert_eq!(with_backlog(2).next_action(&row(&[2, 3, 4], &[])), Action::LeaderTransfer(3));
     }
 
     #[tokio::test(start_paused = true)]
@@ -695,50 +696,53 @@ mod tests {
 
     #[test]
     fn group_grows_via_learners() {
-        let expected =
-            [Step::AddLearner(2, 12), Step::AddLearner(3, 13), Step::ChangeVoters(set(&[1, 2, 3]))];
-        assert_eq!(steps(view(&[1], &[]), &row(&[1, 2, 3], &[])), expected);
+        let expected = [
+            Action::AddLearner(2, 12),
+            Action::AddLearner(3, 13),
+            Action::ChangeVoters(set(&[1, 2, 3])),
+        ];
+        assert_eq!(actions(view(&[1], &[]), &row(&[1, 2, 3], &[])), expected);
     }
 
     #[test]
     fn removed_leader_transfers_leadership_first() {
         let expected = [
-            Step::AddLearner(4, 14),
-            Step::LeaderTransfer(2),
-            Step::ChangeVoters(set(&[2, 3, 4])),
-            Step::RemoveLearners(set(&[1])),
+            Action::AddLearner(4, 14),
+            Action::LeaderTransfer(2),
+            Action::ChangeVoters(set(&[2, 3, 4])),
+            Action::RemoveLearners(set(&[1])),
         ];
-        assert_eq!(steps(view(&[1, 2, 3], &[]), &row(&[2, 3, 4], &[])), expected);
+        assert_eq!(actions(view(&[1, 2, 3], &[]), &row(&[2, 3, 4], &[])), expected);
     }
 
     #[test]
     fn sole_voter_is_replaced_via_two_voter_config() {
         let expected = [
-            Step::AddLearner(2, 12),
-            Step::ChangeVoters(set(&[1, 2])),
-            Step::LeaderTransfer(2),
-            Step::ChangeVoters(set(&[2])),
-            Step::RemoveLearners(set(&[1])),
+            Action::AddLearner(2, 12),
+            Action::ChangeVoters(set(&[1, 2])),
+            Action::LeaderTransfer(2),
+            Action::ChangeVoters(set(&[2])),
+            Action::RemoveLearners(set(&[1])),
         ];
-        assert_eq!(steps(view(&[1], &[]), &row(&[2], &[])), expected);
+        assert_eq!(actions(view(&[1], &[]), &row(&[2], &[])), expected);
     }
 
     #[test]
     fn learners_are_added_removed_and_promoted() {
         let expected = [
-            Step::RemoveLearners(set(&[5])),
-            Step::AddLearner(4, 14),
-            Step::ChangeVoters(set(&[1, 3])),
+            Action::RemoveLearners(set(&[5])),
+            Action::AddLearner(4, 14),
+            Action::ChangeVoters(set(&[1, 3])),
         ];
-        assert_eq!(steps(view(&[1, 2], &[3, 5]), &row(&[1, 3], &[2, 4])), expected);
+        assert_eq!(actions(view(&[1, 2], &[3, 5]), &row(&[1, 3], &[2, 4])), expected);
     }
 
     #[test]
     fn interrupted_change_is_finished_first() {
         let uncommitted = LeaderView { committed: false, ..view(&[1, 2], &[3]) };
-        assert!(matches!(uncommitted.next_step(&row(&[1, 2, 3], &[])), Step::Wait(_)));
+        assert!(matches!(uncommitted.next_action(&row(&[1, 2, 3], &[])), Action::Wait(_)));
         let joint = LeaderView { joint: true, ..view(&[1, 2, 3], &[]) };
-        assert_eq!(joint.next_step(&row(&[1, 2], &[])), Step::LeaveJoint);
+        assert_eq!(joint.next_action(&row(&[1, 2], &[])), Action::LeaveJoint);
     }
 
     /// The leader has completed a joint change whose new voter set does not include it. If it
@@ -746,24 +750,27 @@ mod tests {
     #[test]
     fn non_voter_leader_transfers_leadership_first() {
         let current = LeaderView { leader: 5, ..view(&[1, 2, 3], &[5]) };
-        let expected =
-            [Step::LeaderTransfer(2), Step::RemoveLearners(set(&[5])), Step::AddLearner(4, 14)];
-        assert_eq!(steps(current.clone(), &row(&[4, 2, 3], &[]))[..3], expected);
-        assert_eq!(steps(current.clone(), &row(&[1, 2, 3], &[5])), [Step::LeaderTransfer(1)]);
+        let expected = [
+            Action::LeaderTransfer(2),
+            Action::RemoveLearners(set(&[5])),
+            Action::AddLearner(4, 14),
+        ];
+        assert_eq!(actions(current.clone(), &row(&[4, 2, 3], &[]))[..3], expected);
+        assert_eq!(actions(current.clone(), &row(&[1, 2, 3], &[5])), [Action::LeaderTransfer(1)]);
         let ineligible = LeaderView { ineligible: set(&[1, 2, 3]), ..current };
-        assert!(matches!(ineligible.next_step(&row(&[1, 2, 3], &[])), Step::Wait(_)));
+        assert!(matches!(ineligible.next_action(&row(&[1, 2, 3], &[])), Action::Wait(_)));
     }
 
     #[test]
     fn voters_change_only_after_new_ones_catch_up() {
         let desired = row(&[1, 2, 4], &[]);
         let mut current = view(&[1, 2, 3], &[4]);
-        assert_eq!(current.next_step(&desired), Step::ChangeVoters(set(&[1, 2, 4])));
+        assert_eq!(current.next_action(&desired), Action::ChangeVoters(set(&[1, 2, 4])));
         current.matching.insert(4, 1_000 - VOTER_LAG_MAX - 1);
-        assert!(matches!(current.next_step(&desired), Step::Wait(_)));
+        assert!(matches!(current.next_action(&desired), Action::Wait(_)));
         current.matching.insert(4, 1_000);
         current.responsive.remove(&4);
-        assert!(matches!(current.next_step(&desired), Step::Wait(_)));
+        assert!(matches!(current.next_action(&desired), Action::Wait(_)));
     }
 
     /// The row assigns new voters 25 and 31 to nodes that still host old voters 20 and 19.
@@ -788,12 +795,12 @@ mod tests {
             current.responsive.remove(&replica);
             current.matching.remove(&replica);
         }
-        let mut steps = Vec::new();
+        let mut actions = Vec::new();
         loop {
-            let step = current.next_step(&row);
-            match &step {
-                Step::Converged => break,
-                Step::Wait(_) => {
+            let action = current.next_action(&row);
+            match &action {
+                Action::Converged => break,
+                Action::Wait(_) => {
                     // A replica whose node is now free starts and catches up.
                     let can_start = |(id, node): (&u64, &u64)| {
                         !current
@@ -807,18 +814,18 @@ mod tests {
                         .iter()
                         .find(|(id, node)| can_start((id, node)))
                         .map(|(id, _)| *id);
-                    let starting = starting.unwrap_or_else(|| panic!("stuck after {steps:?}"));
+                    let starting = starting.unwrap_or_else(|| panic!("stuck after {actions:?}"));
                     current.responsive.insert(starting);
                     current.matching.insert(starting, current.last_index);
                     continue;
                 }
-                step => current = apply_step(&current, step),
+                action => current = apply_action(&current, action),
             }
-            assert!(current.voters.len() == 3, "{steps:?}");
-            steps.push(step);
+            assert!(current.voters.len() == 3, "{actions:?}");
+            actions.push(action);
         }
-        assert_eq!(steps[0], Step::RemoveLearners(set(&[22])));
-        assert_eq!(steps[1], Step::ChangeVoters(set(&[17, 20, 32])));
+        assert_eq!(actions[0], Action::RemoveLearners(set(&[22])));
+        assert_eq!(actions[1], Action::ChangeVoters(set(&[17, 20, 32])));
         assert_eq!((current.voters, current.members.len()), (set(&[25, 31, 32]), 3));
     }
 
@@ -831,17 +838,17 @@ mod tests {
         current.members.insert(7, 11);
         current.responsive.remove(&7);
         current.matching.remove(&7);
-        assert_eq!(current.next_step(&row), Step::Wait(OCCUPIED));
-        assert_eq!(current.remove_blocking_voter(&row), Step::LeaderTransfer(2));
+        assert_eq!(current.next_action(&row), Action::Wait(OCCUPIED));
+        assert_eq!(current.remove_blocking_voter(&row), Action::LeaderTransfer(2));
         current.leader = 2;
-        assert_eq!(current.remove_blocking_voter(&row), Step::ChangeVoters(set(&[2, 3])));
+        assert_eq!(current.remove_blocking_voter(&row), Action::ChangeVoters(set(&[2, 3])));
         assert_eq!(
-            apply_step(&current, &current.remove_blocking_voter(&row)).next_step(&row),
-            Step::RemoveLearners(set(&[1]))
+            apply_action(&current, &current.remove_blocking_voter(&row)).next_action(&row),
+            Action::RemoveLearners(set(&[1]))
         );
         current.responsive.remove(&3);
         assert!(
-            matches!(current.remove_blocking_voter(&row), Step::Wait(_)),
+            matches!(current.remove_blocking_voter(&row), Action::Wait(_)),
             "the removal should wait while the remaining voters have no responsive quorum"
         );
     }
@@ -867,37 +874,37 @@ mod tests {
             current.responsive.remove(&replica);
             current.matching.remove(&replica);
         }
-        assert_eq!(current.next_step(&row), Step::ChangeVoters(set(&[2, 4, 5])));
+        assert_eq!(current.next_action(&row), Action::ChangeVoters(set(&[2, 4, 5])));
         current.leader = 1;
-        assert_eq!(current.next_step(&row), Step::LeaderTransfer(4));
+        assert_eq!(current.next_action(&row), Action::LeaderTransfer(4));
         current.matching.remove(&5);
-        assert!(matches!(current.next_step(&row), Step::Wait(_)));
+        assert!(matches!(current.next_action(&row), Action::Wait(_)));
         // A sole voter gains a second voter.
         let mut sole_voter = view(&[1], &[6, 7]);
         sole_voter.matching.remove(&7);
         let row = super::tests::row(&[6, 7], &[]);
-        assert_eq!(sole_voter.next_step(&row), Step::ChangeVoters(set(&[1, 6])));
+        assert_eq!(sole_voter.next_action(&row), Action::ChangeVoters(set(&[1, 6])));
     }
 
     #[test]
     fn removal_keeps_a_responsive_quorum() {
         let mut current = view(&[1, 2, 3], &[]);
         current.responsive.remove(&2);
-        assert!(matches!(current.next_step(&row(&[1, 2], &[])), Step::Wait(_)));
-        assert_eq!(current.next_step(&row(&[1, 3], &[])), Step::ChangeVoters(set(&[1, 3])));
+        assert!(matches!(current.next_action(&row(&[1, 2], &[])), Action::Wait(_)));
+        assert_eq!(current.next_action(&row(&[1, 3], &[])), Action::ChangeVoters(set(&[1, 3])));
     }
 
     #[test]
     fn transfer_target_must_be_caught_up_and_eligible() {
         let desired = row(&[2, 3], &[]);
         let mut current = view(&[1, 2, 3], &[]);
-        assert_eq!(current.next_step(&desired), Step::LeaderTransfer(2));
+        assert_eq!(current.next_action(&desired), Action::LeaderTransfer(2));
         current.matching.insert(2, 900);
-        assert_eq!(current.next_step(&desired), Step::LeaderTransfer(3));
+        assert_eq!(current.next_action(&desired), Action::LeaderTransfer(3));
         current.ineligible.insert(3);
-        assert!(matches!(current.next_step(&desired), Step::Wait(_)));
+        assert!(matches!(current.next_action(&desired), Action::Wait(_)));
         current.ineligible.clear();
         current.matching.insert(3, 900);
-        assert!(matches!(current.next_step(&desired), Step::Wait(_)));
+        assert!(matches!(current.next_action(&desired), Action::Wait(_)));
     }
 }

@@ -16,7 +16,7 @@ use boomerang_core::causes::find_cause;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{
     Callback, ClientId, DeadLetterId, DeadLetterNotice, Delivery, DeliveryId, Failure, Fence,
-    GroupId, Headers, InstantMs, NamespaceId, Outcome, Policy, Retry, TaskId,
+    GroupId, Headers, InstantMs, ItemId, NamespaceId, Outcome, Policy, Retry,
 };
 use boomerang_raft::identity::PeerChannel;
 use boomerang_raft::peer_service::internal;
@@ -46,7 +46,7 @@ const MESSAGE_BYTES_MAX: usize = 72 * 1024 * 1024;
 /// needs.
 #[derive(Serialize, Deserialize)]
 struct RelayedDelivery {
-    task: TaskId,
+    task: ItemId,
     client: ClientId,
     name: Option<String>,
     headers: Option<Box<Headers>>,
@@ -343,7 +343,7 @@ mod tests {
     use super::*;
 
     fn attempt() -> Attempt {
-        let task = TaskId::new(1, Slot(2), 3);
+        let task = ItemId::new(1, Slot(2), 3);
         let options =
             CallbackOptions { secret: Some(Secret::from_sealed("x")), ..Default::default() };
         let callback = Callback::from_url("http://h").unwrap().unwrap();

@@ -4,7 +4,7 @@
 //! oldest dead letters.
 //!
 //! A dead letter whose copy has not been delivered is neither removed nor counted toward the limit.
-//! Otherwise an outage of the dead-letter destination would lose dead letters.
+//! Otherwise an outage of the dead-letter URL would lose dead letters.
 //!
 //! The server log, the audit log and the metrics `dead_letters_limit_usage_ratio` and
 //! `dead_letters_retention_usage_ratio` warn before any removal. The check runs once a minute, so a
@@ -512,7 +512,7 @@ fn oldest_excess(
 
 #[cfg(test)]
 mod tests {
-    use boomerang_core::{Callback, Failure, FailureClass, Policy, Retry, Slot, TaskId};
+    use boomerang_core::{Callback, Failure, FailureClass, ItemId, Policy, Retry, Slot};
     use boomerang_schema::format::Format;
     use boomerang_schema::overlay::Write;
     use boomerang_schema::rows::{CopyState, Payload};
@@ -525,7 +525,7 @@ mod tests {
     }
 
     fn dead_letter(died_ms: InstantMs) -> DeadLetterId {
-        DeadLetterId::first(TaskId::new(1, Slot(0), died_ms), died_ms)
+        DeadLetterId::first(ItemId::new(1, Slot(0), died_ms), died_ms)
     }
 
     fn put_dead_letter(store: &Store, died_ms: InstantMs, bytes: usize, copy: CopyState) {

@@ -27,13 +27,13 @@ use std::time::Duration;
 use boomerang_base::clock::Clock;
 use boomerang_base::metrics::Metrics;
 use boomerang_callback::{Callbacks, WaitingAttempt};
-use boomerang_core::{DeliveryId, GroupId, InstantMs, NamespaceId, Outcome, TaskId};
+use boomerang_core::{DeliveryId, GroupId, InstantMs, ItemId, NamespaceId, Outcome};
 use boomerang_faults::Fault;
 use boomerang_raft::Group;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
-use boomerang_shard::{InFlightAttempt, Park, ParkingRequest, Plan, Reply, Request, Settle};
+use boomerang_shard::{InFlightAttempt, Park, Plan, Reply, Request, Settle, WaitRequest};
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -304,7 +304,7 @@ async fn plan_next(
 async fn advance_task(
     group: GroupId,
     term: u64,
-    id: TaskId,
+    id: ItemId,
     transition: Transition,
     plan_input: Option<Box<PlanInput>>,
     deps: Arc<DispatchDeps>,
@@ -327,7 +327,7 @@ async fn park(group: GroupId, namespace: NamespaceId, request: Park, deps: Arc<D
     let _panic_guard = deps.groups.panic_guard("task advancement");
     let Park { id, version, due_ms, term, .. } = request;
     let make_proposal =
-        || Proposal::Plain(Request::Parking(Box::new(ParkingRequest::Park(request.clone()))));
+        || Proposal::Plain(Request::Wait(Box::new(WaitRequest::Park(request.clone()))));
     let Some(reply) = propose_until_stored(&deps, group, term, id, make_proposal, None).await
     else {
         return;
@@ -568,7 +568,7 @@ async fn propose_until_stored(
     deps: &DispatchDeps,
     group: GroupId,
     term: u64,
-    id: TaskId,
+    id: ItemId,
     make_proposal: impl Fn() -> Proposal,
     mut error: Option<ProposeError>,
 ) -> Option<Reply> {

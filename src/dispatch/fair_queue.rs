@@ -15,7 +15,7 @@ use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
 use boomerang_base::rate_limit::{Rate, TokenBucket};
-use boomerang_core::{InstantMs, NamespaceId, TaskId};
+use boomerang_core::{InstantMs, ItemId, NamespaceId};
 use boomerang_schema::rows::TaskRow;
 use boomerang_shard::DueQueue;
 
@@ -59,12 +59,12 @@ impl From<NamespaceId> for NamespaceKey {
 /// two clients may share a queue.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timer {
-    pub id: TaskId,
+    pub id: ItemId,
     queue_id: u32,
 }
 
 impl Timer {
-    pub fn new(id: TaskId, queue: DueQueue) -> Self {
+    pub fn new(id: ItemId, queue: DueQueue) -> Self {
         let NamespaceKey(namespace) = queue.owner.namespace.into();
         let client = queue.owner.client.0 ^ (u64::from(queue.subqueue) * SUBQUEUE_FACTOR);
         let client = u32::try_from(client & u64::from(CLIENT_MASK)).expect("the mask has 20 bits");
@@ -75,14 +75,14 @@ impl Timer {
         NamespaceKey(self.queue_id >> NAMESPACE_SHIFT)
     }
 
-    pub fn of_task(id: TaskId, task: &TaskRow) -> Self {
+    pub fn of_task(id: ItemId, task: &TaskRow) -> Self {
         Self::new(id, DueQueue::of_task(task))
     }
 }
 
 /// A timer without a client, for lookups and for requeued tasks.
-impl From<TaskId> for Timer {
-    fn from(id: TaskId) -> Self {
+impl From<ItemId> for Timer {
+    fn from(id: ItemId) -> Self {
         Self { id, queue_id: REQUEUED }
     }
 }
@@ -218,7 +218,7 @@ impl Backlog {
 /// The due tasks of one client.
 #[derive(Default)]
 struct ClientQueue {
-    tasks: VecDeque<(InstantMs, TaskId)>,
+    tasks: VecDeque<(InstantMs, ItemId)>,
     backlog: Backlog,
 }
 
@@ -271,7 +271,7 @@ impl NamespaceQueue {
     }
 
     /// Removes the next task in round-robin order. A throttled queue keeps its position.
-    fn pop(&mut self, throttle: &mut BurstThrottle) -> Option<(InstantMs, TaskId)> {
+    fn pop(&mut self, throttle: &mut BurstThrottle) -> Option<(InstantMs, ItemId)> {
         let position = self.acquire(throttle)?;
         let queue_id = self.rotation.remove(position).expect("the position is in the rotation");
         let queue = self.queues.get_mut(&queue_id).expect("every ID in the rotation has a queue");
@@ -295,7 +295,7 @@ impl NamespaceQueue {
 /// because the dispatcher checks every task against the store anyway.
 #[derive(Default)]
 pub(crate) struct FairQueue {
-    requeued: VecDeque<(InstantMs, TaskId)>,
+    requeued: VecDeque<(InstantMs, ItemId)>,
     /// Has no empty queues.
     namespaces: BTreeMap<NamespaceKey, NamespaceQueue>,
     /// The key in `namespaces` at which the round-robin continues.
@@ -334,7 +334,7 @@ impl FairQueue {
         due: Vec<(InstantMs, Timer)>,
         capacity: usize,
         throttle: &mut BurstThrottle,
-    ) -> Vec<(InstantMs, TaskId)> {
+    ) -> Vec<(InstantMs, ItemId)> {
         if self.is_empty()
             && due.len() <= capacity
             && !due.iter().any(|(_, timer)| throttle.limits_namespace(timer.queue_id))
@@ -367,7 +367,7 @@ impl FairQueue {
     }
 
     /// Removes the next task that the throttle allows, in round-robin order.
-    fn pop(&mut self, throttle: &mut BurstThrottle) -> Option<(InstantMs, TaskId)> {
+    fn pop(&mut self, throttle: &mut BurstThrottle) -> Option<(InstantMs, ItemId)> {
         if let Some(next) = self.requeued.pop_front() {
             self.len -= 1;
             return Some(next);
@@ -392,8 +392,8 @@ mod tests {
 
     use super::*;
 
-    fn id(n: u64) -> TaskId {
-        TaskId::new(1, Slot(0), n)
+    fn id(n: u64) -> ItemId {
+        ItemId::new(1, Slot(0), n)
     }
 
     fn queue(namespace: u32, client: u64) -> DueQueue {

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use boomerang_core::TaskId;
+use boomerang_core::ItemId;
 
 /// Tasks that must not be dispatched because a change to them is pending. A hold lasts from the
 /// proposal until the change is applied or is known not to be in the log.
@@ -20,21 +20,21 @@ use boomerang_core::TaskId;
 #[derive(Default)]
 pub(crate) struct HeldTasks {
     /// For each term, the number of pending changes per task. A count is never 0.
-    terms: BTreeMap<u64, HashMap<TaskId, usize>>,
+    terms: BTreeMap<u64, HashMap<ItemId, usize>>,
 }
 
 impl HeldTasks {
-    pub fn is_held(&self, term: u64, id: TaskId) -> bool {
+    pub fn is_held(&self, term: u64, id: ItemId) -> bool {
         self.terms.get(&term).is_some_and(|held| held.contains_key(&id))
     }
 
-    pub fn hold(&mut self, term: u64, id: TaskId) {
+    pub fn hold(&mut self, term: u64, id: ItemId) {
         *self.terms.entry(term).or_default().entry(id).or_default() += 1;
     }
 
     /// Releases one hold. Returns whether the task now has no holds in `term`. A finished task
     /// never has any.
-    pub fn release(&mut self, term: u64, id: TaskId) -> bool {
+    pub fn release(&mut self, term: u64, id: ItemId) -> bool {
         let Some(held) = self.terms.get_mut(&term) else { return true };
         let Some(count) = held.get_mut(&id) else { return true };
         *count -= 1;
@@ -45,7 +45,7 @@ impl HeldTasks {
         true
     }
 
-    pub fn clear_task(&mut self, id: TaskId) {
+    pub fn clear_task(&mut self, id: ItemId) {
         for held in self.terms.values_mut() {
             held.remove(&id);
         }

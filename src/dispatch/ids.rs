@@ -4,10 +4,10 @@
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasherDefault, Hasher};
 
-use boomerang_core::TaskId;
+use boomerang_core::ItemId;
 
-pub(crate) type IdMap<V> = HashMap<TaskId, V, BuildHasherDefault<IdHasher>>;
-pub(crate) type IdSet = HashSet<TaskId, BuildHasherDefault<IdHasher>>;
+pub(crate) type IdMap<V> = HashMap<ItemId, V, BuildHasherDefault<IdHasher>>;
+pub(crate) type IdSet = HashSet<ItemId, BuildHasherDefault<IdHasher>>;
 
 /// 2^64 divided by the golden ratio: an odd number with well-distributed bits.
 const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;

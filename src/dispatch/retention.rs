@@ -116,28 +116,29 @@ pub(crate) fn probe_index_start(
     let start = meta.due_index_start;
     let first = table::DueIndex::range(group).at_least(start.due_ms).first(store)?;
     let first_ms = first.map_or(InstantMs::MAX, |(key, _)| key.due_ms);
-    let unparked_ms = first_unparked_ms(group, store, start.unparked_ms.max(first_ms))?;
-    let gap_ms =
-        first_ms.saturating_sub(start.due_ms).max(unparked_ms.saturating_sub(start.unparked_ms));
+    let with_timer_ms = first_with_timer_ms(group, store, start.with_timer_ms.max(first_ms))?;
+    let gap_ms = first_ms
+        .saturating_sub(start.due_ms)
+        .max(with_timer_ms.saturating_sub(start.with_timer_ms));
     Ok((gap_ms >= min_gap_ms).then_some(DueIndexProbe {
         probes: start.probes,
         first_ms,
-        unparked_ms,
+        with_timer_ms,
     }))
 }
 
 /// The due time of the first task at or after `from_ms` that has a timer, or [`InstantMs::MAX`].
-fn first_unparked_ms(
+fn first_with_timer_ms(
     group: GroupId,
     store: &Store,
     from_ms: InstantMs,
 ) -> Result<InstantMs, StoreError> {
     let mut found_ms = InstantMs::MAX;
     table::DueIndex::range(group).at_least(from_ms).visit(store, |key, row| {
-        if !row.is_parked {
+        if !row.lacks_timer {
             found_ms = key.due_ms;
         }
-        row.is_parked
+        row.lacks_timer
     })?;
     Ok(found_ms)
 }

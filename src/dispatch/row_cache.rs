@@ -6,7 +6,7 @@
 //! both the mark and the cached row: a hold for a pending request, an effect from `apply`, or a
 //! slot migration. [`is_cacheable`] excludes tasks that can change in other ways.
 
-use boomerang_core::TaskId;
+use boomerang_core::ItemId;
 use boomerang_schema::rows::TaskRow;
 
 use crate::ids::{IdMap, IdSet};
@@ -37,19 +37,19 @@ pub(crate) struct RowCache {
 
 impl RowCache {
     /// Replaces the set of watched tasks.
-    pub fn watch(&mut self, ids: impl Iterator<Item = TaskId>) {
+    pub fn watch(&mut self, ids: impl Iterator<Item = ItemId>) {
         self.watched.clear();
         self.watched.extend(ids);
     }
 
-    pub fn insert(&mut self, id: TaskId, row: Vec<u8>, bytes_max: usize) {
+    pub fn insert(&mut self, id: ItemId, row: Vec<u8>, bytes_max: usize) {
         let bytes = self.bytes + row.len() + ENTRY_BYTES;
         if bytes <= bytes_max && self.watched.remove(&id) {
             self.bytes = bytes - self.rows.insert(id, row).map_or(0, |old| old.len() + ENTRY_BYTES);
         }
     }
 
-    pub fn take(&mut self, id: TaskId) -> Option<Vec<u8>> {
+    pub fn take(&mut self, id: ItemId) -> Option<Vec<u8>> {
         let row = self.rows.remove(&id)?;
         self.bytes -= row.len() + ENTRY_BYTES;
         if self.rows.is_empty() {
@@ -58,7 +58,7 @@ impl RowCache {
         Some(row)
     }
 
-    pub fn invalidate(&mut self, id: TaskId) {
+    pub fn invalidate(&mut self, id: ItemId) {
         self.watched.remove(&id);
         self.take(id);
     }
@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn row_is_cached_only_if_unchanged_and_within_capacity() {
-        let ids = [0, 1, 2, 3].map(|n| TaskId::new(0, Slot(0), n));
+        let ids = [0, 1, 2, 3].map(|n| ItemId::new(0, Slot(0), n));
         let mut cache = RowCache::default();
         cache.watch(ids.into_iter());
         cache.invalidate(ids[0]);

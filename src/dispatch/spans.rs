@@ -2,7 +2,7 @@
 
 use boomerang_base::trace::{Position, Sampler, Span, SpanKey, SpanKind, TraceContext, Tracer};
 use boomerang_callback::OriginName;
-use boomerang_core::{BrokerUrl, Fence, Headers, InstantMs, NamespaceId, Outcome, TaskId};
+use boomerang_core::{BrokerUrl, Fence, Headers, InstantMs, ItemId, NamespaceId, Outcome};
 use boomerang_schema::rows::{CursorRow, TaskKind};
 use boomerang_shard::workflows::RunUpdate;
 use boomerang_workflow::StepState;
@@ -139,7 +139,7 @@ fn wait_position(
 fn step_position(
     sampler: Sampler,
     parent: TraceContext,
-    run: TaskId,
+    run: ItemId,
     started_ms: InstantMs,
     key: SpanKey,
 ) -> Position {

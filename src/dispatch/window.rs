@@ -317,12 +317,12 @@ impl WindowLoader {
         // wheel, so this scan need not find it.
         let meta = Key::shard_meta(self.group).read(store)?;
         let range = table::DueIndex::range(self.group)
-            .at_least(meta.unwrap_or_default().due_index_start.unparked_ms)
+            .at_least(meta.unwrap_or_default().due_index_start.with_timer_ms)
             .below(self.until.0)
             .start_at(self.from.clone());
         let mut timers = Vec::new();
         range.visit(store, |key, row| {
-            if !row.is_parked && self.namespace.is_none_or(|key| key == row.namespace.into()) {
+            if !row.lacks_timer && self.namespace.is_none_or(|key| key == row.namespace.into()) {
                 let owner = Owner { client: row.client, namespace: row.namespace };
                 let queue = DueQueue { owner, subqueue: row.subqueue };
                 timers.push((key.due_ms, Timer::new(key.id, queue)));

@@ -24,8 +24,8 @@ use crate::lease::LEASE_RENEW_INTERVAL;
 /// How long the connection for entries may owe a response. It tolerates two retransmissions in a
 /// row. [Extended](FailoverTimeout::extend).
 pub(crate) const BLOCKED_AFTER: Duration = Duration::from_millis(700);
-/// A pending probe is counted in steps of this length.
-pub(crate) const PROBE_STEP: Duration = Duration::from_millis(100);
+/// A pending probe is counted in ticks of this length.
+pub(crate) const PROBE_TICK: Duration = Duration::from_millis(100);
 /// Minimum interval between probes on a link that is in use or faulty.
 const PROBE_INTERVAL: Duration = Duration::from_millis(150);
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -156,13 +156,13 @@ impl Link {
         Some(if self.is_blocked { LARGE_PROBE_BYTES } else { PROBE_BYTES })
     }
 
-    /// Records that the probe has been pending for another [`PROBE_STEP`]. That says nothing about
+    /// Records that the probe has been pending for another [`PROBE_TICK`]. That says nothing about
     /// the link if the peer is silent anyway.
-    pub fn record_probe_step(&mut self, failover: FailoverTimeout) {
+    pub fn record_probe_tick(&mut self, failover: FailoverTimeout) {
         if self.is_silent {
             return;
         }
-        self.stalled += PROBE_STEP;
+        self.stalled += PROBE_TICK;
         self.is_blocked |= self.stalled >= failover.extend(BLOCKED_AFTER);
     }
 
@@ -218,8 +218,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn link_is_blocked_from_a_stall_until_a_large_probe_returns() {
-        let wait = |link: &mut Link, steps| {
-            (0..steps).for_each(|_| link.record_probe_step(FailoverTimeout::default()));
+        let wait = |link: &mut Link, ticks| {
+            (0..ticks).for_each(|_| link.record_probe_tick(FailoverTimeout::default()));
             link.fault()
         };
         let mut link = Link::default();

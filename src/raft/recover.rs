@@ -15,7 +15,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Overlay;
 use boomerang_schema::rows::raft::VoteRow;
 use boomerang_schema::rows::{Applied, OwnedRow, SlotsRow};
-use boomerang_shard::{Batch, MigrationStep, Request};
+use boomerang_shard::{Batch, MigrationPhase, Request};
 use boomerang_store::{LogWrite, Store};
 use openraft::entry::{Entry, EntryPayload};
 use serde::{Deserialize, Serialize};
@@ -152,15 +152,15 @@ fn survey_replica(
 fn ownership_change(mut request: Request) -> Option<Request> {
     match &mut request {
         Request::SlotMapUpdate(_) => {}
-        Request::Migration(migration) => match &mut migration.step {
-            MigrationStep::Import { policies, rows } => {
+        Request::Migration(migration) => match &mut migration.phase {
+            MigrationPhase::Import { policies, rows } => {
                 policies.clear();
                 rows.clear();
             }
-            MigrationStep::Release { .. } | MigrationStep::Acquire { .. } => {}
-            MigrationStep::Probe
-            | MigrationStep::Clear { .. }
-            | MigrationStep::ConfigureFeeds(_) => return None,
+            MigrationPhase::Release { .. } | MigrationPhase::Acquire { .. } => {}
+            MigrationPhase::Probe
+            | MigrationPhase::Clear { .. }
+            | MigrationPhase::ConfigureFeeds(_) => return None,
         },
         _ => return None,
     }

@@ -14,7 +14,7 @@
 //! pub deadline_ms: Option<u64>,
 //!
 //! #[serde(serialize_with = "Since::<19>::variant")]
-//! Archive(TaskId), // Add variants only at the end.
+//! Archive(ItemId), // Add variants only at the end.
 //! ```
 //!
 //! Until the cluster is upgraded to the new format, the leader's proposer rejects commands that use

@@ -31,14 +31,14 @@ use crate::proxy::TrustedProxies;
 
 /// The buffers and Tokio tasks of a plaintext connection, and one small request.
 const CONNECTION_BYTES: usize = 24 * 1024;
-/// Further memory is counted in whole steps, so that most requests do not take the limiter's lock.
-pub(crate) const STEP_BYTES: usize = 16 * 1024;
+/// Further memory is counted in whole units, so that most requests do not take the limiter's lock.
+pub(crate) const UNIT_BYTES: usize = 16 * 1024;
 /// The per-address limit divided by this number is never protected, so that other tenants and
 /// administrators can still connect from an address that one tenant has filled.
 const ADDRESS_RESERVE_DIVISOR: usize = 16;
 /// Addresses are compared by their evictable memory in whole multiples of this. One connection that
 /// is logging in takes less, so it does not rank before older ones.
-const EVICTION_STEP_BYTES: usize = 128 * 1024;
+const EVICTION_UNIT_BYTES: usize = 128 * 1024;
 /// Maximum evicted connections that have not closed yet. They use spare file
 /// descriptors; `node::file_limits` reserves at least 32 of those.
 const CLOSING_MAX: usize = 8;
@@ -110,8 +110,8 @@ pub(crate) struct ConnectionAccount {
     id: u64,
     /// Memory beyond [`CONNECTION_BYTES`].
     bytes: AtomicUsize,
-    /// How many steps of `bytes` the limiter counts. Changed only under the limiter's lock.
-    counted_steps: AtomicUsize,
+    /// How many units of memory the limiter counts. Changed only under the limiter's lock.
+    counted_units: AtomicUsize,
     holder: Mutex<Option<Holder>>,
 }
 
@@ -174,7 +174,7 @@ impl ConnectionLimiter {
             limiter: self.clone(),
             id,
             bytes: AtomicUsize::new(0),
-            counted_steps: AtomicUsize::new(0),
+            counted_units: AtomicUsize::new(0),
             holder: Mutex::default(),
         };
         let permit = ConnectionPermit { account: Arc::new(account), eviction };
@@ -289,7 +289,7 @@ impl LimiterState {
 impl AddressUsage {
     /// The address's rank, and its oldest evictable connection.
     fn candidate(&self) -> Option<(Reverse<usize>, u64)> {
-        Some((Reverse(self.evictable_bytes / EVICTION_STEP_BYTES), *self.evictable.first()?))
+        Some((Reverse(self.evictable_bytes / EVICTION_UNIT_BYTES), *self.evictable.first()?))
     }
 }
 
@@ -337,13 +337,14 @@ impl ConnectionAccount {
     /// Replaces `old` bytes of the connection's memory with `new` bytes.
     pub fn replace(&self, old: usize, new: usize) {
         let before = self.bytes.fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
-        let steps = (before + new - old) / STEP_BYTES;
-        // One step too many stays counted. Otherwise each poll of a worker would add and remove one.
-        if !(steps..=steps + 1).contains(&self.counted_steps.load(Ordering::Relaxed)) {
+        let units = (before + new - old) / UNIT_BYTES;
+        // One unit too many stays counted. Otherwise each poll of a worker would add and remove
+        // one.
+        if !(units..=units + 1).contains(&self.counted_units.load(Ordering::Relaxed)) {
             self.limiter.update(self.id, |connection| {
-                let steps = self.bytes() / STEP_BYTES;
-                self.counted_steps.store(steps, Ordering::Relaxed);
-                connection.bytes = CONNECTION_BYTES + steps * STEP_BYTES;
+                let units = self.bytes() / UNIT_BYTES;
+                self.counted_units.store(units, Ordering::Relaxed);
+                connection.bytes = CONNECTION_BYTES + units * UNIT_BYTES;
             });
         }
     }

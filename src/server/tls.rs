@@ -26,13 +26,13 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-use crate::connection_limiter::{ConnectionAccount, STEP_BYTES};
+use crate::connection_limiter::{ConnectionAccount, UNIT_BYTES};
 
 const TLS_HANDSHAKE: u8 = 0x16;
 /// rustls buffers a handshake message of up to this size.
 const HANDSHAKE_BYTES: usize = 64 * 1024;
 /// The memory of an established TLS session, and the most output that it buffers.
-const SESSION_BYTES: usize = STEP_BYTES;
+const SESSION_BYTES: usize = UNIT_BYTES;
 /// A Faktory client that stays silent for this long is assumed to be waiting for a plaintext
 /// greeting, rather than about to send a TLS handshake or a PROXY header.
 pub(crate) const DETECT_TIMEOUT: Duration = Duration::from_millis(500);

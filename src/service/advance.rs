@@ -21,7 +21,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::DeadlineKind;
 use boomerang_schema::keys::parking::DestinationId;
 use boomerang_schema::rows::jobs::JobRow;
-use boomerang_schema::rows::{BulkRow, Parking};
+use boomerang_schema::rows::{BulkRow, WaitState};
 use boomerang_schema::table;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::worker::State as WorkerState;
@@ -214,7 +214,7 @@ impl Survey<'_> {
             let (rows, next_key) = bulk::owners_page(self.node, after_key, |_| true)?;
             for (_, BulkRow(changes)) in rows {
                 if let Some(change) = changes.iter().find(|change| change.is_running()) {
-                    self.add_due(runner::next_step_ms(change), || "a bulk change".to_owned());
+                    self.add_due(runner::next_turn_ms(change), || "a bulk change".to_owned());
                 }
             }
             if next_key.is_none() {
@@ -248,12 +248,12 @@ impl Survey<'_> {
                 if due_ms > self.now_ms {
                     self.next_ms = self.next_ms.min(due_ms);
                     self.needs_tick |= cursor.is_unparked();
-                } else if let Parking::Parked(name) = cursor.parking.clone() {
+                } else if let WaitState::Parked(name) = cursor.wait.clone() {
                     let destination = DestinationId { namespace: task.owner.namespace, name };
                     if destinations.insert(destination.clone()) {
                         self.check_destination(&destination, due_ms)?;
                     }
-                } else if !cursor.is_blocked && cursor.awaited().is_none() {
+                } else if !cursor.waits_on_order && cursor.awaited_child().is_none() {
                     self.wait_for(|| format!("attempt {} of task {id}", cursor.attempt));
                 }
             }

@@ -18,7 +18,7 @@ use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
 use boomerang_schema::rows::destinations::TokenRequest;
-use boomerang_shard::{ParkingRequest, Request};
+use boomerang_shard::{Request, WaitRequest};
 use boomerang_wire::peer;
 use boomerang_wire::routing::Access;
 use futures::future::{BoxFuture, join_all};
@@ -207,8 +207,8 @@ impl GrantService {
             return grant;
         }
         let token = TokenRequest { id: claim.demand.token_id, sequence };
-        let request = ParkingRequest::RecordGrant(claim.destination.clone(), token);
-        let proposal = Proposal::Plain(Request::Parking(Box::new(request)));
+        let request = WaitRequest::RecordGrant(claim.destination.clone(), token);
+        let proposal = Proposal::Plain(Request::Wait(Box::new(request)));
         match self.node.proposer.submit_and_wait(GroupId::SYSTEM, proposal).await {
             Ok(_) => grant,
             Err(_) => Grant { tokens: 0, ..grant },

@@ -1,4 +1,4 @@
-//! Rejects a callback or dead-letter destination that can never work: a blocked IP address, an
+//! Rejects a callback or dead-letter URL that can never work: a blocked IP address, an
 //! unknown workflow or destination, or a destination that the caller may not use.
 //!
 //! These checks give early errors. They do not replace the checks at delivery time, because the
@@ -47,7 +47,7 @@ pub(crate) fn check_address(
     guard.check_literal(namespace, callback).map_err(|blocked| Problem::invalid(field, blocked))
 }
 
-/// Like [`check_address`], for a policy's callback and dead-letter destination.
+/// Like [`check_address`], for a policy's callback and dead-letter URL.
 pub(crate) fn check_addresses(
     node: &Node,
     namespace: NamespaceId,
@@ -88,7 +88,7 @@ pub(crate) fn check_reference(
     resolved.map(drop).map_err(|error| Problem::invalid(field, error))
 }
 
-/// Like [`check_reference`], for a policy's callback and dead-letter destination.
+/// Like [`check_reference`], for a policy's callback and dead-letter URL.
 pub(crate) fn check_references(
     node: &Node,
     caller: &Caller,
@@ -190,7 +190,7 @@ pub(crate) async fn check_change(
     Ok(())
 }
 
-/// Checks the dead-letter destination of a job or queue, and converts it to its stored form.
+/// Checks the dead-letter URL of a job or queue, and converts it to its stored form.
 pub(crate) async fn prepare_dead_letter(
     node: &Arc<Node>,
     caller: &Caller,

@@ -17,7 +17,7 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
 
-use boomerang_core::{GroupId, Slot, SlotSet, TaskId};
+use boomerang_core::{GroupId, ItemId, Slot, SlotSet};
 use boomerang_dispatch::propose::slots::SlotOwners;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{Key, KeyRange, ScanRows, prefix_end};
@@ -242,7 +242,7 @@ impl<'a> Scan<'a> {
 
 /// The slot of the task whose ID is at the end of the position.
 pub(crate) fn slot_at(position: &[u8]) -> Option<Slot> {
-    position.last_chunk().map(|id| TaskId::from_stored(*id).slot())
+    position.last_chunk().map(|id| ItemId::from_stored(*id).slot())
 }
 
 /// A partial result: the items that a scan found in some or all shards of an index.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_core::{DeadLetterId, InstantMs, TaskId};
+use boomerang_core::{DeadLetterId, InstantMs, ItemId};
 use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::search_result::Kind;
@@ -122,7 +122,7 @@ impl Sources<'_> {
     }
 
     fn add_ids(&mut self, id: &str) {
-        if id.parse::<TaskId>().is_ok() {
+        if id.parse::<ItemId>().is_ok() {
             let task = proto::GetTaskRequest { task_id: id.into(), ..Default::default() };
             self.add(TASK_KINDS, task, |found| (convert(found.task, from_task), String::new()));
             let job = proto::GetJobRequest { job_id: id.into(), ..Default::default() };

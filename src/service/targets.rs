@@ -18,7 +18,7 @@ use std::time::Duration;
 use boomerang_callback::{JobOrigin, JobRunner};
 use boomerang_core::{
     Callback, ClientId, ClientLimits, Delivery, Failure, FailureClass, Headers, IdempotencyHash,
-    InstantMs, Outcome, Owner, QueueName, Role, Roles, Tags, TaskId,
+    InstantMs, ItemId, Outcome, Owner, QueueName, Role, Roles, Tags,
 };
 use boomerang_dispatch::notifications;
 use boomerang_dispatch::propose::limiter::WorkKind;
@@ -80,7 +80,7 @@ impl JobRunner for TaskTargets {
         .boxed()
     }
 
-    fn may_retry_run(&self, run: TaskId, owner: Owner, client: ClientId) -> BoxFuture<'_, bool> {
+    fn may_retry_run(&self, run: ItemId, owner: Owner, client: ClientId) -> BoxFuture<'_, bool> {
         let state = parents::state_of(&self.service.node, Parent::Run(run), owner, client);
         state.map(|state| state != ParentState::Gone).boxed()
     }
@@ -252,12 +252,12 @@ impl TaskTargets {
                 .map_or_else(|| format!("task:{task}"), |step| format!("run:{}", step.run)),
             depth: step.map_or(0, |step| step.depth + 1),
             parent: step.map(|step| {
-                let Delegation { author, may_sign, budget } = step.delegation;
+                let Delegation { author, may_sign, size_limit } = step.delegation;
                 place_run_request::Parent {
                     author: author.0,
                     may_sign,
-                    steps: budget.steps,
-                    bytes: budget.bytes,
+                    steps: size_limit.steps,
+                    bytes: size_limit.bytes,
                 }
             }),
             scheduled_for_ms: scheduled_for_ms(origin, delivery),
@@ -356,7 +356,7 @@ fn scheduled_for_ms(origin: &JobOrigin, delivery: &Delivery) -> InstantMs {
 
 /// If the attempt's task is or was a schedule, an earlier task of that schedule that is unfinished.
 /// Occurrences that may overlap have tasks of their own, which never wait.
-fn replaced_occurrence(node: &Node, origin: &JobOrigin) -> Result<Option<TaskId>, Problem> {
+fn replaced_occurrence(node: &Node, origin: &JobOrigin) -> Result<Option<ItemId>, Problem> {
     let id = origin.waiter.task;
     let group = node.group_of(id);
     let name =
@@ -373,8 +373,8 @@ fn replaced_occurrence(node: &Node, origin: &JobOrigin) -> Result<Option<TaskId>
 }
 
 /// When the occurrence after the one that task `id` delivers is due, if there is one.
-async fn next_occurrence_ms(node: &Node, id: TaskId) -> Result<Option<InstantMs>, Problem> {
-    let read = |id: TaskId| read_task(&node.store, node.group_of(id), id);
+async fn next_occurrence_ms(node: &Node, id: ItemId) -> Result<Option<InstantMs>, Problem> {
+    let read = |id: ItemId| read_task(&node.store, node.group_of(id), id);
     let Some((task, cursor)) = read(id)? else { return Ok(None) };
     // The parent of a child task has already moved on.
     if let Some(parent_id) = task.parent_task() {
@@ -890,7 +890,7 @@ mod tests {
         );
     }
 
-    async fn propose(fixture: &TestNode, id: TaskId, proposal: Proposal) {
+    async fn propose(fixture: &TestNode, id: ItemId, proposal: Proposal) {
         let group = fixture.node.slots().group_of(id.slot());
         fixture.proposer().submit_and_wait(group, proposal).await.unwrap();
     }
@@ -946,7 +946,7 @@ mod tests {
         tokio::spawn(crate::jobs::maintenance::run(fixture.service.clone()));
         let task = Task { delay_ms: 1_000, ..task_for("mail") };
         let task_id = fixture.call(&fixture.client(), task).await.unwrap().task_id;
-        let id: TaskId = task_id.parse().unwrap();
+        let id: ItemId = task_id.parse().unwrap();
         assert_eq!(fixture.node.slots().group_of(id.slot()), GroupId::of_shard(LOCAL_SHARD));
         let started = Settle {
             id,

@@ -21,7 +21,7 @@ use boomerang_cluster::{LeaderHint, NodeInfo, PlacementControl};
 use boomerang_core::locks::Mutex;
 use boomerang_core::{
     ClientId, ClientLimits, ClientNumber, Delivery, Failure, FailureClass, Grants, GroupId,
-    InstantMs, NamespaceId, Owner, Partition, Role, ShardId, Slot, SlotSet, Slots, TaskId,
+    InstantMs, ItemId, NamespaceId, Owner, Partition, Role, ShardId, Slot, SlotSet, Slots,
 };
 use boomerang_dispatch::DispatchSettings;
 use boomerang_dispatch::propose::limiter::WorkKind;
@@ -804,12 +804,12 @@ impl TestNode {
             watermark_ms: ahead_ms,
             ..Default::default()
         };
-        let step =
-            boomerang_shard::MigrationStep::Acquire { slots: SlotSet::default(), watermarks };
+        let phase =
+            boomerang_shard::MigrationPhase::Acquire { slots: SlotSet::default(), watermarks };
         let request = boomerang_shard::Request::Migration(Box::new(boomerang_shard::Migration {
             number: 1,
             initial_shards: 2,
-            step,
+            phase,
         }));
         self.node
             .proposer
@@ -912,7 +912,7 @@ fn first_slot(shard: ShardId) -> Slot {
 
 /// A task ID in `shard` that does not exist.
 pub fn unknown_id(shard: ShardId) -> String {
-    TaskId::new(START_MS, first_slot(shard), 12_345).to_string()
+    ItemId::new(START_MS, first_slot(shard), 12_345).to_string()
 }
 
 /// Asserts that an error has `code` and that its message contains `text`. `name` identifies the

@@ -7,7 +7,7 @@ use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{BulkChange, BulkProgress, BulkState};
 
-use crate::{BulkStep, Reply, Shard};
+use crate::{BulkUpdate, Reply, Shard};
 
 /// The maximum number of bulk changes retained per owner. At the limit, a new change evicts the
 /// oldest finished one, or is rejected if all the retained changes are still running.
@@ -21,7 +21,7 @@ impl Shard<'_, '_> {
         &mut self,
         owner: Owner,
         number: u64,
-        step: BulkStep,
+        update: BulkUpdate,
     ) -> Result<Reply, StoreError> {
         let mut row = self.rows.get(&Key::bulk(owner))?.unwrap_or_default();
         let mut counters = self.namespace_counters(owner.namespace)?;
@@ -31,7 +31,7 @@ impl Shard<'_, '_> {
             count if count < NAMESPACE_RETAINED_MAX => 1,
             _ => 0,
         };
-        let reply = apply_step(&mut row.0, retained_max, number, step, self.meta.now_ms);
+        let reply = apply_update(&mut row.0, retained_max, number, update, self.meta.now_ms);
         if row.0.len() != before {
             counters.bulk_changes = counters.bulk_changes + row.0.len() as u64 - before as u64;
             self.rows.put(Key::namespace_counters(owner.namespace), &counters);
@@ -44,16 +44,16 @@ impl Shard<'_, '_> {
     }
 }
 
-fn apply_step(
+fn apply_update(
     changes: &mut Vec<BulkChange>,
     retained_max: usize,
     number: u64,
-    step: BulkStep,
+    update: BulkUpdate,
     now_ms: InstantMs,
 ) -> Reply {
-    match (step, changes.iter_mut().find(|change| change.number == number)) {
-        (BulkStep::Start(..), Some(_)) => return Reply::Exists,
-        (BulkStep::Start(spec, client, roles), None) => {
+    match (update, changes.iter_mut().find(|change| change.number == number)) {
+        (BulkUpdate::Start(..), Some(_)) => return Reply::Exists,
+        (BulkUpdate::Start(spec, client, roles), None) => {
             if changes.len() >= retained_max {
                 let Some(ended_index) = changes.iter().position(|change| !change.is_running())
                 else {
@@ -72,8 +72,8 @@ fn apply_step(
                 progress,
             });
         }
-        (BulkStep::Advance(progress), Some(change))
-            if progress.steps == change.progress.steps + 1 =>
+        (BulkUpdate::Advance(progress), Some(change))
+            if progress.updates == change.progress.updates + 1 =>
         {
             // A page of items may finish after the change was stopped. Store its counts, but do not
             // restart the change.
@@ -81,11 +81,11 @@ fn apply_step(
             change.progress = BulkProgress { state, ..progress };
             change.updated_ms = now_ms;
         }
-        (BulkStep::Stop, Some(change)) if change.is_running() => {
+        (BulkUpdate::Stop, Some(change)) if change.is_running() => {
             change.progress.state = BulkState::Stopped;
             change.updated_ms = now_ms;
         }
-        (BulkStep::Delete, Some(change)) if !change.is_running() => {
+        (BulkUpdate::Delete, Some(change)) if !change.is_running() => {
             changes.retain(|change| change.number != number)
         }
         _ => return Reply::Stale,
@@ -102,14 +102,14 @@ mod tests {
     use super::*;
     use crate::{Batch, Request, apply};
 
-    fn start() -> BulkStep {
+    fn start() -> BulkUpdate {
         let spec = BulkSpec {
             action: BulkAction::Cancel,
             resource: BulkResource::Tasks,
             filter: Default::default(),
             dry_run: false,
         };
-        BulkStep::Start(spec, "orders".parse().unwrap(), Default::default())
+        BulkUpdate::Start(spec, "orders".parse().unwrap(), Default::default())
     }
 
     #[test]
@@ -117,22 +117,22 @@ mod tests {
         let mut changes = Vec::new();
         for number in 0..BULK_RETAINED_MAX as u64 {
             assert_eq!(
-                apply_step(&mut changes, BULK_RETAINED_MAX, number, start(), 0),
+                apply_update(&mut changes, BULK_RETAINED_MAX, number, start(), 0),
                 Reply::Done
             );
         }
-        let steps = [
+        let updates = [
             (3, start(), Reply::Exists),
-            (3, BulkStep::Delete, Reply::Stale),
+            (3, BulkUpdate::Delete, Reply::Stale),
             (99, start(), Reply::OverQuota),
-            (3, BulkStep::Stop, Reply::Done),
+            (3, BulkUpdate::Stop, Reply::Done),
             (99, start(), Reply::Done),
         ];
-        for (number, step, reply) in steps {
+        for (number, update, reply) in updates {
             assert_eq!(
-                apply_step(&mut changes, BULK_RETAINED_MAX, number, step.clone(), 0),
+                apply_update(&mut changes, BULK_RETAINED_MAX, number, update.clone(), 0),
                 reply,
-                "{number}: {step:?}"
+                "{number}: {update:?}"
             );
         }
         assert!(
@@ -158,12 +158,12 @@ mod tests {
 
     #[test]
     fn late_report_does_not_rewind_or_restart_change() {
-        let advance = |steps, done| {
-            BulkStep::Advance(BulkProgress { steps, done, ..BulkProgress::default() })
+        let advance = |updates, done| {
+            BulkUpdate::Advance(BulkProgress { updates, done, ..BulkProgress::default() })
         };
         let mut changes = Vec::new();
-        for step in [start(), advance(1, 10), BulkStep::Stop, advance(2, 20), advance(1, 5)] {
-            apply_step(&mut changes, BULK_RETAINED_MAX, 0, step, 0);
+        for update in [start(), advance(1, 10), BulkUpdate::Stop, advance(2, 20), advance(1, 5)] {
+            apply_update(&mut changes, BULK_RETAINED_MAX, 0, update, 0);
         }
         assert_eq!((changes[0].progress.state, changes[0].progress.done), (BulkState::Stopped, 20));
     }

@@ -6,7 +6,7 @@
 //!
 //! Rows changed: task, due-time index, cursor, policy, child tasks, history.
 
-use boomerang_core::{AccessScope, TaskId};
+use boomerang_core::{AccessScope, ItemId};
 use boomerang_schema::StoreError;
 use boomerang_schema::rows::{CancelJobOf, CursorRow, TaskKind, TaskRow};
 
@@ -56,7 +56,7 @@ impl Shard<'_, '_> {
     /// because during a cancellation the leader stops dispatching only the task that it names.
     fn cancel_occurrences(
         &mut self,
-        tasks: Vec<TaskId>,
+        tasks: Vec<ItemId>,
         access_scope: AccessScope,
     ) -> Result<Option<Reply>, StoreError> {
         let mut reply = None;
@@ -75,7 +75,7 @@ impl Shard<'_, '_> {
     /// have been dispatched. `maybe_in_flight` is whether the cursor's attempt may be in flight.
     pub(crate) fn remove_cancelled(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
         attempts: u32,
@@ -94,7 +94,7 @@ impl Shard<'_, '_> {
     /// partition in which the job must be looked up.
     pub(crate) fn add_cancellation_task(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
     ) -> Result<(), StoreError> {
@@ -107,7 +107,7 @@ impl Shard<'_, '_> {
             call: task.kind.call(),
         };
         let cancellation_id =
-            TaskId::new(now_ms, id.slot(), deterministic_random(id, cursor.occurrence, 0));
+            ItemId::new(now_ms, id.slot(), deterministic_random(id, cursor.occurrence, 0));
         let copy = one_shot_copy(task, TaskKind::CancelJob(target.into()), now_ms);
         // A cancellation applies however late it is.
         self.add(cancellation_id, &TaskRow { expires_after_ms: 0, ..copy })

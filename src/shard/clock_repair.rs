@@ -6,12 +6,12 @@
 //! possibly in flight. Otherwise a cancellation could wrongly report that such a task was never
 //! dispatched.
 
-use boomerang_core::{InstantMs, TaskId};
+use boomerang_core::{InstantMs, ItemId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::schedules::{Reason, TimetableCursor};
-use boomerang_schema::rows::{CursorRow, Parking, TaskKind, TaskRow};
+use boomerang_schema::rows::{CursorRow, TaskKind, TaskRow, WaitState};
 
 use crate::interval::rewound_interval_due;
 use crate::recur::is_within_count;
@@ -19,7 +19,7 @@ use crate::{Effect, Reply, RewindClock, Shard, ShardClock, timing_of};
 
 /// Whether a clock that ran ahead has moved a recurring task past due times that are still in the
 /// future, or [postponed](is_postponed) the task. A backfill has no such due times.
-pub fn is_ahead(id: TaskId, task: &TaskRow, cursor: &CursorRow, now_ms: InstantMs) -> bool {
+pub fn is_ahead(id: ItemId, task: &TaskRow, cursor: &CursorRow, now_ms: InstantMs) -> bool {
     match timing_of(task, cursor) {
         Some(timing) => timing.is_ahead(now_ms) && task.parent_task().is_none(),
         None => {
@@ -30,7 +30,7 @@ pub fn is_ahead(id: TaskId, task: &TaskRow, cursor: &CursorRow, now_ms: InstantM
 }
 
 /// Whether the task should start, cancel or report a job at once, but was created in the future.
-fn is_postponed(id: TaskId, task: &TaskRow, cursor: &CursorRow, now_ms: InstantMs) -> bool {
+fn is_postponed(id: ItemId, task: &TaskRow, cursor: &CursorRow, now_ms: InstantMs) -> bool {
     matches!(task.kind, TaskKind::Call(_) | TaskKind::CancelJob(_) | TaskKind::Notify(_))
         && task.first_due_ms == id.created_at()
         && (now_ms + 1..=cursor.due_ms).contains(&task.first_due_ms)
@@ -38,14 +38,14 @@ fn is_postponed(id: TaskId, task: &TaskRow, cursor: &CursorRow, now_ms: InstantM
 
 impl Shard<'_, '_> {
     /// Restarts a task that [`is_ahead`] from the current time. Occurrence numbers keep increasing.
-    pub(crate) fn replan(&mut self, id: TaskId) -> Result<Reply, StoreError> {
+    pub(crate) fn replan(&mut self, id: ItemId) -> Result<Reply, StoreError> {
         let Some((task, cursor)) = self.task_and_cursor(id)? else { return Ok(Reply::Stale) };
         let now_ms = self.meta.now_ms;
         if is_postponed(id, &task, &cursor, now_ms) {
             let to = CursorRow {
                 due_ms: now_ms,
                 in_flight_due_ms: Some(0),
-                parking: Parking::recheck(),
+                wait: WaitState::recheck(),
                 expires_ms: task.expiry_from(now_ms),
                 ..cursor.clone()
             };
@@ -78,7 +78,7 @@ impl Shard<'_, '_> {
         });
         let to = CursorRow {
             note: cursor.note.clone(),
-            is_blocked: cursor.is_blocked,
+            waits_on_order: cursor.waits_on_order,
             ..self.occurrence_cursor(&moved_task, occurrence, timing, cursor.is_paused())
         };
         self.replace(id, &task, &cursor, &moved_task, &to)?;

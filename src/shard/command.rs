@@ -4,8 +4,8 @@
 
 use boomerang_core::{
     AccessScope, Callback, ClientId, ClientLimits, ClientNumber, DeadLetterId, Grants, Headers,
-    IdempotencyHash, InstantMs, Invalid, NamespaceId, NamespaceName, Outcome, Owner, Policy, Quota,
-    Recurrence, Retry, Roles, Tags, TaskId,
+    IdempotencyHash, InstantMs, Invalid, ItemId, NamespaceId, NamespaceName, Outcome, Owner,
+    Policy, Quota, Recurrence, Retry, Roles, Tags,
 };
 use boomerang_schema::format::{Format, TestField};
 use boomerang_schema::rows::feed::FeedLimits;
@@ -23,7 +23,7 @@ use crate::destinations::DestinationChange;
 use crate::failed_entry::FailedEntry;
 use crate::feed::FeedRequest;
 use crate::jobs::{JobReply, JobRequest};
-use crate::parking::ParkingRequest;
+use crate::parking::WaitRequest;
 use crate::plan::{CalendarChange, NewTimetable, Plan, Review};
 use crate::slots::{Migration, MigrationWatermarks, SlotMapUpdate};
 use crate::workflows::{RunReply, RunRequest};
@@ -121,7 +121,7 @@ pub enum Request {
     DigestMarker(u64),
     /// Deletes dead letters that exceed the retention limits.
     Expire(Vec<DeadLetterId>),
-    /// A slot migration step on the source or target shard.
+    /// A slot migration phase on the source or target shard.
     Migration(Box<Migration>),
     SlotMapUpdate(Box<SlotMapUpdate>),
     /// Reports the earliest due time in the due-time index, so that scans can start there.
@@ -133,24 +133,24 @@ pub enum Request {
     Trigger(Trigger),
     Backfill(Backfill),
     /// Updates the bulk change with this owner and number.
-    Bulk(Owner, u64, Box<BulkStep>),
+    Bulk(Owner, u64, Box<BulkUpdate>),
     Job(Box<JobRequest>),
     Review(Box<Review>),
     Run(Box<RunRequest>),
     /// Reports that an internal workflow task without a callback, such as a timer, is due.
-    Wake(TaskId),
+    Wake(ItemId),
     /// Revokes a login, identified by its client, start time and ID.
     LogOut(ClientNumber, InstantMs, u64),
     /// Restarts a recurring task from the current time after a clock that ran ahead has moved the
     /// task's cursor past due times that are still in the future.
-    Replan(TaskId),
+    Replan(ItemId),
     RaiseFence(RaiseFence),
     /// Resumes delivery. The reply is [`Reply::Exists`] if it is not paused.
     ResumeDelivery(Resume),
     /// Skips or dead-letters a task that was overdue when delivery resumed. The dispatcher proposes
     /// it instead of delivering the task.
-    SettleOverdue(TaskId),
-    Parking(Box<ParkingRequest>),
+    SettleOverdue(ItemId),
+    Wait(Box<WaitRequest>),
     Feed(Box<FeedRequest>),
     /// Pauses delivery as a restore does, so that [`Request::ResumeDelivery`] decides what happens
     /// to the existing tasks that are overdue.
@@ -185,11 +185,11 @@ pub struct RaiseFence {
 /// An update to the record of a bulk change, which applies one action to every task that matches a
 /// filter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum BulkStep {
+pub enum BulkUpdate {
     /// Starts the change on behalf of the client with this name and these roles.
     Start(BulkSpec, ClientId, Roles),
-    /// Stores the progress after a page of tasks. Applies only if `steps` is exactly one more than
-    /// the stored value, so a repeated or late update is ignored.
+    /// Stores the progress after a page of tasks. Applies only if `updates` is exactly one more
+    /// than the stored value, so a repeated or late update is ignored.
     Advance(BulkProgress),
     Stop,
     /// Deletes the record, unless the change is still running.
@@ -201,7 +201,7 @@ pub enum BulkStep {
 pub struct RewindClock {
     /// Tasks that may be in flight according to the current watermark. The list may be split across
     /// several requests.
-    pub maybe_in_flight: Vec<TaskId>,
+    pub maybe_in_flight: Vec<ItemId>,
     /// The new time and watermark. If `maybe_in_flight` is split across several requests, only the
     /// last request sets this field.
     pub to: Option<ShardClock>,
@@ -224,7 +224,7 @@ pub struct InFlightAttempts {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InFlightAttempt {
-    pub id: TaskId,
+    pub id: ItemId,
     pub occurrence: u64,
     pub attempt: u32,
 }
@@ -244,12 +244,12 @@ pub struct DueIndexProbe {
     /// The due time of the first row, or [`InstantMs::MAX`] if the index is empty.
     pub first_ms: InstantMs,
     /// Like `first_ms`, but ignoring parked tasks.
-    pub unparked_ms: InstantMs,
+    pub with_timer_ms: InstantMs,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Create {
-    pub id: TaskId,
+    pub id: ItemId,
     pub owner: Owner,
     /// The owner's client name.
     pub client: ClientId,
@@ -281,7 +281,7 @@ pub enum OnKeyConflict {
     Keep,
     /// The leader fills in the task that holds the key when it proposes the command, with that
     /// task's dispatch status.
-    Replace(Option<Box<(TaskId, DispatchStatus)>>),
+    Replace(Option<Box<(ItemId, DispatchStatus)>>),
     Reject,
 }
 
@@ -321,7 +321,7 @@ pub struct Idempotency {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Cancel {
-    pub id: TaskId,
+    pub id: ItemId,
     pub access_scope: AccessScope,
     pub dispatch_status: DispatchStatus,
     /// The client that asked, if any.
@@ -349,7 +349,7 @@ pub enum DispatchStatus {
 /// Records the outcome of an attempt.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Settle {
-    pub id: TaskId,
+    pub id: ItemId,
     pub occurrence: u64,
     pub attempt: u32,
     pub outcome: Outcome,
@@ -366,7 +366,7 @@ pub struct Settle {
 /// Changes a task, unless an attempt may be in flight.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Edit {
-    pub id: TaskId,
+    pub id: ItemId,
     pub access_scope: AccessScope,
     pub dispatch_status: DispatchStatus,
     /// If set, the edit applies only if the task has this version.
@@ -381,14 +381,14 @@ pub struct Change {
     pub payload: Option<Bytes>,
     pub callback: Option<Callback>,
     pub retry: Option<Retry>,
-    /// `Some(None)` removes the dead-letter destination.
+    /// `Some(None)` removes the dead-letter URL.
     pub dead_letter: Option<Option<String>>,
     pub headers: Option<Box<Headers>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Pause {
-    pub id: TaskId,
+    pub id: ItemId,
     pub access_scope: AccessScope,
     /// `true` pauses the task and `false` resumes it.
     pub paused: bool,
@@ -404,7 +404,7 @@ pub struct Pause {
 /// time yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CatchUp {
-    pub id: TaskId,
+    pub id: ItemId,
     pub occurrence: u64,
     /// The occurrence to continue with, if the task has a timetable.
     pub plan: Option<Box<Plan>>,
@@ -414,7 +414,7 @@ pub struct CatchUp {
 /// then, the task catches up as usual.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Postpone {
-    pub id: TaskId,
+    pub id: ItemId,
     pub occurrence: u64,
     pub until_ms: InstantMs,
 }
@@ -423,9 +423,9 @@ pub struct Postpone {
 /// does not wait for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Detach {
-    pub id: TaskId,
+    pub id: ItemId,
     pub occurrence: u64,
-    pub child_task: TaskId,
+    pub child_task: ItemId,
     /// The next occurrence, if the task has a timetable.
     pub plan: Option<Box<Plan>>,
 }
@@ -434,10 +434,10 @@ pub struct Detach {
 /// unchanged, and a one-shot copy is created with the ID `copy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trigger {
-    pub id: TaskId,
+    pub id: ItemId,
     pub access_scope: AccessScope,
     pub dispatch_status: DispatchStatus,
-    pub copy: TaskId,
+    pub copy: ItemId,
     /// Makes the trigger of a recurring task idempotent. The key must map to the task's slot.
     pub idempotency: Option<Idempotency>,
 }
@@ -445,12 +445,12 @@ pub struct Trigger {
 /// Redelivers the finished occurrences that were due from `from_ms` to `until_ms`, inclusive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backfill {
-    pub id: TaskId,
+    pub id: ItemId,
     pub access_scope: AccessScope,
     pub from_ms: InstantMs,
     pub until_ms: InstantMs,
     /// Preallocated IDs for the child tasks. Surplus IDs are ignored.
-    pub child_tasks: Vec<TaskId>,
+    pub child_tasks: Vec<ItemId>,
     /// The task's timetable, restricted to the range.
     pub timetable: Option<Box<NewTimetable>>,
 }
@@ -461,7 +461,7 @@ pub struct Backfill {
 pub struct Replay {
     pub dead_letter_id: DeadLetterId,
     pub access_scope: AccessScope,
-    pub child_task: TaskId,
+    pub child_task: ItemId,
     /// Replaces the stored payload.
     pub payload: Option<Bytes>,
     /// Rejects the request if the task cannot get its ID and key back, instead of creating a child
@@ -617,24 +617,24 @@ impl PutApiKey {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
     Created {
-        id: TaskId,
+        id: ItemId,
         due_ms: InstantMs,
         /// The task was stored by an earlier, equivalent create request, or it holds the key.
         duplicate: bool,
     },
     /// The task or schedule replaced an existing one with the same key or name.
     Replaced {
-        id: TaskId,
+        id: ItemId,
         due_ms: InstantMs,
     },
     /// The task `id` is now due. If the triggered task is recurring, `id` is its one-shot copy.
     Triggered {
-        id: TaskId,
+        id: ItemId,
         due_ms: InstantMs,
     },
     /// The result of an earlier trigger with the same idempotency key. Nothing was changed.
     AlreadyTriggered {
-        id: TaskId,
+        id: ItemId,
         due_ms: InstantMs,
     },
     /// The number of occurrences that will be redelivered.
@@ -659,7 +659,7 @@ pub enum Reply {
     /// The request succeeded and has no result to return.
     Done,
     /// The change was already made, or a conflicting change was made first. For example, the object
-    /// already exists or the migration step was already applied. Nothing was changed.
+    /// already exists or the migration phase was already applied. Nothing was changed.
     Exists,
     /// The caller administers one namespace, but the action affects a client that has roles outside
     /// that namespace. Nothing was changed.
@@ -688,7 +688,7 @@ pub enum Reply {
     },
     /// The dead letter became the task with this ID.
     Replayed {
-        id: TaskId,
+        id: ItemId,
     },
     /// The sender has already acknowledged or abandoned this sequence number. Nothing was stored.
     StaleSequence,
@@ -701,11 +701,11 @@ pub enum Reply {
     /// A different request already used the idempotency key, and created the task `id`. Nothing
     /// was stored.
     IdempotencyKeyConflict {
-        id: TaskId,
+        id: ItemId,
     },
     /// The unfinished task `id` holds the key. Nothing was stored.
     KeyHeld {
-        id: TaskId,
+        id: ItemId,
     },
     /// The request refers to a slot that this shard has released or not yet acquired. Nothing was
     /// changed.

@@ -3,7 +3,7 @@
 //! Rows changed: task, payload, due-time index, policy, idempotency key, expiry index, sender,
 //! schedule, task key.
 
-use boomerang_core::{IdempotencyHash, InstantMs, Owner, TaskId};
+use boomerang_core::{IdempotencyHash, InstantMs, ItemId, Owner};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -169,7 +169,7 @@ impl Shard<'_, '_> {
     fn assign_schedule_name(
         &mut self,
         name: IdempotencyHash,
-        id: TaskId,
+        id: ItemId,
         previous: Option<ExistingTask>,
     ) -> Result<(), StoreError> {
         let mut replaced = Vec::new();
@@ -215,7 +215,7 @@ impl Shard<'_, '_> {
         &mut self,
         idempotency: Idempotency,
         owner: Owner,
-        id: TaskId,
+        id: ItemId,
         due_ms: InstantMs,
     ) -> Result<(), StoreError> {
         let Idempotency { hash, expires_ms, request_hash } = idempotency;

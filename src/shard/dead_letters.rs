@@ -1,6 +1,6 @@
 //! Adds, replays, purges and expires the dead letters of tasks and jobs.
 //!
-//! If the dead-letter destination is a URL, a task delivers a copy there. It is retried until it is
+//! If there is a dead-letter URL, a task delivers a copy there. It is retried until it is
 //! acknowledged or fails finally. It counts as a task in quotas, so the copy of a one-time task or
 //! job takes its place. A recurring task can produce any number of copies, and is limited by
 //! [`PENDING_COPIES_MAX`].
@@ -8,7 +8,7 @@
 //! Rows changed: dead letter, task, due-time index, policy, task key, history, job.
 
 use boomerang_core::{
-    Callback, DeadLetterId, Failure, FailureClass, Owner, Policy, Protocol, Tags, TaskId,
+    Callback, DeadLetterId, Failure, FailureClass, ItemId, Owner, Policy, Protocol, Tags,
 };
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
@@ -31,7 +31,7 @@ pub(crate) const PENDING_COPIES_MAX: u64 = 100_000;
 impl Shard<'_, '_> {
     pub(crate) fn add_dead_letter(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
         failure: Failure,
@@ -81,7 +81,7 @@ impl Shard<'_, '_> {
     /// Adds the dead letter of a job that has just failed.
     pub(crate) fn add_job_dead_letter(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         job: &JobRow,
     ) -> Result<DeadLetterId, StoreError> {
         let dead_letter_id = self.free_dead_letter_id(id)?;
@@ -126,7 +126,7 @@ impl Shard<'_, '_> {
 
     /// Thousands of occurrences of a task can fail in one millisecond, so a free number is found by
     /// binary search. Purges may leave gaps, but the number after `last` was always seen to be free.
-    fn free_dead_letter_id(&self, task: TaskId) -> Result<DeadLetterId, StoreError> {
+    fn free_dead_letter_id(&self, task: ItemId) -> Result<DeadLetterId, StoreError> {
         let with_number = |number| DeadLetterId { died_ms: self.meta.now_ms, task, number };
         let exists =
             |number| self.rows.contains(&Key::dead_letter(self.group, with_number(number)));
@@ -144,9 +144,9 @@ impl Shard<'_, '_> {
 
     /// The request carries no ID for the task that delivers the copy. This one is derived from
     /// replicated state, so that every replica chooses the same.
-    fn copy_id(&self, id: TaskId, occurrence: u64, dead_letter_id: DeadLetterId) -> TaskId {
+    fn copy_id(&self, id: ItemId, occurrence: u64, dead_letter_id: DeadLetterId) -> ItemId {
         let random = deterministic_random(id, occurrence, dead_letter_id.died_ms);
-        TaskId::new(self.meta.now_ms, id.slot(), random)
+        ItemId::new(self.meta.now_ms, id.slot(), random)
     }
 
     /// Stores a dead letter, and the task that delivers its copy if it has a pending one.

@@ -8,7 +8,7 @@
 use boomerang_core::{Headers, Invalid, Policy};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::{CursorRow, NEVER, Parking, Schedule, TaskRow};
+use boomerang_schema::rows::{CursorRow, NEVER, Schedule, TaskRow, WaitState};
 use boomerang_wire::convert::has_job_payload;
 
 use crate::{Change, DispatchStatus, Edit, Pause, Reply, Shard, delivered_as};
@@ -57,7 +57,7 @@ impl Shard<'_, '_> {
         // pause or a clock repair has left in the cursor.
         let mut new_cursor = CursorRow { in_flight_due_ms: None, ..cursor.clone() };
         if !stays_parked {
-            new_cursor.parking = Parking::None;
+            new_cursor.wait = WaitState::None;
         }
         if let Some(due_ms) = due_ms {
             // Move the current occurrence. Later occurrences are counted from its new due time.
@@ -132,7 +132,7 @@ impl Shard<'_, '_> {
             let paused_cursor = CursorRow {
                 due_ms: NEVER,
                 note,
-                parking: if cursor.is_submitted() { cursor.parking.clone() } else { Parking::None },
+                wait: if cursor.is_submitted() { cursor.wait.clone() } else { WaitState::None },
                 in_flight_due_ms: in_flight.map(|_| self.watermark_due_ms(&cursor)),
                 ..cursor.clone()
             };

@@ -4,7 +4,7 @@
 use std::fmt::{self, Debug, Write as _};
 use std::time::Duration;
 
-use boomerang_core::{GroupId, NamespaceId, TaskId};
+use boomerang_core::{GroupId, ItemId, NamespaceId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Rows;
@@ -31,7 +31,7 @@ pub struct RequestSummary {
     pub kind: String,
     pub namespace: Option<NamespaceId>,
     /// The task, job or run that the request refers to. The first one, if there are several.
-    pub object: Option<TaskId>,
+    pub object: Option<ItemId>,
 }
 
 impl Request {
@@ -53,7 +53,7 @@ impl Request {
         RequestSummary { kind, namespace: self.namespace().or_else(stored_namespace), object }
     }
 
-    fn object(&self) -> Option<TaskId> {
+    fn object(&self) -> Option<ItemId> {
         match self {
             Self::Create(create) => Some(create.id),
             Self::Cancel(cancel) => Some(cancel.id),
@@ -69,7 +69,7 @@ impl Request {
             Self::Purge(purge) => Some(purge.dead_letter_id.task),
             Self::Notify(notification, _) => Some(notification.waiter.task),
             Self::Wake(id) | Self::Replan(id) | Self::SettleOverdue(id) => Some(*id),
-            Self::Parking(request) => request.tasks().first().copied(),
+            Self::Wait(request) => request.tasks().first().copied(),
             Self::Job(request) => request.jobs().first().copied(),
             Self::Run(request) => request.id(),
             _ => None,
@@ -113,7 +113,7 @@ impl Request {
     fn stored_namespace(
         &self,
         group: GroupId,
-        id: TaskId,
+        id: ItemId,
         rows: &dyn Rows,
     ) -> Result<Option<NamespaceId>, StoreError> {
         let dead_letter = |id| Ok(Key::dead_letter(group, id).read(rows)?.map(|row| row.owner));

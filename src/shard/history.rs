@@ -7,7 +7,7 @@
 //! Rows changed: task history, its index, finished task key, the hourly counts of history entries,
 //! schedule history, and usage.
 
-use boomerang_core::{ClientId, Failure, GroupId, IdempotencyHash, InstantMs, Owner, Tags, TaskId};
+use boomerang_core::{ClientId, Failure, GroupId, IdempotencyHash, InstantMs, ItemId, Owner, Tags};
 use boomerang_schema::keys::{HistoryId, HistoryTag, Key, RowKey};
 use boomerang_schema::rows::schedules::{Reason, TimetableHistory};
 use boomerang_schema::rows::{
@@ -64,7 +64,7 @@ fn attempted(
 
 /// The name of the schedule whose occurrences the task may deliver. A child task has its parent's
 /// name and slot, but does not show whether the parent is a schedule.
-fn schedule_name(id: TaskId, task: &TaskRow) -> Option<IdempotencyHash> {
+fn schedule_name(id: ItemId, task: &TaskRow) -> Option<IdempotencyHash> {
     task.schedule.map(|schedule| schedule.name).or_else(|| {
         let name = task.parent_task().and(task.tags.as_ref())?.name()?;
         IdempotencyHash::for_schedule(task.owner, name).ok().filter(|name| name.slot() == id.slot())
@@ -103,7 +103,7 @@ impl Shard<'_, '_> {
     /// Records the outcome of the task's current occurrence.
     pub(crate) fn record(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
         ended: OccurrenceEnd,
@@ -117,7 +117,7 @@ impl Shard<'_, '_> {
     /// Records the task's current occurrence as cancelled after `attempts` attempts.
     pub(crate) fn record_cancelled(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
         attempts: u32,
@@ -131,7 +131,7 @@ impl Shard<'_, '_> {
     /// Marks a task that is being removed as finished, with the outcome that was just recorded for
     /// its current occurrence. Without such an outcome, the task has succeeded: it is recurring and
     /// has no occurrence left.
-    pub(crate) fn record_finished(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) {
+    pub(crate) fn record_finished(&mut self, id: ItemId, task: &TaskRow, cursor: &CursorRow) {
         let (delivered_id, occurrence) = delivered_as(id, task, cursor.occurrence);
         if self.history_per_namespace_max == 0 || delivered_id != id || task.kind.is_internal() {
             return;
@@ -155,7 +155,7 @@ impl Shard<'_, '_> {
     }
 
     /// Adds the client that asked to the row of a task that has just finished as cancelled.
-    pub(crate) fn record_canceller(&mut self, id: TaskId, owner: Owner, by: Option<ClientId>) {
+    pub(crate) fn record_canceller(&mut self, id: ItemId, owner: Owner, by: Option<ClientId>) {
         let rows = self.history.get_mut(&owner).into_iter().flatten().rev();
         let mut own_rows = rows.take_while(|(row_id, _)| row_id.task == id);
         if let Some(finished) = own_rows.find_map(|(_, row)| row.finished.as_mut()) {
@@ -182,7 +182,7 @@ impl Shard<'_, '_> {
     /// paused, also emits an [`Incident`] for them.
     pub(crate) fn record_skipped(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         first: u64,
         range: SkippedRange,
@@ -204,7 +204,7 @@ impl Shard<'_, '_> {
     /// `id` and `occurrence` are those that the receiver sees.
     pub(crate) fn emit_incident(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         occurrence: u64,
         due_ms: InstantMs,
@@ -223,7 +223,7 @@ impl Shard<'_, '_> {
 
     /// Adds the outcome of occurrences to the history feed and to the task history, under the ID
     /// and occurrence number that the receiver sees.
-    fn end_occurrences(&mut self, id: TaskId, task: &TaskRow, occurrence: u64, row: HistoryRow) {
+    fn end_occurrences(&mut self, id: ItemId, task: &TaskRow, occurrence: u64, row: HistoryRow) {
         let (delivered_id, occurrence) = delivered_as(id, task, occurrence);
         self.feed_occurrences(id, task, occurrence, &row);
         if let Some(name) = schedule_name(id, task)
@@ -274,7 +274,7 @@ impl Shard<'_, '_> {
         Ok(previous)
     }
 
-    fn push_history(&mut self, id: TaskId, occurrence: u64, row: HistoryRow) {
+    fn push_history(&mut self, id: ItemId, occurrence: u64, row: HistoryRow) {
         if self.history_per_namespace_max > 0 {
             let id = HistoryId { task: id, occurrence, ended_ms: self.meta.now_ms };
             self.history.entry(row.owner).or_default().push((id, row));

@@ -11,7 +11,7 @@
 
 use std::ops::Range;
 
-use boomerang_core::{InstantMs, Recurrence, TaskId};
+use boomerang_core::{InstantMs, ItemId, Recurrence};
 use boomerang_schema::rows::schedules::{AHEAD_MS_MIN, Reason};
 use boomerang_schema::rows::{CursorRow, NEVER, TaskRow};
 
@@ -87,7 +87,7 @@ pub fn past_occurrences(
 /// The time at which an interval task should be due, if a clock that ran ahead has moved it past
 /// due times that are still in the future. The task keeps its phase.
 pub(crate) fn rewound_interval_due(
-    id: TaskId,
+    id: ItemId,
     task: &TaskRow,
     cursor: &CursorRow,
     now_ms: InstantMs,

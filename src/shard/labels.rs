@@ -4,7 +4,7 @@
 //!
 //! Rows changed: name index, label index.
 
-use boomerang_core::{GroupId, InstantMs, Tags, TaskId};
+use boomerang_core::{GroupId, InstantMs, ItemId, Tags};
 use boomerang_schema::keys::{Key, RowKey, TagKind};
 use boomerang_schema::rows::{CursorRow, DueIndexRow, TaskRow};
 use boomerang_schema::table;
@@ -25,7 +25,7 @@ fn labels(task: &TaskRow) -> Vec<String> {
 /// A task's row keys in the indexes of task names, schedule names and task keys.
 pub(crate) fn tag_keys(
     group: GroupId,
-    id: TaskId,
+    id: ItemId,
     task: &TaskRow,
 ) -> impl Iterator<Item = RowKey<table::ByTag>> {
     let name = |kind| {
@@ -41,7 +41,7 @@ pub(crate) fn tag_keys(
 impl Shard<'_, '_> {
     pub(crate) fn schedule_labels(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         due_ms: InstantMs,
         row: &DueIndexRow,
@@ -52,7 +52,7 @@ impl Shard<'_, '_> {
         }
     }
 
-    pub(crate) fn unschedule_labels(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) {
+    pub(crate) fn unschedule_labels(&mut self, id: ItemId, task: &TaskRow, cursor: &CursorRow) {
         for label in labels(task) {
             self.rows.delete(Key::by_label(self.group, task.owner, &label, cursor.due_ms, id));
         }

@@ -78,8 +78,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use boomerang_core::{
-    AccessScope, ClientId, DestinationName, Failure, GroupId, IdempotencyHash, InstantMs,
-    NamespaceId, Owner, Partition, Policy, PolicyId, SlotSet, Tags, TaskId,
+    AccessScope, ClientId, DestinationName, Failure, GroupId, IdempotencyHash, InstantMs, ItemId,
+    NamespaceId, Owner, Partition, Policy, PolicyId, SlotSet, Tags,
 };
 use boomerang_faults::Fault;
 use boomerang_schema::keys::{HistoryId, Key};
@@ -88,15 +88,15 @@ use boomerang_schema::rows::jobs::PartitionRow;
 use boomerang_schema::rows::schedules::TimetableCursor;
 use boomerang_schema::rows::workflows::{StepTask, WorkflowTaskKind};
 use boomerang_schema::rows::{
-    CursorRow, DueIndexRow, HistoryRow, OwnedRow, Parking, Payload, PolicyRow, SenderRow,
-    ShardMetaRow, TaskKind, TaskRow,
+    CursorRow, DueIndexRow, HistoryRow, OwnedRow, Payload, PolicyRow, SenderRow, ShardMetaRow,
+    TaskKind, TaskRow, WaitState,
 };
 use boomerang_schema::{StoreError, codec, rows};
 use bytes::Bytes;
 pub use clients::api_key_expiry;
 pub use clock_repair::is_ahead;
 pub use command::{
-    AdminAction, Administer, AuditBatch, Authority, AuthorizedClient, Backfill, Batch, BulkStep,
+    AdminAction, Administer, AuditBatch, Authority, AuthorizedClient, Backfill, Batch, BulkUpdate,
     Cancel, CatchUp, Change, Create, Detach, DispatchStatus, DueIndexProbe, Edit, Idempotency,
     InFlightAttempt, InFlightAttempts, NewSchedule, OnKeyConflict, Pause, Postpone, Prune, Purge,
     PutApiKey, PutClient, RaiseFence, Replay, Reply, Request, RewindClock, SenderSequence, Settle,
@@ -108,14 +108,14 @@ pub use history::HISTORY_FULL_FOR_MS;
 use interval::occurrence_due;
 pub use interval::past_occurrences;
 use jobs::JobEffect;
-pub use parking::{Park, ParkingRequest};
+pub use parking::{Park, WaitRequest};
 use payloads::PayloadChanges;
 pub use payloads::with_payload;
 pub use plan::{CalendarChange, NewTimetable, Plan, Review, SkipRule, SkippedRange};
 pub use recur::{CHILD_TASKS_MAX, needs_catch_up};
-pub use restore::{is_restored_task, may_have_restored_job, restored_rows, withheld_by};
+pub use restore::{is_restored_task, may_have_restored_job, restored_rows, resume_if_overdue};
 pub use slots::{
-    MapStep, Migration, MigrationStep, MigrationWatermarks, SlotMapUpdate, owned_slots,
+    MapPhase, Migration, MigrationPhase, MigrationWatermarks, SlotMapUpdate, owned_slots,
 };
 use usage::Usage;
 
@@ -152,12 +152,13 @@ impl DueQueue {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
     /// The task's next attempt is due at `due_ms`. All earlier attempts are settled.
-    Scheduled { id: TaskId, due_ms: InstantMs, queue: DueQueue },
-    /// The task was replaced in place or unblocked, and is due at `due_ms`. Unlike `Scheduled`,
-    /// this settles no attempt: the dispatcher may already have started one from the new rows.
-    Rescheduled { id: TaskId, due_ms: InstantMs, queue: DueQueue },
+    Scheduled { id: ItemId, due_ms: InstantMs, queue: DueQueue },
+    /// The task was replaced in place or its turn has come, and it is due at `due_ms`. Unlike
+    /// `Scheduled`, this settles no attempt: the dispatcher may already have started one from the
+    /// new rows.
+    Rescheduled { id: ItemId, due_ms: InstantMs, queue: DueQueue },
     /// The task was removed.
-    Ended { id: TaskId },
+    Ended { id: ItemId },
     /// A client was created, updated or removed. Processed on every node.
     ClientChanged { client: ClientId },
     /// An API key was revoked or given an expiry time. Processed on every node.
@@ -199,7 +200,7 @@ pub enum Effect {
 /// A dead-lettered occurrence, or a range of missed occurrences.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Incident {
-    pub task: TaskId,
+    pub task: ItemId,
     pub owner: Owner,
     pub client: ClientId,
     pub tags: Option<Tags>,
@@ -303,7 +304,7 @@ pub fn apply(
 
 /// The task that currently has a schedule's name, or holds a key.
 struct ExistingTask {
-    id: TaskId,
+    id: ItemId,
     task: TaskRow,
     cursor: CursorRow,
 }
@@ -337,7 +338,7 @@ struct Shard<'a, 'b> {
     /// batch.
     senders: BTreeMap<IdempotencyHash, SenderRow>,
     /// The tasks with a key that this batch has added. They cannot have been dispatched.
-    new_key_holders: BTreeSet<TaskId>,
+    new_key_holders: BTreeSet<ItemId>,
     /// Term and index of the log entry.
     entry: rows::Applied,
     /// The queue partitions whose jobs this batch changes.
@@ -365,7 +366,7 @@ impl Shard<'_, '_> {
                 Request::Settle(Settle { id, .. }) | Request::SettleOverdue(id) => {
                     keys.extend(task_row_keys(self.group, *id));
                 }
-                Request::Parking(request) => keys
+                Request::Wait(request) => keys
                     .extend(request.tasks().iter().flat_map(|id| task_row_keys(self.group, *id))),
                 Request::Create(Create { idempotency: Some(idempotency), .. }) => {
                     keys.push(Key::idempotency(self.group, idempotency.hash).into())
@@ -399,7 +400,7 @@ impl Shard<'_, '_> {
             Request::Notify(notification, output) => self.notify(*notification, output),
             Request::Administer(administer) => self.administer(*administer),
             Request::AuditBatch(audit_batch) => self.apply_audit_batch(audit_batch),
-            Request::Bulk(owner, number, step) => self.bulk(owner, number, *step),
+            Request::Bulk(owner, number, update) => self.bulk(owner, number, *update),
             Request::Job(request) => self.apply_job_request(*request).map(Reply::Job),
             Request::Edit(edit) => self.edit(edit),
             Request::Run(request) => self.run_request(*request).map(Reply::Run),
@@ -414,15 +415,15 @@ impl Shard<'_, '_> {
             Request::Purge(purge) => self.purge(purge),
             Request::Prune(prune) => self.prune(prune),
             Request::Expire(dead_letter_ids) => self.expire(dead_letter_ids),
-            Request::Migration(command) => self.apply_migration_step(*command),
+            Request::Migration(command) => self.apply_migration_phase(*command),
             Request::SlotMapUpdate(command) => self.update_slot_map(*command),
-            Request::DueIndexProbe(DueIndexProbe { probes, first_ms, unparked_ms }) => {
-                self.meta.due_index_start.apply_probe(probes, first_ms, unparked_ms);
+            Request::DueIndexProbe(DueIndexProbe { probes, first_ms, with_timer_ms }) => {
+                self.meta.due_index_start.apply_probe(probes, first_ms, with_timer_ms);
                 Ok(Reply::Done)
             }
             Request::Feed(request) => self.apply_feed_request(*request),
             Request::Replan(id) => self.replan(id),
-            Request::Parking(request) => self.apply_parking_request(*request),
+            Request::Wait(request) => self.apply_wait_request(*request),
             Request::RewindClock(rewind) => self.rewind_clock(rewind),
             Request::RaiseFence(command) => self.raise_fence(command),
             Request::PauseDelivery => Ok(self.pause_delivery()),
@@ -442,12 +443,12 @@ impl Shard<'_, '_> {
         }
     }
 
-    fn task(&self, id: TaskId) -> Result<Option<TaskRow>, StoreError> {
+    fn task(&self, id: ItemId) -> Result<Option<TaskRow>, StoreError> {
         self.rows.get(&Key::task(self.group, id))
     }
 
     /// A task that is still at its initial cursor has no cursor row.
-    fn task_and_cursor(&self, id: TaskId) -> Result<Option<(TaskRow, CursorRow)>, StoreError> {
+    fn task_and_cursor(&self, id: ItemId) -> Result<Option<(TaskRow, CursorRow)>, StoreError> {
         let Some(task) = self.task(id)? else { return Ok(None) };
         let stored = self.rows.get(&Key::cursor(self.group, id))?;
         let cursor = stored.unwrap_or_else(|| first_cursor(&task));
@@ -455,7 +456,7 @@ impl Shard<'_, '_> {
     }
 
     /// Returns a task that a schedule name or a key refers to.
-    fn existing_task(&self, id: TaskId) -> Result<ExistingTask, StoreError> {
+    fn existing_task(&self, id: ItemId) -> Result<ExistingTask, StoreError> {
         let (task, cursor) = self.task_and_cursor(id)?.ok_or_else(|| {
             StoreError::corrupt("a schedule or task key", format!("its task {id} is missing"))
         })?;
@@ -463,11 +464,11 @@ impl Shard<'_, '_> {
     }
 
     /// Returns the task and its cursor, unless the task is gone or its slot has migrated.
-    fn task_in_owned_slot(&self, id: TaskId) -> Result<Option<(TaskRow, CursorRow)>, StoreError> {
+    fn task_in_owned_slot(&self, id: ItemId) -> Result<Option<(TaskRow, CursorRow)>, StoreError> {
         if self.owns_slot_of(id) { self.task_and_cursor(id) } else { Ok(None) }
     }
 
-    fn owns_slot_of(&self, id: TaskId) -> bool {
+    fn owns_slot_of(&self, id: ItemId) -> bool {
         self.owned.as_ref().is_none_or(|owned| owned.slots.contains(id.slot()))
     }
 
@@ -490,7 +491,7 @@ impl Shard<'_, '_> {
     /// as not found rather than forbidden, so that callers cannot probe for other clients' IDs.
     fn accessible_task(
         &self,
-        id: TaskId,
+        id: ItemId,
         access_scope: AccessScope,
     ) -> Result<Option<(TaskRow, CursorRow)>, StoreError> {
         Ok(self
@@ -499,11 +500,11 @@ impl Shard<'_, '_> {
     }
 
     /// Adds a new task at its first occurrence, and notifies the dispatcher.
-    fn add(&mut self, id: TaskId, task: &TaskRow) -> Result<(), StoreError> {
+    fn add(&mut self, id: ItemId, task: &TaskRow) -> Result<(), StoreError> {
         self.add_at(id, task, &first_cursor(task))
     }
 
-    fn add_at(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) -> Result<(), StoreError> {
+    fn add_at(&mut self, id: ItemId, task: &TaskRow, cursor: &CursorRow) -> Result<(), StoreError> {
         self.put_task(id, task, cursor)?;
         self.emit_scheduled(id, task, cursor.due_ms);
         Ok(())
@@ -513,7 +514,7 @@ impl Shard<'_, '_> {
     /// and its owner's quota.
     fn put_task(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
     ) -> Result<(), StoreError> {
@@ -537,7 +538,7 @@ impl Shard<'_, '_> {
     /// Reverses [`Self::put_task`].
     fn delete_task(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
     ) -> Result<(), StoreError> {
@@ -554,7 +555,7 @@ impl Shard<'_, '_> {
     /// if it differs from the task's initial cursor, which may have changed.
     fn replace(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         old_task: &TaskRow,
         old_cursor: &CursorRow,
         task: &TaskRow,
@@ -565,7 +566,7 @@ impl Shard<'_, '_> {
     }
 
     /// Removes a task together with its cursor, index entries, schedule name and key.
-    fn remove(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) -> Result<(), StoreError> {
+    fn remove(&mut self, id: ItemId, task: &TaskRow, cursor: &CursorRow) -> Result<(), StoreError> {
         self.delete_task(id, task, cursor)?;
         self.record_finished(id, task, cursor);
         self.remove_calendar_user(id, task);
@@ -581,13 +582,13 @@ impl Shard<'_, '_> {
     }
 
     /// Like [`Self::remove`]. Returns whether the task existed.
-    fn remove_if_present(&mut self, id: TaskId) -> Result<bool, StoreError> {
+    fn remove_if_present(&mut self, id: ItemId) -> Result<bool, StoreError> {
         let Some((task, cursor)) = self.task_and_cursor(id)? else { return Ok(false) };
         self.remove(id, &task, &cursor).map(|()| true)
     }
 
     /// Writes the cursor and index entries of a task whose task row is already stored.
-    fn schedule(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) {
+    fn schedule(&mut self, id: ItemId, task: &TaskRow, cursor: &CursorRow) {
         let row = DueIndexRow {
             occurrence: cursor.occurrence,
             attempt: cursor.attempt,
@@ -595,7 +596,7 @@ impl Shard<'_, '_> {
             namespace: task.owner.namespace,
             client: task.owner.client,
             subqueue: task.policy.subqueue(),
-            is_parked: !cursor.has_timer(),
+            lacks_timer: !cursor.has_timer(),
         };
         self.index_parked(id, task, cursor);
         self.meta.due_index_start.schedule(cursor.due_ms);
@@ -616,7 +617,7 @@ impl Shard<'_, '_> {
 
     /// Deletes the cursor and index entries. `task` must be the same row that was passed to
     /// [`Self::schedule`].
-    fn unschedule(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) {
+    fn unschedule(&mut self, id: ItemId, task: &TaskRow, cursor: &CursorRow) {
         self.rows.delete(Key::due_index(self.group, cursor.due_ms, id));
         if task.kind.is_indexed_by_client() {
             self.rows.delete(Key::by_client(self.group, task.owner, cursor.due_ms, id));
@@ -629,7 +630,7 @@ impl Shard<'_, '_> {
     }
 
     /// Replaces a task's cursor without notifying the dispatcher.
-    fn reschedule(&mut self, id: TaskId, task: &TaskRow, from: &CursorRow, to: &CursorRow) {
+    fn reschedule(&mut self, id: ItemId, task: &TaskRow, from: &CursorRow, to: &CursorRow) {
         self.unschedule(id, task, from);
         self.schedule(id, task, to);
     }
@@ -637,21 +638,21 @@ impl Shard<'_, '_> {
     /// Moves a task's cursor to its next attempt and notifies the dispatcher.
     fn advance(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         from: &CursorRow,
         mut to: CursorRow,
     ) -> Result<(), StoreError> {
         to.note = from.note.clone().filter(|_| to.is_paused());
-        to.is_blocked = from.is_blocked;
-        to.parking = Parking::None;
+        to.waits_on_order = from.waits_on_order;
+        to.wait = WaitState::None;
         self.exempt_from_overdue(id, task, &mut to);
         self.reschedule(id, task, from, &to);
         self.emit_scheduled(id, task, to.due_ms);
         Ok(())
     }
 
-    fn emit_scheduled(&mut self, id: TaskId, task: &TaskRow, due_ms: InstantMs) {
+    fn emit_scheduled(&mut self, id: ItemId, task: &TaskRow, due_ms: InstantMs) {
         self.effects.push(Effect::Scheduled { id, due_ms, queue: DueQueue::of_task(task) });
     }
 
@@ -711,7 +712,7 @@ fn missing_policy() -> StoreError {
 impl Reply {
     /// [`Reply::TooLate`] for an occurrence and attempt of a task's cursor. A child task reports
     /// its parent's occurrence number.
-    fn too_late(id: TaskId, task: &TaskRow, (occurrence, attempt): (u64, u32)) -> Self {
+    fn too_late(id: ItemId, task: &TaskRow, (occurrence, attempt): (u64, u32)) -> Self {
         Self::TooLate { occurrence: delivered_as(id, task, occurrence).1, attempt }
     }
 }
@@ -732,15 +733,15 @@ fn first_attempt(due_ms: InstantMs, occurrence: u64) -> CursorRow {
         in_flight_due_ms: None,
         timing: None,
         note: None,
-        is_blocked: false,
-        parking: Parking::None,
+        waits_on_order: false,
+        wait: WaitState::None,
         expires_ms: None,
         skips: 0,
     }
 }
 
 /// The task ID and occurrence that the receiver sees. For a child task, the ID is its parent's.
-pub fn delivered_as(id: TaskId, task: &TaskRow, occurrence: u64) -> (TaskId, u64) {
+pub fn delivered_as(id: ItemId, task: &TaskRow, occurrence: u64) -> (ItemId, u64) {
     match &task.kind {
         TaskKind::Created | TaskKind::Run(_) | TaskKind::Notify(_) | TaskKind::Call(_) => {
             (id, occurrence)
@@ -755,7 +756,7 @@ pub fn delivered_as(id: TaskId, task: &TaskRow, occurrence: u64) -> (TaskId, u64
 /// Returns the idempotency key of the job or workflow run that the attempt at `cursor` starts or
 /// cancels. Also returns the keys of any jobs or runs that earlier occurrences started and that
 /// this attempt supersedes. The attempt must cancel those first.
-pub fn job_keys(id: TaskId, task: &TaskRow, cursor: &CursorRow) -> (String, Vec<String>) {
+pub fn job_keys(id: ItemId, task: &TaskRow, cursor: &CursorRow) -> (String, Vec<String>) {
     let (delivered_id, occurrence) = delivered_as(id, task, cursor.occurrence);
     let key = format!("{delivered_id}/{occurrence}/{}", cursor.attempt);
     // Replays, backfills and dead-letter copies reuse the original delivery's task ID and
@@ -815,7 +816,7 @@ pub fn timing_of<'a>(task: &TaskRow, cursor: &'a CursorRow) -> Option<&'a Timeta
 }
 
 /// The keys of a task's row and of its cursor.
-fn task_row_keys(group: GroupId, id: TaskId) -> [Key; 2] {
+fn task_row_keys(group: GroupId, id: ItemId) -> [Key; 2] {
     [Key::task(group, id).into(), Key::cursor(group, id).into()]
 }
 
@@ -823,7 +824,7 @@ fn task_row_keys(group: GroupId, id: TaskId) -> [Key; 2] {
 pub fn read_task(
     rows: &dyn Rows,
     group: GroupId,
-    id: TaskId,
+    id: ItemId,
 ) -> Result<Option<(TaskRow, CursorRow)>, StoreError> {
     // Read both rows at once. Otherwise the task could be removed in between, and the missing
     // cursor row would be mistaken for the initial cursor.
@@ -852,7 +853,7 @@ pub fn read_policy(
 pub fn read_payload(
     rows: &dyn Rows,
     group: GroupId,
-    id: TaskId,
+    id: ItemId,
     found: (TaskRow, CursorRow),
 ) -> Result<Option<(TaskRow, CursorRow, Bytes)>, StoreError> {
     let loaded =

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_core::{GroupId, TaskId};
+use boomerang_core::{GroupId, ItemId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Rows;
@@ -37,7 +37,7 @@ pub(crate) struct PayloadChanges {
 impl Shard<'_, '_> {
     /// Returns the value for the task row: the payload itself if it is small, or else a reference
     /// to a new payload row for this `version` of the task.
-    pub(crate) fn add_payload(&mut self, task: TaskId, version: u64, payload: Bytes) -> Payload {
+    pub(crate) fn add_payload(&mut self, task: ItemId, version: u64, payload: Bytes) -> Payload {
         if payload.len() <= INLINE_BYTES_MAX {
             return Payload::Inline(payload);
         }
@@ -139,7 +139,7 @@ mod tests {
     fn missing_payload_reloads_row() {
         let group = GroupId(1);
         let separate = |version| Payload::Separate {
-            id: PayloadId { task: TaskId::new(1, Slot(3), 1), version },
+            id: PayloadId { task: ItemId::new(1, Slot(3), 1), version },
             bytes: 2,
         };
         let Payload::Separate { id, .. } = separate(2) else { unreachable!() };

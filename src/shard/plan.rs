@@ -6,7 +6,7 @@
 //!
 //! Enum variants are stored by position, so add new ones only at the end.
 
-use boomerang_core::{InstantMs, Missed, NamespaceId, TaskId};
+use boomerang_core::{InstantMs, ItemId, Missed, NamespaceId};
 use boomerang_schema::rows::OccurrenceEnd;
 use boomerang_schema::rows::schedules::{
     DatesRow, NextDue, Reason, ReviewRow, StoredTimetable, TimetableCursor,
@@ -81,7 +81,7 @@ impl SkipRule {
 /// One page of a shard's calendar review: the plans that a new calendar revision changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Review {
-    pub plans: Vec<(TaskId, Plan)>,
+    pub plans: Vec<(ItemId, Plan)>,
     pub progress: ReviewRow,
 }
 

@@ -15,19 +15,19 @@
 //! Rows changed: task, due-time index, cursor, policy, child tasks, history, usage.
 
 use boomerang_core::timetable::{BACKFILL_BASE, Overlap};
-use boomerang_core::{InstantMs, Missed, Tags, TaskId};
+use boomerang_core::{InstantMs, ItemId, Missed, Tags};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::restore::Resume;
 use boomerang_schema::rows::schedules::{Reason, TimetableCursor};
 use boomerang_schema::rows::{
-    ChildTasksRow, CursorRow, NEVER, OccurrenceEnd, Parking, TaskKind, TaskRow,
+    ChildTasksRow, CursorRow, NEVER, OccurrenceEnd, TaskKind, TaskRow, WaitState,
 };
 
 use crate::interval::{is_missed, occurrence_due};
 use crate::{
     CatchUp, Detach, Plan, Postpone, Reply, Shard, SkipRule, SkippedRange, delivered_due,
-    first_attempt, first_cursor, timing_of, withheld_by,
+    first_attempt, first_cursor, resume_if_overdue, timing_of,
 };
 
 /// The maximum number of child tasks per task. Further overlapping occurrences are skipped.
@@ -115,7 +115,7 @@ impl Shard<'_, '_> {
     /// new due time, or 0 if it has ended and was removed.
     pub(crate) fn continue_at(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
         next: NextOccurrence,
@@ -147,13 +147,13 @@ impl Shard<'_, '_> {
     /// Advances a task after an occurrence has ended or become a child task.
     pub(crate) fn finish_occurrence(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
         plan: Option<Box<Plan>>,
     ) -> Result<(), StoreError> {
         // An overdue task is dispatched only to wait for a job that is in the backup.
-        if let Some(resume) = withheld_by(self.meta.restore, id, task, cursor) {
+        if let Some(resume) = resume_if_overdue(self.meta.restore, id, task, cursor) {
             return self.skip_to_resume(id, task, cursor, resume);
         }
         let now_ms = self.meta.now_ms;
@@ -185,7 +185,7 @@ impl Shard<'_, '_> {
     /// resume. Removes the task if it has none.
     pub(crate) fn skip_to_resume(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
         resume: Resume,
@@ -253,7 +253,7 @@ impl Shard<'_, '_> {
     /// Returns the task if it is waiting to start `occurrence`, and is not paused.
     fn task_at(
         &self,
-        id: TaskId,
+        id: ItemId,
         occurrence: u64,
     ) -> Result<Option<(TaskRow, CursorRow)>, StoreError> {
         Ok(self.task_and_cursor(id)?.filter(|(_, cursor)| {
@@ -268,7 +268,7 @@ impl Shard<'_, '_> {
     /// in flight, the task stays at that attempt.
     pub(crate) fn resume(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
         is_in_flight: bool,
@@ -307,8 +307,8 @@ impl Shard<'_, '_> {
         to.in_flight_due_ms = cursor.in_flight_due_ms.filter(|in_flight_ms| *in_flight_ms == 0);
         self.exempt_from_overdue(id, task, &mut to);
         // The search for tasks to recheck after a recovery goes by due time, and misses paused ones.
-        if to.awaited().is_some() {
-            to.parking = Parking::recheck();
+        if to.awaited_child().is_some() {
+            to.wait = WaitState::recheck();
         }
         // Emit no `Effect`: the dispatcher may already have the attempt, and will settle it as if
         // the task had never been paused. Otherwise the task gets a timer when its hold ends.
@@ -353,9 +353,9 @@ impl Shard<'_, '_> {
     /// job or workflow run, which the next child task must cancel.
     fn supersede(
         &mut self,
-        parent: TaskId,
+        parent: ItemId,
         current: &TaskRow,
-    ) -> Result<Vec<(TaskId, u64, u32)>, StoreError> {
+    ) -> Result<Vec<(ItemId, u64, u32)>, StoreError> {
         let mut started = Vec::new();
         for replaced in self.replaced_tasks(current)? {
             for id in self.child_tasks(replaced)?.into_iter().chain([replaced]) {
@@ -395,7 +395,7 @@ impl Shard<'_, '_> {
     }
 
     /// The IDs of a task's current child tasks.
-    pub(crate) fn child_tasks(&self, id: TaskId) -> Result<Vec<TaskId>, StoreError> {
+    pub(crate) fn child_tasks(&self, id: ItemId) -> Result<Vec<ItemId>, StoreError> {
         let row = self.rows.get(&Key::child_tasks(self.group, id))?;
         Ok(row.unwrap_or_default().0)
     }
@@ -403,8 +403,8 @@ impl Shard<'_, '_> {
     /// Adds a child task. Returns `false` if the parent already has [`CHILD_TASKS_MAX`] of them.
     pub(crate) fn add_child_task(
         &mut self,
-        parent: TaskId,
-        id: TaskId,
+        parent: ItemId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
     ) -> Result<bool, StoreError> {
@@ -420,8 +420,8 @@ impl Shard<'_, '_> {
     /// Removes a finished child task from its parent's list.
     pub(crate) fn unlink_child_task(
         &mut self,
-        parent: TaskId,
-        child_task: TaskId,
+        parent: ItemId,
+        child_task: ItemId,
     ) -> Result<(), StoreError> {
         let key = Key::child_tasks(self.group, parent);
         // A child task that replays a dead letter is not added to the list, so the row may not

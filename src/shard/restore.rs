@@ -24,7 +24,7 @@
 //!
 //! Rows changed: shard metadata, owned slots, and the rows that settling an attempt changes.
 
-use boomerang_core::{Callback, Failure, FailureClass, GroupId, InstantMs, TaskId};
+use boomerang_core::{Callback, Failure, FailureClass, GroupId, InstantMs, ItemId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -38,7 +38,7 @@ use crate::{RaiseFence, Reply, Shard, delivered_as, delivered_due, owned_slots};
 
 /// Raises the fencing tokens if the clock is too far behind to do so. It is more than the number of
 /// terms that a shard can plausibly have had.
-const FENCE_STEP_WITHOUT_CLOCK: u64 = 100_000_000;
+const FENCE_RAISE_WITHOUT_CLOCK: u64 = 100_000_000;
 
 /// Returns the encoded rows to write over a group's rows from a backup, before the group starts.
 /// `rows` reads the backup's rows.
@@ -72,7 +72,7 @@ pub fn restored_rows(
     meta.now_ms = restored_ms;
     let mut owned = owned_slots(Key::owned(group).read(rows)?, group, initial_shards);
     if now_ms <= owned.fence_base {
-        owned.fence_base += FENCE_STEP_WITHOUT_CLOCK;
+        owned.fence_base += FENCE_RAISE_WITHOUT_CLOCK;
     }
     fence_off(&mut meta, &mut owned, now_ms);
     Ok(vec![
@@ -115,7 +115,7 @@ pub(crate) fn merged(
 }
 
 /// Whether the task is a client's task from the backup. Only such a task can be overdue.
-pub fn is_restored_task(restore: RestoreState, id: TaskId, task: &TaskRow) -> bool {
+pub fn is_restored_task(restore: RestoreState, id: ItemId, task: &TaskRow) -> bool {
     // A retried task keeps its ID, and is first due at the time of the retry.
     let is_retried = task.parent_task() == Some(id);
     let created_ms = if is_retried { task.first_due_ms } else { id.created_at() };
@@ -124,9 +124,9 @@ pub fn is_restored_task(restore: RestoreState, id: TaskId, task: &TaskRow) -> bo
 
 /// Returns the resume if the task is overdue and the operator chose not to fire overdue tasks.
 #[inline]
-pub fn withheld_by(
+pub fn resume_if_overdue(
     restore: Option<RestoreState>,
-    id: TaskId,
+    id: ItemId,
     task: &TaskRow,
     cursor: &CursorRow,
 ) -> Option<Resume> {
@@ -189,9 +189,9 @@ impl Shard<'_, '_> {
     }
 
     /// Skips or dead-letters the current occurrence of an overdue task.
-    pub(crate) fn settle_overdue(&mut self, id: TaskId) -> Result<Reply, StoreError> {
+    pub(crate) fn settle_overdue(&mut self, id: ItemId) -> Result<Reply, StoreError> {
         let Some((task, cursor)) = self.task_and_cursor(id)? else { return Ok(Reply::Stale) };
-        let Some(resume) = withheld_by(self.meta.restore, id, &task, &cursor) else {
+        let Some(resume) = resume_if_overdue(self.meta.restore, id, &task, &cursor) else {
             return Ok(Reply::Stale);
         };
         // An unplanned task has no current occurrence.
@@ -221,8 +221,8 @@ impl Shard<'_, '_> {
 
     /// Raises the due time of a cursor that is being moved after the resume, if the task would
     /// otherwise be overdue. The new due time is in the past too, so the task is not delayed.
-    pub(crate) fn exempt_from_overdue(&self, id: TaskId, task: &TaskRow, cursor: &mut CursorRow) {
-        if let Some(resume) = withheld_by(self.meta.restore, id, task, cursor) {
+    pub(crate) fn exempt_from_overdue(&self, id: ItemId, task: &TaskRow, cursor: &mut CursorRow) {
+        if let Some(resume) = resume_if_overdue(self.meta.restore, id, task, cursor) {
             cursor.in_flight_due_ms = Some(cursor.watermark_due_ms());
             cursor.due_ms = resume.at_ms;
         }

@@ -12,7 +12,7 @@
 //!
 //! Rows changed: task, payload, due-time index, cursor, policy, schedule, history.
 
-use boomerang_core::{IdempotencyHash, InstantMs, TaskId};
+use boomerang_core::{IdempotencyHash, InstantMs, ItemId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -26,7 +26,7 @@ const REPLACED_MAX: usize = 8;
 
 impl Shard<'_, '_> {
     /// The earlier tasks of the schedule that `task` is the current task of.
-    pub(crate) fn replaced_tasks(&self, task: &TaskRow) -> Result<Vec<TaskId>, StoreError> {
+    pub(crate) fn replaced_tasks(&self, task: &TaskRow) -> Result<Vec<ItemId>, StoreError> {
         let Some(schedule) = task.schedule else { return Ok(Vec::new()) };
         let row = self.rows.get(&Key::schedule(self.group, schedule.name))?;
         Ok(row.map(|row| row.replaced).unwrap_or_default())
@@ -43,7 +43,7 @@ impl Shard<'_, '_> {
     /// Whether the current occurrence may be in flight or is being retried.
     fn is_in_progress(&self, previous: &ExistingTask) -> bool {
         previous.cursor.is_planned()
-            && (!previous.cursor.is_paused() || previous.cursor.awaited().is_some())
+            && (!previous.cursor.is_paused() || previous.cursor.awaited_child().is_some())
             && self.attempts_made(&previous.cursor) > 0
     }
 
@@ -122,7 +122,7 @@ impl Shard<'_, '_> {
     pub(crate) fn retire_schedule(
         &mut self,
         previous: ExistingTask,
-    ) -> Result<Vec<TaskId>, StoreError> {
+    ) -> Result<Vec<ItemId>, StoreError> {
         let is_in_progress = self.is_in_progress(&previous);
         let ExistingTask { id, task: old, cursor } = previous;
         let earlier = self.replaced_tasks(&old)?;
@@ -145,7 +145,7 @@ impl Shard<'_, '_> {
     /// Makes the current occurrence the task's last one, and takes away its schedule name.
     pub(crate) fn end_after_occurrence(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         old: &TaskRow,
         cursor: &CursorRow,
     ) -> Result<(), StoreError> {

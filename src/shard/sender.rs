@@ -14,7 +14,7 @@
 
 use std::collections::btree_map::Entry;
 
-use boomerang_core::{IdempotencyHash, InstantMs, TaskId};
+use boomerang_core::{IdempotencyHash, InstantMs, ItemId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -66,7 +66,7 @@ impl Shard<'_, '_> {
     pub(crate) fn record_sequence(
         &mut self,
         sequence: SenderSequence,
-        id: TaskId,
+        id: ItemId,
         due_ms: InstantMs,
     ) {
         let SenderSequence { sender, number, .. } = sequence;

@@ -7,7 +7,7 @@
 //! Rows changed: task, due-time index, cursor, policy, dead letter, child tasks, history.
 
 use boomerang_core::timetable::split_mix;
-use boomerang_core::{Failure, FailureClass, Outcome, Policy, Protocol, TaskId};
+use boomerang_core::{Failure, FailureClass, ItemId, Outcome, Policy, Protocol};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -115,7 +115,7 @@ impl Shard<'_, '_> {
     /// The cursor of the next attempt, or `None` if the failed one is not retried.
     fn retry_cursor(
         &self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
         policy: &Policy,
@@ -206,7 +206,7 @@ impl Shard<'_, '_> {
 }
 
 /// Returns a pseudorandom number that is identical on every replica.
-pub(crate) fn deterministic_random(id: TaskId, occurrence: u64, salt: u64) -> u64 {
+pub(crate) fn deterministic_random(id: ItemId, occurrence: u64, salt: u64) -> u64 {
     let hash = u64::from_be_bytes(id.as_bytes()[8..].try_into().expect("task ID has 16 bytes"));
     [occurrence, salt].into_iter().fold(hash, |hash, part| split_mix(hash.wrapping_add(part), 1))
 }

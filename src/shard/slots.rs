@@ -7,7 +7,7 @@
 //!   target shard                 Import, Import, Acquire
 //! ```
 //!
-//! Every step is idempotent, so any node can resume a migration that another node started. A shard
+//! Every phase is idempotent, so any node can resume a migration that another node started. A shard
 //! records the migration's number when it applies `Release` or `Acquire`. From then on, it ignores
 //! any `Release`, `Import` or `Acquire` with that number or a lower one.
 //!
@@ -37,7 +37,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Effect, Reply, Request, Shard, restore, usage};
 
-/// One step of a slot migration, applied on the source or target shard.
+/// One phase of a slot migration, applied on the source or target shard.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Migration {
     /// The migration's number. Later migrations have higher numbers.
@@ -45,18 +45,18 @@ pub struct Migration {
     /// The number of shards that the cluster was bootstrapped with. It determines the initial slot
     /// assignment, which is not stored.
     pub initial_shards: u16,
-    pub step: MigrationStep,
+    pub phase: MigrationPhase,
 }
 
 /// What a [`Migration`] does on the source or target shard. Stored by position: add variants only
 /// at the end.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum MigrationStep {
+pub enum MigrationPhase {
     /// Checks, before the migration begins, that the target shard accepts new writes. Changes
     /// nothing.
     Probe,
     /// The source shard gives up ownership of the slots. `term` is the Raft term of the leader that
-    /// proposes this step.
+    /// proposes this phase.
     Release { slots: SlotSet, term: u64 },
     /// Copies rows to the target shard, with the policies that their tasks refer to. The row keys
     /// omit their prefix, the Raft group's ID.
@@ -92,13 +92,13 @@ pub struct SlotMapUpdate {
     /// The number of shards that the cluster was bootstrapped with. It determines the initial slot
     /// assignment, which is not stored.
     pub initial_shards: u16,
-    pub step: MapStep,
+    pub phase: MapPhase,
 }
 
 /// What a [`SlotMapUpdate`] does in the system shard. Stored by position: add variants only at the
 /// end.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum MapStep {
+pub enum MapPhase {
     /// Starts a migration, unless another one is in progress.
     Begin(SlotMove),
     /// Assigns the slots to the target shard in the slot map. The value is the migration's number.
@@ -151,7 +151,7 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         | Request::AuditBatch(_)
         | Request::Bulk(..)
         | Request::Review(_)
-        | Request::Parking(_)
+        | Request::Wait(_)
         | Request::Feed(_)
         | Request::Prune(_)
         | Request::HistoryFull(_)
@@ -192,14 +192,17 @@ impl Shard<'_, '_> {
         })
     }
 
-    pub(crate) fn apply_migration_step(&mut self, command: Migration) -> Result<Reply, StoreError> {
-        let Migration { number, initial_shards, step } = command;
+    pub(crate) fn apply_migration_phase(
+        &mut self,
+        command: Migration,
+    ) -> Result<Reply, StoreError> {
+        let Migration { number, initial_shards, phase } = command;
         let mut owned = owned_slots(self.owned.clone(), self.group, initial_shards);
         let is_finished = number <= owned.last_migration;
-        match step {
-            MigrationStep::Probe => return Ok(Reply::Done),
-            MigrationStep::ConfigureFeeds(settings) => self.configure_feeds(settings)?,
-            MigrationStep::Release { slots, term } => {
+        match phase {
+            MigrationPhase::Probe => return Ok(Reply::Done),
+            MigrationPhase::ConfigureFeeds(settings) => self.configure_feeds(settings)?,
+            MigrationPhase::Release { slots, term } => {
                 if !is_finished {
                     owned.slots.remove(&slots);
                     owned.last_migration = number;
@@ -213,10 +216,10 @@ impl Shard<'_, '_> {
                     restore: self.meta.restore,
                 }));
             }
-            _ if is_finished && !matches!(step, MigrationStep::Clear { .. }) => {
+            _ if is_finished && !matches!(phase, MigrationPhase::Clear { .. }) => {
                 return Ok(Reply::Exists);
             }
-            MigrationStep::Import { policies, rows } => {
+            MigrationPhase::Import { policies, rows } => {
                 if owned.last_import < number {
                     owned.last_import = number;
                     self.rows.put(Key::owned(self.group), &owned);
@@ -227,10 +230,10 @@ impl Shard<'_, '_> {
                 }
                 self.import_rows(rows)?;
             }
-            MigrationStep::Acquire { slots, watermarks } => {
+            MigrationPhase::Acquire { slots, watermarks } => {
                 // Earlier create requests in this batch may have updated the deduplication rows of
                 // their senders (client instances; see `sender.rs`). Write those rows now, because
-                // this step may raise `meta.now_ms`. `store_senders` writes a row only if its
+                // this phase may raise `meta.now_ms`. `store_senders` writes a row only if its
                 // `seen_ms` equals `meta.now_ms`, so it would skip them at the end of the batch.
                 self.store_senders();
                 owned.slots.add(&slots);
@@ -247,14 +250,14 @@ impl Shard<'_, '_> {
                 self.set_owned_slots(owned, Some(watermarks.watermark_ms));
             }
             // Clear rows only if no later migration has reached this shard, because a later
-            // migration may be moving the same slots back, and this step would delete the rows that
-            // it has imported.
-            MigrationStep::Clear { keys }
+            // migration may be moving the same slots back, and this phase would delete the rows
+            // that it has imported.
+            MigrationPhase::Clear { keys }
                 if number == owned.last_migration && owned.last_import <= number =>
             {
                 self.clear_rows(&keys, &owned.slots)?;
             }
-            MigrationStep::Clear { .. } => return Ok(Reply::Exists),
+            MigrationPhase::Clear { .. } => return Ok(Reply::Exists),
         }
         Ok(Reply::Done)
     }
@@ -288,7 +291,7 @@ impl Shard<'_, '_> {
         // keys from many slots. Rebuild it for the imported keys.
         let mut expiries: BTreeMap<InstantMs, Vec<IdempotencyHash>> = BTreeMap::new();
         for ((key, parsed), value) in rows {
-            // Already imported by an earlier try of this step.
+            // Already imported by an earlier try of this phase.
             if self.rows.contains(&key)? {
                 continue;
             }
@@ -396,12 +399,12 @@ impl Shard<'_, '_> {
 
     pub(crate) fn update_slot_map(&mut self, command: SlotMapUpdate) -> Result<Reply, StoreError> {
         let mut row = self.slot_map(command.initial_shards)?;
-        match (command.step, row.migration.take()) {
-            (MapStep::Begin(slot_move), None) => {
+        match (command.phase, row.migration.take()) {
+            (MapPhase::Begin(slot_move), None) => {
                 row.migration = Some(MigrationRow { slot_move, transferred: false });
                 row.last_migration += 1;
             }
-            (MapStep::Commit(number), Some(MigrationRow { slot_move, transferred: false }))
+            (MapPhase::Commit(number), Some(MigrationRow { slot_move, transferred: false }))
                 if number == row.last_migration =>
             {
                 row.ranges = SlotsRow::initial(
@@ -411,7 +414,7 @@ impl Shard<'_, '_> {
                 .ranges;
                 row.migration = Some(MigrationRow { slot_move, transferred: true });
             }
-            (MapStep::End(number), Some(MigrationRow { transferred: true, .. }))
+            (MapPhase::End(number), Some(MigrationRow { transferred: true, .. }))
                 if number == row.last_migration => {}
             _ => return Ok(Reply::Exists),
         }

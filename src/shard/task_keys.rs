@@ -5,8 +5,8 @@
 //!
 //! - If it has not started, it is changed *in place* and keeps its ID.
 //! - If it has started, it becomes the *predecessor* and finishes its current occurrence. The new
-//!   holder is its *follower*, which is *blocked* until then: it has its real due time in all
-//!   indexes, but the dispatcher skips it. A blocked follower has not started, so a key never has
+//!   holder is its *follower*, which waits until then: it has its real due time in all
+//!   indexes, but the dispatcher skips it. A waiting follower has not started, so a key never has
 //!   more than two unfinished tasks.
 //! - If only its child tasks have started, it ends at once and they finish. The new holder gets a
 //!   new ID, so that one ID never delivers old content after new content was acknowledged.
@@ -15,7 +15,7 @@
 //!
 //! Rows changed: task key, task, payload, due-time index, cursor, policy.
 
-use boomerang_core::{IdempotencyHash, InstantMs, Owner, Tags, TaskId};
+use boomerang_core::{IdempotencyHash, InstantMs, ItemId, Owner, Tags};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -50,10 +50,10 @@ impl Shard<'_, '_> {
     /// another task holds the key, returns that task and changes nothing.
     pub(crate) fn acquire_key(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         owner: Owner,
         tags: Option<&Tags>,
-    ) -> Result<Option<TaskId>, StoreError> {
+    ) -> Result<Option<ItemId>, StoreError> {
         let Some(key) = tags.and_then(|tags| tags.key_hash(owner)) else { return Ok(None) };
         if let Some(row) = self.task_key_row(key)? {
             return Ok(Some(row.holder));
@@ -73,7 +73,7 @@ impl Shard<'_, '_> {
         &self,
         key: IdempotencyHash,
         holder: ExistingTask,
-        held: Option<(TaskId, DispatchStatus)>,
+        held: Option<(ItemId, DispatchStatus)>,
     ) -> Result<Replacement, StoreError> {
         let status = match held {
             _ if self.new_key_holders.contains(&holder.id) => DispatchStatus::NotDispatched,
@@ -82,7 +82,7 @@ impl Shard<'_, '_> {
         };
         let cursor = &holder.cursor;
         // The leader's status also counts a task that the dispatcher is only reading.
-        let maybe_in_flight = !cursor.is_blocked
+        let maybe_in_flight = !cursor.waits_on_order
             && cursor.is_planned()
             && self.is_covered_by_watermark(cursor)
             && self.maybe_in_flight(status, cursor).is_some();
@@ -97,8 +97,8 @@ impl Shard<'_, '_> {
     pub(crate) fn begin_replacement(
         &mut self,
         replacement: &Replacement,
-        new_id: TaskId,
-    ) -> Result<(TaskId, u64), StoreError> {
+        new_id: ItemId,
+    ) -> Result<(ItemId, u64), StoreError> {
         let ExistingTask { id, task, cursor } = &replacement.holder;
         if replacement.is_in_place {
             self.delete_task(*id, task, cursor)?;
@@ -118,7 +118,7 @@ impl Shard<'_, '_> {
     pub(crate) fn finish_replacement(
         &mut self,
         replacement: Replacement,
-        id: TaskId,
+        id: ItemId,
         mut task: TaskRow,
         mut cursor: CursorRow,
     ) -> Result<(), StoreError> {
@@ -127,21 +127,21 @@ impl Shard<'_, '_> {
         if replacement.is_in_place {
             continue_from_occurrence(&mut task, old.occurrence);
             cursor.occurrence = old.occurrence;
-            cursor.is_blocked = old.is_blocked;
+            cursor.waits_on_order = old.waits_on_order;
             self.exempt_from_overdue(id, &task, &mut cursor);
             self.put_task(id, &task, &cursor)?;
             self.emit_rescheduled(id, &task, cursor.due_ms);
         } else {
             let predecessor = self.task_key_row(key)?.map(|row| row.holder);
             self.put_new_holder(key, TaskKeyRow { holder: id, predecessor });
-            cursor.is_blocked = predecessor.is_some();
+            cursor.waits_on_order = predecessor.is_some();
             self.add_at(id, &task, &cursor)?;
         }
         Ok(())
     }
 
     /// Releases the key of a task that has been removed, and unblocks its follower.
-    pub(crate) fn release_key(&mut self, id: TaskId, task: &TaskRow) -> Result<(), StoreError> {
+    pub(crate) fn release_key(&mut self, id: ItemId, task: &TaskRow) -> Result<(), StoreError> {
         let Some(key) = task.tags.as_ref().and_then(|tags| tags.key_hash(task.owner)) else {
             return Ok(());
         };
@@ -165,17 +165,22 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
-    /// Lets the dispatcher deliver a task, if it was blocked.
-    pub(crate) fn unblock(&mut self, id: TaskId) -> Result<(), StoreError> {
+    /// Lets the dispatcher deliver a task, if it was waiting on order.
+    pub(crate) fn unblock(&mut self, id: ItemId) -> Result<(), StoreError> {
         let ExistingTask { task, cursor, .. } = self.existing_task(id)?;
-        if cursor.is_blocked {
-            self.reschedule(id, &task, &cursor, &CursorRow { is_blocked: false, ..cursor.clone() });
+        if cursor.waits_on_order {
+            self.reschedule(
+                id,
+                &task,
+                &cursor,
+                &CursorRow { waits_on_order: false, ..cursor.clone() },
+            );
             self.emit_rescheduled(id, &task, cursor.due_ms);
         }
         Ok(())
     }
 
-    fn emit_rescheduled(&mut self, id: TaskId, task: &TaskRow, due_ms: InstantMs) {
+    fn emit_rescheduled(&mut self, id: ItemId, task: &TaskRow, due_ms: InstantMs) {
         self.effects.push(Effect::Rescheduled { id, due_ms, queue: DueQueue::of_task(task) });
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! Rows changed: index of the tasks that use the calendar.
 
-use boomerang_core::TaskId;
+use boomerang_core::ItemId;
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -63,7 +63,7 @@ impl Shard<'_, '_> {
     /// revision, because the review for the newer revision may already have passed the task.
     pub(crate) fn add_calendar_user(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         timetable: &StoredTimetable,
         timing: &mut TimetableCursor,
     ) -> Result<(), StoreError> {
@@ -76,7 +76,7 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
-    pub(crate) fn remove_calendar_user(&mut self, id: TaskId, task: &TaskRow) {
+    pub(crate) fn remove_calendar_user(&mut self, id: ItemId, task: &TaskRow) {
         if task.timetable().is_some_and(StoredTimetable::uses_calendar) {
             self.rows.delete(Key::calendar_user(self.group, id));
         }

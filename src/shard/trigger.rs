@@ -5,7 +5,7 @@
 use boomerang_core::Invalid;
 use boomerang_core::timetable::BACKFILL_BASE;
 use boomerang_schema::StoreError;
-use boomerang_schema::rows::{CursorRow, IdempotencyRow, Parking, TaskKind, TaskRow};
+use boomerang_schema::rows::{CursorRow, IdempotencyRow, TaskKind, TaskRow, WaitState};
 
 use crate::interval::{occurrence_due, past_occurrences};
 use crate::recur::{CHILD_TASKS_MAX, one_shot_copy};
@@ -52,7 +52,7 @@ impl Shard<'_, '_> {
             due_ms,
             in_flight_due_ms: None,
             note: None,
-            parking: Parking::None,
+            wait: WaitState::None,
             expires_ms: if cursor.attempt == 1 {
                 task.expiry_from(due_ms)
             } else {

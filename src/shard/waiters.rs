@@ -2,17 +2,17 @@
 //!
 //! ```text
 //!          Started                Notify
-//!   due ------------> awaiting ------------> settled
+//!   due ------------> child ---------------> settled
 //!    ^ |                 |
 //!    | | Deferred        | Recheck, or a resume
 //!    | v                 |
 //!   deferred <-----------+
 //! ```
 //!
-//! An awaiting task has no timer, and no leader keeps it in memory. Its job or run stores a
-//! [`Waiter`] instead. The log entry that ends the job or run also adds a *notification task*, which
-//! carries the outcome to the waiter's shard. A notification applies to the waiter's attempt in any
-//! of the states above, so it may overtake `Started`.
+//! A task that waits for its child, the job or run, has no timer, and no leader keeps it in memory.
+//! Its job or run stores a [`Waiter`] instead. The log entry that ends the job or run also adds a
+//! *notification task*, which carries the outcome to the waiter's shard. A notification applies to
+//! the waiter's attempt in any of the states above, so it may overtake `Started`.
 //!
 //! Repeating an attempt is always safe. It finds the job or run by its idempotency key and stores
 //! the waiter again, and a job or run that has ended then sends another notification.
@@ -21,11 +21,11 @@
 //!
 //! [`Waiter`]: boomerang_schema::rows::Waiter
 
-use boomerang_core::{Callback, ClientId, Owner, Policy, Retry, TaskId};
+use boomerang_core::{Callback, ClientId, ItemId, Owner, Policy, Retry};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::rows::schedules::TimetableCursor;
-use boomerang_schema::rows::{CursorRow, Notification, Parking, Payload, TaskKind, TaskRow};
+use boomerang_schema::rows::{CursorRow, Notification, Payload, TaskKind, TaskRow, WaitState};
 use bytes::Bytes;
 
 use crate::settle::deterministic_random;
@@ -38,21 +38,21 @@ impl Shard<'_, '_> {
     /// Records that the cursor's attempt has started the job or workflow run `target`.
     pub(crate) fn await_target(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
-        target: TaskId,
+        target: ItemId,
     ) -> Result<(), StoreError> {
-        self.set_submitted(id, task, cursor, cursor.due_ms, Parking::Awaiting(target));
+        self.set_submitted(id, task, cursor, cursor.due_ms, WaitState::Child(target));
         self.link_target(id, task, target)
     }
 
     /// Shows the job or run in the step that has started it, if there is one.
     fn link_target(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
-        target: TaskId,
+        target: ItemId,
     ) -> Result<(), StoreError> {
         match &task.kind {
             TaskKind::Call(call) => self.link_child(call, target),
@@ -63,14 +63,14 @@ impl Shard<'_, '_> {
     /// Makes the cursor's attempt due again, after half as long as it has waited so far.
     pub(crate) fn defer(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
         reason: String,
         is_at_limit: bool,
     ) -> Result<(), StoreError> {
         // Another leader's repetition of the attempt has succeeded.
-        if let Some(target) = cursor.awaited() {
+        if let Some(target) = cursor.awaited_child() {
             return self.await_target(id, task, cursor, target);
         }
         if let TaskKind::Call(call) = &task.kind
@@ -90,32 +90,32 @@ impl Shard<'_, '_> {
         let delay_ms = (waited_ms / 2).clamp(DEFERRAL_MS_MIN, DEFERRAL_MS_MAX);
         let jitter_ms = deterministic_random(id, cursor.occurrence, now_ms) % (delay_ms / 4);
         let due_ms = cursor.due_ms.max(now_ms + delay_ms - jitter_ms);
-        self.set_submitted(id, task, cursor, due_ms, Parking::Deferred(reason.as_str().into()));
+        self.set_submitted(id, task, cursor, due_ms, WaitState::Deferred(reason.as_str().into()));
         self.annotate_step(id, task, None, if is_at_limit { reason } else { String::new() })
     }
 
-    /// Repeats the attempt of an awaiting task, because a shard has lost log entries. They may have
-    /// included the task's job or run, or its notification.
-    pub(crate) fn recheck(&mut self, id: TaskId) -> Result<(), StoreError> {
+    /// Repeats the attempt of a task that waits for its child, because a shard has lost log
+    /// entries. They may have included the task's job or run, or its notification.
+    pub(crate) fn recheck(&mut self, id: ItemId) -> Result<(), StoreError> {
         if let Some((task, cursor)) = self.task_in_owned_slot(id)?
-            && cursor.awaited().is_some()
+            && cursor.awaited_child().is_some()
         {
             let due_ms = cursor.due_ms.max(self.meta.now_ms);
-            self.set_submitted(id, &task, &cursor, due_ms, Parking::recheck());
+            self.set_submitted(id, &task, &cursor, due_ms, WaitState::recheck());
         }
         Ok(())
     }
 
     fn set_submitted(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
         due_ms: u64,
-        parking: Parking,
+        wait: WaitState,
     ) {
         // The attempt counts as in flight, whatever the dispatch watermark is.
-        let to = CursorRow { due_ms, in_flight_due_ms: Some(0), parking, ..cursor.clone() };
+        let to = CursorRow { due_ms, in_flight_due_ms: Some(0), wait, ..cursor.clone() };
         self.reschedule(id, task, cursor, &to);
         self.emit_scheduled(id, task, to.timer_ms());
     }
@@ -144,10 +144,10 @@ impl Shard<'_, '_> {
     }
 
     /// An unused task ID in the slot of `source`. Different seeds avoid repeated collisions.
-    pub(crate) fn free_task_id(&self, source: TaskId, seed: u64) -> Result<TaskId, StoreError> {
+    pub(crate) fn free_task_id(&self, source: ItemId, seed: u64) -> Result<ItemId, StoreError> {
         for seed in (seed..).take(ID_ATTEMPTS_MAX) {
             let random = deterministic_random(source, self.entry.index, seed);
-            let id = TaskId::new(self.meta.now_ms, source.slot(), random);
+            let id = ItemId::new(self.meta.now_ms, source.slot(), random);
             if self.task(id)?.is_none() {
                 return Ok(id);
             }
@@ -158,7 +158,7 @@ impl Shard<'_, '_> {
     /// The row of a task that is due now. The caller must add it under `id`.
     pub(crate) fn internal_task(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         (owner, client): (Owner, &ClientId),
         kind: TaskKind,
         policy: Policy,
@@ -208,7 +208,7 @@ impl Shard<'_, '_> {
         let Some((task, cursor)) = found.filter(|(_, cursor)| waiter.is_at(cursor)) else {
             return Ok(Reply::Stale);
         };
-        if cursor.awaited() != Some(target) {
+        if cursor.awaited_child() != Some(target) {
             self.link_target(id, &task, target)?;
         }
         self.settle(Settle {

@@ -14,7 +14,7 @@ use std::path::Path;
 use rocksdb::{AsColumnFamilyRef, ReadOptions};
 
 use crate::db::Db;
-use crate::sst::{DirectFile, STEP_BYTES, Verify, VerifyError, u32_at, varint};
+use crate::sst::{CHUNK_BYTES, DirectFile, Verify, VerifyError, u32_at, varint};
 
 /// Values of at least this size are stored in blob files.
 pub(crate) const VALUE_BYTES_MIN: u64 = 512;
@@ -159,13 +159,14 @@ impl Verify for Verifier {
         self.position
     }
 
-    fn step(&mut self) -> Result<Option<u64>, VerifyError> {
+    fn verify_chunk(&mut self) -> Result<Option<u64>, VerifyError> {
         let start = self.position;
         if start == self.end {
             return Ok(None);
         }
         // Reading into the footer leaves a whole header even after a record of the wrong size.
-        let mut bytes = self.file.read(start, (self.end + FOOTER_BYTES).min(start + STEP_BYTES))?;
+        let mut bytes =
+            self.file.read(start, (self.end + FOOTER_BYTES).min(start + CHUNK_BYTES))?;
         let mut at = 0;
         while self.position < self.end && at + RECORD_HEADER_BYTES <= bytes.len() {
             let offset = self.position;
@@ -219,7 +220,7 @@ mod tests {
 
     fn verify(path: &Path, file_bytes: u64, position: u64) -> Result<(), VerifyError> {
         let mut verifier = Verifier::open(path, file_bytes, position)?;
-        while verifier.step()?.is_some() {}
+        while verifier.verify_chunk()?.is_some() {}
         Ok(())
     }
 

@@ -5,7 +5,7 @@
 //! milliseconds. RocksDB can rate-limit deletions, but its Rust bindings do not expose that.
 //!
 //! Instead, a thread keeps the database files open, so that deleting a file does not free its
-//! blocks. The thread then truncates each deleted file in steps. Nothing is persisted: when the
+//! blocks. The thread then truncates each deleted file in chunks. Nothing is persisted: when the
 //! process exits, the OS frees the remaining blocks. A disk that is short of space gets them back
 //! at once.
 //!
@@ -32,12 +32,12 @@ use crate::space::{self, STAT_BLOCK_BYTES};
 /// How often the directory is scanned. A file that is created and deleted between two scans is
 /// missed, and is freed all at once.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const STEP_INTERVAL: Duration = Duration::from_millis(10);
-/// Minimum number of bytes freed per step, which amounts to 100 MB per second. Files smaller than
+const CHUNK_INTERVAL: Duration = Duration::from_millis(10);
+/// Minimum number of bytes freed per chunk, which amounts to 100 MB per second. Files smaller than
 /// this are not tracked.
-const STEP_BYTES: u64 = 1 << 20;
-/// Each step frees at least `backlog / BACKLOG_DIVISOR` bytes, where the backlog is the total size
-/// of the unlinked files. Steps thus grow with the backlog, so fast compactions cannot fill the
+const CHUNK_BYTES: u64 = 1 << 20;
+/// Each chunk frees at least `backlog / BACKLOG_DIVISOR` bytes, where the backlog is the total size
+/// of the unlinked files. Chunks thus grow with the backlog, so fast compactions cannot fill the
 /// disk.
 const BACKLOG_DIVISOR: u64 = 1_000;
 
@@ -95,7 +95,7 @@ impl FileDeleter {
                     files.scan();
                     published.store(linked_bytes + files.backlog(), Ordering::Relaxed);
                 }
-                files.step();
+                files.truncate_chunk();
             }
         };
         std::thread::Builder::new()
@@ -121,7 +121,7 @@ impl OpenFiles {
     }
 
     fn sleep_duration(&self) -> Duration {
-        if self.deleted.is_empty() { POLL_INTERVAL } else { STEP_INTERVAL }
+        if self.deleted.is_empty() { POLL_INTERVAL } else { CHUNK_INTERVAL }
     }
 
     fn backlog(&self) -> u64 {
@@ -150,7 +150,7 @@ impl OpenFiles {
             if self.linked.len() + self.deleted.len() < open_max
                 && has_extension(&path, DATA_EXTENSIONS)
                 && !self.linked.contains_key(&path)
-                && entry.metadata().is_ok_and(|metadata| metadata.len() > STEP_BYTES)
+                && entry.metadata().is_ok_and(|metadata| metadata.len() > CHUNK_BYTES)
                 && let Ok(file) = File::options().write(true).open(&path)
             {
                 self.linked.insert(path, file);
@@ -158,10 +158,10 @@ impl OpenFiles {
         }
     }
 
-    fn step(&mut self) {
+    fn truncate_chunk(&mut self) {
         let backlog = self.backlog();
         let Some((file, bytes)) = self.deleted.pop() else { return };
-        let remaining = bytes.saturating_sub(STEP_BYTES.max(backlog / BACKLOG_DIVISOR));
+        let remaining = bytes.saturating_sub(CHUNK_BYTES.max(backlog / BACKLOG_DIVISOR));
         if remaining > 0 && file.set_len(remaining).is_ok() {
             self.deleted.push((file, remaining));
         }
@@ -172,21 +172,21 @@ impl OpenFiles {
 mod tests {
     use super::*;
 
-    /// Creates an SST file of `3 * STEP_BYTES`, runs `action` and one truncation step, and returns
-    /// the remaining length in units of `STEP_BYTES`.
+    /// Creates an SST file of `3 * CHUNK_BYTES`, runs `action` and one truncation, and returns
+    /// the remaining length in units of `CHUNK_BYTES`.
     fn length_after<T>(open_max: usize, action: impl FnOnce(&Path) -> T) -> u64 {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("1.sst");
         let sst_file = File::create(&path).unwrap();
-        sst_file.set_len(3 * STEP_BYTES).unwrap();
+        sst_file.set_len(3 * CHUNK_BYTES).unwrap();
         let mut files = OpenFiles::new(dir.path(), open_max);
         files.scan();
         let _guard = action(&path);
         files.scan();
-        files.step();
-        let length = sst_file.metadata().unwrap().len() / STEP_BYTES;
-        (0..2).for_each(|_| files.step());
-        assert!(files.deleted.is_empty(), "the last step should close the file");
+        files.truncate_chunk();
+        let length = sst_file.metadata().unwrap().len() / CHUNK_BYTES;
+        (0..2).for_each(|_| files.truncate_chunk());
+        assert!(files.deleted.is_empty(), "the last chunk should close the file");
         length
     }
 
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn deleted_file_is_truncated_in_steps() {
+    fn deleted_file_is_truncated_in_chunks() {
         assert_eq!(length_after(1, delete), 2);
         assert_eq!(length_after(0, delete), 3, "a file beyond open_max should not be truncated");
     }
@@ -205,9 +205,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         for number in 0..4 {
             let file = File::create(dir.path().join(format!("{number}.blob"))).unwrap();
-            file.set_len(2 * STEP_BYTES).unwrap();
+            file.set_len(2 * CHUNK_BYTES).unwrap();
         }
-        assert_eq!(disk_bytes(dir.path(), DATA_EXTENSIONS), 8 * STEP_BYTES);
+        assert_eq!(disk_bytes(dir.path(), DATA_EXTENSIONS), 8 * CHUNK_BYTES);
         let mut files = OpenFiles::new(dir.path(), 4);
         files.scan();
         assert_eq!(files.linked.len(), 2);

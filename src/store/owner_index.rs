@@ -116,7 +116,7 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_core::{ClientNumber, NamespaceId, TaskId};
+    use boomerang_core::{ClientNumber, ItemId, NamespaceId};
     use boomerang_schema::keys::TagKind;
 
     use super::*;
@@ -128,7 +128,7 @@ mod tests {
 
     fn tag(client: u64, kind: TagKind) -> Key {
         let owner = Owner { client: ClientNumber(client), namespace: NAMESPACE };
-        Key::by_tag(GROUP, owner, kind, "\u{e9}", TaskId::from_stored([7; 16])).into()
+        Key::by_tag(GROUP, owner, kind, "\u{e9}", ItemId::from_stored([7; 16])).into()
     }
 
     fn clients(store: &Store, kind: TagKind) -> Option<Vec<u64>> {

@@ -213,13 +213,13 @@ impl Scrub {
         let position = self.progress.position;
         let mut verifier = unblock(move || V::open(&path, bytes, position)).await?;
         loop {
-            let (step, returned) = unblock(move || (verifier.step(), verifier)).await;
+            let (chunk, returned) = unblock(move || (verifier.verify_chunk(), verifier)).await;
             verifier = returned;
-            let Some(step_bytes) = step? else { return Ok(()) };
-            self.metrics.scrubbed_bytes.inc_by(step_bytes);
+            let Some(chunk_bytes) = chunk? else { return Ok(()) };
+            self.metrics.scrubbed_bytes.inc_by(chunk_bytes);
             self.progress.position = verifier.position();
             self.save_progress().await;
-            sleep(Duration::from_secs_f64(step_bytes as f64 / self.bytes_per_second as f64)).await;
+            sleep(Duration::from_secs_f64(chunk_bytes as f64 / self.bytes_per_second as f64)).await;
         }
     }
 
@@ -396,7 +396,7 @@ mod tests {
         let verify = || -> Result<(), VerifyError> {
             // Skip the data blocks, which end before this position.
             let mut verifier = Verifier::open(&path, bytes, bytes - 3_000)?;
-            while verifier.step()?.is_some() {}
+            while verifier.verify_chunk()?.is_some() {}
             Ok(())
         };
         verify().unwrap();

@@ -29,8 +29,8 @@ use twox_hash::XxHash3_64;
 
 use crate::os;
 
-/// The most that one step reads, apart from the rest of a single block or record.
-pub(crate) const STEP_BYTES: u64 = 256 * 1024;
+/// The most that one chunk reads, apart from the rest of a single block or record.
+pub(crate) const CHUNK_BYTES: u64 = 256 * 1024;
 /// Direct I/O needs the buffer, the offset and the length to be multiples of this.
 const ALIGNMENT: usize = 4096;
 
@@ -64,7 +64,7 @@ impl From<io::Error> for VerifyError {
     }
 }
 
-/// Verifies a file in steps, between which the scrub pauses.
+/// Verifies a file in chunks, between which the scrub pauses.
 pub(crate) trait Verify: Sized + Send + 'static {
     /// Opens a file that should be `file_bytes` long, and verifies its footer. `position` is 0, or
     /// the [`Verify::position`] at which an earlier verifier stopped.
@@ -74,7 +74,7 @@ pub(crate) trait Verify: Sized + Send + 'static {
     fn position(&self) -> u64;
 
     /// Verifies the next blocks or records, and returns their size. Returns `None` at the end.
-    fn step(&mut self) -> Result<Option<u64>, VerifyError>;
+    fn verify_chunk(&mut self) -> Result<Option<u64>, VerifyError>;
 }
 
 /// A file that is read without the page cache, if the file system allows that.
@@ -178,14 +178,14 @@ impl Verify for Verifier {
         self.position
     }
 
-    fn step(&mut self) -> Result<Option<u64>, VerifyError> {
+    fn verify_chunk(&mut self) -> Result<Option<u64>, VerifyError> {
         let Some(first) = self.pending.pop() else { return Ok(None) };
         let mut blocks = vec![first];
         let mut end = first.end;
         while let Some(&next) = self.pending.last()
             && (first.kind, next.kind) == (BlockKind::Leaf, BlockKind::Leaf)
             && next.start == end
-            && next.end - first.start <= STEP_BYTES
+            && next.end - first.start <= CHUNK_BYTES
         {
             self.pending.pop();
             blocks.push(next);

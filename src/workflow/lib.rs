@@ -10,7 +10,7 @@
 //! - [`template`], [`resolver`]: references to values, and how they are resolved
 //! - [`rules`], [`condition`]: whether a step runs
 //! - [`action`], [`callback`], [`job`]: what a step does
-//! - [`budget`]: limits on the total work of a run and its child runs
+//! - [`size_limit`]: limits on the total work of a run and its child runs
 //! - [`document`], [`graph`], [`order`]: compilation, the compiled graph and topological sorting
 //! - [`messages`]: conversions to protobuf messages
 //!
@@ -28,7 +28,6 @@
 #![warn(missing_docs)]
 
 mod action;
-mod budget;
 mod callback;
 mod condition;
 mod document;
@@ -41,12 +40,12 @@ mod reader;
 mod resolver;
 mod rules;
 mod schema;
+mod size_limit;
 mod template;
 #[cfg(test)]
 mod tests;
 
 pub use action::{ResolvedWork, Work, approval_output};
-pub use budget::Budget;
 pub use document::Document;
 pub use graph::{
     Child, Compensates, Concurrency, Edges, FanOutSpec, Graph, Head, StarterAction, Step,
@@ -54,6 +53,7 @@ pub use graph::{
 pub use json::Json;
 pub use messages::nodes;
 pub use rules::{OnFailure, StepState, Tally, When};
+pub use size_limit::SizeLimit;
 pub use template::{Scope, StepResult};
 
 /// Index of a step in [`Graph::steps`].

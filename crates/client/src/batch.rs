@@ -12,7 +12,7 @@ use super::api::TaskCancelled;
 use super::error::unexpected;
 use super::router::{BatchPart, sleep_before_retry};
 use super::{Client, ClientError};
-use boomerang_core::TaskId;
+use boomerang_core::ItemId;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
 use boomerang_wire::responses::ResponseMessage;
@@ -137,7 +137,7 @@ impl Client {
     /// indicate the outcome of any single task.
     pub async fn cancel_task_batch(
         &self,
-        task_ids: &[TaskId],
+        task_ids: &[ItemId],
     ) -> Result<Vec<Result<TaskCancelled, ClientError>>, ClientError> {
         let all_indexes: Vec<usize> = (0..task_ids.len()).collect();
         if !self.router.is_cluster() {
@@ -159,7 +159,7 @@ impl Client {
     /// cancellations are retried individually.
     async fn cancel_part(
         &self,
-        task_ids: &[TaskId],
+        task_ids: &[ItemId],
         indexes: &[usize],
     ) -> Result<Vec<Result<TaskCancelled, ClientError>>, ClientError> {
         let request = proto::CancelTasksRequest {
@@ -222,12 +222,12 @@ mod tests {
             entry(Status::Overloaded, "queue is full"),
             entry(Status::Overloaded, ""),
         ];
-        let ids: Vec<TaskId> = (0..5).map(fake::task_id).collect();
+        let ids: Vec<ItemId> = (0..5).map(fake::task_id).collect();
         let response = proto::CancelTasksResponse { responses, ..Default::default() };
         let cancel = async |client: Client| client.cancel_task_batch(&ids).await;
         let (request, results) = exchange(response.clone().into(), cancel).await;
         let Payload::CancelTasksRequest(request) = request else { panic!("{request:?}") };
-        assert_eq!(request.task_ids, ids.iter().map(TaskId::to_string).collect::<Vec<_>>());
+        assert_eq!(request.task_ids, ids.iter().map(ItemId::to_string).collect::<Vec<_>>());
         let outcomes = results.unwrap().into_iter().map(|result| match result {
             Ok(cancelled) => cancelled.in_flight.to_string(),
             Err(error) => error.to_string(),

@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use tokio_util::codec::Decoder;
 
 use super::{Client, Credentials, Options};
-use boomerang_core::{DeadLetterId, Slot, TaskId};
+use boomerang_core::{DeadLetterId, ItemId, Slot};
 use boomerang_testkit::ReservedAddress;
 use boomerang_wire::proto::{self, BoomerangEnvelope, Status, boomerang_envelope::Payload};
 use boomerang_wire::{FRAME_BYTES_MAX, decode_envelope, encode_frame, frame_codec};
@@ -571,12 +571,12 @@ pub fn handshake_response(session: &str, expires_at_ms: u64) -> Payload {
     })
 }
 
-pub fn task_id(random: u64) -> TaskId {
-    TaskId::new(1_700_000_000_000, Slot(3), random)
+pub fn task_id(random: u64) -> ItemId {
+    ItemId::new(1_700_000_000_000, Slot(3), random)
 }
 
-pub fn task_id_in(slot: u16, random: u64) -> TaskId {
-    TaskId::new(1_700_000_000_000, Slot(slot), random)
+pub fn task_id_in(slot: u16, random: u64) -> ItemId {
+    ItemId::new(1_700_000_000_000, Slot(slot), random)
 }
 
 pub fn created(due_ms: u64) -> Payload {

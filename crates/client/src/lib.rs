@@ -123,7 +123,7 @@ pub mod fake;
 
 pub use batch::{BatchResult, PendingBatch};
 pub use boomerang_core::{
-    Callback, CallbackOptions, Invalid, Protocol, Retry, Secret, TaskId, TaskRef,
+    Callback, CallbackOptions, Invalid, ItemId, Protocol, Retry, Secret, TaskRef,
 };
 pub use boomerang_wire::problems::Code;
 pub use error::{ClientError, found};

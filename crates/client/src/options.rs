@@ -67,7 +67,7 @@ pub struct Options {
     /// Overrides the client's registered retry policy. For callbacks, start from
     /// [`Retry::CALLBACK`], because `Retry::default()` gives up after 15 seconds.
     pub retry: Option<Retry>,
-    /// Overrides the client's registered dead-letter destination.
+    /// Overrides the client's registered dead-letter URL.
     pub dead_letter: Option<String>,
     /// Time limit for connecting to one address, including the handshake. Default: 5 seconds.
     pub connect_timeout: Duration,

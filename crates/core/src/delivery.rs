@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClientId, DeadLetterId, Headers, InstantMs, Invalid, Policy, TaskId, truncate_utf8, truncated,
+    ClientId, DeadLetterId, Headers, InstantMs, Invalid, ItemId, Policy, truncate_utf8, truncated,
 };
 
 /// A fencing token. It increases with each delivery of an occurrence, even across nodes: a new
@@ -49,7 +49,7 @@ impl FromStr for Fence {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliveryId {
     /// The stored task. For a child task or the copy of a dead letter, its own ID.
-    pub task: TaskId,
+    pub task: ItemId,
     /// The occurrence in the task's cursor, which a manual retry increases.
     pub occurrence: u64,
     /// The task's version, because an edit between attempts can change the payload or the target.
@@ -68,7 +68,7 @@ pub struct Delivery {
     /// Sent only to brokers, as the message ID.
     pub id: DeliveryId,
     /// ID of the task.
-    pub task: TaskId,
+    pub task: ItemId,
     /// The client that owns the task.
     pub client: ClientId,
     /// The task's name, if the client gave it one.
@@ -91,7 +91,7 @@ pub struct Delivery {
     pub dead_letter: Option<DeadLetterNotice>,
 }
 
-/// Details sent to the dead-letter destination along with the task.
+/// Details sent to the dead-letter URL along with the task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeadLetterNotice {
     /// The ID to use when replaying the dead letter.
@@ -114,7 +114,7 @@ pub enum Outcome {
     /// The receiver acknowledged a workflow step and returned this output.
     AcknowledgedWithOutput(Bytes),
     /// The attempt has started this job or workflow run, which reports the outcome later.
-    Started(TaskId),
+    Started(ItemId),
     /// The attempt must be repeated, because its request to a queue, a workflow or a waiting task
     /// has not succeeded yet.
     Deferred {

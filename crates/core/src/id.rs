@@ -11,15 +11,15 @@ use super::{InstantMs, Invalid, Owner, SLOTS, Slot, check_limit};
 
 const CLIENT_ID_BYTES_MAX: usize = 128;
 
-/// A UUIDv7 with the task's slot number in its `rand_a` bits. The slot determines which shard
-/// stores the task.
+/// Identifies a task, job or workflow run. It is a UUIDv7 with the item's slot number in its
+/// `rand_a` bits. The slot determines which shard stores the item.
 ///
 /// IDs sort by creation time, with millisecond precision. They break ties between tasks with the
 /// same due time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct TaskId([u8; 16]);
+pub struct ItemId([u8; 16]);
 
-impl TaskId {
+impl ItemId {
     /// Length in bytes.
     pub const LEN: usize = 16;
 
@@ -33,7 +33,7 @@ impl TaskId {
         Self(bytes)
     }
 
-    /// The task's slot, which never changes.
+    /// The item's slot, which never changes.
     pub fn slot(self) -> Slot {
         Slot(u16::from_be_bytes([self.0[6], self.0[7]]) & (SLOTS - 1))
     }
@@ -56,7 +56,7 @@ impl TaskId {
     }
 }
 
-impl FromStr for TaskId {
+impl FromStr for ItemId {
     type Err = Invalid;
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
@@ -77,13 +77,13 @@ impl FromStr for TaskId {
     }
 }
 
-impl fmt::Display for TaskId {
+impl fmt::Display for ItemId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(uuid::Uuid::from_bytes_ref(&self.0).as_hyphenated(), f)
     }
 }
 
-impl fmt::Debug for TaskId {
+impl fmt::Debug for ItemId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
@@ -94,15 +94,15 @@ impl fmt::Debug for TaskId {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TaskRef {
     /// The task with this ID.
-    Id(TaskId),
+    Id(ItemId),
     /// The caller's schedule with this name.
     Schedule(String),
     /// The caller's newest unfinished task with this key, or else the one that finished last.
     Key(String),
 }
 
-impl From<TaskId> for TaskRef {
-    fn from(id: TaskId) -> Self {
+impl From<ItemId> for TaskRef {
+    fn from(id: ItemId) -> Self {
         Self::Id(id)
     }
 }
@@ -150,12 +150,12 @@ pub struct DeadLetterId {
     /// Distinguishes the dead letters that a task gets in one millisecond. The first has 0.
     pub number: u32,
     /// The task whose occurrence failed.
-    pub task: TaskId,
+    pub task: ItemId,
 }
 
 impl DeadLetterId {
     /// The ID of the first dead letter that `task` gets in that millisecond.
-    pub fn first(task: TaskId, died_ms: InstantMs) -> Self {
+    pub fn first(task: ItemId, died_ms: InstantMs) -> Self {
         Self { died_ms, task, number: 0 }
     }
 }
@@ -243,7 +243,7 @@ impl IdempotencyHash {
 
     /// Hashes the idempotency key of a request to trigger `task` manually. The result differs for
     /// each task and maps to the task's slot.
-    pub fn for_trigger(owner: Owner, key: &str, task: TaskId) -> Result<Self, Invalid> {
+    pub fn for_trigger(owner: Owner, key: &str, task: ItemId) -> Result<Self, Invalid> {
         let Self(hash) = Self::new(owner, key)?;
         // 0xff never occurs in UTF-8, so this cannot collide with the hash of an idempotency key.
         Ok(Self::of(&[&hash, &task.0, &[0xff]]).in_slot(task.slot()))
@@ -318,14 +318,14 @@ mod tests {
     #[test]
     fn task_id_encodes_slot_and_sorts_by_time() {
         for slot in [0, 1, 255, 256, SLOTS - 1] {
-            let id = TaskId::new(1_700_000_000_000, Slot(slot), u64::MAX);
+            let id = ItemId::new(1_700_000_000_000, Slot(slot), u64::MAX);
             assert_eq!((id.slot(), id.created_at()), (Slot(slot), 1_700_000_000_000));
             let text = id.to_string();
-            assert_eq!(text.parse::<TaskId>().unwrap(), id);
+            assert_eq!(text.parse::<ItemId>().unwrap(), id);
             assert_eq!(uuid::Uuid::parse_str(&text).unwrap().get_version_num(), 7);
         }
-        let earlier = TaskId::new(1_000, Slot(9), u64::MAX);
-        let later = TaskId::new(1_001, Slot(0), 0);
+        let earlier = ItemId::new(1_000, Slot(9), u64::MAX);
+        let later = ItemId::new(1_001, Slot(0), 0);
         assert!(earlier < later);
     }
 
@@ -337,15 +337,15 @@ mod tests {
             ("\u{0}\u{1b}[31m", "\\u{1b}"),
             ("6ba7b810-9dad-11d1-80b4-00c04fd430c8", "not a UUIDv7"),
         ] {
-            let error = text.parse::<TaskId>().unwrap_err().to_string();
+            let error = text.parse::<ItemId>().unwrap_err().to_string();
             assert!(error.contains(expected), "{text:?}: {error}");
         }
-        assert!("x".repeat(1000).parse::<TaskId>().unwrap_err().to_string().len() < 120);
+        assert!("x".repeat(1000).parse::<ItemId>().unwrap_err().to_string().len() < 120);
     }
 
     #[test]
     fn dead_letter_id_round_trips() {
-        let id = DeadLetterId::first(TaskId::new(5, Slot(3), 9), 77);
+        let id = DeadLetterId::first(ItemId::new(5, Slot(3), 9), 77);
         for id in [id, DeadLetterId { number: 12, ..id }] {
             assert_eq!(id.to_string().parse::<DeadLetterId>().unwrap(), id);
         }
@@ -392,7 +392,7 @@ mod tests {
 
     #[test]
     fn task_ref_parses_id_or_schedule_name() {
-        let id = TaskId::new(7, Slot(3), 1);
+        let id = ItemId::new(7, Slot(3), 1);
         assert_eq!(id.to_string().parse(), Ok(TaskRef::Id(id)));
         assert_eq!("@nightly".parse(), Ok(TaskRef::Schedule("nightly".into())));
         assert_eq!(TaskRef::Schedule("nightly".into()).to_string(), "@nightly");

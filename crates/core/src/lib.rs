@@ -65,7 +65,7 @@ pub use delivery::{
 };
 pub use due::Due;
 pub use headers::Headers;
-pub use id::{ClientId, DeadLetterId, IdempotencyHash, TaskId, TaskRef};
+pub use id::{ClientId, DeadLetterId, IdempotencyHash, ItemId, TaskRef};
 pub use invalid::Invalid;
 pub use limits::{ClientLimits, Limits};
 pub use name::check_name;

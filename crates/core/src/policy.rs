@@ -684,7 +684,7 @@ impl Policy {
         payload_bytes <= UDP_PAYLOAD_BYTES_MAX
     }
 
-    /// Rejects a payload that is too large for a UDP callback or dead-letter destination, so that
+    /// Rejects a payload that is too large for a UDP callback or dead-letter URL, so that
     /// the client gets the error at creation instead of a failed delivery later.
     pub fn check_payload(&self, payload_bytes: usize) -> Result<(), Invalid> {
         let uses_udp = |policy: &Policy| policy.callback.protocol == Protocol::Udp;

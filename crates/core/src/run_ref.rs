@@ -6,13 +6,13 @@
 
 use std::str::FromStr;
 
-use super::{IdempotencyHash, Invalid, NamespaceId, Slot, TaskId, WorkflowName};
+use super::{IdempotencyHash, Invalid, ItemId, NamespaceId, Slot, WorkflowName};
 
 /// The value of a `run_id` field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RunRef {
     /// A run's ID.
-    Id(TaskId),
+    Id(ItemId),
     /// `key:WORKFLOW/KEY`, which refers to one of the caller's runs.
     Key(WorkflowName, String),
 }

@@ -103,7 +103,7 @@ pub struct Permissions {
     pub read: PermissionScope,
     pub change: PermissionScope,
     /// The tasks in which the caller may replace the payload, headers, callback and dead-letter
-    /// destination
+    /// URL
     pub edit_content: PermissionScope,
     pub work: bool,
     pub operate: bool,

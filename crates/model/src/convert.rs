@@ -109,7 +109,7 @@ pub fn schedule_reference(name: String) -> String {
     format!("@{name}")
 }
 
-/// Converts a dead-letter destination to its protobuf policy. Rejects a broker's URL, which the
+/// Converts a dead-letter URL to its protobuf policy. Rejects a broker's URL, which the
 /// protobuf API accepts but sends no copies to.
 pub fn dlq_policy(field: &str, destination: Option<String>) -> Result<Option<proto::DlqPolicy>> {
     if destination.as_deref().and_then(BrokerUrl::protocol_of).is_some() {

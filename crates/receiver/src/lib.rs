@@ -56,7 +56,7 @@ use tokio_util::task::TaskTracker;
 
 pub use tally::{DeliveryKind, Percentiles, Tally, TallySummary};
 
-use boomerang_core::{Fence, Headers, InstantMs, Invalid, Protocol, Secret, TaskId};
+use boomerang_core::{Fence, Headers, InstantMs, Invalid, ItemId, Protocol, Secret};
 use boomerang_wire::convert;
 use boomerang_wire::proto::{self, CallbackRequest, Status};
 
@@ -69,7 +69,7 @@ pub struct Received {
     /// The protocol it arrived over.
     pub protocol: Protocol,
     /// The task's ID, which is the same for all attempts and occurrences.
-    pub task_id: TaskId,
+    pub task_id: ItemId,
     /// The client that owns the task. Empty if the sender omitted it.
     pub client_id: String,
     /// The task's name; empty when it has none.
@@ -88,7 +88,7 @@ pub struct Received {
     pub due_ms: InstantMs,
     /// Fencing token. Increases with each delivery of an occurrence.
     pub fence: Fence,
-    /// Set if this delivery is a copy of a dead letter, sent to the dead-letter destination.
+    /// Set if this delivery is a copy of a dead letter, sent to the dead-letter URL.
     pub dead_letter: Option<DeadLetterCopy>,
     /// The request ID in the TCP envelope. 0 if there is none, and for other protocols.
     pub request_id: u64,
@@ -100,7 +100,7 @@ pub struct Received {
     pub http: Option<HttpRequest>,
 }
 
-/// Dead-letter metadata sent to a dead-letter destination.
+/// Dead-letter metadata sent to a dead-letter URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeadLetterCopy {
     /// The dead letter's ID, which can be used to replay it.

@@ -15,7 +15,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use super::Received;
-use boomerang_core::{Fence, TaskId};
+use boomerang_core::{Fence, ItemId};
 
 /// Lateness above one hour is recorded as one hour.
 const LATENESS_US_MAX: u64 = 3_600_000_000;
@@ -24,7 +24,7 @@ const LATENESS_US_MAX: u64 = 3_600_000_000;
 const SIGNIFICANT_DIGITS: u8 = 3;
 
 /// Task ID, occurrence, and whether the delivery is a dead-letter copy.
-type Key = (TaskId, u64, bool);
+type Key = (ItemId, u64, bool);
 
 /// How a delivery relates to earlier deliveries of the same occurrence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

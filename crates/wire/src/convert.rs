@@ -20,7 +20,7 @@ pub use enums::Mirrored;
 use enums::{missed_from, missed_to};
 pub use timetable::{preview_count, preview_to, task_timetable, timetable_from, timetable_to};
 
-/// Maximum length of a dead-letter destination, the same as for a callback endpoint. It is limited
+/// Maximum length of a dead-letter URL, the same as for a callback endpoint. It is limited
 /// because every Raft log entry that contains a policy includes the destination.
 const DESTINATION_BYTES_MAX: usize = 2048;
 
@@ -151,12 +151,12 @@ pub fn optional_retry_to(retry: &Retry) -> Option<proto::RetryPolicy> {
     (*retry != Retry::UNSET).then(|| retry_to(retry))
 }
 
-/// Encodes a dead-letter destination including its credentials, for requests that set it.
+/// Encodes a dead-letter URL including its credentials, for requests that set it.
 pub fn dead_letter_to(destination: &str) -> proto::DlqPolicy {
     proto::DlqPolicy { destination: destination.to_owned() }
 }
 
-/// Encodes a dead-letter destination without its credentials, for display.
+/// Encodes a dead-letter URL without its credentials, for display.
 pub fn redacted_dead_letter(destination: &str) -> proto::DlqPolicy {
     let url = UrlParts::new(Callback::dead_letter_url(destination));
     proto::DlqPolicy { destination: url.without_credentials() }
@@ -254,7 +254,7 @@ pub fn callback_request(delivery: &Delivery) -> proto::CallbackRequest {
     }
 }
 
-/// Parses a dead-letter destination. If it has the form of a callback URL, it must be a valid one,
+/// Parses a dead-letter URL. If it has the form of a callback URL, it must be a valid one,
 /// so that an undeliverable destination is rejected up front.
 pub fn dead_letter_from(message: &proto::DlqPolicy) -> Result<Option<String>, Invalid> {
     let bytes = message.destination.len();
@@ -297,7 +297,7 @@ pub fn merge_policy(
 
 /// Builds a task that submits `job` to `queue` when it is due. The caller may add a recurrence.
 ///
-/// The job's name, labels, due time, idempotency key, retry policy and dead-letter destination move
+/// The job's name, labels, due time, idempotency key, retry policy and dead-letter URL move
 /// to the task.
 pub fn task_for_job(queue: &str, job: &proto::NewJob) -> proto::Task {
     use std::mem::take;
@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn udp_dead_letter_destination_rejects_envelope() {
+    fn udp_dead_letter_url_rejects_envelope() {
         for (url, is_valid) in
             [("udp://h:1", true), ("udp://h:1#envelope", false), ("http://h/#envelope", true)]
         {

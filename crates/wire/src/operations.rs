@@ -497,7 +497,7 @@ pub fn is_not_leader(response: &Payload) -> bool {
 #[cfg(test)]
 mod tests {
     use boomerang_core::{
-        ClientNumber, GroupId, IdempotencyHash, Owner, SLOTS, Slot, Slots, TaskId,
+        ClientNumber, GroupId, IdempotencyHash, ItemId, Owner, SLOTS, Slot, Slots,
     };
 
     use super::*;
@@ -538,8 +538,8 @@ mod tests {
         Owner { client: ClientNumber(7), ..Owner::default() }
     }
 
-    fn task_in(slot: u16) -> TaskId {
-        TaskId::new(1_800_000_000_000, Slot(slot), 7)
+    fn task_in(slot: u16) -> ItemId {
+        ItemId::new(1_800_000_000_000, Slot(slot), 7)
     }
 
     fn dead_letter_in(slot: u16) -> String {

@@ -5,7 +5,7 @@
 //! from a response whether the request was executed.
 
 use boomerang_core::{
-    DeadLetterId, GroupId, IdempotencyHash, Owner, RunRef, SLOTS, Slot, Slots, TaskId, TaskRef,
+    DeadLetterId, GroupId, IdempotencyHash, ItemId, Owner, RunRef, SLOTS, Slot, Slots, TaskRef,
 };
 
 use crate::proto;
@@ -139,7 +139,7 @@ impl RoutingContext<'_> {
     }
 
     pub(crate) fn job(&self, id: &str, access: Access) -> Target {
-        self.leader(id.parse().ok().map(TaskId::slot), access)
+        self.leader(id.parse().ok().map(ItemId::slot), access)
     }
 
     pub(crate) fn run(&self, id: &str, access: Access) -> Target {

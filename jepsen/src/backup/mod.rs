@@ -37,7 +37,7 @@ const WARM_UP_ITEMS: usize = 5;
 /// How long workers poll the paused cluster, and the delay between listings after the resume.
 const PAUSE: Duration = Duration::from_secs(1);
 
-type StepResult<T = ()> = Result<T, Box<dyn Error>>;
+type Fallible<T = ()> = Result<T, Box<dyn Error>>;
 
 pub struct BackupSettings {
     /// The directory that contains the programs.
@@ -82,7 +82,7 @@ struct BackupTest<'a> {
 }
 
 impl BackupTest<'_> {
-    async fn perform(&mut self) -> StepResult {
+    async fn perform(&mut self) -> Fallible {
         let reserved = ReservedAddress::reserve()?;
         let address = reserved.to_string();
         // A restore refuses a repository that also holds the backup of an earlier run.
@@ -127,7 +127,7 @@ impl BackupTest<'_> {
         old: &Cluster,
         receiver_address: &str,
         repository: &Path,
-    ) -> StepResult<u16> {
+    ) -> Fallible<u16> {
         let load = Box::pin(Load::connect(old, receiver_address, self.recorder.clone())).await?;
         Box::pin(load.set_up()).await?;
         if self.settings.inject.contains(&Fault::StaleBackup) {
@@ -171,7 +171,7 @@ impl BackupTest<'_> {
 
     /// Takes a backup, with retries. Meanwhile writes one round of markers after another, so that
     /// snapshots of different instants would disagree about the last round.
-    async fn back_up(&self, old: &Cluster, load: &Load, repository: &Path) -> StepResult {
+    async fn back_up(&self, old: &Cluster, load: &Load, repository: &Path) -> Fallible {
         let url = repository.to_string_lossy();
         let args = ["backup", "create", "--to", &url, "--keep", "1"];
         let create = retry(|| {
@@ -193,7 +193,7 @@ impl BackupTest<'_> {
 
     /// Kills the leader of the initial shard with the highest term, waits for a token from a later
     /// term, and restarts the node.
-    async fn raise_highest_term(&self, old: &Cluster) -> StepResult {
+    async fn raise_highest_term(&self, old: &Cluster) -> Fallible {
         let leaders = old.leaders();
         let highest = leaders.range(1..=SHARDS).max_by_key(|(_, leader)| leader.term);
         let (group, term) = highest
@@ -219,7 +219,7 @@ impl BackupTest<'_> {
         restored: &Cluster,
         receiver_address: &str,
         shards: u16,
-    ) -> StepResult {
+    ) -> Fallible {
         let load =
             Box::pin(Load::connect(restored, receiver_address, self.recorder.clone())).await?;
         Box::pin(load.record_listing(shards)).await?;
@@ -254,14 +254,14 @@ fn is_warmed_up(events: &[Event]) -> bool {
 }
 
 /// Kills the last known leader of `group`, and returns its host.
-async fn kill_leader(cluster: &Cluster, group: u16) -> StepResult<Host> {
+async fn kill_leader(cluster: &Cluster, group: u16) -> Fallible<Host> {
     let leader = cluster.leaders().get(&group).and_then(|leader| cluster.node_status(leader.node));
     let host = leader.ok_or_else(|| format!("group {group} has had no leader"))?.host;
     cluster.kill_node(host).await?;
     Ok(host)
 }
 
-async fn restart(cluster: &Cluster, host: Host) -> StepResult {
+async fn restart(cluster: &Cluster, host: Host) -> Fallible {
     cluster.start_node(host).await?;
     Ok(cluster.wait_until_ready(host, TIMEOUT).await?)
 }
@@ -274,7 +274,7 @@ where
     retry_request(TIMEOUT, POLL_INTERVAL, request).await
 }
 
-async fn wait_until(description: &str, condition: impl Fn() -> bool) -> StepResult {
+async fn wait_until(description: &str, condition: impl Fn() -> bool) -> Fallible {
     let met = retry(|| std::future::ready(condition().then_some(()).ok_or(()))).await;
     met.map_err(|()| format!("timed out waiting until {description}").into())
 }

@@ -29,7 +29,7 @@ use super::{Findings, Limits, Verdict};
 use crate::history::{EventType, FaultEvent, FaultStage, History};
 
 /// The deliveries of one attempt, sorted by fencing token. A datagram that the network duplicated
-/// appears only once. A dead-letter copy (the delivery to the dead-letter destination) has its own
+/// appears only once. A dead-letter copy (the delivery to the dead-letter URL) has its own
 /// attempts, separate from those of the occurrence.
 struct Attempt<'a, 'h> {
     name: String,

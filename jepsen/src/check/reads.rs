@@ -56,10 +56,9 @@ enum State {
     Ended,
 }
 
-/// An input to the state machine, usually a request combined with its response. Unrelated to
-/// workflow steps.
+/// An input to the state machine, usually a request combined with its response.
 #[derive(Debug, Clone, Copy)]
-enum Step {
+enum Input {
     Register {
         due_ms: Option<u64>,
         /// Whether the response reported a new task, not a duplicate.
@@ -87,13 +86,13 @@ enum Step {
     Settle,
 }
 
-/// A step and the range of events in which it must take effect.
+/// An input and the range of events in which it must take effect.
 #[derive(Debug, Clone)]
 struct Transition {
-    step: Step,
+    input: Input,
     /// Event index of the call.
     from: u64,
-    /// Event index of the completion. `None` if the step may take effect at any later time, or
+    /// Event index of the completion. `None` if the input may take effect at any later time, or
     /// never.
     to: Option<u64>,
 }
@@ -164,9 +163,9 @@ fn task_transitions(task: &TaskHistory<'_>, settled: Option<u64>) -> Vec<Transit
         add_transition(
             &mut transitions,
             operation,
-            Some(Step::Register { due_ms, first }),
+            Some(Input::Register { due_ms, first }),
             |result| match result {
-                CallResult::Created { .. } => Some(Step::Register { due_ms, first }),
+                CallResult::Created { .. } => Some(Input::Register { due_ms, first }),
                 _ => None,
             },
         );
@@ -175,10 +174,10 @@ fn task_transitions(task: &TaskHistory<'_>, settled: Option<u64>) -> Vec<Transit
     let unanswered = task.cancels.iter().filter(|cancel| is_indeterminate(cancel));
     let first_unanswered = unanswered.map(|cancel| cancel.call_index).min();
     for operation in &task.cancels {
-        let step = (Some(operation.call_index) == first_unanswered).then_some(Step::Cancel);
-        add_transition(&mut transitions, operation, step, |result| match result {
-            CallResult::Cancelled | CallResult::CancelledTooLate { .. } => Some(Step::Cancel),
-            CallResult::NotFound => Some(Step::NotFound),
+        let input = (Some(operation.call_index) == first_unanswered).then_some(Input::Cancel);
+        add_transition(&mut transitions, operation, input, |result| match result {
+            CallResult::Cancelled | CallResult::CancelledTooLate { .. } => Some(Input::Cancel),
+            CallResult::NotFound => Some(Input::NotFound),
             _ => None,
         });
     }
@@ -188,11 +187,11 @@ fn task_transitions(task: &TaskHistory<'_>, settled: Option<u64>) -> Vec<Transit
         add_transition(
             &mut transitions,
             &edit.operation,
-            Some(Step::Edit { version, due_ms }),
+            Some(Input::Edit { version, due_ms }),
             |result| match result {
-                CallResult::Edited { .. } => Some(Step::Edit { version, due_ms }),
-                CallResult::EditTooLate { .. } => Some(Step::EditTooLate),
-                CallResult::NotFound => Some(Step::NotFound),
+                CallResult::Edited { .. } => Some(Input::Edit { version, due_ms }),
+                CallResult::EditTooLate { .. } => Some(Input::EditTooLate),
+                CallResult::NotFound => Some(Input::NotFound),
                 _ => None,
             },
         );
@@ -200,37 +199,41 @@ fn task_transitions(task: &TaskHistory<'_>, settled: Option<u64>) -> Vec<Transit
     for operation in &task.gets {
         // A read without a response provides no information.
         add_transition(&mut transitions, operation, None, |result| match result {
-            CallResult::Found { due_ms, occurrence, attempt, version } => Some(Step::Found {
+            CallResult::Found { due_ms, occurrence, attempt, version } => Some(Input::Found {
                 version: *version,
                 due_ms: *due_ms,
                 cursor: (*occurrence, *attempt),
             }),
-            CallResult::NotFound => Some(Step::NotFound),
+            CallResult::NotFound => Some(Input::NotFound),
             _ => None,
         });
     }
     for arrival in &task.deliveries {
-        let step = Step::Delivered { cursor: arrival.cursor() };
+        let input = Input::Delivered { cursor: arrival.cursor() };
         let index = arrival.index;
-        transitions.push(Transition { step, from: index, to: Some(index) });
+        transitions.push(Transition { input, from: index, to: Some(index) });
     }
-    transitions.extend(settled.map(|from| Transition { step: Step::Settle, from, to: None }));
+    transitions.extend(settled.map(|from| Transition { input: Input::Settle, from, to: None }));
     transitions
 }
 
 /// Adds the transition for an operation. If the operation has a result, `from_result` maps it to a
-/// step. If its outcome is unknown, the step is `if_indeterminate`.
+/// input. If its outcome is unknown, the input is `if_indeterminate`.
 fn add_transition(
     transitions: &mut Vec<Transition>,
     operation: &Operation<'_>,
-    if_indeterminate: Option<Step>,
-    from_result: impl FnOnce(&CallResult) -> Option<Step>,
+    if_indeterminate: Option<Input>,
+    from_result: impl FnOnce(&CallResult) -> Option<Input>,
 ) {
     let from = operation.call_index;
     if let (Some(result), Some((.., to))) = (operation.result(), operation.end) {
-        transitions.extend(from_result(result).map(|step| Transition { step, from, to: Some(to) }));
+        transitions.extend(from_result(result).map(|input| Transition {
+            input,
+            from,
+            to: Some(to),
+        }));
     } else if is_indeterminate(operation) {
-        transitions.extend(if_indeterminate.map(|step| Transition { step, from, to: None }));
+        transitions.extend(if_indeterminate.map(|input| Transition { input, from, to: None }));
     }
 }
 
@@ -263,7 +266,7 @@ fn add_lists(
         let returned: HashSet<usize> = ids.iter().filter_map(|id| tasks.by_id(id)).collect();
         unknown_ids += ids.iter().filter(|id| tasks.by_id(id).is_none()).count() as u64;
         for index in &returned {
-            transitions[*index].push(Transition { step: Step::Listed, from, to: Some(to) });
+            transitions[*index].push(Transition { input: Input::Listed, from, to: Some(to) });
         }
         by_client.entry(client).or_default().push(List { from, to, returned });
     }
@@ -307,7 +310,7 @@ fn add_absent(
                 return true;
             }
             transitions[*index].push(Transition {
-                step: Step::NotListed,
+                input: Input::NotListed,
                 from: list.from,
                 to: Some(list.to),
             });
@@ -319,7 +322,7 @@ fn add_absent(
 /// Index of the first event that proves that the task exists.
 fn known_from(task: &TaskHistory<'_>, transitions: &[Transition]) -> Option<u64> {
     let observations = transitions.iter().filter(|transition| {
-        matches!(transition.step, Step::Found { .. } | Step::Listed | Step::Delivered { .. })
+        matches!(transition.input, Input::Found { .. } | Input::Listed | Input::Delivered { .. })
     });
     let first_observed = observations.filter_map(|transition| transition.to).min();
     task.acknowledged()
@@ -450,8 +453,8 @@ impl Search<'_> {
     /// order of the other transitions, and saves the search from trying every subset of them.
     fn satisfied_reads(&self, state: State, in_progress: &[Option<usize>; IN_PROGRESS_MAX]) -> u64 {
         let is_satisfied = |index: usize| {
-            let step = self.transitions[index].step;
-            !matches!(step, Step::Edit { .. }) && self.step(state, step) == Some(state)
+            let input = self.transitions[index].input;
+            !matches!(input, Input::Edit { .. }) && self.next_state(state, input) == Some(state)
         };
         let bits = (0..IN_PROGRESS_MAX).filter(|bit| in_progress[*bit].is_some_and(is_satisfied));
         bits.map(|bit| 1 << bit).sum()
@@ -461,29 +464,29 @@ impl Search<'_> {
     /// returns `None` if it is optional (has no completion) and would change nothing, which keeps
     /// the search small.
     fn apply(&self, state: State, transition: &Transition) -> Option<State> {
-        let after = self.step(state, transition.step)?;
+        let after = self.next_state(state, transition.input)?;
         (transition.to.is_some() || after != state).then_some(after)
     }
 
-    fn step(&self, state: State, step: Step) -> Option<State> {
-        match (step, state) {
-            (Step::Register { due_ms, .. }, State::Unregistered) => {
+    fn next_state(&self, state: State, input: Input) -> Option<State> {
+        match (input, state) {
+            (Input::Register { due_ms, .. }, State::Unregistered) => {
                 Some(State::Pending { version: FIRST_VERSION, due_ms, cursor: (0, 1) })
             }
-            (Step::Register { first, .. }, _) => (!first).then_some(state),
-            (Step::Cancel | Step::Settle, State::Pending { .. }) => Some(State::Ended),
-            (Step::Edit { version, due_ms }, State::Pending { cursor, .. }) => {
+            (Input::Register { first, .. }, _) => (!first).then_some(state),
+            (Input::Cancel | Input::Settle, State::Pending { .. }) => Some(State::Ended),
+            (Input::Edit { version, due_ms }, State::Pending { cursor, .. }) => {
                 Some(State::Pending { version, due_ms: Some(due_ms), cursor })
             }
-            (Step::EditTooLate | Step::Listed, State::Pending { .. }) => Some(state),
-            (Step::NotFound | Step::NotListed, State::Unregistered | State::Ended) => Some(state),
-            (Step::Found { version, due_ms, cursor }, State::Pending { .. }) => {
+            (Input::EditTooLate | Input::Listed, State::Pending { .. }) => Some(state),
+            (Input::NotFound | Input::NotListed, State::Unregistered | State::Ended) => Some(state),
+            (Input::Found { version, due_ms, cursor }, State::Pending { .. }) => {
                 self.found(state, version, due_ms, cursor)
             }
-            (Step::Delivered { cursor }, State::Pending { version, due_ms, cursor: before }) => {
+            (Input::Delivered { cursor }, State::Pending { version, due_ms, cursor: before }) => {
                 Some(State::Pending { version, due_ms, cursor: before.max(cursor) })
             }
-            (Step::Delivered { .. }, State::Ended) => Some(state),
+            (Input::Delivered { .. }, State::Ended) => Some(state),
             _ => None,
         }
     }
@@ -527,7 +530,7 @@ fn evidence(transitions: &[Transition], stuck: usize) -> Vec<u64> {
     events.extend(
         preceding
             .iter()
-            .filter(|transition| matches!(transition.step, Step::Register { .. }))
+            .filter(|transition| matches!(transition.input, Input::Register { .. }))
             .filter_map(|transition| transition.to)
             .min(),
     );
@@ -537,23 +540,23 @@ fn evidence(transitions: &[Transition], stuck: usize) -> Vec<u64> {
 }
 
 fn explain(task: &TaskHistory<'_>, stuck: &Transition) -> String {
-    let observation = match stuck.step {
-        Step::Register { first: true, .. } => "it was registered for the first time".to_owned(),
-        Step::Register { .. } => "it was registered".to_owned(),
-        Step::Cancel => "it was cancelled".to_owned(),
-        Step::Edit { version, .. } => format!("it was edited to version {version}"),
-        Step::EditTooLate => "an edit was too late".to_owned(),
-        Step::NotFound => "it was not found".to_owned(),
-        Step::Found { version, due_ms, cursor: (occurrence, attempt) } => {
+    let observation = match stuck.input {
+        Input::Register { first: true, .. } => "it was registered for the first time".to_owned(),
+        Input::Register { .. } => "it was registered".to_owned(),
+        Input::Cancel => "it was cancelled".to_owned(),
+        Input::Edit { version, .. } => format!("it was edited to version {version}"),
+        Input::EditTooLate => "an edit was too late".to_owned(),
+        Input::NotFound => "it was not found".to_owned(),
+        Input::Found { version, due_ms, cursor: (occurrence, attempt) } => {
             format!(
                 "it was found in version {version}, due at {due_ms}, at occurrence {occurrence}, \
                  attempt {attempt}"
             )
         }
-        Step::Listed => "a list includes it".to_owned(),
-        Step::NotListed => "a list omits it".to_owned(),
-        Step::Delivered { .. } => "it was delivered".to_owned(),
-        Step::Settle => "it was settled".to_owned(),
+        Input::Listed => "a list includes it".to_owned(),
+        Input::NotListed => "a list omits it".to_owned(),
+        Input::Delivered { .. } => "it was delivered".to_owned(),
+        Input::Settle => "it was settled".to_owned(),
     };
     format!("{}: {observation}, which no order of its operations explains", task.name())
 }

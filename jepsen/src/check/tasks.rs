@@ -12,7 +12,7 @@ use super::Limits;
 use super::clocks::ClockSkew;
 use crate::history::{
     Call, CallResult, Completion, Delivery, Due, EventType, FIRST_VERSION, FaultStage, FinalState,
-    FinalTask, History, Operation, Registration, TaskId, Token,
+    FinalTask, History, ItemId, Operation, Registration, Token,
 };
 
 /// How long a fault may have been active before its event in the history. The harness records a
@@ -49,7 +49,7 @@ pub(super) struct TaskHistory<'h> {
     pub gets: Vec<Operation<'h>>,
     /// Deliveries in arrival order, excluding dead-letter copies.
     pub deliveries: Vec<Arrival<'h>>,
-    /// Deliveries to the dead-letter destination.
+    /// Deliveries to the dead-letter URL.
     pub dead_letter_copies: Vec<Arrival<'h>>,
     /// Records of this task at the end of the test run, each with its event index and time.
     pub final_states: Vec<(u64, u64, &'h FinalTask)>,
@@ -101,7 +101,7 @@ impl Edit<'_> {
 /// An acknowledged registration.
 #[derive(Clone, Copy)]
 pub(super) struct Acknowledged<'h> {
-    pub task: &'h TaskId,
+    pub task: &'h ItemId,
     pub due_ms: u64,
     pub operation: Operation<'h>,
     pub at_us: u64,

@@ -9,7 +9,7 @@ use boomerang_core::Fence;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{TaskId, Token};
+use super::{ItemId, Token};
 
 /// A step fails after this many failed attempts.
 pub const STEP_ATTEMPTS: u32 = 3;
@@ -28,7 +28,7 @@ pub enum WorkflowCall {
     /// Reads a timetable's task history (its "ledger").
     GetLedger {
         token: Token,
-        task: TaskId,
+        task: ItemId,
     },
     PutWorkflow {
         name: String,
@@ -297,7 +297,7 @@ pub struct Attempt {
     pub token: Token,
     /// Step name, such as `a` or `a[3]`. `None` for a timetable occurrence.
     pub step: Option<String>,
-    pub task: TaskId,
+    pub task: ItemId,
     pub occurrence: u64,
     /// Attempt number, starting at 1.
     pub number: u32,

@@ -31,7 +31,7 @@ pub mod work;
 /// run. Unique within a test run. It is not a fencing token or a lease token.
 pub type Token = u64;
 /// Task identifier assigned by the cluster.
-pub type TaskId = String;
+pub type ItemId = String;
 /// A logical client. Each process has at most one operation in progress.
 pub type Process = u32;
 
@@ -123,13 +123,13 @@ pub enum Call {
     Create(Registration),
     Cancel {
         token: Token,
-        task: TaskId,
+        task: ItemId,
     },
     /// Changes the task's due time and payload version. `version` is unique among the edits of the
     /// task and differs from [`FIRST_VERSION`].
     Edit {
         token: Token,
-        task: TaskId,
+        task: ItemId,
         due_ms: u64,
         version: u32,
         /// If set, the edit applies only if this is the task's version number in the cluster, which
@@ -140,15 +140,15 @@ pub enum Call {
     /// A workload pauses a task at most once, and then resumes or cancels it.
     Pause {
         token: Token,
-        task: TaskId,
+        task: ItemId,
     },
     Resume {
         token: Token,
-        task: TaskId,
+        task: ItemId,
     },
     Get {
         token: Token,
-        task: TaskId,
+        task: ItemId,
     },
     /// Lists all tasks of one client.
     List {
@@ -198,7 +198,7 @@ enum MissedDef {
 #[serde(rename_all = "snake_case")]
 pub enum CallResult {
     Created {
-        task: TaskId,
+        task: ItemId,
         due_ms: u64,
         duplicate: bool,
     },
@@ -235,7 +235,7 @@ pub enum CallResult {
     },
     /// The task IDs from all pages, concatenated.
     Listed {
-        tasks: Vec<TaskId>,
+        tasks: Vec<ItemId>,
     },
     Job(work::JobCallResult),
     Flow(flows::WorkflowCallResult),
@@ -246,7 +246,7 @@ pub enum CallResult {
 #[serde(deny_unknown_fields)]
 pub struct Delivery {
     pub token: Token,
-    pub task: TaskId,
+    pub task: ItemId,
     pub occurrence: u64,
     pub attempt: u32,
     /// Payload version. Each edit sets a new one.
@@ -259,7 +259,7 @@ pub struct Delivery {
     /// check fencing tokens.
     pub effect: Option<bool>,
     /// Whether this is a dead-letter copy: the delivery that goes to the task's dead-letter
-    /// destination after an occurrence has used up its attempts.
+    /// URL after an occurrence has used up its attempts.
     pub dead_letter: bool,
     /// Whether the delivery arrived as a UDP datagram, which the network may duplicate.
     pub datagram: bool,
@@ -317,7 +317,7 @@ pub struct Intrusion {
 pub struct FinalTask {
     /// `None` if the payload contains no token.
     pub token: Option<Token>,
-    pub task: TaskId,
+    pub task: ItemId,
     pub state: FinalState,
 }
 

@@ -7,7 +7,7 @@ use boomerang_core::Fence;
 use serde::{Deserialize, Serialize};
 
 use super::steps::{StepCall, StepCallResult};
-use super::{Due, TaskId, Token};
+use super::{Due, ItemId, Token};
 
 /// Job identifier assigned by the cluster.
 pub type JobId = String;
@@ -47,7 +47,7 @@ pub enum JobCall {
     },
     /// Reads the outcomes that a task has recorded, at the end of the test run.
     GetTask {
-        task: TaskId,
+        task: ItemId,
     },
     /// Reports that the worker is alive. Unlike `Heartbeat`, it names no job lease.
     WorkerHeartbeat {
@@ -152,7 +152,7 @@ pub enum JobCallResult {
         duplicate: bool,
     },
     Created {
-        task: TaskId,
+        task: ItemId,
     },
     Claimed {
         leases: Vec<Lease>,
@@ -251,7 +251,7 @@ impl State {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Origin {
-    pub task: TaskId,
+    pub task: ItemId,
     pub occurrence: u64,
 }
 

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_core::{
-    AccessScope, Backoff, Callback, ClientId, ClientNumber, GroupId, IdempotencyHash, Missed,
-    NamespaceId, Owner, Policy, Protocol, Recurrence, Retry, Slot, SlotSet, TaskId,
+    AccessScope, Backoff, Callback, ClientId, ClientNumber, GroupId, IdempotencyHash, ItemId,
+    Missed, NamespaceId, Owner, Policy, Protocol, Recurrence, Retry, Slot, SlotSet,
 };
 use boomerang_dispatch::propose::{Proposal, ProposeError};
 use boomerang_schema::StoreError;
@@ -60,7 +60,7 @@ const READ_FROM_LEADER_RATE: f64 = 0.3;
 #[derive(Clone)]
 struct OwnTask {
     payload: Payload,
-    task_id: TaskId,
+    task_id: ItemId,
     /// The due time that the registration returned. Edits do not update it.
     due_ms: u64,
     recurring: bool,
@@ -603,7 +603,7 @@ enum Route {
 fn get_task(
     incarnation: &Incarnation,
     group: GroupId,
-    id: TaskId,
+    id: ItemId,
 ) -> Result<Option<CallResult>, StoreError> {
     let found = boomerang_shard::read_task(&incarnation.store, group, id)?;
     if !incarnation.proposer.slots().owned(group)?.contains(id.slot()) {
@@ -628,7 +628,7 @@ fn get_task(
 pub fn tasks_in(
     incarnation: &Incarnation,
     group: GroupId,
-) -> Result<Vec<(TaskId, TaskRow)>, StoreError> {
+) -> Result<Vec<(ItemId, TaskRow)>, StoreError> {
     let tasks = table::Task::range(group).all_rows(&incarnation.store)?;
     Ok(tasks.into_iter().map(|(key, task)| (key.id, task)).collect())
 }
@@ -638,7 +638,7 @@ fn list_client_tasks(
     incarnation: &Incarnation,
     group: GroupId,
     client: &ClientId,
-) -> Result<(Vec<TaskId>, Arc<SlotSet>), StoreError> {
+) -> Result<(Vec<ItemId>, Arc<SlotSet>), StoreError> {
     let owned_slots = incarnation.proposer.slots().owned(group)?;
     let owned_tasks =
         tasks_in(incarnation, group)?.into_iter().filter(|(id, _)| owned_slots.contains(id.slot()));

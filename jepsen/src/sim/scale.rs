@@ -22,7 +22,7 @@ use boomerang_cluster::plan::{self, NodeState, Nodes};
 use boomerang_cluster::rebalance::leaders::ClusterMigrator;
 use boomerang_cluster::{NodeInfo, PlacementRow, PlacementTable, rebalance};
 use boomerang_core::locks::Mutex;
-use boomerang_core::{ClientLimits, Grants, GroupId, SHARDS_MAX, TaskId};
+use boomerang_core::{ClientLimits, Grants, GroupId, ItemId, SHARDS_MAX};
 use boomerang_service::auth::caller::Caller;
 use boomerang_service::auth::sessions::Session;
 use boomerang_wire::operations::Request;
@@ -224,7 +224,7 @@ async fn simulate(settings: &ScaleSettings, mut report: impl FnMut(StageReport))
 
 struct Simulation {
     world: Arc<World>,
-    acknowledged: Mutex<Vec<TaskId>>,
+    acknowledged: Mutex<Vec<ItemId>>,
     /// Transactions and watch events, with the bytes of their keys and values.
     etcd_load: Mutex<Traffic>,
 }
@@ -375,7 +375,7 @@ impl Simulation {
             let node = &nodes[rng.random_range(0..nodes.len())];
             match send(node, task.clone()).await {
                 Ok(response) => {
-                    let id: TaskId = response.task_id.parse().expect("the task ID is valid");
+                    let id: ItemId = response.task_id.parse().expect("the task ID is valid");
                     self.acknowledged.lock().push(id);
                     return;
                 }

@@ -1,19 +1,19 @@
-//! Migrates slots between shards during faults, using the server's migration steps.
+//! Migrates slots between shards during faults, using the server's migration phases.
 //!
 //! The simulation itself tracks slot ownership and the current migration. If there is a system
 //! shard, its slot map is updated only after the slots have been transferred. Some responses are
-//! lost, so steps that have already succeeded are sent again.
+//! lost, so phases that have already succeeded are sent again.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_cluster::RequestError;
 use boomerang_cluster::rebalance::local::LocalMigrator;
-use boomerang_cluster::rebalance::steps::{Migrator, RowPage, StepOutcome, StepSender};
+use boomerang_cluster::rebalance::phases::{Migrator, PhaseOutcome, PhaseSender, RowPage};
 use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, ShardId, SlotMove, SlotSet};
 use boomerang_dispatch::propose::Proposal;
-use boomerang_shard::{MapStep, Migration, Request, SlotMapUpdate};
+use boomerang_shard::{MapPhase, Migration, Request, SlotMapUpdate};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -33,17 +33,17 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Probability that a response is lost.
 const RESPONSE_LOSS_RATE: f64 = 0.1;
 
-/// Sends migration steps to the shard leaders.
+/// Sends migration phases to the shard leaders.
 struct SimMigrator {
     world: Arc<World>,
     rng: Mutex<SmallRng>,
 }
 
 impl SimMigrator {
-    /// Applies `step` to the system shard's slot map, which nodes use to route requests. Retrying
-    /// is safe, because repeated steps are ignored.
-    async fn update_slot_map(&self, step: MapStep) {
-        let map = SlotMapUpdate { initial_shards: self.world.plan.shards, step };
+    /// Applies `phase` to the system shard's slot map, which nodes use to route requests. Retrying
+    /// is safe, because repeated phases are ignored.
+    async fn update_slot_map(&self, phase: MapPhase) {
+        let map = SlotMapUpdate { initial_shards: self.world.plan.shards, phase };
         loop {
             if let Some(incarnation) = self.world.current_leader(GroupId::SYSTEM) {
                 let reply = incarnation.proposer.submit_and_wait(
@@ -90,12 +90,13 @@ impl SimMigrator {
 }
 
 impl Migrator for SimMigrator {
-    fn step(
+    fn apply_phase(
         &self,
         group: GroupId,
-        step: Migration,
-    ) -> BoxFuture<'_, Result<StepOutcome, RequestError>> {
-        self.call(group, async move |local: LocalMigrator| local.step(group, step).await).boxed()
+        phase: Migration,
+    ) -> BoxFuture<'_, Result<PhaseOutcome, RequestError>> {
+        self.call(group, async move |local: LocalMigrator| local.apply_phase(group, phase).await)
+            .boxed()
     }
 
     fn rows(
@@ -138,16 +139,18 @@ pub async fn run_migrations(world: Arc<World>, stop: CancellationToken) {
         let migration = SlotMove { slots: chosen_slots, from, to };
         let detail = format!("{} slots from shard {from} to shard {to}", migration.slots.len());
         world.record_fault("slots", FaultStage::Begin, detail.clone());
-        let sender = StepSender { migrator: &migrator, number, initial_shards };
+        let sender = PhaseSender { migrator: &migrator, number, initial_shards };
         while sender.transfer_slots(&migration).await.is_err() {
             sleep(RETRY_INTERVAL).await;
         }
         world.set_slots(slots.reassigned(&migration.slots, to));
         if world.plan.flows.is_some() {
-            for step in
-                [MapStep::Begin(migration.clone()), MapStep::Commit(number), MapStep::End(number)]
-            {
-                migrator.update_slot_map(step).await;
+            for phase in [
+                MapPhase::Begin(migration.clone()),
+                MapPhase::Commit(number),
+                MapPhase::End(number),
+            ] {
+                migrator.update_slot_map(phase).await;
             }
         }
         while sender.clear_source(&migration).await.is_err() {

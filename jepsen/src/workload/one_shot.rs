@@ -1,7 +1,7 @@
 //! Tasks that are due once, with short or long delays. While they are pending, get and list
 //! requests read them.
 
-use boomerang_core::TaskId;
+use boomerang_core::ItemId;
 use rand::RngExt;
 
 use super::WorkloadProcess;
@@ -15,7 +15,7 @@ pub(super) const ATTEMPTS: u32 = 1_000;
 const DELAY_MS_MAX: u64 = 20_000;
 
 pub(super) async fn run(process: &mut WorkloadProcess) {
-    let mut recent_tasks: Vec<(Payload, TaskId)> = Vec::new();
+    let mut recent_tasks: Vec<(Payload, ItemId)> = Vec::new();
     while process.tick().await {
         if !recent_tasks.is_empty() && process.rng.random_ratio(1, 3) {
             let (payload, task) = recent_tasks[process.rng.random_range(0..recent_tasks.len())];
@@ -36,7 +36,7 @@ pub(super) async fn run(process: &mut WorkloadProcess) {
     }
 }
 
-async fn register(process: &mut WorkloadProcess, payload: Payload) -> Option<TaskId> {
+async fn register(process: &mut WorkloadProcess, payload: Payload) -> Option<ItemId> {
     // Most tasks are due within seconds. The rest are due late enough to stay in the on-disk
     // due-time index across leader changes.
     let delay_ms = match process.rng.random_range(0..10) {

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use boomerang_core::{Recurrence, TaskId};
+use boomerang_core::{ItemId, Recurrence};
 use futures::future::join_all;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
@@ -18,8 +18,8 @@ use super::{POLL_INTERVAL, WorkloadProcess, repeating};
 use crate::history::{Due, Registration};
 use crate::payload::Payload;
 use crate::polling;
+use Action::{Apply, NearDue, Pause, Resume};
 use Change::{Cancel, ConditionalEdit, Edit};
-use Step::{Apply, NearDue, Pause, Resume};
 
 const DELAY_MS: std::ops::Range<u64> = 0..3_000;
 const INTERVAL_MS: u64 = 200;
@@ -29,8 +29,8 @@ const OPERATIONS_PER_RACE: u32 = 4;
 /// How long to retry the request that ends a pause. Longer than any fault.
 const UNPAUSE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The steps of each race, and the percentage of tasks that run it.
-const RACES: [(u32, &[Step]); 10] = [
+/// The actions of each race, and the percentage of tasks that run it.
+const RACES: [(u32, &[Action]); 10] = [
     (24, &[NearDue, Apply(&[Cancel])]),
     (12, &[NearDue, Apply(&[Edit])]),
     (8, &[NearDue, Apply(&[Edit]), NearDue, Apply(&[Cancel])]),
@@ -44,7 +44,7 @@ const RACES: [(u32, &[Step]); 10] = [
 ];
 
 #[derive(Clone, Copy)]
-enum Step {
+enum Action {
     NearDue,
     /// Sends these requests concurrently. Each is followed by a get.
     Apply(&'static [Change]),
@@ -81,7 +81,7 @@ pub(super) async fn run(process: &mut WorkloadProcess) {
 /// A task and what its client knows about it.
 struct Race {
     process: WorkloadProcess,
-    task: TaskId,
+    task: ItemId,
     /// The payload of the last edit that was sent.
     payload: Payload,
     due_ms: u64,
@@ -119,9 +119,9 @@ impl Race {
 
     async fn run(mut self) {
         let race = RACES.choose_weighted(&mut self.process.rng, |(percent, _)| *percent);
-        let (_, steps) = race.expect("the weights are positive");
-        for step in *steps {
-            match step {
+        let (_, actions) = race.expect("the weights are positive");
+        for action in *actions {
+            match action {
                 NearDue => self.sleep_until_near_due().await,
                 Apply(changes) => self.send(changes).await,
                 Pause => {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use boomerang_client::{Client, ClientError, Code, found};
-use boomerang_core::{ClientId, TaskId};
+use boomerang_core::{ClientId, ItemId};
 use boomerang_wire::proto;
 use futures::FutureExt;
 
@@ -25,7 +25,7 @@ const PAUSED_DUE_MS: u64 = 0;
 /// A task that a node has acknowledged.
 #[derive(Clone, Copy)]
 pub struct Created {
-    pub task_id: TaskId,
+    pub task_id: ItemId,
     pub due_ms: u64,
 }
 
@@ -137,7 +137,7 @@ impl<C: Transport> Requester<C> {
 }
 
 impl Requester {
-    pub async fn cancel(&self, payload: Payload, task: TaskId) -> Option<CallResult> {
+    pub async fn cancel(&self, payload: Payload, task: ItemId) -> Option<CallResult> {
         let call = Call::Cancel { token: payload.token, task: task.to_string() };
         let request = proto::CancellationRequest { task_id: task.to_string() };
         // The history does not distinguish a finished task from one that is not found.
@@ -159,7 +159,7 @@ impl Requester {
     pub async fn edit(
         &self,
         payload: Payload,
-        task: TaskId,
+        task: ItemId,
         due_ms: u64,
         expected: Option<u64>,
     ) -> Option<EditOutcome> {
@@ -193,7 +193,7 @@ impl Requester {
     pub async fn pause(
         &self,
         payload: Payload,
-        task: TaskId,
+        task: ItemId,
     ) -> Result<Option<proto::PauseTaskResponse>, ClientError> {
         let call = Call::Pause { token: payload.token, task: task.to_string() };
         self.record(call, self.set_paused(task, true), |paused| match paused {
@@ -206,7 +206,7 @@ impl Requester {
     }
 
     /// Returns whether there was a response.
-    pub async fn resume(&self, payload: Payload, task: TaskId) -> bool {
+    pub async fn resume(&self, payload: Payload, task: ItemId) -> bool {
         let call = Call::Resume { token: payload.token, task: task.to_string() };
         let result = self.record(call, self.set_paused(task, false), |resumed| match resumed {
             Some(_) => CallResult::Resumed,
@@ -217,7 +217,7 @@ impl Requester {
 
     async fn set_paused(
         &self,
-        task: TaskId,
+        task: ItemId,
         paused: bool,
     ) -> Result<Option<proto::PauseTaskResponse>, ClientError> {
         let task_id = task.to_string();
@@ -225,7 +225,7 @@ impl Requester {
         found(self.client.call(request).await)
     }
 
-    pub async fn get(&self, payload: Payload, task: TaskId) {
+    pub async fn get(&self, payload: Payload, task: ItemId) {
         let call = Call::Get { token: payload.token, task: task.to_string() };
         let request = proto::GetTaskRequest { task_id: task.to_string(), ..Default::default() };
         let response =

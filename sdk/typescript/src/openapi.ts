@@ -5199,7 +5199,7 @@ export interface components {
             change: components["schemas"]["PermissionScope"];
             /**
              * @description The tasks in which the caller may replace the payload, headers, callback and dead-letter
-             *     destination
+             *     URL
              */
             edit_content: components["schemas"]["PermissionScope"];
             work: boolean;

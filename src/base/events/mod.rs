@@ -15,7 +15,7 @@ use std::sync::Arc;
 use activity::{Activity, Tally};
 use boomerang_core::locks::Mutex;
 use boomerang_core::{
-    AccessScope, ClientId, GroupId, InstantMs, NamespaceId, Owner, Tags, TaskId, WorkerId,
+    AccessScope, ClientId, GroupId, InstantMs, ItemId, NamespaceId, Owner, Tags, WorkerId,
 };
 use tokio::sync::watch;
 
@@ -97,7 +97,7 @@ impl From<Owner> for Audience {
 /// The task that an event is about.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subject {
-    pub id: TaskId,
+    pub id: ItemId,
     /// Name of the client that owns the task.
     pub client: ClientId,
     pub tags: Tags,
@@ -198,7 +198,7 @@ struct Ring {
 }
 
 impl Subject {
-    pub fn new(id: TaskId, client: &ClientId, tags: Option<&Tags>) -> Self {
+    pub fn new(id: ItemId, client: &ClientId, tags: Option<&Tags>) -> Self {
         Self { id, client: client.clone(), tags: tags.cloned().unwrap_or_default() }
     }
 }
@@ -376,7 +376,7 @@ mod tests {
 
     fn subject() -> Option<Subject> {
         let client = "orders".parse().unwrap();
-        Some(Subject { id: TaskId::new(1, Slot(0), 1), client, tags: Tags::default() })
+        Some(Subject { id: ItemId::new(1, Slot(0), 1), client, tags: Tags::default() })
     }
 
     fn events_after(

@@ -13,7 +13,7 @@ use boomerang_schema::rows::PolicyRow;
 use boomerang_shard::Migration;
 use boomerang_wire::peer;
 use boomerang_wire::peer::migration_rows_response::Result as RowsResult;
-use boomerang_wire::peer::migration_step_response::Result as StepResult;
+use boomerang_wire::peer::migration_step_response::Result as PhaseResult;
 use boomerang_wire::peer::migrations_client::MigrationsClient;
 use boomerang_wire::peer::migrations_server::{Migrations, MigrationsServer};
 use bytes::Bytes;
@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 
 use super::local::LocalMigrator;
-use super::steps::{Migrator, RowPage, StepOutcome};
+use super::phases::{Migrator, PhaseOutcome, RowPage};
 use crate::error::{RequestError, invalid_argument};
 use crate::nodes::group_id;
 use crate::{Cluster, LeaderHint};
@@ -98,30 +98,30 @@ fn no_response(node: u64) -> RequestError {
 }
 
 impl Migrator for ClusterMigrator {
-    fn step(
+    fn apply_phase(
         &self,
         group: GroupId,
-        step: Migration,
-    ) -> BoxFuture<'_, Result<StepOutcome, RequestError>> {
+        phase: Migration,
+    ) -> BoxFuture<'_, Result<PhaseOutcome, RequestError>> {
         Box::pin(async move {
             let Some(node) = self.remote_leader(group)? else {
-                return self.local.step(group, step).await;
+                return self.local.apply_phase(group, phase).await;
             };
             let request =
-                peer::MigrationStepRequest { group: group.0.into(), step: self.encode(&step) };
+                peer::MigrationStepRequest { group: group.0.into(), step: self.encode(&phase) };
             let mut client = self.client(node)?;
             let response = timeout(RESPONSE_TIMEOUT, client.step(request))
                 .await
                 .map_err(|_| no_response(node))?;
             match response?.into_inner().result {
-                Some(StepResult::Done(watermarks)) if watermarks.is_empty() => {
-                    Ok(StepOutcome::Done)
+                Some(PhaseResult::Done(watermarks)) if watermarks.is_empty() => {
+                    Ok(PhaseOutcome::Done)
                 }
-                Some(StepResult::Done(watermarks)) => {
-                    Ok(StepOutcome::Released(codec::decode(&watermarks)?))
+                Some(PhaseResult::Done(watermarks)) => {
+                    Ok(PhaseOutcome::Released(codec::decode(&watermarks)?))
                 }
-                Some(StepResult::AlreadyFinished(_)) => Ok(StepOutcome::AlreadyFinished),
-                Some(StepResult::NotLeader(hint)) => Err(self.handle_not_leader(group, &hint)),
+                Some(PhaseResult::AlreadyFinished(_)) => Ok(PhaseOutcome::AlreadyFinished),
+                Some(PhaseResult::NotLeader(hint)) => Err(self.handle_not_leader(group, &hint)),
                 None => Err(no_response(node)),
             }
         })
@@ -213,20 +213,22 @@ impl Migrations for MigrationService {
         &self,
         request: Request<peer::MigrationStepRequest>,
     ) -> Result<Response<peer::MigrationStepResponse>, Status> {
-        let peer::MigrationStepRequest { group, step } = request.into_inner();
+        let peer::MigrationStepRequest { group, step: phase } = request.into_inner();
         let migrator = self.migrator()?;
         let group = group_id(group)?;
-        let step = codec::decode(&step).map_err(invalid_argument)?;
+        let phase = codec::decode(&phase).map_err(invalid_argument)?;
         migrator
             .local
-            .validate_step(group, &step)
+            .validate_phase(group, &phase)
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
         let local = migrator.local.clone();
-        let result = match self.run(async move { local.step(group, step).await }).await? {
-            Ok(StepOutcome::Done) => StepResult::Done(Bytes::new()),
-            Ok(StepOutcome::Released(watermarks)) => StepResult::Done(migrator.encode(&watermarks)),
-            Ok(StepOutcome::AlreadyFinished) => StepResult::AlreadyFinished(true),
-            Err(failure) => StepResult::NotLeader(migrator.rejection(group, failure)?),
+        let result = match self.run(async move { local.apply_phase(group, phase).await }).await? {
+            Ok(PhaseOutcome::Done) => PhaseResult::Done(Bytes::new()),
+            Ok(PhaseOutcome::Released(watermarks)) => {
+                PhaseResult::Done(migrator.encode(&watermarks))
+            }
+            Ok(PhaseOutcome::AlreadyFinished) => PhaseResult::AlreadyFinished(true),
+            Err(failure) => PhaseResult::NotLeader(migrator.rejection(group, failure)?),
         };
         Ok(Response::new(peer::MigrationStepResponse { result: Some(result) }))
     }

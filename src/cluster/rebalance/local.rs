@@ -1,4 +1,4 @@
-//! Executes slot migration steps for the shards that this node leads.
+//! Executes slot migration phases for the shards that this node leads.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -18,13 +18,13 @@ use boomerang_schema::keys::{Key, KeyRange, ScanRows};
 use boomerang_schema::rows::TaskRow;
 use boomerang_schema::table::{self, StateKey};
 use boomerang_schema::{StoreError, codec};
-use boomerang_shard::{Migration, MigrationStep, Reply, Request};
+use boomerang_shard::{Migration, MigrationPhase, Reply, Request};
 use boomerang_store::Store;
 use boomerang_store::engine::BorrowedRow;
 use bytes::Bytes;
 use openraft::ReadPolicy;
 
-use super::steps::{RowPage, StepOutcome};
+use super::phases::{PhaseOutcome, RowPage};
 use crate::error::RequestError;
 
 /// Approximate size limit of one page of migrated rows. Each page becomes one Raft log entry of the
@@ -53,16 +53,20 @@ impl LocalMigrator {
         Ok((group, term))
     }
 
-    /// Validates a step received from another node. Except for a probe, the step must belong to the
-    /// migration recorded in the system shard. Its rows must also decode, because an entry that
+    /// Validates a phase received from another node. Except for a probe, the phase must belong to
+    /// the migration recorded in the system shard. Its rows must also decode, because an entry that
     /// cannot be applied must never reach the Raft log.
-    pub fn validate_step(&self, group: GroupId, migration: &Migration) -> Result<(), RequestError> {
+    pub fn validate_phase(
+        &self,
+        group: GroupId,
+        migration: &Migration,
+    ) -> Result<(), RequestError> {
         let stored = Key::slots().read(&self.store)?;
         let slot_move = stored
             .as_ref()
             .and_then(|row| row.migration.as_ref())
             .map(|in_progress| &in_progress.slot_move);
-        let is_probe = migration.step == MigrationStep::Probe;
+        let is_probe = migration.phase == MigrationPhase::Probe;
         let is_known = stored.as_ref().is_some_and(|row| row.last_migration == migration.number)
             && slot_move.is_some_and(|slot_move| {
                 [slot_move.from, slot_move.to].map(GroupId::of_shard).contains(&group)
@@ -75,7 +79,7 @@ impl LocalMigrator {
             let reason = format!("this node does not know migration {number} of shard {group}");
             return Err(RequestError::Failed(reason));
         }
-        let MigrationStep::Import { rows, .. } = &migration.step else { return Ok(()) };
+        let MigrationPhase::Import { rows, .. } = &migration.phase else { return Ok(()) };
         for (key, value) in rows {
             let key = [&group.0.to_be_bytes(), &key[..]].concat();
             let (_, parsed) = StateKey::parse(&key)
@@ -85,11 +89,15 @@ impl LocalMigrator {
         Ok(())
     }
 
-    pub async fn step(&self, group: GroupId, step: Migration) -> Result<StepOutcome, RequestError> {
+    pub async fn apply_phase(
+        &self,
+        group: GroupId,
+        migration: Migration,
+    ) -> Result<PhaseOutcome, RequestError> {
         let (_, term) = self.require_leader(group)?;
-        let released_slots = match &step.step {
-            MigrationStep::Release { slots, .. } => Some(slots.clone()),
-            MigrationStep::Import { rows, .. } => {
+        let released_slots = match &migration.phase {
+            MigrationPhase::Release { slots, .. } => Some(slots.clone()),
+            MigrationPhase::Import { rows, .. } => {
                 // Raise this node's write format to that of the rows first. The shard keeps writing
                 // in the format of the entry that imports the rows, so that entry must not use an
                 // older format than they do.
@@ -105,7 +113,7 @@ impl LocalMigrator {
         };
         let proposal = self
             .proposer
-            .submit_and_wait(group, Proposal::Plain(Request::Migration(Box::new(step))));
+            .submit_and_wait(group, Proposal::Plain(Request::Migration(Box::new(migration))));
         let reply = match released_slots {
             // Stop dispatching the tasks in these slots, and wait a limited time for their attempts
             // to complete. The target shard repeats the attempts that are still in flight after
@@ -116,11 +124,11 @@ impl LocalMigrator {
             None => proposal.await,
         };
         match reply? {
-            Reply::Done => Ok(StepOutcome::Done),
-            Reply::Exists => Ok(StepOutcome::AlreadyFinished),
-            Reply::SlotsReleased(watermarks) => Ok(StepOutcome::Released(watermarks)),
+            Reply::Done => Ok(PhaseOutcome::Done),
+            Reply::Exists => Ok(PhaseOutcome::AlreadyFinished),
+            Reply::SlotsReleased(watermarks) => Ok(PhaseOutcome::Released(watermarks)),
             other => Err(RequestError::Failed(format!(
-                "unexpected reply to a migration step: {other:?}"
+                "unexpected reply to a migration phase: {other:?}"
             ))),
         }
     }
@@ -241,7 +249,7 @@ fn read_page(
 
 #[cfg(test)]
 mod tests {
-    use boomerang_core::TaskId;
+    use boomerang_core::ItemId;
     use boomerang_schema::overlay::Write;
     use boomerang_schema::rows::PayloadId;
     use boomerang_store::memory::MemoryDisk;
@@ -256,7 +264,7 @@ mod tests {
         let requested_slots: SlotSet = [2, 3, 7].map(Slot).into_iter().collect();
         for slot in (0..9).map(Slot) {
             for n in 0..4 {
-                let task = TaskId::new(n, slot, n);
+                let task = ItemId::new(n, slot, n);
                 let payload = Key::payload(group, PayloadId { task, version: 1 });
                 let uses = Key::payload_uses(group, PayloadId { task, version: 1 });
                 for (key, bytes) in [

@@ -1,37 +1,37 @@
 //! Migrates slots between shards until every shard owns an equal share.
 //!
 //! The system shard stores the desired shard count, the slot map and the migration in progress. Its
-//! leader, the coordinator, runs one migration at a time: it sends each step to the leader of the
+//! leader, the coordinator, runs one migration at a time: it sends each phase to the leader of the
 //! source or target shard (see `shard::slots`) and records the progress in the system shard. The
 //! coordinator keeps no state of its own. A new coordinator resumes from the recorded progress and
-//! may repeat steps.
+//! may repeat phases.
 //!
 //! Between migrations, the coordinator pauses for as long as the last one took. The pauses leave
 //! time for list requests, which return complete results only while no slot is migrating.
 //!
-//! - [`steps`]: the sequence of steps in one migration, independent of the transport.
-//! - [`leaders`]: routes a step to the shard's leader, on this node or another.
-//! - [`local`]: executes steps and reads slot rows on the leader.
+//! - [`phases`]: the sequence of phases in one migration, independent of the transport.
+//! - [`leaders`]: routes a phase to the shard's leader, on this node or another.
+//! - [`local`]: executes phases and reads slot rows on the leader.
 
 pub mod leaders;
 pub mod local;
-pub mod steps;
+pub mod phases;
 
 use std::time::Duration;
 
 use boomerang_core::{GroupId, SlotMove, SlotSet};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
-use boomerang_shard::{MapStep, MigrationStep, Reply, Request, SlotMapUpdate};
+use boomerang_shard::{MapPhase, MigrationPhase, Reply, Request, SlotMapUpdate};
 use leaders::ClusterMigrator;
-use steps::StepSender;
+use phases::PhaseSender;
 use tokio::time::{Instant, timeout};
 
 use crate::error::RequestError;
 
 /// How often to check for work. A slot map change also triggers a check.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay before retrying a failed step.
+/// Delay before retrying a failed phase.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long a migration may keep failing before a warning is logged, and the interval between
 /// warnings.
@@ -87,14 +87,14 @@ async fn advance(migrator: &ClusterMigrator) -> Result<bool, RequestError> {
     let stored = Key::slots().read(&local.store)?;
     let Some(row) = stored else { return Ok(false) };
     let initial_shards = local.proposer.slots().initial_shards();
-    let record = async |step| {
+    let record = async |phase| {
         let proposal = Proposal::Plain(Request::SlotMapUpdate(Box::new(SlotMapUpdate {
             initial_shards,
-            step,
+            phase,
         })));
         local.proposer.submit_and_wait(GroupId::SYSTEM, proposal).await
     };
-    let sender = |number| StepSender { migrator, number, initial_shards };
+    let sender = |number| PhaseSender { migrator, number, initial_shards };
     match row.migration.clone() {
         Some(migration) => {
             let SlotMove { ref slots, from, to } = migration.slot_move;
@@ -105,16 +105,16 @@ async fn advance(migrator: &ClusterMigrator) -> Result<bool, RequestError> {
                 // the target shard directly.
                 let feeds = Key::feed_settings(GroupId::SYSTEM).read(&local.store);
                 if let Some(feeds) = feeds? {
-                    sender.send(to, MigrationStep::ConfigureFeeds(feeds)).await?;
+                    sender.send(to, MigrationPhase::ConfigureFeeds(feeds)).await?;
                 }
                 sender.transfer_slots(&migration.slot_move).await?;
-                if record(MapStep::Commit(row.last_migration)).await? != Reply::Done {
+                if record(MapPhase::Commit(row.last_migration)).await? != Reply::Done {
                     return Err(RequestError::failed("another coordinator advanced the migration"));
                 }
                 tracing::info!(slots = slots.len(), %from, %to, "slots migrated");
             }
             sender.clear_source(&migration.slot_move).await?;
-            record(MapStep::End(row.last_migration)).await?;
+            record(MapPhase::End(row.last_migration)).await?;
         }
         None => {
             let slots = row.slots()?;
@@ -123,8 +123,8 @@ async fn advance(migrator: &ClusterMigrator) -> Result<bool, RequestError> {
             let slot_move = SlotMove { slots, ..next };
             // Check first that the target shard accepts writes. Once the source shard releases the
             // slots, they are unavailable until the target acquires them.
-            sender(row.last_migration + 1).send(slot_move.to, MigrationStep::Probe).await?;
-            if record(MapStep::Begin(slot_move)).await? != Reply::Done {
+            sender(row.last_migration + 1).send(slot_move.to, MigrationPhase::Probe).await?;
+            if record(MapPhase::Begin(slot_move)).await? != Reply::Done {
                 return Err(RequestError::failed("a slot migration is already in progress"));
             }
         }

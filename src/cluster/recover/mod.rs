@@ -37,7 +37,7 @@ use boomerang_wire::peer::requests_client::RequestsClient;
 use etcd_client::TxnOp;
 use futures::future::join_all;
 use plan::{KEPT_PREFIX, NodeSurvey, Plan, Refusal, Survey, make_plan};
-use service::Step;
+use service::Instruction;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
@@ -52,9 +52,9 @@ const SURVEY_TIME_MIN: Duration = Duration::from_secs(3);
 /// How long to wait for the cause of a refusal to pass. It is longer than it takes for the etcd
 /// lease of a killed node to expire, and for a node to register in an emptied etcd.
 const SURVEY_TIME_MAX: Duration = Duration::from_secs(15);
-/// Time limit for one step on one node, and for the leaders to appear. A survey decodes up to a
-/// minute's worth of log entries.
-const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time limit for one instruction on one node, and for the leaders to appear. A survey decodes up
+/// to a minute's worth of log entries.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to try storing the audit log entry.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Several times the size of the survey of a node with 4,096 replicas.
@@ -70,7 +70,7 @@ pub enum RecoverError {
     Etcd(#[from] EtcdError),
     #[error("node {node}: {reason}. Run the command again")]
     Node { node: u64, reason: String },
-    #[error("shard {0} has no leader after {STEP_TIMEOUT:?}; check the nodes' logs")]
+    #[error("shard {0} has no leader after {REQUEST_TIMEOUT:?}; check the nodes' logs")]
     NoLeader(GroupId),
 }
 
@@ -146,7 +146,7 @@ impl Coordinator {
         let kept_name = format!("{KEPT_PREFIX}{}", wall_ms() / 1_000);
         let losing_nodes = plan.losing_nodes();
         for node in &plan.survivors {
-            let stop = Step::Stop {
+            let stop = Instruction::Stop {
                 groups: plan.rebuilt.keys().copied().collect(),
                 removed_stores: plan.removed_stores.iter().copied().collect(),
                 keep_in: losing_nodes.contains(node).then(|| kept_name.clone()),
@@ -173,7 +173,8 @@ impl Coordinator {
         for (group, replica, rebuild) in revivals.into_iter().rev() {
             let node = rebuild.node_id;
             let term_above = plan.highest_term;
-            self.execute(node, &Step::Revive { group, replica, term_above, rebuild }).await?;
+            self.execute(node, &Instruction::Revive { group, replica, term_above, rebuild })
+                .await?;
             tracing::info!(shard = %group, node, "shard rebuilt");
         }
         let system_leader = self.wait_for_leaders(plan).await?;
@@ -217,7 +218,7 @@ impl Coordinator {
             let mut groups = plan.rebuilt.keys().chain(plan.kept.keys()).copied();
             match groups.find(|group| !leaders.contains_key(group)) {
                 None => return Ok(leaders[&GroupId::SYSTEM]),
-                Some(group) if started.elapsed() >= STEP_TIMEOUT => {
+                Some(group) if started.elapsed() >= REQUEST_TIMEOUT => {
                     return Err(RecoverError::NoLeader(group));
                 }
                 Some(_) => sleep(POLL_INTERVAL).await,
@@ -246,33 +247,35 @@ impl Coordinator {
         nodes: impl Iterator<Item = u64>,
     ) -> Vec<(u64, Result<NodeSurvey, Status>)> {
         let surveys = nodes.map(|node| async move {
-            let json = self.call(node, &Step::Survey).await;
+            let json = self.call(node, &Instruction::Survey).await;
             (node, json.and_then(|json| serde_json::from_slice(&json).map_err(internal)))
         });
         join_all(surveys).await
     }
 
-    /// Retries a step for as long as the node is unavailable, up to [`STEP_TIMEOUT`].
-    async fn execute(&self, node: u64, step: &Step) -> Result<(), RecoverError> {
+    /// Retries an instruction for as long as the node is unavailable, up to [`REQUEST_TIMEOUT`].
+    async fn execute(&self, node: u64, instruction: &Instruction) -> Result<(), RecoverError> {
         let started = Instant::now();
         loop {
-            let Err(status) = self.call(node, step).await else { return Ok(()) };
-            if status.code() != Code::Unavailable || started.elapsed() >= STEP_TIMEOUT {
+            let Err(status) = self.call(node, instruction).await else { return Ok(()) };
+            if status.code() != Code::Unavailable || started.elapsed() >= REQUEST_TIMEOUT {
                 return Err(RecoverError::Node { node, reason: status.message().to_owned() });
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn call(&self, node_id: u64, step: &Step) -> Result<bytes::Bytes, Status> {
+    async fn call(&self, node_id: u64, instruction: &Instruction) -> Result<bytes::Bytes, Status> {
         let channel = self.network.requests_to(node_id).map_err(Status::unavailable)?;
         let mut client = RecoveryClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let request = peer::RecoveryRequest {
             node_id,
-            step: serde_json::to_vec(step).expect("a step serializes to JSON").into(),
+            step: serde_json::to_vec(instruction)
+                .expect("an instruction serializes to JSON")
+                .into(),
         };
-        let response = timeout(STEP_TIMEOUT, Box::pin(client.execute(request))).await;
-        let timed_out = |_| Status::unavailable(format!("no response within {STEP_TIMEOUT:?}"));
+        let response = timeout(REQUEST_TIMEOUT, Box::pin(client.execute(request))).await;
+        let timed_out = |_| Status::unavailable(format!("no response within {REQUEST_TIMEOUT:?}"));
         Ok(response.map_err(timed_out)??.into_inner().result)
     }
 }

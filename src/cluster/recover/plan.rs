@@ -7,7 +7,7 @@ use boomerang_core::{GroupId, InstantMs, ShardId, SlotMove, SlotSet, Slots};
 use boomerang_raft::ReplicaId;
 use boomerang_raft::recover::{LogPosition, ReplicaSurvey};
 use boomerang_schema::rows::{OwnedRow, SlotsRow};
-use boomerang_shard::{Migration, MigrationStep, MigrationWatermarks, Request, owned_slots};
+use boomerang_shard::{Migration, MigrationPhase, MigrationWatermarks, Request, owned_slots};
 use serde::{Deserialize, Serialize};
 
 use crate::lineage::NO_STORE;
@@ -121,25 +121,25 @@ pub struct SlotRepair {
     pub release: SlotSet,
     /// Slots that the shard takes over without their data.
     pub acquire: SlotSet,
-    /// The migration number of the last step.
+    /// The migration number of the last phase.
     number: u64,
 }
 
 impl SlotRepair {
     pub(super) fn requests(self, initial_shards: u16) -> Vec<Request> {
         let Self { release, acquire, number } = self;
-        let request = |number: u64, step: MigrationStep| {
-            Request::Migration(Box::new(Migration { number, initial_shards, step }))
+        let request = |number: u64, phase: MigrationPhase| {
+            Request::Migration(Box::new(Migration { number, initial_shards, phase }))
         };
         let mut requests = Vec::new();
         if !release.is_empty() {
-            // A shard applies only one step per migration number.
+            // A shard applies only one phase per migration number.
             let number = number.saturating_sub(u64::from(!acquire.is_empty()));
-            requests.push(request(number, MigrationStep::Release { slots: release, term: 0 }));
+            requests.push(request(number, MigrationPhase::Release { slots: release, term: 0 }));
         }
         if !acquire.is_empty() {
             let watermarks = MigrationWatermarks::default();
-            requests.push(request(number, MigrationStep::Acquire { slots: acquire, watermarks }));
+            requests.push(request(number, MigrationPhase::Acquire { slots: acquire, watermarks }));
         }
         requests
     }
@@ -450,14 +450,14 @@ impl Plan {
             release.remove(&expected);
             let mut acquire = expected;
             acquire.remove(&row.slots);
-            let steps = u64::from(!release.is_empty()) + u64::from(!acquire.is_empty());
-            if steps == 0 {
+            let phases = u64::from(!release.is_empty()) + u64::from(!acquire.is_empty());
+            if phases == 0 {
                 continue;
             }
             // An unfinished import leaves tasks without some of their rows.
             let is_partial = !acquire.is_empty() && row.last_import > row.last_migration;
             match self.rebuilt.get_mut(&group) {
-                Some(rebuild) if !is_partial && row.last_migration + steps <= number => {
+                Some(rebuild) if !is_partial && row.last_migration + phases <= number => {
                     rebuild.slot_repair = Some(SlotRepair { release, acquire, number });
                 }
                 _ => return Err(group),
@@ -789,7 +789,7 @@ mod tests {
         (0..8).map(Slot).collect()
     }
 
-    /// A sole survivor whose groups have applied the given number of their steps of migration 1.
+    /// A sole survivor whose groups have applied the given number of their phases of migration 1.
     /// The system shard has Begin, Commit and End, the source has Release, and the target has
     /// Import and Acquire.
     fn migrating(system: u8, source: u8, target: u8) -> Survey {
@@ -825,8 +825,8 @@ mod tests {
     }
 
     #[test]
-    fn missed_migration_steps_are_repaired_or_refused() {
-        for (steps, expected) in [
+    fn missed_migration_phases_are_repaired_or_refused() {
+        for (phases, expected) in [
             ((0, 0, 0), Ok((0, 0))),
             ((1, 0, 0), Ok((0, 0))),
             ((1, 1, 0), Ok((0, 0))),
@@ -843,14 +843,14 @@ mod tests {
             ((1, 0, 1), Err(FIRST)),
             ((2, 1, 1), Err(SECOND)),
         ] {
-            let found = make_plan(&migrating(steps.0, steps.1, steps.2)).map(|plan| {
+            let found = make_plan(&migrating(phases.0, phases.1, phases.2)).map(|plan| {
                 let repair = |group: GroupId| plan.rebuilt[&group].slot_repair.clone();
                 (
                     repair(FIRST).map_or(0, |repair| repair.release.len()),
                     repair(SECOND).map_or(0, |repair| repair.acquire.len()),
                 )
             });
-            assert_eq!(found, expected.map_err(Refusal::SlotConflict), "{steps:?}");
+            assert_eq!(found, expected.map_err(Refusal::SlotConflict), "{phases:?}");
         }
     }
 

@@ -1,4 +1,5 @@
-//! The `Recovery` gRPC service, with which a surviving node executes the steps of a recovery.
+//! The `Recovery` gRPC service, with which a surviving node executes the instructions of a
+//! recovery.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -23,9 +24,9 @@ use super::plan::{KEPT_PREFIX, NodeSurvey, Rebuild};
 use crate::Cluster;
 use crate::error::invalid_argument;
 
-/// A request to a node. Every step is idempotent.
+/// A request to a node. Every instruction is idempotent.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Step {
+pub(super) enum Instruction {
     /// Returns a [`NodeSurvey`], and changes nothing.
     Survey,
     /// Stores the removed store IDs, and marks the node's replicas of `groups` as lost. Fails if
@@ -46,7 +47,8 @@ pub struct RecoveryService {
 }
 
 impl RecoveryService {
-    /// Steps will be executed on the current runtime, which then also runs the revived groups.
+    /// Instructions will be executed on the current runtime, which then also runs the revived
+    /// groups.
     pub fn new(
         cluster: Cluster,
         clock: Arc<dyn Clock>,
@@ -62,21 +64,21 @@ impl RecoveryService {
     }
 
     /// Returns the result as JSON. The caller retries only after the status `UNAVAILABLE`.
-    async fn run(self, step: Step) -> Result<Vec<u8>, Status> {
+    async fn run(self, instruction: Instruction) -> Result<Vec<u8>, Status> {
         // The node reports its lineage once it has read its data directory.
         if self.cluster.lineage().report().is_none() {
             return Err(Status::unavailable("the node is starting"));
         }
-        let survey = match step {
-            Step::Survey => Some(self.survey().await?),
-            Step::Stop { groups, removed_stores, keep_in } => {
+        let survey = match instruction {
+            Instruction::Survey => Some(self.survey().await?),
+            Instruction::Stop { groups, removed_stores, keep_in } => {
                 self.stop(&groups, &removed_stores).await?;
                 if let Some(name) = keep_in {
                     self.keep_copy(&name).await?;
                 }
                 None
             }
-            Step::Revive { group, replica, term_above, rebuild } => {
+            Instruction::Revive { group, replica, term_above, rebuild } => {
                 self.revive(group, replica, term_above, rebuild).await?;
                 None
             }
@@ -174,9 +176,11 @@ impl Recovery for RecoveryService {
             let reason = format!("the address is used by node {node_id}");
             return Err(Status::failed_precondition(reason));
         }
-        let step: Step = serde_json::from_slice(&request.step).map_err(invalid_argument)?;
-        // A spawned step runs to its end even if the caller disconnects.
-        let result = self.runtime.spawn(self.clone().run(step)).await.map_err(internal)??;
+        let instruction: Instruction =
+            serde_json::from_slice(&request.step).map_err(invalid_argument)?;
+        // A spawned instruction runs to its end even if the caller disconnects.
+        let result =
+            self.runtime.spawn(self.clone().run(instruction)).await.map_err(internal)??;
         Ok(Response::new(peer::RecoveryResponse { result: result.into() }))
     }
 }

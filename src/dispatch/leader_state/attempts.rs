@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
-use boomerang_core::{InstantMs, NamespaceId, SlotSet, TaskId};
+use boomerang_core::{InstantMs, ItemId, NamespaceId, SlotSet};
 use boomerang_shard::InFlightAttempt;
 use tokio::sync::{Notify, watch};
 
@@ -12,7 +12,7 @@ use super::totals::NodeTotals;
 use crate::ids::{IdMap, IdSet};
 
 /// Attempts that were in flight during a leader transfer, each with the deadline for its outcome.
-pub(super) type AwaitedAttempts = BTreeMap<TaskId, (InFlightAttempt, InstantMs)>;
+pub(super) type AwaitedAttempts = BTreeMap<ItemId, (InFlightAttempt, InstantMs)>;
 
 /// Progress of an attempt from the wheel to its receiver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,7 +122,7 @@ impl Attempts {
     }
 
     /// `None` unless the task is in flight.
-    pub fn stage(&self, id: TaskId) -> Option<Stage> {
+    pub fn stage(&self, id: ItemId) -> Option<Stage> {
         self.in_flight.get(&id).copied()
     }
 
@@ -131,7 +131,7 @@ impl Attempts {
     }
 
     /// The task's attempt that was sent and is not settled yet.
-    pub fn sent(&self, id: TaskId) -> Option<InFlightAttempt> {
+    pub fn sent(&self, id: ItemId) -> Option<InFlightAttempt> {
         let Stage::Dispatched { occurrence, attempt } = self.stage(id)? else { return None };
         Some(InFlightAttempt { id, occurrence, attempt })
     }
@@ -146,7 +146,7 @@ impl Attempts {
     }
 
     /// The tasks that have an attempt that was sent and is not settled yet.
-    pub fn sent_tasks(&self) -> Vec<TaskId> {
+    pub fn sent_tasks(&self) -> Vec<ItemId> {
         self.dispatched().map(|sent| sent.id).collect()
     }
 
@@ -164,7 +164,7 @@ impl Attempts {
 
     /// Adds a due task. Returns false if the task already has an attempt in progress. The caller
     /// must [`recount`](Self::recount) after the last task of a batch.
-    pub fn mark_queued(&mut self, id: TaskId) -> bool {
+    pub fn mark_queued(&mut self, id: ItemId) -> bool {
         // An existing entry means a stale timer from the window load. The current attempt must
         // settle first.
         let Entry::Vacant(entry) = self.in_flight.entry(id) else { return false };
@@ -173,7 +173,7 @@ impl Attempts {
     }
 
     /// Records that the dispatcher is about to read these tasks from the store.
-    pub fn mark_read(&mut self, due: &[(InstantMs, TaskId)]) {
+    pub fn mark_read(&mut self, due: &[(InstantMs, ItemId)]) {
         for (_, id) in due {
             if let Some(Stage::Queued { read_started } | Stage::Admitted { read_started }) =
                 self.in_flight.get_mut(id)
@@ -185,7 +185,7 @@ impl Attempts {
 
     /// Moves a task that [is read](Stage::is_read) to the `next` stage. Returns false for any other
     /// task.
-    pub fn advance(&mut self, id: TaskId, next: Stage) -> bool {
+    pub fn advance(&mut self, id: ItemId, next: Stage) -> bool {
         match self.in_flight.get_mut(&id) {
             Some(stage) if stage.is_read() => *stage = next,
             _ => return false,
@@ -194,7 +194,7 @@ impl Attempts {
     }
 
     /// Removes a task that is in flight in an expected stage. Returns whether it was.
-    pub fn remove_if(&mut self, id: TaskId, is_expected: impl FnOnce(Stage) -> bool) -> bool {
+    pub fn remove_if(&mut self, id: ItemId, is_expected: impl FnOnce(Stage) -> bool) -> bool {
         let is_removed = self.stage(id).is_some_and(is_expected);
         if is_removed {
             self.in_flight.remove(&id);
@@ -205,27 +205,27 @@ impl Attempts {
 
     /// Does nothing if the `Effect::Rescheduled` that ends the wait has arrived since the task was
     /// read.
-    pub fn wait_on_order(&mut self, id: TaskId) {
+    pub fn wait_on_order(&mut self, id: ItemId) {
         if self.remove_queued(id) {
             self.waiting_on_order.insert(id);
         }
     }
 
     /// Does nothing if the origin has already admitted the task.
-    pub fn wait_on_concurrency(&mut self, id: TaskId, namespace: NamespaceId) {
+    pub fn wait_on_concurrency(&mut self, id: ItemId, namespace: NamespaceId) {
         if self.remove_queued(id) {
             self.waiting_on_concurrency.insert(id, namespace);
         }
     }
 
     /// Removes a task that is still queued as it was when the dispatcher read it.
-    fn remove_queued(&mut self, id: TaskId) -> bool {
+    fn remove_queued(&mut self, id: ItemId) -> bool {
         self.remove_if(id, |stage| stage == Stage::Queued { read_started: true })
     }
 
     /// Marks a task as admitted by its origin. Returns false if it is already in progress, or
     /// if it is on hold, in which case it is requeued when the hold is released.
-    pub fn mark_admitted(&mut self, id: TaskId, is_held: bool) -> bool {
+    pub fn mark_admitted(&mut self, id: ItemId, is_held: bool) -> bool {
         let read_started = match self.stage(id) {
             // The dispatcher has not marked the task as waiting yet.
             Some(Stage::Queued { read_started }) => read_started,
@@ -241,7 +241,7 @@ impl Attempts {
 
     /// Forgets the task's attempt. The caller must [`notify_removed`](Self::notify_removed) after
     /// the last task of a batch.
-    pub fn settle(&mut self, id: TaskId) {
+    pub fn settle(&mut self, id: ItemId) {
         self.in_flight.remove(&id);
         self.waiting_on_concurrency.remove(&id);
     }
@@ -259,7 +259,7 @@ impl Attempts {
     }
 
     /// Removes and returns the inherited attempts whose outcome was not reported by the deadline.
-    pub fn expire_inherited(&mut self, now_ms: InstantMs) -> Vec<TaskId> {
+    pub fn expire_inherited(&mut self, now_ms: InstantMs) -> Vec<ItemId> {
         let mut expired = Vec::new();
         self.inherited.retain(|id, (sent, until_ms)| {
             let is_expired = *until_ms <= now_ms;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use boomerang_callback::{OriginName, Permit, WaitingAttempt};
-use boomerang_core::{Failure, Fence, InstantMs, Owner, SlotSet, TaskId};
+use boomerang_core::{Failure, Fence, InstantMs, ItemId, Owner, SlotSet};
 use boomerang_faults::Fault;
 use boomerang_schema::rows::ShardMetaRow;
 use boomerang_schema::rows::restore::RestoreState;
@@ -152,7 +152,7 @@ impl LedShard {
         self.attempts.may_start() && !self.is_paused()
     }
 
-    fn is_held(&self, id: TaskId) -> bool {
+    fn is_held(&self, id: ItemId) -> bool {
         self.held.is_held(self.term, id)
     }
 
@@ -340,13 +340,13 @@ impl LedShard {
 
     /// Caches the row of a task that must wait for its origin. Does nothing if the cache is
     /// full or the row may have changed since it was read.
-    pub fn cache_row(&mut self, id: TaskId, row: Vec<u8>) {
+    pub fn cache_row(&mut self, id: ItemId, row: Vec<u8>) {
         self.rows.insert(id, row, self.totals.share_of(self.totals.settings.row_cache_bytes));
     }
 
     /// Marks an attempt as dispatched and returns its fencing token. `None` means that the attempt
     /// must not be sent.
-    pub fn start_attempt(&mut self, id: TaskId, occurrence: u64, attempt: u32) -> Option<Fence> {
+    pub fn start_attempt(&mut self, id: ItemId, occurrence: u64, attempt: u32) -> Option<Fence> {
         if !self.attempts.may_start()
             || !self.slots.contains(id.slot())
             || !self.attempts.advance(id, Stage::Dispatched { occurrence, attempt })
@@ -363,7 +363,7 @@ impl LedShard {
     /// the dispatcher's copy of the task is not current.
     pub fn start_parking(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         version: u64,
         watermark_due_ms: InstantMs,
     ) -> Option<bool> {
@@ -373,7 +373,7 @@ impl LedShard {
 
     /// Requeues tasks that were passed to the dispatcher but have not started, preserving their
     /// order. When the shard resumes, they are read again and dispatched before other tasks.
-    pub fn requeue_unstarted(&mut self, due: &[(InstantMs, TaskId)]) {
+    pub fn requeue_unstarted(&mut self, due: &[(InstantMs, ItemId)]) {
         for &(due_ms, id) in due.iter().rev() {
             if self.attempts.remove_if(id, Stage::is_unstarted) && !self.is_held(id) {
                 self.timers.wheel.requeue(due_ms, id.into());
@@ -382,7 +382,7 @@ impl LedShard {
     }
 
     /// Whether a task with a timer at `timer_ms` belongs in the wheel.
-    fn needs_timer(&self, id: TaskId, timer_ms: InstantMs) -> bool {
+    fn needs_timer(&self, id: ItemId, timer_ms: InstantMs) -> bool {
         self.timers.is_in_window(timer_ms, id)
             && self.attempts.stage(id).is_none()
             && !self.is_held(id)
@@ -521,7 +521,7 @@ impl LedShard {
     }
 
     /// `Scheduled` and `Ended` both imply that the task's previous attempt is settled.
-    fn forget_attempt(&mut self, id: TaskId) {
+    fn forget_attempt(&mut self, id: ItemId) {
         if !self.attempts.waiting_on_order.is_empty() {
             self.attempts.waiting_on_order.remove(&id);
         }

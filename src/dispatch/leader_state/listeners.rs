@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use boomerang_callback::{AdmissionListener, OriginName, Permit, WaitingAttempt};
-use boomerang_core::{Failure, GroupId, TaskId};
+use boomerang_core::{Failure, GroupId, ItemId};
 use boomerang_faults::Fault;
 use boomerang_raft::Observer;
 use boomerang_schema::keys::Key;
@@ -37,7 +37,7 @@ impl Observer for LeaderState {
 }
 
 impl DispatchTracker for LeaderState {
-    fn hold(&self, group: GroupId, term: u64, id: TaskId) -> DispatchStatus {
+    fn hold(&self, group: GroupId, term: u64, id: ItemId) -> DispatchStatus {
         let ignore_watermark = Fault::IgnoreWatermark.is_on();
         let mut shard = self.shard(group);
         // Place the hold even if an attempt is in flight. That attempt may settle before the change
@@ -70,7 +70,7 @@ impl DispatchTracker for LeaderState {
             }
         };
         let is_inherited = !ignore_watermark
-            && !cursor.is_blocked
+            && !cursor.waits_on_order
             && cursor.fenced_watermark_due_ms(fence_base) <= inherited_ms;
         // A task counts as in flight if it is queued, or is covered by a previous leader's
         // watermark. Its cursor identifies the attempt.
@@ -81,7 +81,7 @@ impl DispatchTracker for LeaderState {
         }
     }
 
-    fn release(&self, group: GroupId, term: u64, id: TaskId) {
+    fn release(&self, group: GroupId, term: u64, id: ItemId) {
         // Read the due time from the store, because the task may never have been in the wheel or
         // may have been rescheduled.
         let found = boomerang_shard::read_task(&self.store, group, id).unwrap_or_else(|error| {
@@ -100,7 +100,7 @@ impl DispatchTracker for LeaderState {
         }
     }
 
-    fn is_in_flight(&self, group: GroupId, id: TaskId) -> bool {
+    fn is_in_flight(&self, group: GroupId, id: ItemId) -> bool {
         self.in_any_term(group, |led| {
             led.attempts.stage(id).is_some_and(Stage::is_unstarted)
                 || led.attempts.sent(id).is_some()
@@ -113,7 +113,7 @@ impl LedShards for LeaderState {
         self.in_term(group, term, |led| Some(led.is_dispatching()))
     }
 
-    fn is_in_progress(&self, group: GroupId, term: u64, id: TaskId) -> bool {
+    fn is_in_progress(&self, group: GroupId, term: u64, id: ItemId) -> bool {
         self.in_term(group, term, |led| {
             led.attempts.stage(id).is_some()
                 || led.attempts.waiting_on_concurrency.contains_key(&id)

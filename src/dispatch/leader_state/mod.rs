@@ -47,7 +47,7 @@ use boomerang_base::clock::Clock;
 use boomerang_base::held_clock::HELD_CLOCK_ADVICE;
 use boomerang_callback::WaitingAttempt;
 use boomerang_core::locks::{Mutex, MutexGuard};
-use boomerang_core::{GroupId, InstantMs, NamespaceId, SHARDS_MAX, TaskId};
+use boomerang_core::{GroupId, InstantMs, ItemId, NamespaceId, SHARDS_MAX};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::format::Format;
@@ -161,7 +161,7 @@ impl LeaderState {
         &self,
         group: GroupId,
         term: u64,
-        id: TaskId,
+        id: ItemId,
         namespace: NamespaceId,
     ) -> Result<(), StoreError> {
         // Check under the shard's lock, so that the reload of a later resume finds the task gone.
@@ -466,7 +466,7 @@ impl LeaderState {
     /// Requeues a task that was passed to the dispatcher but not sent, for example because it was
     /// settled, removed or rescheduled in the meantime. Does nothing if the task was queued again,
     /// or if another attempt is in flight, because settling that one schedules the next.
-    pub(crate) fn requeue(&self, group: GroupId, term: u64, id: TaskId) -> Result<(), StoreError> {
+    pub(crate) fn requeue(&self, group: GroupId, term: u64, id: ItemId) -> Result<(), StoreError> {
         if self.in_term(group, term, |led| led.attempts.remove_if(id, Stage::is_read)) {
             self.reinsert_timer(group, term, id)?;
         }
@@ -478,7 +478,7 @@ impl LeaderState {
         &self,
         group: GroupId,
         term: u64,
-        id: TaskId,
+        id: ItemId,
         version: u64,
     ) -> Result<(), StoreError> {
         let parking = Stage::Parking { version };
@@ -496,7 +496,7 @@ impl LeaderState {
     }
 
     /// Returns a task to the wheel after it was removed from the in-flight attempts.
-    fn reinsert_timer(&self, group: GroupId, term: u64, id: TaskId) -> Result<(), StoreError> {
+    fn reinsert_timer(&self, group: GroupId, term: u64, id: ItemId) -> Result<(), StoreError> {
         // Read the task only after it has been removed. Releasing a hold inserts no timer for a
         // task that is in flight, so this read must see the change that the hold was for. If the
         // task is rescheduled after this read, the reschedule inserts its own timer, which the
@@ -536,12 +536,12 @@ impl LeaderState {
     }
 
     /// The shard's due tasks that wait for the previous holder of their key.
-    pub fn blocked_tasks(&self, group: GroupId) -> Vec<TaskId> {
+    pub fn tasks_waiting_on_order(&self, group: GroupId) -> Vec<ItemId> {
         self.in_any_term(group, |led| led.attempts.waiting_on_order.iter().copied().collect())
     }
 
     /// The shard's tasks that have an attempt that was sent and is not settled yet.
-    pub fn sent_tasks(&self, group: GroupId) -> HashSet<TaskId> {
+    pub fn sent_tasks(&self, group: GroupId) -> HashSet<ItemId> {
         // Hash the IDs after releasing the shard lock.
         self.in_any_term(group, |led| led.attempts.sent_tasks()).into_iter().collect()
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use boomerang_core::{InstantMs, TaskId};
+use boomerang_core::{InstantMs, ItemId};
 use boomerang_wheel::Wheel;
 use tokio::sync::Notify;
 
@@ -15,12 +15,12 @@ const EXPIRE_BATCH_MAX: usize = 8_192;
 const EVICT_BATCH_MAX: usize = 16_384;
 
 /// Tasks that are due now. Each client's tasks are in due order.
-pub type DueIds = Vec<(InstantMs, TaskId)>;
+pub type DueIds = Vec<(InstantMs, ItemId)>;
 
 /// A position in the due-time index, such as the end of the timer window. It consists of a due
 /// time and a task ID. With `None` as the ID, the position precedes every task that has this due
 /// time.
-pub type WindowBound = (InstantMs, Option<TaskId>);
+pub type WindowBound = (InstantMs, Option<ItemId>);
 
 /// Wakes the window loader, the Tokio task that loads a shard's timer window into the wheel.
 #[derive(Default)]
@@ -75,7 +75,7 @@ impl Timers {
         self.wheel.len() + self.fair_queue.len()
     }
 
-    pub fn is_in_window(&self, due_ms: InstantMs, id: TaskId) -> bool {
+    pub fn is_in_window(&self, due_ms: InstantMs, id: ItemId) -> bool {
         (due_ms, Some(id)) < self.window_end
     }
 

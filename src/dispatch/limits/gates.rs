@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use boomerang_base::random;
 use boomerang_core::locks::Mutex;
-use boomerang_core::{GroupId, TaskId};
+use boomerang_core::{GroupId, ItemId};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
 use rand::RngExt;
@@ -53,7 +53,7 @@ struct Gate {
     backlogs: BTreeMap<GroupId, Backlog>,
     /// The shard that was last read. Shards take turns.
     last_group: Option<GroupId>,
-    unparked: BTreeMap<TaskId, UnparkedTask>,
+    unparked: BTreeMap<ItemId, UnparkedTask>,
     /// Oldest first.
     tokens: VecDeque<Tokens>,
     /// At a slow rate, set while the coordinator may count a token that this gate has not used.
@@ -113,7 +113,7 @@ pub(crate) trait LedShards {
     /// Whether the shard's attempts can start now. `None` if the term has ended.
     fn is_dispatching(&self, group: GroupId, term: u64) -> Option<bool>;
     /// Whether the dispatcher has the task, or the task is in a wait queue.
-    fn is_in_progress(&self, group: GroupId, term: u64, id: TaskId) -> bool;
+    fn is_in_progress(&self, group: GroupId, term: u64, id: ItemId) -> bool;
 }
 
 fn saturating_u32(count: usize) -> u32 {
@@ -312,7 +312,7 @@ impl Gates {
         &self,
         id: &DestinationId,
         page: &Page,
-        tasks: &[TaskId],
+        tasks: &[ItemId],
         next: Option<Key>,
     ) {
         let Page { group, term, estimate, .. } = *page;
@@ -332,7 +332,7 @@ impl Gates {
     }
 
     /// Records that the request to unpark `tasks` was applied.
-    pub(crate) fn confirm_unparked(&self, id: &DestinationId, tasks: &[TaskId], now: Instant) {
+    pub(crate) fn confirm_unparked(&self, id: &DestinationId, tasks: &[ItemId], now: Instant) {
         self.update(id, |gate| {
             for task in tasks {
                 if let Some(unparked) = gate.unparked.get_mut(task) {
@@ -343,7 +343,7 @@ impl Gates {
     }
 
     /// Frees the capacity of unparked tasks that will not start under this destination's limits.
-    pub(crate) fn forget_unparked(&self, id: &DestinationId, tasks: &[TaskId]) {
+    pub(crate) fn forget_unparked(&self, id: &DestinationId, tasks: &[ItemId]) {
         self.update(id, |gate| {
             for task in tasks {
                 gate.unparked.remove(task);
@@ -356,7 +356,7 @@ impl Gates {
     pub(crate) fn start(
         self: &Arc<Self>,
         id: DestinationId,
-        task: TaskId,
+        task: ItemId,
         limits: DestinationLimits,
         attempt_timeout: Duration,
         now: Instant,

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use boomerang_core::{GroupId, NamespaceId, Slot, TaskId};
+use boomerang_core::{GroupId, ItemId, NamespaceId, Slot};
 use boomerang_faults::Fault;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::destinations::TokenRequest;
@@ -130,7 +130,7 @@ impl TestCluster {
         let id = destination();
         let now = self.now();
         let Some(page) = gates.next_page(&id, self.limits, ATTEMPT_TIMEOUT, now) else { return };
-        let tasks: Vec<_> = (0..page.count as u64).map(|n| TaskId::new(0, Slot(0), n)).collect();
+        let tasks: Vec<_> = (0..page.count as u64).map(|n| ItemId::new(0, Slot(0), n)).collect();
         gates.finish_page(&id, &page, &tasks, Some(Key::first()));
         for task in tasks {
             let pass = gates.start(id.clone(), task, self.limits, ATTEMPT_TIMEOUT, now);
@@ -254,7 +254,7 @@ impl LedShards for NoShards {
         None
     }
 
-    fn is_in_progress(&self, _: GroupId, _: u64, _: TaskId) -> bool {
+    fn is_in_progress(&self, _: GroupId, _: u64, _: ItemId) -> bool {
         false
     }
 }

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
-use boomerang_core::{GroupId, InstantMs, TaskId};
+use boomerang_core::{GroupId, InstantMs, ItemId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
 use boomerang_schema::table;
-use boomerang_shard::{ParkingRequest, Request};
+use boomerang_shard::{Request, WaitRequest};
 use boomerang_store::Store;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -79,7 +79,7 @@ async fn unpark_expired(
         if tasks.is_empty() {
             break;
         }
-        let request = Request::Parking(Box::new(ParkingRequest::Unpark(tasks)));
+        let request = Request::Wait(Box::new(WaitRequest::Unpark(tasks)));
         if deps.proposer.submit_and_wait(group, Proposal::Plain(request)).await.is_err() {
             return Ok(from_ms);
         }
@@ -148,7 +148,7 @@ async fn unpark_forever(deps: &DispatchDeps) -> Result<Infallible, StoreError> {
 async fn read_page(
     destination: &DestinationId,
     deps: &DispatchDeps,
-) -> Result<Option<(Page, Vec<TaskId>)>, StoreError> {
+) -> Result<Option<(Page, Vec<ItemId>)>, StoreError> {
     let gates = deps.leader_state.gates();
     // The tasks of a deleted destination are unparked, and their attempts fail.
     let row = read_destination(&deps.store, destination)?;
@@ -174,9 +174,9 @@ async fn read_page(
     Ok((!tasks.is_empty()).then_some((page, tasks)))
 }
 
-async fn propose(destination: DestinationId, page: Page, tasks: Vec<TaskId>, deps: &DispatchDeps) {
+async fn propose(destination: DestinationId, page: Page, tasks: Vec<ItemId>, deps: &DispatchDeps) {
     let gates = deps.leader_state.gates();
-    let request = Request::Parking(Box::new(ParkingRequest::Unpark(tasks.clone())));
+    let request = Request::Wait(Box::new(WaitRequest::Unpark(tasks.clone())));
     match deps.proposer.submit_and_wait(page.group, Proposal::Plain(request)).await {
         Ok(_) => gates.confirm_unparked(&destination, &tasks, Instant::now()),
         Err(error) => {

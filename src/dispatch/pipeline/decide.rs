@@ -1,6 +1,6 @@
 //! Chooses what happens to a task that has become due.
 
-use boomerang_core::{Failure, FailureClass, InstantMs, NamespaceId, TaskId};
+use boomerang_core::{Failure, FailureClass, InstantMs, ItemId, NamespaceId};
 use boomerang_faults::Fault;
 use boomerang_schema::rows::workflows::WorkflowTaskKind;
 use boomerang_shard::{CatchUp, Plan, Postpone, Request};
@@ -33,13 +33,13 @@ pub(super) enum Decision {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Transition {
     /// Fires an internal workflow task, which continues a run or ends a sleep or timeout.
-    Wake(TaskId, NamespaceId, WorkKind),
+    Wake(ItemId, NamespaceId, WorkKind),
     /// Moves a recurring task past its missed occurrences, or plans its next one.
-    CatchUp { id: TaskId, occurrence: u64 },
+    CatchUp { id: ItemId, occurrence: u64 },
     /// Turns the occurrence into a child task, so that the next occurrence does not wait for it.
-    Detach { id: TaskId, occurrence: u64 },
+    Detach { id: ItemId, occurrence: u64 },
     /// Skips or dead-letters a task that was overdue when delivery resumed after a restore.
-    Overdue(TaskId),
+    Overdue(ItemId),
     /// Moves an occurrence that a quota does not allow to a later time.
     Postpone(Postpone),
 }
@@ -62,7 +62,7 @@ impl Dispatcher {
     /// The first rule that applies wins. Call this once for each time that the task becomes due,
     /// because it charges the owner's quota of occurrences.
     pub(super) fn decide(&self, ready: &ReadyTask) -> Decision {
-        if ready.cursor.is_blocked {
+        if ready.cursor.waits_on_order {
             return Decision::Wait(WaitReason::Order);
         }
         if self.is_overdue_after_restore(ready) {
@@ -91,7 +91,7 @@ impl Dispatcher {
     fn is_overdue_after_restore(&self, ready: &ReadyTask) -> bool {
         let Some(restore) = self.restore else { return false };
         let ReadyTask { id, task, cursor, policy, .. } = ready;
-        boomerang_shard::withheld_by(self.restore, *id, task, cursor).is_some()
+        boomerang_shard::resume_if_overdue(self.restore, *id, task, cursor).is_some()
             && !boomerang_shard::may_have_restored_job(restore, task, cursor, &policy.callback)
     }
 

@@ -34,7 +34,7 @@ use std::sync::Arc;
 use boomerang_base::clock::Clock;
 use boomerang_base::metrics::Metrics;
 use boomerang_callback::{Callbacks, OriginName, Permit, WaitingAttempt};
-use boomerang_core::{Failure, GroupId, NamespaceId, Outcome, Owner, TaskId};
+use boomerang_core::{Failure, GroupId, ItemId, NamespaceId, Outcome, Owner};
 use boomerang_schema::StoreError;
 use boomerang_schema::rows::CursorRow;
 use boomerang_schema::rows::restore::RestoreState;
@@ -88,7 +88,7 @@ pub(crate) enum Action {
     FailUnsent(Box<ReadyTask>, Arc<DownOrigin>),
     /// Sets the task aside, without a timer, until the reason no longer holds.
     Wait(Box<ReadyTask>, WaitReason),
-    Requeue(TaskId),
+    Requeue(ItemId),
     /// Takes attempts out of their origin's wait queue because the origin is down, and then fails
     /// them. With `None`, the shard is suspended, and the tasks are requeued instead.
     EndWait(Vec<WaitingAttempt>, Option<Arc<DownOrigin>>),
@@ -124,9 +124,9 @@ pub(crate) enum FollowUp {
     /// Propose to park a task of this namespace.
     Park(NamespaceId, Box<Park>),
     /// Propose this transition, and requeue the task if the reply is `Stale`.
-    Advance(TaskId, Transition),
+    Advance(ItemId, Transition),
     /// Like `Advance`, for a task with a timetable, whose proposal must include a plan.
-    AdvanceWithPlan(TaskId, Transition, Box<PlanInput>),
+    AdvanceWithPlan(ItemId, Transition, Box<PlanInput>),
 }
 
 impl Dispatcher {
@@ -279,7 +279,7 @@ impl Dispatcher {
     /// `ready` is `None` if the task is gone, or is now due later.
     fn action_after_read(
         &self,
-        id: TaskId,
+        id: ItemId,
         ready: Option<Box<ReadyTask>>,
         reason: ReadReason,
     ) -> Action {

@@ -5,8 +5,8 @@ use boomerang_base::metric_types::LatenessTimer;
 use boomerang_callback::{JobOrigin, Permit};
 use boomerang_core::timetable::BACKFILL_BASE;
 use boomerang_core::{
-    DeadLetterNotice, Delivery, DeliveryId, Fence, InstantMs, NamespaceId, Outcome, Owner, Policy,
-    TaskId,
+    DeadLetterNotice, Delivery, DeliveryId, Fence, InstantMs, ItemId, NamespaceId, Outcome, Owner,
+    Policy,
 };
 use boomerang_schema::rows::{CursorRow, TaskKind, TaskRow, Waiter};
 use bytes::Bytes;
@@ -49,7 +49,7 @@ pub(crate) struct AttemptEvents {
 impl AttemptEvents {
     /// Returns `None` for an internal task, which clients cannot look up.
     pub fn for_attempt(
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
         policy: &Policy,
@@ -194,7 +194,7 @@ fn dead_letter_notice(kind: &TaskKind) -> Option<DeadLetterNotice> {
     })
 }
 
-fn job_origin(id: TaskId, task: &TaskRow, cursor: &CursorRow, now_ms: InstantMs) -> Box<JobOrigin> {
+fn job_origin(id: ItemId, task: &TaskRow, cursor: &CursorRow, now_ms: InstantMs) -> Box<JobOrigin> {
     let CursorRow { occurrence, attempt, .. } = *cursor;
     let (key, cancels) = boomerang_shard::job_keys(id, task, cursor);
     Box::new(JobOrigin {
@@ -222,7 +222,7 @@ fn job_origin(id: TaskId, task: &TaskRow, cursor: &CursorRow, now_ms: InstantMs)
 fn on_time_ms(
     task: &TaskRow,
     cursor: &CursorRow,
-    delivered_id: TaskId,
+    delivered_id: ItemId,
     delivered_occurrence: u64,
 ) -> Option<InstantMs> {
     if has_waited(cursor)

@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use boomerang_base::blocking;
-use boomerang_core::{Failure, GroupId, InstantMs, Policy, PolicyId, Tags, TaskId};
+use boomerang_core::{Failure, GroupId, InstantMs, ItemId, Policy, PolicyId, Tags};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
-use boomerang_schema::rows::{CursorRow, Parking, Payload, TaskRow};
+use boomerang_schema::rows::{CursorRow, Payload, TaskRow, WaitState};
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::Store;
 use bytes::Bytes;
@@ -28,7 +28,7 @@ const POLICY_CACHE_BYTES: usize = 256 * 1024;
 /// A due task as read from the store.
 #[derive(Clone)]
 pub(crate) struct ReadyTask {
-    pub id: TaskId,
+    pub id: ItemId,
     /// The due time for which the task was queued.
     pub due_ms: InstantMs,
     pub task: TaskRow,
@@ -47,8 +47,8 @@ impl ReadyTask {
     pub(super) fn must_park(&self) -> bool {
         self.destination.as_ref().is_some_and(|destination| {
             let limits = DestinationLimits::of(&destination.row);
-            let is_unparked = match &self.cursor.parking {
-                Parking::Unparked(name) => *name == destination.name,
+            let is_unparked = match &self.cursor.wait {
+                WaitState::Unparked(name) => *name == destination.name,
                 _ => false,
             };
             limits.paused || (limits.is_limited() && !is_unparked)
@@ -64,7 +64,7 @@ impl ReadyTask {
 
     /// The destination whose gate has unparked the task.
     pub(super) fn unparked_by(&self) -> Option<DestinationId> {
-        let Parking::Unparked(name) = &self.cursor.parking else { return None };
+        let WaitState::Unparked(name) = &self.cursor.wait else { return None };
         Some(DestinationId { namespace: self.task.owner.namespace, name: name.clone() })
     }
 }

@@ -85,8 +85,8 @@ impl Fixture {
         tasks: u64,
         first_due_ms: InstantMs,
         recurrence: Option<Recurrence>,
-    ) -> Vec<TaskId> {
-        let ids: Vec<TaskId> = (0..tasks).map(|n| TaskId::new(0, Slot(0), n)).collect();
+    ) -> Vec<ItemId> {
+        let ids: Vec<ItemId> = (0..tasks).map(|n| ItemId::new(0, Slot(0), n)).collect();
         let row = TaskRow {
             owner: Owner::default(),
             client: "me".parse().unwrap(),

@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use boomerang_base::clock::Clock;
 use boomerang_core::{
-    GroupId, IdempotencyHash, InstantMs, Policy, PolicyId, SLOTS, Slot, SlotSet, TaskId,
+    GroupId, IdempotencyHash, InstantMs, ItemId, Policy, PolicyId, SLOTS, Slot, SlotSet,
 };
 use boomerang_schema::codec::can_encode;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_shard::{
     Backfill, Batch, CHILD_TASKS_MAX, Cancel, Change, Create, Detach, Edit, Idempotency,
-    MigrationStep, OnKeyConflict, Pause, Replay, Reply, Request, RewindClock, ShardClock, Trigger,
+    MigrationPhase, OnKeyConflict, Pause, Replay, Reply, Request, RewindClock, ShardClock, Trigger,
 };
 use boomerang_store::Store;
 use bytes::Bytes;
@@ -53,12 +53,12 @@ pub(crate) struct Entry {
 struct Waiter {
     on_reply: ReplyCallback,
     /// The task that this request has put on hold. It is not dispatched until the reply is known.
-    held_task: Option<TaskId>,
+    held_task: Option<ItemId>,
 }
 
 impl Entry {
     /// For each request, the task that is on hold until its reply is known.
-    pub fn held(&self) -> Vec<Option<TaskId>> {
+    pub fn held(&self) -> Vec<Option<ItemId>> {
         self.waiters.iter().map(|waiter| waiter.held_task).collect()
     }
 
@@ -220,13 +220,13 @@ impl BatchBuilder {
 
     /// Generates a task ID in `slot`. A child task must use its parent's slot, so that they migrate
     /// together.
-    fn new_id(&mut self, now_ms: InstantMs, slot: Slot) -> TaskId {
-        TaskId::new(now_ms, slot, self.random.next_u64())
+    fn new_id(&mut self, now_ms: InstantMs, slot: Slot) -> ItemId {
+        ItemId::new(now_ms, slot, self.random.next_u64())
     }
 
     /// The task that holds a key according to the applied entries. A storage error can be ignored
     /// here, because `apply` also hits it.
-    fn key_holder(&self, key: IdempotencyHash) -> Option<TaskId> {
+    fn key_holder(&self, key: IdempotencyHash) -> Option<ItemId> {
         let row = Key::task_key(self.group, key).read(self.slots.store());
         row.ok().flatten().map(|row| row.holder)
     }
@@ -326,10 +326,10 @@ impl BatchBuilder {
         &mut self,
         draft: &mut Draft,
         proposal: Proposal,
-        held_task: &mut Option<TaskId>,
+        held_task: &mut Option<ItemId>,
     ) -> Option<Request> {
         let now_ms = draft.batch.now_ms;
-        let mut hold = |id: TaskId| {
+        let mut hold = |id: ItemId| {
             *held_task = Some(id);
             self.tracker.hold(self.group, self.term, id)
         };
@@ -400,7 +400,7 @@ impl BatchBuilder {
             Proposal::Settle(settle) => Request::Settle(settle),
             Proposal::Plain(mut request) => {
                 if let Request::Migration(migration) = &mut request
-                    && let MigrationStep::Release { term, .. } = &mut migration.step
+                    && let MigrationPhase::Release { term, .. } = &mut migration.phase
                 {
                     *term = self.term;
                 }
@@ -421,7 +421,7 @@ impl BatchBuilder {
         &mut self,
         draft: &mut Draft,
         proposal: Proposal,
-        held_task: &mut Option<TaskId>,
+        held_task: &mut Option<ItemId>,
     ) -> Request {
         let Proposal::Create {
             owner,

@@ -42,14 +42,14 @@ use boomerang_base::opaque::Opaque;
 use boomerang_base::random;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{
-    AccessScope, ClientId, DeadLetterId, Due, GroupId, Headers, IdempotencyHash, InstantMs,
-    Outcome, Owner, Policy, Recurrence, SHARDS_MAX, Tags, TaskId,
+    AccessScope, ClientId, DeadLetterId, Due, GroupId, Headers, IdempotencyHash, InstantMs, ItemId,
+    Outcome, Owner, Policy, Recurrence, SHARDS_MAX, Tags,
 };
 use boomerang_raft::types::{Command, leader_of};
 use boomerang_raft::{Group, Groups, LEASE_MIN};
 use boomerang_schema::rows::RequestHash;
 use boomerang_shard::{
-    AdminAction, CHILD_TASKS_MAX, Change, DispatchStatus, MapStep, MigrationStep, NewSchedule,
+    AdminAction, CHILD_TASKS_MAX, Change, DispatchStatus, MapPhase, MigrationPhase, NewSchedule,
     NewTimetable, OnKeyConflict, Plan, Reply, Request, SenderSequence, Settle,
 };
 use boomerang_store::Store;
@@ -148,12 +148,12 @@ pub enum Proposal {
         on_conflict: OnKeyConflict,
     },
     Cancel {
-        id: TaskId,
+        id: ItemId,
         access_scope: AccessScope,
         by: Option<ClientId>,
     },
     Edit {
-        id: TaskId,
+        id: ItemId,
         access_scope: AccessScope,
         version: Option<u64>,
         due: Option<Due>,
@@ -162,7 +162,7 @@ pub enum Proposal {
     },
     /// Pauses or resumes a task.
     Pause {
-        id: TaskId,
+        id: ItemId,
         access_scope: AccessScope,
         paused: bool,
         note: Option<Box<str>>,
@@ -170,14 +170,14 @@ pub enum Proposal {
     },
     /// Delivers a task immediately.
     Trigger {
-        id: TaskId,
+        id: ItemId,
         access_scope: AccessScope,
         /// The idempotency key and its TTL in milliseconds.
         idempotency: Option<(IdempotencyHash, u64)>,
     },
     /// Delivers again the occurrences that were due in this time range (inclusive).
     Backfill {
-        id: TaskId,
+        id: ItemId,
         access_scope: AccessScope,
         from_ms: InstantMs,
         until_ms: InstantMs,
@@ -185,7 +185,7 @@ pub enum Proposal {
     },
     /// Turns an occurrence into a child task, so that the next occurrence does not wait for it.
     Detach {
-        id: TaskId,
+        id: ItemId,
         occurrence: u64,
         plan: Option<Box<Plan>>,
     },
@@ -229,7 +229,7 @@ impl Proposal {
             Proposal::Edit { change: Change { payload: Some(payload), .. }, .. } => payload.len(),
             Proposal::Plain(Request::Job(request)) => request.bytes(),
             Proposal::Plain(Request::EndRequest(_, Some(response))) => response.len(),
-            Proposal::Plain(Request::Parking(request)) => size_of_val(request.tasks()),
+            Proposal::Plain(Request::Wait(request)) => size_of_val(request.tasks()),
             Proposal::Pause { note: Some(note), .. } => note.len(),
             Proposal::Plain(Request::Administer(administer)) => match &administer.action {
                 AdminAction::Calendar(change) => change.bytes(),
@@ -296,7 +296,7 @@ impl Proposal {
                 | Request::Review(_)
                 | Request::Wake(_)
                 | Request::Notify(..)
-                | Request::Parking(_)
+                | Request::Wait(_)
                 | Request::SettleOverdue(_) => false,
                 // Requests that free space are admitted until the disk is full.
                 Request::Purge(_) | Request::Expire(_) | Request::Prune(_) | Request::Bulk(..) => {
@@ -315,9 +315,11 @@ impl Proposal {
                     is_full || !matches!(change.action, AdminAction::Suspend(..))
                 }
                 // A migration that stopped halfway would leave its slots without an owner.
-                Request::Migration(migration) => is_full || migration.step == MigrationStep::Probe,
+                Request::Migration(migration) => {
+                    is_full || migration.phase == MigrationPhase::Probe
+                }
                 Request::SlotMapUpdate(update) => {
-                    is_full || matches!(update.step, MapStep::Begin(_))
+                    is_full || matches!(update.phase, MapPhase::Begin(_))
                 }
                 // Workflow runs and jobs that have already been accepted continue.
                 Request::Run(_) | Request::Job(_) => is_full || self.is_new_work(),
@@ -333,12 +335,12 @@ impl Proposal {
 pub trait DispatchTracker: Send + Sync + 'static {
     /// Puts the task on hold in `term`: no new attempt is dispatched until the hold is released or
     /// the task ends. Returns whether the task's current attempt may be in flight.
-    fn hold(&self, group: GroupId, term: u64, id: TaskId) -> DispatchStatus;
+    fn hold(&self, group: GroupId, term: u64, id: ItemId) -> DispatchStatus;
     /// Releases a hold taken in `term` by a request that did not end the task. The task continues
     /// from its stored state.
-    fn release(&self, group: GroupId, term: u64, id: TaskId);
+    fn release(&self, group: GroupId, term: u64, id: ItemId);
     /// Whether an attempt of the task is in flight, as far as this node knows.
-    fn is_in_flight(&self, group: GroupId, id: TaskId) -> bool;
+    fn is_in_flight(&self, group: GroupId, id: ItemId) -> bool;
 }
 
 /// Which writes the remaining disk space allows.

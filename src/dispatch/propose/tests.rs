@@ -6,8 +6,8 @@ use std::time::Duration;
 use boomerang_base::budget::{Budgets, Holder, Tenant};
 use boomerang_base::clock::{ManualClock, SystemClock};
 use boomerang_core::{
-    AccessScope, Callback, DeadLetterId, Due, GroupId, IdempotencyHash, InstantMs, NamespaceId,
-    Owner, Policy, Protocol, Retry, Slot, SlotSet, TaskId,
+    AccessScope, Callback, DeadLetterId, Due, GroupId, IdempotencyHash, InstantMs, ItemId,
+    NamespaceId, Owner, Policy, Protocol, Retry, Slot, SlotSet,
 };
 use boomerang_raft::groups::{GroupsDeps, ReplicaInit};
 use boomerang_raft::log_retention::LogRetention;
@@ -15,7 +15,7 @@ use boomerang_raft::test_util::{GROUP, SingleReplica};
 use boomerang_raft::{Groups, Observer, PeerNetwork};
 use boomerang_schema::keys::Key;
 use boomerang_shard::{
-    DispatchStatus, Migration, MigrationStep, MigrationWatermarks, Reply, Request,
+    DispatchStatus, Migration, MigrationPhase, MigrationWatermarks, Reply, Request,
 };
 use boomerang_store::Store;
 use boomerang_store::memory::{Crash, MemoryDisk};
@@ -38,13 +38,13 @@ use super::{
 struct NoopTracker;
 
 impl DispatchTracker for NoopTracker {
-    fn hold(&self, _: GroupId, _: u64, _: TaskId) -> DispatchStatus {
+    fn hold(&self, _: GroupId, _: u64, _: ItemId) -> DispatchStatus {
         DispatchStatus::NotDispatched
     }
 
-    fn release(&self, _: GroupId, _: u64, _: TaskId) {}
+    fn release(&self, _: GroupId, _: u64, _: ItemId) {}
 
-    fn is_in_flight(&self, _: GroupId, _: TaskId) -> bool {
+    fn is_in_flight(&self, _: GroupId, _: ItemId) -> bool {
         false
     }
 }
@@ -179,7 +179,7 @@ async fn messages_that_fill_the_queue_do_not_deadlock() {
 #[test]
 fn replayed_payloads_count_towards_entry_size() {
     let replay = |payload_bytes| {
-        let dead_letter_id = DeadLetterId::first(TaskId::new(1, Slot(0), 1), 1);
+        let dead_letter_id = DeadLetterId::first(ItemId::new(1, Slot(0), 1), 1);
         let proposal = Proposal::Replay {
             dead_letter_id,
             access_scope: AccessScope::Own(Owner::default()),
@@ -243,7 +243,7 @@ async fn overload_rejects_only_the_tenant_that_writes_much() {
     let [flooding, quiet] = [1, 2].map(|namespace| Holder::from(NamespaceId(namespace)));
     let replay = async |holder, payload_bytes| {
         let proposal = Proposal::Replay {
-            dead_letter_id: DeadLetterId::first(TaskId::new(1, Slot(0), 1), 1),
+            dead_letter_id: DeadLetterId::first(ItemId::new(1, Slot(0), 1), 1),
             access_scope: AccessScope::Own(Owner::default()),
             payload_bytes,
             edited_payload: None,
@@ -451,7 +451,7 @@ async fn leader_continues_from_time_of_migrated_slots() {
     let acquire = Migration {
         number: 1,
         initial_shards: 1,
-        step: MigrationStep::Acquire { slots: SlotSet::default(), watermarks },
+        phase: MigrationPhase::Acquire { slots: SlotSet::default(), watermarks },
     };
     assert_eq!(
         node.proposer

@@ -14,8 +14,8 @@ use boomerang_callback::test_util::{dummy_origin, dummy_permit, waiting_attempt}
 use boomerang_callback::{AdmissionListener, WaitingAttempt};
 use boomerang_core::locks::Mutex;
 use boomerang_core::{
-    ClientNumber, Failure, FailureClass, Fence, GroupId, InstantMs, NamespaceId, Owner, PolicyId,
-    Slot, TaskId,
+    ClientNumber, Failure, FailureClass, Fence, GroupId, InstantMs, ItemId, NamespaceId, Owner,
+    PolicyId, Slot,
 };
 use boomerang_raft::Observer;
 use boomerang_schema::codec;
@@ -24,7 +24,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Write;
 use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
 use boomerang_schema::rows::{
-    CursorRow, DueIndexRow, NEVER, OwnedRow, Parking, Payload, ShardMetaRow, TaskKind, TaskRow,
+    CursorRow, DueIndexRow, NEVER, OwnedRow, Payload, ShardMetaRow, TaskKind, TaskRow, WaitState,
 };
 use boomerang_shard::{DispatchStatus, DueQueue, Effect, InFlightAttempt, InFlightAttempts};
 use boomerang_store::Store;
@@ -42,8 +42,8 @@ const GROUP: GroupId = GroupId(1);
 const TERM: u64 = 7;
 const NOTHING: [u64; 0] = [];
 
-fn id(n: u64) -> TaskId {
-    TaskId::new(0, Slot(0), n)
+fn id(n: u64) -> ItemId {
+    ItemId::new(0, Slot(0), n)
 }
 
 /// Makes every group own slot 0, because these tests use the same task IDs in each shard.
@@ -59,7 +59,7 @@ fn queue_of(client: u64) -> DueQueue {
 }
 
 /// The inverse of [`id`].
-fn number(id: TaskId) -> u64 {
+fn number(id: ItemId) -> u64 {
     u64::from_be_bytes(id.as_bytes()[8..].try_into().unwrap()) & (u64::MAX >> 2)
 }
 
@@ -183,7 +183,7 @@ impl Fixture {
 
     /// Simulates the dispatcher reading the task and starting an attempt. Returns the sequence
     /// number of the fencing token.
-    fn start_attempt(&self, term: u64, id: TaskId, occurrence: u64, attempt: u32) -> Option<u64> {
+    fn start_attempt(&self, term: u64, id: ItemId, occurrence: u64, attempt: u32) -> Option<u64> {
         self.leader_state.in_term(GROUP, term, |led| led.attempts.mark_read(&[(0, id)]));
         self.leader_state
             .in_term(GROUP, term, |led| led.start_attempt(id, occurrence, attempt))
@@ -498,7 +498,7 @@ fn namespace_with_too_many_due_tasks_is_refilled_and_delays_no_other() {
         namespace: large.owner.namespace,
         client: large.owner.client,
         subqueue: 0,
-        is_parked: false,
+        lacks_timer: false,
     };
     let rows =
         (0..TASKS).map(|n| Key::due_index(GROUP, 2_000, id(n)).put(Format::NEWEST, &index_row));
@@ -554,7 +554,7 @@ fn load(
     leader_state: &LeaderState,
     group: GroupId,
     term: u64,
-    rows: &[(InstantMs, TaskId)],
+    rows: &[(InstantMs, ItemId)],
 ) -> Option<bool> {
     let upto = rows.last().map_or((0, None), |(due_ms, id)| (*due_ms, Some(*id)));
     leader_state.in_term(group, term, |led| Some(led.timers.extend_window(upto)))?;
@@ -916,7 +916,7 @@ fn parked_task_under_previous_watermark_is_not_dispatched() {
     let fixture = Fixture::new(DispatchSettings::default(), 1_500);
     fixture.store_task(1, 1_200);
     let (_, cursor) = boomerang_shard::read_task(&fixture.store, GROUP, id(1)).unwrap().unwrap();
-    let parked = CursorRow { parking: Parking::Parked("crm".parse().unwrap()), ..cursor };
+    let parked = CursorRow { wait: WaitState::Parked("crm".parse().unwrap()), ..cursor };
     let row = Write::Put(codec::encode(Format::NEWEST, &parked));
     fixture.store.write_state([(Key::cursor(GROUP, id(1)).into(), row)]).unwrap();
     assert_eq!(fixture.leader_state.hold(GROUP, TERM, id(1)), DispatchStatus::NotDispatched);
@@ -937,10 +937,10 @@ fn paused_task_under_previous_watermark_may_be_in_flight() {
             in_flight_due_ms,
             timing: None,
             note: None,
-            is_blocked: false,
+            waits_on_order: false,
             expires_ms: None,
             skips: 0,
-            parking: Parking::None,
+            wait: WaitState::None,
         };
         fixture
             .store
@@ -1550,7 +1550,7 @@ fn schedule_soon(
         due_times.insert(n, due_ms);
         if n % 10 == 9 {
             // This task is due far in the future, so it ends before it is dispatched.
-            let far_id = TaskId::new(1, Slot(0), n);
+            let far_id = ItemId::new(1, Slot(0), n);
             let due_ms = clock.now_ms() + 500_000;
             schedule(far_id, due_ms);
             schedule(far_id, due_ms + 5);

@@ -10,7 +10,7 @@ use boomerang_base::clock::{Clock, SystemClock};
 use boomerang_base::metrics::Metrics;
 use boomerang_callback::guard::AddressGuard;
 use boomerang_callback::{CallbackSettings, Callbacks};
-use boomerang_core::{AccessScope, GroupId, NamespaceId, Slot, TaskId};
+use boomerang_core::{AccessScope, GroupId, ItemId, NamespaceId, Slot};
 use boomerang_raft::test_util::{GROUP, SingleReplica};
 use boomerang_shard::{DispatchStatus, Settle};
 use boomerang_testkit::TIMEOUT;
@@ -63,13 +63,13 @@ impl Clock for FaultyDependency {
 }
 
 impl DispatchTracker for FaultyDependency {
-    fn hold(&self, _: GroupId, _: u64, _: TaskId) -> DispatchStatus {
+    fn hold(&self, _: GroupId, _: u64, _: ItemId) -> DispatchStatus {
         panic!("injected panic")
     }
 
-    fn release(&self, _: GroupId, _: u64, _: TaskId) {}
+    fn release(&self, _: GroupId, _: u64, _: ItemId) {}
 
-    fn is_in_flight(&self, _: GroupId, _: TaskId) -> bool {
+    fn is_in_flight(&self, _: GroupId, _: ItemId) -> bool {
         false
     }
 }
@@ -194,7 +194,7 @@ async fn driver_panic_stops_node() {
 async fn proposer_panic_stops_node() {
     let node = TestNode::start().await;
     let cancel = Proposal::Cancel {
-        id: TaskId::new(0, Slot(0), 1),
+        id: ItemId::new(0, Slot(0), 1),
         access_scope: AccessScope::Namespace(NamespaceId::DEFAULT),
         by: None,
     };

@@ -39,8 +39,8 @@ use boomerang_callback::{CallbackSettings, CallbackTransport, Callbacks, Waiting
 use boomerang_core::locks::Mutex;
 use boomerang_core::{
     AccessScope, Callback, ClientNumber, Delivery, Due, Failure, FailureClass, Fence, GroupId,
-    IdempotencyHash, InstantMs, Missed, NamespaceId, Owner, Policy, Protocol, Recurrence, Retry,
-    Slot, TaskId,
+    IdempotencyHash, InstantMs, ItemId, Missed, NamespaceId, Owner, Policy, Protocol, Recurrence,
+    Retry, Slot,
 };
 use boomerang_faults::Fault;
 use boomerang_raft::Observer;
@@ -98,15 +98,15 @@ enum PendingRequest {
         origin: usize,
         schedule: Option<NewSchedule>,
     },
-    Cancel(TaskId),
-    Trigger(TaskId),
+    Cancel(ItemId),
+    Trigger(ItemId),
     Edit {
-        id: TaskId,
+        id: ItemId,
         version: Option<u64>,
         due_ms: Option<InstantMs>,
         origin: Option<usize>,
     },
-    Pause(TaskId, bool),
+    Pause(ItemId, bool),
     /// The outcome of an attempt, with the term in which it was dispatched.
     Settle(u64, Settle),
     Transition(u64, Transition),
@@ -119,9 +119,9 @@ enum PendingRequest {
 struct Entry {
     term: u64,
     batch: Batch,
-    held: Vec<Option<TaskId>>,
+    held: Vec<Option<ItemId>>,
     /// For each request, the task to requeue if the reply is `Stale`.
-    transition_tasks: Vec<Option<TaskId>>,
+    transition_tasks: Vec<Option<ItemId>>,
     /// The entry that `BatchBuilder` returned. `None` once its reply callbacks have been called.
     built: Option<propose::batch_builder::Entry>,
     replies: Option<Vec<Reply>>,
@@ -289,9 +289,9 @@ struct Simulation<'r> {
     entries: VecDeque<Entry>,
     /// Holds that still have to be released, from entries that timed out or belong to an earlier
     /// term.
-    late_releases: Vec<(u64, TaskId)>,
+    late_releases: Vec<(u64, ItemId)>,
     /// Tasks whose `CatchUp` or `Detach` was stale, and that still have to be requeued.
-    stale_transitions: Vec<(u64, TaskId)>,
+    stale_transitions: Vec<(u64, ItemId)>,
     /// Extra dispatchers that fail the attempts whose origin is down. They run concurrently
     /// with the main dispatcher and can outlive its term.
     failure_dispatchers: Vec<Dispatcher>,
@@ -301,7 +301,7 @@ struct Simulation<'r> {
     refill: Option<(Refill, Option<Rows>)>,
     wheel_full: bool,
     in_flight: Vec<InFlight>,
-    tasks: BTreeMap<TaskId, TaskModel>,
+    tasks: BTreeMap<ItemId, TaskModel>,
     next_id: u64,
     policies: [Arc<Policy>; ORIGINS.len()],
     coverage: Coverage,
@@ -374,7 +374,7 @@ impl<'r> Simulation<'r> {
         self.clock.now_ms()
     }
 
-    fn random_task(&mut self) -> Option<TaskId> {
+    fn random_task(&mut self) -> Option<ItemId> {
         if self.tasks.is_empty() {
             return None;
         }
@@ -702,7 +702,7 @@ impl<'r> Simulation<'r> {
         &mut self,
         request: &Request,
         reply: &Reply,
-        task_id: Option<TaskId>,
+        task_id: Option<ItemId>,
         before: StoredTask,
         after: StoredTask,
         caller_waiting: bool,
@@ -726,7 +726,7 @@ impl<'r> Simulation<'r> {
         &mut self,
         create: &Create,
         reply: &Reply,
-        task_id: Option<TaskId>,
+        task_id: Option<ItemId>,
         before: StoredTask,
         after: StoredTask,
     ) {
@@ -1240,7 +1240,7 @@ impl<'r> Simulation<'r> {
     /// occasional probes are sent after that.
     fn open_breaker(&self, origin: usize) {
         let policy = &self.policies[origin];
-        let dummy_id = TaskId::new(0, Slot(0), 0);
+        let dummy_id = ItemId::new(0, Slot(0), 0);
         let client = ClientNumber(u64::MAX);
         let waiter = WaitingAttempt {
             namespace: NamespaceId::DEFAULT,
@@ -1600,7 +1600,7 @@ fn large_payload(byte: u8) -> bytes::Bytes {
     vec![byte; 1_500].into()
 }
 
-fn task_and_cursor(rows: &Overlay<'_>, group: GroupId, id: TaskId) -> Option<(TaskRow, CursorRow)> {
+fn task_and_cursor(rows: &Overlay<'_>, group: GroupId, id: ItemId) -> Option<(TaskRow, CursorRow)> {
     let task = rows.get(&Key::task(group, id)).unwrap()?;
     let cursor = rows.get(&Key::cursor(group, id)).unwrap();
     let cursor = cursor.unwrap_or_else(|| boomerang_shard::first_cursor(&task));

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::remote::{CONNECT_TIMEOUT, Remote};
 use super::{PeerNetwork, client};
-use crate::link::{BLOCKED_AFTER, Link, LinkFault, PROBE_STEP, connection_failed};
+use crate::link::{BLOCKED_AFTER, Link, LinkFault, PROBE_TICK, connection_failed};
 
 impl PeerNetwork {
     /// Requests lease grants from a node. Returns `None` if the call fails or takes longer than a
@@ -109,13 +109,13 @@ impl Remote {
         };
         let mut send = std::pin::pin!(send);
         let steps =
-            self.failover.extend(BLOCKED_AFTER + CONNECT_TIMEOUT).div_duration_f32(PROBE_STEP);
+            self.failover.extend(BLOCKED_AFTER + CONNECT_TIMEOUT).div_duration_f32(PROBE_TICK);
         for _ in 0..steps as u32 {
-            let result = timeout(PROBE_STEP, &mut send).await;
+            let result = timeout(PROBE_TICK, &mut send).await;
             if result == Ok(true) {
                 return self.update_link(|link| link.end_probe(true));
             }
-            self.update_link(|link| link.record_probe_step(self.failover));
+            self.update_link(|link| link.record_probe_tick(self.failover));
             if result.is_ok() {
                 break;
             }

@@ -9,7 +9,7 @@ use boomerang_core::{GroupId, Slot};
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::Applied;
 use boomerang_schema::rows::raft::VoteRow;
-use boomerang_shard::{Batch, Migration, MigrationStep, RaiseFence, Request};
+use boomerang_shard::{Batch, Migration, MigrationPhase, RaiseFence, Request};
 use boomerang_store::memory::MemoryDisk;
 use boomerang_store::writer::{Writer, WriterThreads};
 use boomerang_store::{LogWrite, Store};
@@ -636,8 +636,8 @@ async fn revived_replica_applies_its_whole_log_and_survives_restart() {
     assert!(node.groups.get(GroupId::SYSTEM).is_some(), "other groups should keep running");
 
     // An entry that the replica has stored, but never saw committed.
-    let step = MigrationStep::Release { slots: (0..96).map(Slot).collect(), term: 0 };
-    let release = Request::Migration(Box::new(Migration { number: 1, initial_shards: 1, step }));
+    let phase = MigrationPhase::Release { slots: (0..96).map(Slot).collect(), term: 0 };
+    let release = Request::Migration(Box::new(Migration { number: 1, initial_shards: 1, phase }));
     let batch = Batch { now_ms: 1_000, requests: vec![release], ..Batch::default() };
     let (term, index) = last_log.unwrap();
     let payload = EntryPayload::Normal(Command(batch.encode(0)));

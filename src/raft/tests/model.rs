@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use boomerang_core::{
-    AccessScope, Backoff, Callback, ClientId, Failure, FailureClass, GroupId, Outcome, Owner,
-    Policy, Protocol, Recurrence, Retry, Slot, Tags, TaskId,
+    AccessScope, Backoff, Callback, ClientId, Failure, FailureClass, GroupId, ItemId, Outcome,
+    Owner, Policy, Protocol, Recurrence, Retry, Slot, Tags,
 };
 use boomerang_schema::codec;
 use boomerang_schema::keys::Key;
@@ -30,7 +30,7 @@ pub struct GroupModel {
     rows: MemoryRows,
     meta: ShardMetaRow,
     /// IDs of the tasks that currently exist.
-    live: Vec<TaskId>,
+    live: Vec<ItemId>,
     /// Index of the next entry.
     pub next_index: u64,
 }
@@ -127,7 +127,7 @@ impl GroupModel {
                     let payload: Vec<u8> =
                         (0..rng.random_range(0..200)).map(|_| rng.random()).collect();
                     Request::Create(Create {
-                        id: TaskId::new(now_ms, Slot(0), rng.random()),
+                        id: ItemId::new(now_ms, Slot(0), rng.random()),
                         owner: Owner::default(),
                         client: client(),
                         policy: rng.random_range(0..2),

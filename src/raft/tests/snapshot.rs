@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use boomerang_core::{GroupId, TaskId};
+use boomerang_core::{GroupId, ItemId};
 use boomerang_schema::codec;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::Applied;
@@ -72,7 +72,7 @@ async fn export_is_consistent_during_concurrent_applies() {
         let head = [
             Key::applied(GROUP).into(),
             Key::membership(GROUP).into(),
-            Key::task(GROUP, TaskId::from_stored([0; 16])).into(),
+            Key::task(GROUP, ItemId::from_stored([0; 16])).into(),
         ];
         let export = export(&fixture.store, GROUP, &head).unwrap();
         let [Some(applied), Some(member), None] = &export.head[..] else {

@@ -1,8 +1,8 @@
 //! How each type of key field is encoded. Byte order must match the order in which rows are wanted.
 
 use boomerang_core::{
-    ClientNumber, DeadLetterId, DestinationName, IdempotencyHash, InstantMs, JobState, NamespaceId,
-    NamespaceName, Owner, Partition, PolicyId, QueueName, SLOTS, Slot, TaskId, WorkerId,
+    ClientNumber, DeadLetterId, DestinationName, IdempotencyHash, InstantMs, ItemId, JobState,
+    NamespaceId, NamespaceName, Owner, Partition, PolicyId, QueueName, SLOTS, Slot, WorkerId,
     WorkflowName,
 };
 
@@ -105,13 +105,13 @@ converted! {
     Slot: Slot as [u8; 2],
         |slot| slot.0.to_be_bytes(),
         |bytes| Some(Slot(u16::from_be_bytes(bytes))).filter(|slot| slot.0 < SLOTS);
-    TaskId: TaskId as [u8; 16], |id| *id.as_bytes(), |bytes| Some(TaskId::from_stored(bytes));
-    Inverted: TaskId as [u8; 16],
+    ItemId: ItemId as [u8; 16], |id| *id.as_bytes(), |bytes| Some(ItemId::from_stored(bytes));
+    Inverted: ItemId as [u8; 16],
         |id| inverted(id.as_bytes()),
-        |bytes| Some(TaskId::from_stored(inverted(&bytes)));
-    NewestFirst: TaskId as (u64, TaskId), |id| (!id.created_at(), id), |(_, id)| Some(id);
-    WholeRun: TaskId as (TaskId, u64), |id| (id, 0), |(id, _)| Some(id);
-    PayloadId: PayloadId as (Slot, (TaskId, u64)),
+        |bytes| Some(ItemId::from_stored(inverted(&bytes)));
+    NewestFirst: ItemId as (u64, ItemId), |id| (!id.created_at(), id), |(_, id)| Some(id);
+    WholeRun: ItemId as (ItemId, u64), |id| (id, 0), |(id, _)| Some(id);
+    PayloadId: PayloadId as (Slot, (ItemId, u64)),
         |id| (id.task.slot(), (id.task, id.version)),
         |(_, (task, version))| Some(PayloadId { task, version });
     StepRef: StepRef as (u32, u32),
@@ -154,9 +154,9 @@ structs! {
     Owner { client: ClientNumber, namespace: NamespaceId }
     Partition { namespace: NamespaceId, queue: [u8; 12], slot: Slot }
     // A scan finds the slot of an index row in the task ID at its end.
-    DeadLetterId { died_ms: u64, number: u32, task: TaskId }
-    HistoryId { task: TaskId, occurrence: u64, ended_ms: u64 }
-    LanePosition { due_ms: u64, number: u64, id: TaskId }
+    DeadLetterId { died_ms: u64, number: u32, task: ItemId }
+    HistoryId { task: ItemId, occurrence: u64, ended_ms: u64 }
+    LanePosition { due_ms: u64, number: u64, id: ItemId }
     FeedPosition { epoch: u64, number: u64 }
 }
 

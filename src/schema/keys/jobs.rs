@@ -4,7 +4,7 @@
 //! same priority, client and concurrency key. A *lane* is the jobs of a flow that need the same
 //! handler and resources.
 
-use boomerang_core::{InstantMs, TaskId};
+use boomerang_core::{InstantMs, ItemId};
 
 /// Identifies a [lane](crate::rows::jobs::LaneRow), or a job's key, idempotency key or
 /// concurrency key.
@@ -16,7 +16,7 @@ pub struct LanePosition {
     pub due_ms: InstantMs,
     /// Submission sequence number within the partition.
     pub number: u64,
-    pub id: TaskId,
+    pub id: ItemId,
 }
 
 /// What happens to a job at a deadline. Each kind has its own range of keys, so that a mass of

@@ -13,7 +13,7 @@ use std::marker::PhantomData;
 use std::ops::Deref;
 
 pub use access::{Rows, Write};
-use boomerang_core::{GroupId, InstantMs, Owner, TaskId};
+use boomerang_core::{GroupId, InstantMs, ItemId, Owner};
 use fields::Field;
 pub use range::{BorrowedRow, KeyRange, RowVisitor, ScanRows, prefix_end};
 
@@ -171,7 +171,7 @@ pub enum HistoryTag<'a> {
 /// Identifies a history row within a namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct HistoryId {
-    pub task: TaskId,
+    pub task: ItemId,
     pub occurrence: u64,
     pub ended_ms: InstantMs,
 }

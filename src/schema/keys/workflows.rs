@@ -1,6 +1,6 @@
 //! Key fields of the rows of workflow runs.
 
-use boomerang_core::{GroupId, IdempotencyHash, NamespaceId, Owner, TaskId, WorkflowName};
+use boomerang_core::{GroupId, IdempotencyHash, ItemId, NamespaceId, Owner, WorkflowName};
 use boomerang_workflow::StepNumber;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -32,7 +32,7 @@ impl From<u32> for StepRef {
 }
 
 /// The constructor of a key that consists of a run and a step, such as [`super::Key::step`].
-pub type RunRowKind<K> = fn(GroupId, TaskId, StepRef) -> RowKey<K>;
+pub type RunRowKind<K> = fn(GroupId, ItemId, StepRef) -> RowKey<K>;
 
 /// Hashes several fields. The result never equals the hash of a task's idempotency key, because
 /// the hashed bytes end with 0xfe, which cannot occur in a UTF-8 key.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use boomerang_core::{
-    ClientId, FailureClass, InstantMs, NamespaceId, QueueName, Tags, TaskId, WorkerId, WorkflowName,
+    ClientId, FailureClass, InstantMs, ItemId, NamespaceId, QueueName, Tags, WorkerId, WorkflowName,
 };
 use serde::{Deserialize, Serialize};
 
@@ -102,7 +102,7 @@ pub enum GapReason {
 pub struct FeedRecord {
     pub subject: FeedSubject,
     /// The ID of the task, job or run.
-    pub id: TaskId,
+    pub id: ItemId,
     pub client: ClientId,
     pub tags: Tags,
     pub outcome: FeedOutcome,
@@ -153,9 +153,9 @@ pub struct FeedJob {
     pub worker: Option<WorkerId>,
     pub exit_code: Option<i32>,
     /// The client's task that submitted the job.
-    pub task: Option<TaskId>,
+    pub task: Option<ItemId>,
     /// The run whose step submitted the job.
-    pub run: Option<TaskId>,
+    pub run: Option<ItemId>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

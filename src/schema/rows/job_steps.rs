@@ -1,7 +1,7 @@
 //! The rows of a job's durable steps. Enum variants are stored by position, so add new ones only at
 //! the end.
 
-use boomerang_core::{ClientNumber, InstantMs, TaskId};
+use boomerang_core::{ClientNumber, InstantMs, ItemId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -191,8 +191,8 @@ pub struct JobStepRow {
     /// The claim in which the function last failed, so that a repeated request counts once.
     pub failed_claim: u32,
     /// The task that starts the child of a pending call, and waits for it.
-    pub task: Option<TaskId>,
-    pub child: Option<TaskId>,
+    pub task: Option<ItemId>,
+    pub child: Option<ItemId>,
 }
 
 impl JobStepRow {
@@ -239,7 +239,7 @@ pub struct RemovedStepsRow {
 /// The call that started a child job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ParentCall {
-    pub job: TaskId,
+    pub job: ItemId,
     pub step: u32,
     /// The parent's [`JobSteps::replays`]. It orders the requests that start, retry and cancel the
     /// child, which may arrive in any order.

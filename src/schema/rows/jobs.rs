@@ -5,8 +5,8 @@ use boomerang_core::time_format::format_duration;
 use boomerang_core::timetable::split_mix;
 use boomerang_core::{
     Block, ClaimLimits, ClaimUsage, ClientId, ClientNumber, DeadLetterId, Failure, FailureClass,
-    Fence, Headers, InstantMs, JobState, Owner, Partition, QueueName, QueueSettings, RateUsage,
-    Resources, Retry, Tags, TaskId, WorkerId,
+    Fence, Headers, InstantMs, ItemId, JobState, Owner, Partition, QueueName, QueueSettings,
+    RateUsage, Resources, Retry, Tags, WorkerId,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -34,12 +34,12 @@ pub struct JobSpec {
     pub key: String,
     pub concurrency_key: String,
     /// The task that submitted the job, if any.
-    pub task: Option<TaskId>,
+    pub task: Option<ItemId>,
     /// For the job of a workflow step and its descendants, the workflow's author. See
     /// [`JobRow::controller`].
     pub author: Option<ClientNumber>,
     /// For the job of a workflow step, the workflow run.
-    pub run: Option<TaskId>,
+    pub run: Option<ItemId>,
     /// How often `run` had been retried when it last submitted or cancelled the job.
     pub run_retries: u32,
     /// A copy of the handler in the job's input.
@@ -637,7 +637,7 @@ impl ConcurrencyKeyRow {
 /// order in which they are deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndedRow {
-    pub id: TaskId,
+    pub id: ItemId,
     /// When the job ended, or when it was last kept for its parent.
     pub ended_ms: InstantMs,
     /// See [`JobRow::retaining_parent`].
@@ -646,31 +646,31 @@ pub struct EndedRow {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Parent {
-    Job(TaskId),
-    Run(TaskId),
+    Job(ItemId),
+    Run(ItemId),
 }
 
 /// The job that holds an idempotency key, or the first place in an ordered flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeyHolderRow(pub TaskId);
+pub struct KeyHolderRow(pub ItemId);
 
 /// The jobs that one client's `key` refers to. Not stored if there are none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApplicationKeyRow {
     /// At most two jobs, oldest first. The second is a follower: see [`JobRow::is_follower`].
-    pub unfinished: Vec<TaskId>,
+    pub unfinished: Vec<ItemId>,
     /// The job that finished last, while it is retained.
-    pub last_finished: Option<TaskId>,
+    pub last_finished: Option<ItemId>,
 }
 
 impl ApplicationKeyRow {
     /// The job that holds the key.
-    pub fn holder(&self) -> Option<TaskId> {
+    pub fn holder(&self) -> Option<ItemId> {
         self.unfinished.last().copied()
     }
 
     /// The job that `key:QUEUE/KEY` refers to.
-    pub fn latest(&self) -> Option<TaskId> {
+    pub fn latest(&self) -> Option<ItemId> {
         self.holder().or(self.last_finished)
     }
 }
@@ -742,7 +742,7 @@ impl WorkerProfile {
 pub struct WorkerLoad {
     pub cpu_millis: u32,
     pub memory_bytes: u64,
-    pub jobs: Vec<TaskId>,
+    pub jobs: Vec<ItemId>,
 }
 
 /// What a draining worker does once its jobs have finished.

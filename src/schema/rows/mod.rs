@@ -21,8 +21,8 @@ use std::net::IpAddr;
 use boomerang_core::timetable::Overlap;
 use boomerang_core::{
     ClientId, ClientLimits, ClientNumber, DeadLetterId, DestinationName, Failure, Grants, Headers,
-    IdempotencyHash, InstantMs, NamespaceId, Outcome, Owner, Policy, PolicyId, Protocol, Quota,
-    Recurrence, Roles, ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots, Tags, TaskId,
+    IdempotencyHash, InstantMs, ItemId, NamespaceId, Outcome, Owner, Policy, PolicyId, Protocol,
+    Quota, Recurrence, Roles, ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots, Tags,
 };
 use boomerang_faults::Fault;
 use bytes::Bytes;
@@ -84,7 +84,7 @@ impl Payload {
 /// Identifies a payload by the task and task version that introduced it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PayloadId {
-    pub task: TaskId,
+    pub task: ItemId,
     pub version: u64,
 }
 
@@ -139,9 +139,9 @@ pub struct Schedule {
 /// Maps a schedule's name to its task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleRow {
-    pub task: TaskId,
+    pub task: ItemId,
     /// The earlier tasks of the schedule that may have occurrences in progress, oldest first.
-    pub replaced: Vec<TaskId>,
+    pub replaced: Vec<ItemId>,
 }
 
 /// Maps a task key to the tasks that have it. In the task history, `holder` is the last task that
@@ -149,9 +149,9 @@ pub struct ScheduleRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskKeyRow {
     /// The newest unfinished task.
-    pub holder: TaskId,
+    pub holder: ItemId,
     /// The task that had already started when `holder` replaced it.
-    pub predecessor: Option<TaskId>,
+    pub predecessor: Option<ItemId>,
 }
 
 /// What a task counts toward the byte quota, apart from its payload, timetable and policy.
@@ -194,7 +194,7 @@ impl TaskRow {
     }
 
     /// For a child task or a backfill, the ID of the task on whose behalf it delivers occurrences.
-    pub fn parent_task(&self) -> Option<TaskId> {
+    pub fn parent_task(&self) -> Option<ItemId> {
         if let TaskKind::ChildTask { task, .. } = self.kind {
             Some(task)
         } else {
@@ -210,8 +210,8 @@ pub enum TaskKind {
     Created,
     /// Delivers one occurrence under its parent's ID: an occurrence that overlaps the next one, or
     /// a replayed dead letter. A retried one-time task has this kind too, and is its own parent.
-    ChildTask { task: TaskId, occurrence: u64, due_ms: InstantMs },
-    /// Delivers a copy of a dead letter to the dead-letter destination.
+    ChildTask { task: ItemId, occurrence: u64, due_ms: InstantMs },
+    /// Delivers a copy of a dead letter to the dead-letter URL.
     Copy(Box<CopyOf>),
     /// Follows a timetable. Its cursor has a [`TimetableCursor`].
     Timetable(Box<StoredTimetable>),
@@ -274,7 +274,7 @@ impl TaskKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CancelJobOf {
     /// The job's `task_id`.
-    pub task: TaskId,
+    pub task: ItemId,
     /// The job's idempotency key.
     pub key: String,
     /// Idempotency keys of the jobs of earlier occurrences, which this task cancels too. The
@@ -288,7 +288,7 @@ pub struct CancelJobOf {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Waiter {
     /// The stored task, which may be a child task.
-    pub task: TaskId,
+    pub task: ItemId,
     pub occurrence: u64,
     pub attempt: u32,
     pub dispatched_ms: InstantMs,
@@ -306,7 +306,7 @@ impl Waiter {
 pub struct Notification {
     pub waiter: Waiter,
     /// The job or run.
-    pub target: TaskId,
+    pub target: ItemId,
     /// `Queue` for a job, and `Workflow` for a run.
     pub protocol: Protocol,
     pub failure: Option<Failure>,
@@ -346,7 +346,7 @@ pub struct DueIndexRow {
     /// See [`PolicyId::subqueue`].
     pub subqueue: u16,
     /// The task has no timer. See [`CursorRow::has_timer`].
-    pub is_parked: bool,
+    pub lacks_timer: bool,
 }
 
 /// The due time of a paused task.
@@ -376,9 +376,9 @@ pub struct CursorRow {
     pub note: Option<Box<str>>,
     /// The task is not dispatched until the previous holder of its key has finished, or until its
     /// job's previous call has submitted its child.
-    pub is_blocked: bool,
+    pub waits_on_order: bool,
     /// Reset this whenever the attempt, its due time or the task's callback changes.
-    pub parking: Parking,
+    pub wait: WaitState,
     /// No attempt of the occurrence starts at or after this time.
     pub expires_ms: Option<InstantMs>,
     /// How many times in a row the task has skipped or merged due times to reach its next
@@ -389,7 +389,7 @@ pub struct CursorRow {
 /// What an attempt waits for, apart from its due time. Stored by position: add variants only at the
 /// end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Parking {
+pub enum WaitState {
     None,
     /// The attempt is due, but is not dispatched until it is unparked. The task has an entry in the
     /// destination's index of parked tasks.
@@ -397,14 +397,14 @@ pub enum Parking {
     /// The attempt's turn has come. Its due time is the time at which it was unparked.
     Unparked(DestinationName),
     /// The attempt has started this job or workflow run, whose shard reports the outcome.
-    Awaiting(TaskId),
+    Child(ItemId),
     /// It is not known whether the attempt has started its job or workflow run, for this reason.
     /// The same attempt is repeated at the cursor's due time.
     Deferred(Box<str>),
 }
 
-impl Parking {
-    /// The state of an awaiting attempt that is to be repeated.
+impl WaitState {
+    /// The state of an attempt that must find its child again.
     pub fn recheck() -> Self {
         Self::Deferred("checking that the job or workflow run still exists".into())
     }
@@ -443,26 +443,26 @@ impl CursorRow {
     }
 
     pub fn is_parked(&self) -> bool {
-        matches!(self.parking, Parking::Parked(_))
+        matches!(self.wait, WaitState::Parked(_))
     }
 
     pub fn is_unparked(&self) -> bool {
-        matches!(self.parking, Parking::Unparked(_))
+        matches!(self.wait, WaitState::Unparked(_))
     }
 
     /// The job or workflow run that the attempt waits for.
-    pub fn awaited(&self) -> Option<TaskId> {
-        if let Parking::Awaiting(target) = self.parking { Some(target) } else { None }
+    pub fn awaited_child(&self) -> Option<ItemId> {
+        if let WaitState::Child(target) = self.wait { Some(target) } else { None }
     }
 
     /// Whether the attempt has started a job or workflow run, or is known to have tried.
     pub fn is_submitted(&self) -> bool {
-        matches!(self.parking, Parking::Awaiting(_) | Parking::Deferred(_))
+        matches!(self.wait, WaitState::Child(_) | WaitState::Deferred(_))
     }
 
     /// False if the task is parked, or waits for a job or workflow run.
     pub fn has_timer(&self) -> bool {
-        !matches!(self.parking, Parking::Parked(_) | Parking::Awaiting(_))
+        !matches!(self.wait, WaitState::Parked(_) | WaitState::Child(_))
     }
 
     /// When the task's timer expires.
@@ -545,14 +545,14 @@ pub struct EndedTask {
     pub cursor_occurrence: u64,
 }
 
-/// Delivery state of the copy sent to the dead-letter destination. Stored by position: add variants
+/// Delivery state of the copy sent to the dead-letter URL. Stored by position: add variants
 /// only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyState {
-    /// No copy is sent: there is no dead-letter destination, or it is not a URL.
+    /// No copy is sent: the policy has no valid dead-letter URL.
     None,
     /// This [`TaskKind::Copy`] task delivers it. The task exists exactly as long as this state.
-    InProgress(TaskId),
+    InProgress(ItemId),
     Delivered,
     Failed(Failure),
 }
@@ -642,7 +642,7 @@ pub enum BulkResource {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BulkProgress {
     /// Number of progress updates stored. An out-of-sequence update is rejected.
-    pub steps: u64,
+    pub updates: u64,
     pub state: BulkState,
     /// Page cursor for the next page of items; empty for the first.
     pub cursor: String,
@@ -717,7 +717,7 @@ impl UsageRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdempotencyRow {
     pub owner: Owner,
-    pub id: TaskId,
+    pub id: ItemId,
     pub due_ms: InstantMs,
     pub expires_ms: InstantMs,
     /// Hash of the create request. `None` if the key belongs to a request to trigger a task.
@@ -745,7 +745,7 @@ pub struct SenderRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreatedTask {
     pub number: u64,
-    pub id: TaskId,
+    pub id: ItemId,
     pub due_ms: InstantMs,
 }
 
@@ -841,7 +841,7 @@ pub enum OccurrenceEnd {
 
 /// A task's child tasks, in order of creation.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChildTasksRow(pub Vec<TaskId>);
+pub struct ChildTasksRow(pub Vec<ItemId>);
 
 /// Per-shard counters and watermarks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -873,7 +873,7 @@ pub struct ShardMetaRow {
     /// In the system shard, the latest recovery that any shard has reported.
     pub rollback_ms: InstantMs,
     /// No job in the shard has a greater ID, so a greater one is known to be free without a lookup.
-    pub job_id_max: Option<TaskId>,
+    pub job_id_max: Option<ItemId>,
     /// The last period in which a [`requests::RequestRow`] was written.
     pub request_period: u64,
     pub test_field: TestField,
@@ -901,7 +901,7 @@ pub struct DueIndexStart {
     pub due_ms: InstantMs,
     /// Only tasks without a timer are due before this time. They can stay for weeks, so scans that
     /// have no use for them start here.
-    pub unparked_ms: InstantMs,
+    pub with_timer_ms: InstantMs,
     /// Number of probes applied. A probe scans for the first row of the index.
     pub probes: u64,
     /// The earliest due time scheduled since the last probe.
@@ -911,23 +911,23 @@ pub struct DueIndexStart {
 impl DueIndexStart {
     pub fn schedule(&mut self, due_ms: InstantMs) {
         self.due_ms = self.due_ms.min(due_ms);
-        self.unparked_ms = self.unparked_ms.min(due_ms);
+        self.with_timer_ms = self.with_timer_ms.min(due_ms);
         self.earliest_since_probe_ms = self.earliest_since_probe_ms.min(due_ms);
     }
 
     /// Applies the result of a probe. `first_ms` is the due time of the first row that it found,
-    /// `unparked_ms` that of the first row that is not parked, and `probes` is the probe count at
+    /// `with_timer_ms` that of the first row that has a timer, and `probes` is the probe count at
     /// the time of its scan.
     ///
     /// A task may have been scheduled before `first_ms` after the scan, so the new start is capped
     /// at `earliest_since_probe_ms`. If another probe was applied after the scan, it has reset that
     /// field, and this result is ignored.
-    pub fn apply_probe(&mut self, probes: u64, first_ms: InstantMs, unparked_ms: InstantMs) {
+    pub fn apply_probe(&mut self, probes: u64, first_ms: InstantMs, with_timer_ms: InstantMs) {
         if probes == self.probes {
             let cap_ms =
                 if Fault::StaleIndexStart.is_on() { NEVER } else { self.earliest_since_probe_ms };
             self.due_ms = first_ms.min(cap_ms);
-            self.unparked_ms = unparked_ms.min(cap_ms);
+            self.with_timer_ms = with_timer_ms.min(cap_ms);
         }
         *self = Self { probes: self.probes + 1, earliest_since_probe_ms: InstantMs::MAX, ..*self };
     }

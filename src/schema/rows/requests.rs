@@ -1,6 +1,6 @@
 //! What a shard remembers of a request that has a request ID.
 
-use boomerang_core::{Fence, InstantMs, TaskId};
+use boomerang_core::{Fence, InstantMs, ItemId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,7 @@ pub enum RequestRow {
     /// The jobs that a claim has leased from one partition. The claim can lease no others.
     Claimed {
         token: Fence,
-        jobs: Vec<TaskId>,
+        jobs: Vec<ItemId>,
         /// A repeat of the claim has returned the leases, so a worker may have them.
         is_repeated: bool,
     },

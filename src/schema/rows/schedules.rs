@@ -2,7 +2,7 @@
 //! calendar: the time zones and date lists in the system shard.
 
 use boomerang_core::timetable::{Dates, Timetable, UTC};
-use boomerang_core::{InstantMs, TaskId};
+use boomerang_core::{InstantMs, ItemId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +29,7 @@ pub struct StoredTimetable {
     pub excluded: Vec<(String, AnchoredTimetable)>,
     /// For a backfill, the task whose past occurrences it delivers. They are delivered under that
     /// task's ID.
-    pub backfills: Option<TaskId>,
+    pub backfills: Option<ItemId>,
 }
 
 impl StoredTimetable {
@@ -103,7 +103,7 @@ pub struct TimetableCursor {
     pub fired_ms: InstantMs,
     /// The earlier attempts that this occurrence supersedes, as (child task, occurrence, attempt).
     /// Their jobs or workflow runs must be cancelled before this occurrence starts.
-    pub supersedes: Vec<(TaskId, u64, u32)>,
+    pub supersedes: Vec<(ItemId, u64, u32)>,
 }
 
 impl TimetableCursor {
@@ -257,6 +257,6 @@ pub struct ReviewRow {
     /// the review outdated, because it can import tasks that were planned with an older revision.
     pub last_migration: u64,
     /// The last task that was checked.
-    pub last_checked: Option<TaskId>,
+    pub last_checked: Option<ItemId>,
     pub is_done: bool,
 }

@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use boomerang_core::{
-    AccessScope, ClientId, ClientNumber, IdempotencyHash, InstantMs, Owner, QueueName, Quota,
-    Secret, Tags, TaskId, WorkflowName,
+    AccessScope, ClientId, ClientNumber, IdempotencyHash, InstantMs, ItemId, Owner, QueueName,
+    Quota, Secret, Tags, WorkflowName,
 };
 use boomerang_workflow::{
-    Budget, Child, Edges, Head, StarterAction, Step, StepNumber, StepState, Tally,
+    Child, Edges, Head, SizeLimit, StarterAction, Step, StepNumber, StepState, Tally,
 };
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
@@ -106,9 +106,9 @@ pub struct RunSpec {
     /// permission only if it has the same author.
     pub may_sign: bool,
     /// Limits on steps and bytes for this run, excluding its sub-workflows.
-    pub budget: Budget,
-    /// The budget of each step that starts sub-workflows.
-    pub step_budget: Budget,
+    pub size_limit: SizeLimit,
+    /// The size limit of each step that starts sub-workflows.
+    pub step_size_limit: SizeLimit,
     pub workflow: WorkflowName,
     pub version: u64,
     /// The version's [`RetainedVersion::serial`].
@@ -142,14 +142,14 @@ pub struct RunSpec {
 
 impl RunSpec {
     /// The run whose step has started this one.
-    pub fn parent(&self) -> Option<TaskId> {
+    pub fn parent(&self) -> Option<ItemId> {
         self.started_by.strip_prefix("run:")?.parse().ok()
     }
 
     /// The step token, which an external system presents to complete `step`. An earlier step sends
     /// the token to that system. A retry of the run might not repeat that earlier step, so the
     /// token stays the same across retries.
-    pub fn token(&self, run: TaskId, step: StepNumber) -> String {
+    pub fn token(&self, run: ItemId, step: StepNumber) -> String {
         format!(
             "{run}.{step}.{}",
             HEXLOWER.encode(&hash_fields(&[&self.secret.0, &step.to_be_bytes()]).0)
@@ -179,10 +179,10 @@ pub enum OnConflict {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppKeyRow {
     /// The newest unfinished run.
-    pub holder: Option<TaskId>,
+    pub holder: Option<ItemId>,
     /// The started run that `holder` replaced. `holder` starts after it has ended.
-    pub predecessor: Option<TaskId>,
-    pub last_finished: Option<TaskId>,
+    pub predecessor: Option<ItemId>,
+    pub last_finished: Option<ItemId>,
 }
 
 /// A concurrency key and the maximum number of concurrent runs with that key.
@@ -199,12 +199,12 @@ pub struct ConcurrencyLimitRow {
     /// The limit specified by the most recent run.
     pub limit: u32,
     pub running: u32,
-    pub queued: VecDeque<TaskId>,
+    pub queued: VecDeque<ItemId>,
 }
 
 /// The run that holds an idempotency key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunKeyHolderRow(pub TaskId);
+pub struct RunKeyHolderRow(pub ItemId);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
@@ -402,16 +402,16 @@ pub struct StepRow {
     pub work: u8,
     pub fan_out: Option<FanOut>,
     /// The task that delivers the step. Remains set after the task ends.
-    pub task: Option<TaskId>,
+    pub task: Option<ItemId>,
     /// The task that first submitted the step's job, until that job succeeds. A retry of the run
     /// uses its idempotency key again, and so resumes the job.
-    pub job_task: Option<TaskId>,
+    pub job_task: Option<ItemId>,
     /// The step's latest child run, until one succeeds. A retry of the run resumes it.
-    pub child_run: Option<TaskId>,
+    pub child_run: Option<ItemId>,
     /// The timer task that ends the step's sleep or wait.
-    pub timer_task: Option<TaskId>,
+    pub timer_task: Option<ItemId>,
     /// The job or child run of the latest attempt.
-    pub link: Option<TaskId>,
+    pub link: Option<ItemId>,
     /// Number of attempts that may have been dispatched. Stored when the step's task ends.
     pub attempts: u32,
     /// A reported result that has not been applied yet. The output that came with it is already
@@ -432,7 +432,7 @@ impl StepRow {
 
     /// Whether the step has ended, but waits for its existing task `task` to report that the job or
     /// child run has stopped.
-    pub fn is_stopping(&self, task: TaskId) -> bool {
+    pub fn is_stopping(&self, task: ItemId) -> bool {
         self.state.has_ended() && self.task == Some(task)
     }
 
@@ -495,7 +495,7 @@ pub enum WorkflowTaskKind {
     Continue,
     /// Ends a sleep, or times out a wait.
     Timer {
-        run: TaskId,
+        run: ItemId,
         step_ref: StepRef,
         is_timeout: bool,
     },
@@ -505,7 +505,7 @@ pub enum WorkflowTaskKind {
 /// A task that delivers a step's callback, or starts the step's job or child run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepTask {
-    pub run: TaskId,
+    pub run: ItemId,
     pub step_ref: StepRef,
     /// The run's [`RunSpec::depth`].
     pub depth: u32,
@@ -513,11 +513,11 @@ pub struct StepTask {
     pub version: u64,
     /// If set, this task starts nothing. Instead, it cancels the job or child run that was started
     /// by the given (task, attempt).
-    pub cancels: Option<(TaskId, u32)>,
+    pub cancels: Option<(ItemId, u32)>,
     /// See [`StepRow::job_task`].
-    pub job_task: Option<TaskId>,
+    pub job_task: Option<ItemId>,
     /// The child run that the first attempt resumes, instead of starting one.
-    pub resumes: Option<TaskId>,
+    pub resumes: Option<ItemId>,
     /// The run's [`Progress::retries`].
     pub retries: u32,
     pub delegation: Delegation,
@@ -525,13 +525,13 @@ pub struct StepTask {
     pub scheduled_for_ms: InstantMs,
 }
 
-/// The permissions and budget that a run passes to a step's job or sub-workflow.
+/// The permissions and size limit that a run passes to a step's job or sub-workflow.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delegation {
     /// See [`RunSpec::author`].
     pub author: ClientNumber,
     /// See [`RunSpec::may_sign`].
     pub may_sign: bool,
-    /// The budget for one attempt of a sub-workflow; zero for other steps.
-    pub budget: Budget,
+    /// The size limit for one attempt of a sub-workflow; zero for other steps.
+    pub size_limit: SizeLimit,
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   kind   tag   group      constructor and key fields   value       flags  slot
-//!   Cursor [3]:             cursor(id: TaskId)        -> CursorRow,  POINT, slot = id.slot();
+//!   Cursor [3]:             cursor(id: ItemId)        -> CursorRow,  POINT, slot = id.slot();
 //!   Client [9]   in SYSTEM: client(name: String)      -> ClientRow,  POINT;
 //! ```
 //!

@@ -28,8 +28,8 @@ use std::fmt::{self, Debug};
 use std::marker::PhantomData;
 
 use boomerang_core::{
-    ClientNumber, DeadLetterId, DestinationName, GroupId, IdempotencyHash, InstantMs, JobState,
-    NamespaceId, NamespaceName, Owner, Partition, PolicyId, QueueName, Slot, TaskId, WorkerId,
+    ClientNumber, DeadLetterId, DestinationName, GroupId, IdempotencyHash, InstantMs, ItemId,
+    JobState, NamespaceId, NamespaceName, Owner, Partition, PolicyId, QueueName, Slot, WorkerId,
     WorkflowName,
 };
 use declare::{CACHED, EMPTY, OPAQUE, POINT, SCAN, WRITE_ONCE, rows};
@@ -91,10 +91,10 @@ rows! {
 
     // Tasks.
 
-    Task [1]: task(id: TaskId) -> TaskRow, POINT | WRITE_ONCE, slot = id.slot();
-    Cursor [3]: cursor(id: TaskId) -> CursorRow, POINT, slot = id.slot();
+    Task [1]: task(id: ItemId) -> TaskRow, POINT | WRITE_ONCE, slot = id.slot();
+    Cursor [3]: cursor(id: ItemId) -> CursorRow, POINT, slot = id.slot();
     /// Lists the task's child tasks.
-    ChildTasks [14]: child_tasks(id: TaskId) -> ChildTasksRow, POINT, slot = id.slot();
+    ChildTasks [14]: child_tasks(id: ItemId) -> ChildTasksRow, POINT, slot = id.slot();
     Policy [4]: policy(id: PolicyId) -> PolicyRow, POINT | CACHED;
     Payload [19]: payload(id: PayloadId) -> PayloadRow,
         POINT | WRITE_ONCE | OPAQUE, slot = id.task.slot();
@@ -121,22 +121,22 @@ rows! {
 
     // Indexes of unfinished tasks.
 
-    DueIndex [2]: due_index(due_ms: InstantMs, id: TaskId) -> DueIndexRow,
+    DueIndex [2]: due_index(due_ms: InstantMs, id: ItemId) -> DueIndexRow,
         SCAN | WRITE_ONCE, slot = id.slot();
     /// The owner's due-time index.
-    ByClient [11]: by_client(owner: Owner, due_ms: InstantMs, id: TaskId) -> DueIndexRow,
+    ByClient [11]: by_client(owner: Owner, due_ms: InstantMs, id: ItemId) -> DueIndexRow,
         SCAN | WRITE_ONCE, slot = id.slot();
     /// Indexes names and keys.
-    ByTag [12]: by_tag(owner: Owner, kind: TagKind, text: Terminated, id: TaskId) -> (),
+    ByTag [12]: by_tag(owner: Owner, kind: TagKind, text: Terminated, id: ItemId) -> (),
         SCAN | WRITE_ONCE, slot = id.slot();
     /// The owner's due-time index for `label`, which has the form `key=value`.
-    ByLabel [25]: by_label(owner: Owner, label: Terminated, due_ms: InstantMs, id: TaskId)
+    ByLabel [25]: by_label(owner: Owner, label: Terminated, due_ms: InstantMs, id: ItemId)
         -> DueIndexRow, SCAN | WRITE_ONCE, slot = id.slot();
     /// The tasks that wait for a destination that is paused or has limits.
-    Parked [105]: parked(destination: DestinationId, due_ms: InstantMs, id: TaskId) -> (),
+    Parked [105]: parked(destination: DestinationId, due_ms: InstantMs, id: ItemId) -> (),
         SCAN | WRITE_ONCE, slot = id.slot();
     /// The parked tasks that expire. They have no timer, so the leader finds them here.
-    ParkedExpiry [107]: parked_expiry(expires_ms: InstantMs, id: TaskId) -> (),
+    ParkedExpiry [107]: parked_expiry(expires_ms: InstantMs, id: ItemId) -> (),
         SCAN | WRITE_ONCE, slot = id.slot();
 
     // Dead letters and history.
@@ -198,7 +198,7 @@ rows! {
     /// The shard's progress in rechecking its timetables after a change of the calendar.
     Review [46]: review() -> ReviewRow, POINT | CACHED;
     /// A task whose timetable uses the calendar.
-    CalendarUser [47]: calendar_user(id: TaskId) -> (), SCAN, slot = id.slot();
+    CalendarUser [47]: calendar_user(id: ItemId) -> (), SCAN, slot = id.slot();
 
     // Queues, jobs and workers.
 
@@ -222,18 +222,18 @@ rows! {
     /// rejects the request unless that version is greater than the one in this row.
     ClosedVersion [73]: closed_version(namespace: NamespaceId, slot: Slot) -> u64,
         POINT | CACHED, slot = *slot;
-    Job [28]: job(id: TaskId) -> JobRow, POINT, slot = id.slot();
+    Job [28]: job(id: ItemId) -> JobRow, POINT, slot = id.slot();
     /// What the job's worker must do: the command, container or handler, and the payload.
-    JobInput [29]: job_input(id: TaskId) -> JobInputRow,
+    JobInput [29]: job_input(id: ItemId) -> JobInputRow,
         POINT | WRITE_ONCE | OPAQUE, slot = id.slot();
     /// An earlier attempt. The latest attempt is stored in the job row instead.
-    JobAttempt [30]: job_attempt(id: TaskId, claim: u32) -> JobAttemptRow, POINT, slot = id.slot();
+    JobAttempt [30]: job_attempt(id: ItemId, claim: u32) -> JobAttemptRow, POINT, slot = id.slot();
     /// An attempt's result and the end of its log.
-    JobOutput [31]: job_output(id: TaskId, claim: u32) -> OutputRow,
+    JobOutput [31]: job_output(id: ItemId, claim: u32) -> OutputRow,
         POINT | OPAQUE, slot = id.slot();
-    JobStep [113]: job_step(id: TaskId, number: u32) -> JobStepRow,
+    JobStep [113]: job_step(id: ItemId, number: u32) -> JobStepRow,
         POINT | OPAQUE, slot = id.slot();
-    RemovedSteps [114]: removed_steps(id: TaskId) -> RemovedStepsRow, POINT, slot = id.slot();
+    RemovedSteps [114]: removed_steps(id: ItemId) -> RemovedStepsRow, POINT, slot = id.slot();
     Lane [33]: lane(partition: Partition, lane: Hash) -> LaneRow,
         POINT | CACHED, slot = partition.slot;
     /// The state of a concurrency key that has unfinished jobs, overrides or a recent claim.
@@ -276,7 +276,7 @@ rows! {
     JobByLabel [98]: job_by_label(partition: Partition, label: Terminated, id: Inverted) -> (),
         SCAN | WRITE_ONCE, slot = id.slot();
     /// See [`JobRow::deadline`].
-    JobDeadline [42]: job_deadline(kind: DeadlineKind, at_ms: InstantMs, id: TaskId) -> (),
+    JobDeadline [42]: job_deadline(kind: DeadlineKind, at_ms: InstantMs, id: ItemId) -> (),
         SCAN | WRITE_ONCE, slot = id.slot();
 
     // Workflows and runs.
@@ -289,25 +289,25 @@ rows! {
     Catalog [66] in SYSTEM: catalog(namespace: NamespaceId) -> CatalogRow, POINT;
     Run [50]: run(id: WholeRun) -> RunRow, POINT, slot = id.slot();
     /// This row and the next two exist once per run, and use step number 0.
-    RunHead [51]: run_head(id: TaskId, step: StepRef) -> HeadRow, POINT | OPAQUE, slot = id.slot();
-    RunInput [52]: run_input(id: TaskId, step: StepRef) -> ValueRow,
+    RunHead [51]: run_head(id: ItemId, step: StepRef) -> HeadRow, POINT | OPAQUE, slot = id.slot();
+    RunInput [52]: run_input(id: ItemId, step: StepRef) -> ValueRow,
         POINT | OPAQUE, slot = id.slot();
-    RunOutput [53]: run_output(id: TaskId, step: StepRef) -> ValueRow,
+    RunOutput [53]: run_output(id: ItemId, step: StepRef) -> ValueRow,
         POINT | OPAQUE, slot = id.slot();
-    StepDefinition [54]: step_definition(id: TaskId, step: StepRef) -> StepDefinitionRow,
+    StepDefinition [54]: step_definition(id: ItemId, step: StepRef) -> StepDefinitionRow,
         POINT | OPAQUE, slot = id.slot();
-    Step [55]: step(id: TaskId, step: StepRef) -> StepRow, POINT, slot = id.slot();
-    StepOutput [56]: step_output(id: TaskId, step: StepRef) -> ValueRow,
+    Step [55]: step(id: ItemId, step: StepRef) -> StepRow, POINT, slot = id.slot();
+    StepOutput [56]: step_output(id: ItemId, step: StepRef) -> ValueRow,
         POINT | OPAQUE, slot = id.slot();
     /// The items that a fan-out step iterates over. The child index is the page number.
-    StepItems [57]: step_items(id: TaskId, page: StepRef) -> ItemsRow,
+    StepItems [57]: step_items(id: ItemId, page: StepRef) -> ItemsRow,
         POINT | OPAQUE, slot = id.slot();
     /// In this row and the next, the step number is the page number.
-    Worklist [58]: worklist(id: TaskId, page: StepRef) -> WorklistRow, POINT, slot = id.slot();
-    RunHistory [59]: run_history(id: TaskId, page: StepRef) -> RunHistoryRow,
+    Worklist [58]: worklist(id: ItemId, page: StepRef) -> WorklistRow, POINT, slot = id.slot();
+    RunHistory [59]: run_history(id: ItemId, page: StepRef) -> RunHistoryRow,
         POINT, slot = id.slot();
     /// Indexes the steps that wait for a signal, a step token or an approval.
-    WaitingStep [96]: waiting_step(id: TaskId, step: StepRef) -> (), SCAN, slot = id.slot();
+    WaitingStep [96]: waiting_step(id: ItemId, step: StepRef) -> (), SCAN, slot = id.slot();
     /// Maps an idempotency key to the run that holds the key. The slot is that of the run.
     RunIdempotency [60]: run_idempotency(slot: Slot, hash: IdempotencyHash) -> RunKeyHolderRow,
         POINT, slot = *slot;
@@ -323,7 +323,7 @@ rows! {
     /// Indexes every listed run by each `label`, which has the form `key=value`.
     RunByLabel [116]: run_by_label(namespace: NamespaceId, label: Terminated, id: NewestFirst)
         -> (), SCAN, slot = id.slot();
-    RunExpiry [63]: run_expiry(at_ms: InstantMs, id: TaskId) -> (), SCAN, slot = id.slot();
+    RunExpiry [63]: run_expiry(at_ms: InstantMs, id: ItemId) -> (), SCAN, slot = id.slot();
 }
 
 rows! {

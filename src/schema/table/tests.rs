@@ -9,8 +9,8 @@ use crate::overlay::MemoryRows;
 
 const GROUP: GroupId = GroupId(3);
 
-fn id() -> TaskId {
-    TaskId::new(1, Slot(2), 3)
+fn id() -> ItemId {
+    ItemId::new(1, Slot(2), 3)
 }
 
 /// A tag that is added later needs no entry here.
@@ -28,10 +28,10 @@ fn existing_tags_keep_their_lookup_mode() {
 fn due_index_keys_sort_by_due_time_then_id() {
     let seed = seed::one();
     let mut rng = seed.rng();
-    let mut pairs: Vec<(u64, TaskId)> = (0..2_000)
+    let mut pairs: Vec<(u64, ItemId)> = (0..2_000)
         .map(|_| {
             let due = rng.random::<u64>() >> rng.random_range(0..64);
-            (due, TaskId::new(rng.random::<u64>() >> 16, Slot(3), rng.random()))
+            (due, ItemId::new(rng.random::<u64>() >> 16, Slot(3), rng.random()))
         })
         .collect();
     let mut keys: Vec<Key> =

@@ -545,7 +545,7 @@ mod tests {
     use boomerang_dispatch::propose::Proposal;
     use boomerang_schema::format::{Format, TestField};
     use boomerang_schema::rows::BulkProgress;
-    use boomerang_shard::{BulkStep, Request};
+    use boomerang_shard::{BulkUpdate, Request};
     use boomerang_store::formats::Formats;
     use boomerang_wire::peer::{GroupMember, LogId, StoreLineage};
     use openraft::rt::WatchReceiver as _;
@@ -815,13 +815,13 @@ mod tests {
         let node =
             TestNode::start_with_formats(Formats::new(Format::NEXT, Format::NEWEST, None)).await;
         let propose = |value| {
-            let step = BulkStep::Advance(BulkProgress {
+            let update = BulkUpdate::Advance(BulkProgress {
                 test_field: TestField { value },
                 ..Default::default()
             });
             node.proposer().submit_and_wait(
                 GroupId::SYSTEM,
-                Proposal::Plain(Request::Bulk(Owner::default(), 1, Box::new(step))),
+                Proposal::Plain(Request::Bulk(Owner::default(), 1, Box::new(update))),
             )
         };
         let (without_field, with_field) = tokio::join!(propose(0), propose(1));

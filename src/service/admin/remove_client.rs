@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use boomerang_core::{
-    ClientId, ClientLimits, ClientNumber, GroupId, NamespaceId, Owner, Roles, TaskId,
+    ClientId, ClientLimits, ClientNumber, GroupId, ItemId, NamespaceId, Owner, Roles,
 };
 use boomerang_schema::rows::{ClientRow, Redacted};
 use boomerang_schema::{StoreError, table};
@@ -167,7 +167,7 @@ async fn cancel(
     node: &Arc<Node>,
     administrator: &Session,
     number: ClientNumber,
-    tasks: Vec<(NamespaceId, TaskId)>,
+    tasks: Vec<(NamespaceId, ItemId)>,
 ) -> Result<(), Problem> {
     let mut by_namespace: BTreeMap<NamespaceId, Vec<String>> = BTreeMap::new();
     for (namespace, id) in tasks {
@@ -201,11 +201,11 @@ async fn cancel(
 
 /// Decodes a position in the per-client index, which starts with the namespace and ends with the
 /// task ID.
-fn decode_position(position: &[u8]) -> Result<(NamespaceId, TaskId), StoreError> {
+fn decode_position(position: &[u8]) -> Result<(NamespaceId, ItemId), StoreError> {
     let parts = position.split_first_chunk::<4>().zip(position.last_chunk::<16>());
     let ((namespace, _), id) = parts
         .ok_or_else(|| StoreError::corrupt("a client's due-time index", "a key is too short"))?;
-    Ok((NamespaceId(u32::from_be_bytes(*namespace)), TaskId::from_stored(*id)))
+    Ok((NamespaceId(u32::from_be_bytes(*namespace)), ItemId::from_stored(*id)))
 }
 
 #[cfg(test)]

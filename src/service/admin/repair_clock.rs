@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::held_clock::HELD_CLOCK_ADVICE;
-use boomerang_core::{GroupId, TaskId};
+use boomerang_core::{GroupId, ItemId};
 use boomerang_dispatch::propose::{Proposal, WATERMARK_AHEAD_MS};
 use boomerang_schema::keys::{Key, KeyRange};
 use boomerang_schema::rows::{DueIndexRow, NEVER};
@@ -157,8 +157,8 @@ async fn propose_rewind(node: &Node, group: GroupId, rewind: RewindClock) -> Res
 async fn scan_batch(
     node: &Node,
     range: &mut KeyRange<table::DueIndex>,
-    predicate: impl Fn(&Store, TaskId, DueIndexRow) -> Result<bool, StoreError> + Send + 'static,
-) -> Result<Vec<TaskId>, StoreError> {
+    predicate: impl Fn(&Store, ItemId, DueIndexRow) -> Result<bool, StoreError> + Send + 'static,
+) -> Result<Vec<ItemId>, StoreError> {
     let store = node.store.clone();
     let mut rest = range.clone();
     let read = blocking::spawn(move || {
@@ -238,7 +238,7 @@ mod tests {
                 .call(&fixture.client(), Task { timetable, delay_ms: 0, ..local_task() })
                 .await
                 .unwrap();
-            let id: TaskId = first.task_id.parse().unwrap();
+            let id: ItemId = first.task_id.parse().unwrap();
             let read = || read_task(&fixture.node.store, GROUP, id).unwrap().unwrap();
             let (task, cursor) = read();
             let due_ms = first.scheduled_time_ms + due_in_hours * HOUR_MS;
@@ -272,7 +272,7 @@ mod tests {
         fixture.advance_shard_time(100 * HOUR_MS).await;
         let task = Task { delay_ms: HOUR_MS / 2, repeat_interval_ms: HOUR_MS, ..local_task() };
         let created = fixture.call(&fixture.client(), task).await.unwrap();
-        let id: TaskId = created.task_id.parse().unwrap();
+        let id: ItemId = created.task_id.parse().unwrap();
         let due_ms = || read_task(&fixture.node.store, GROUP, id).unwrap().unwrap().1.due_ms;
         let earliest_ms = fixture.node.clock.now_ms() + HOUR_MS / 2;
         assert!(run_repair(&fixture, false).await.repaired);

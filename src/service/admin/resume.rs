@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use boomerang_core::{GroupId, InstantMs, JobState, Owner, SlotSet, TaskId};
+use boomerang_core::{GroupId, InstantMs, ItemId, JobState, Owner, SlotSet};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -107,7 +107,7 @@ pub(super) fn count_overdue(
     let mut range = match after {
         Some(OverduePosition { due_ms, id_high, id_low }) => {
             let id = (u128::from(id_high) << 64) | u128::from(id_low);
-            due.start_after(Key::due_index(group, due_ms, TaskId::from_stored(id.to_be_bytes())))
+            due.start_after(Key::due_index(group, due_ms, ItemId::from_stored(id.to_be_bytes())))
         }
         None => {
             counts.jobs = count_jobs(node, group, &owned)?;
@@ -153,7 +153,7 @@ pub(super) fn count_overdue(
     Ok(counts)
 }
 
-fn position(due_ms: InstantMs, id: TaskId) -> OverduePosition {
+fn position(due_ms: InstantMs, id: ItemId) -> OverduePosition {
     let id = u128::from_be_bytes(*id.as_bytes());
     OverduePosition { due_ms, id_high: (id >> 64) as u64, id_low: id as u64 }
 }

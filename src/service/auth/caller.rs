@@ -107,7 +107,7 @@ impl Caller {
         }
         self.check(Permission::Create).map(|()| Permission::Create).map_err(|_| {
             PermissionDenied(format!(
-                "client '{}' may not set a payload, headers, callback or dead-letter destination: \
+                "client '{}' may not set a payload, headers, callback or dead-letter URL: \
                  that requires the producer role for its own objects, or the admin role",
                 self.client
             ))

@@ -20,7 +20,7 @@ use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::erased::call;
 
-const ITEMS_PER_STEP: u32 = 1_000;
+const ITEMS_PER_TURN: u32 = 1_000;
 /// Maximum concurrent requests for actions that have no batch operation.
 const CONCURRENT_REQUESTS_MAX: u32 = 128;
 /// The difference between two shards' clocks that a retry or replay tolerates. It selects the items
@@ -33,7 +33,7 @@ pub(super) fn restarts_items(action: BulkAction) -> bool {
     matches!(action, BulkAction::Retry | BulkAction::Replay)
 }
 
-/// The items of one change, during one step.
+/// The items of one change, during one turn.
 pub(super) struct Items<'a> {
     pub node: &'a Arc<Node>,
     /// The system shard's Raft term when the change was read.
@@ -67,7 +67,7 @@ impl Items<'_> {
                 tokio::time::sleep(Duration::from_millis(wait_ms + 1)).await;
             }
         }
-        let limit = ITEMS_PER_STEP;
+        let limit = ITEMS_PER_TURN;
         let next_token = progress.cursor.clone();
         match spec.resource {
             BulkResource::Tasks => {
@@ -87,7 +87,7 @@ impl Items<'_> {
                 Ok((jobs.map(|job| job.job_id).collect(), page.next_token))
             }
             BulkResource::Runs => {
-                // Changing a large run can take seconds, and other namespaces wait for this step.
+                // Changing a large run can take seconds, and other namespaces wait for this turn.
                 // So list no more runs than are changed concurrently.
                 let limit = if spec.dry_run { limit } else { CONCURRENT_REQUESTS_MAX };
                 let filter: ListRunsRequest = self.filter()?;
@@ -118,7 +118,7 @@ impl Items<'_> {
         if remaining == 0 {
             return Ok((Vec::new(), String::new()));
         }
-        let limit = remaining.min(ITEMS_PER_STEP.into()) as u32;
+        let limit = remaining.min(ITEMS_PER_TURN.into()) as u32;
         let request = ListDeadLettersRequest { limit, next_token, ..request };
         let page = self.call_as_leader(request).await?;
         let ids = page.dead_letters.into_iter().map(|dead_letter| dead_letter.dead_letter_id);
@@ -178,7 +178,7 @@ impl Items<'_> {
             && self.ended_before_change(run.ended_ms)
     }
 
-    /// Applies the action to each item. A result is `Ok(false)` if an earlier step already
+    /// Applies the action to each item. A result is `Ok(false)` if an earlier turn already
     /// triggered the task.
     pub async fn change_all(
         &self,

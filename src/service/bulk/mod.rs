@@ -15,7 +15,7 @@ use boomerang_schema::rows::{
     BulkAction, BulkChange, BulkProgress, BulkResource, BulkRow, BulkState,
 };
 use boomerang_schema::{StoreError, table};
-use boomerang_shard::{BulkStep, Reply, Request};
+use boomerang_shard::{BulkUpdate, Reply, Request};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::bulk_change::{Action, Resource, State};
@@ -62,7 +62,7 @@ pub(crate) async fn store(
     service: &Service,
     owner: Owner,
     number: u64,
-    step: BulkStep,
+    update: BulkUpdate,
 ) -> Result<Reply, Problem> {
     let reply = service
         .node
@@ -70,7 +70,7 @@ pub(crate) async fn store(
         .submit_and_wait_for(
             Some(owner.into()),
             GroupId::SYSTEM,
-            Proposal::Plain(Request::Bulk(owner, number, Box::new(step))),
+            Proposal::Plain(Request::Bulk(owner, number, Box::new(update))),
         )
         .await?;
     service.bulk_changed.send_replace(());
@@ -194,7 +194,7 @@ pub(crate) async fn stop(
     request: StopBulkChangeRequest,
 ) -> Result<StopBulkChangeResponse, Problem> {
     let (owner, change) = find_change(&service.node, session, &request.id, Permission::Change)?;
-    store(service, owner, change.number, BulkStep::Stop).await?;
+    store(service, owner, change.number, BulkUpdate::Stop).await?;
     Ok(StopBulkChangeResponse {
         change: Some(to_proto(owner, read(&service.node, owner, change.number)?)),
         ..Default::default()

@@ -1,13 +1,13 @@
 //! Executes bulk changes on the leader of the system shard.
 //!
-//! Each step lists one page of items, changes them through [`crate::api`] on behalf of the client
+//! Each turn lists one page of items, changes them through [`crate::api`] on behalf of the client
 //! that started the change, and then stores the page cursor and the counts. A new leader resumes
 //! from the stored cursor, so it may repeat one page. That is safe: cancel, pause, resume and
 //! purge are idempotent, each trigger carries an idempotency key, and a retry or replay skips the
 //! items that ended after the change started. However, the counts may omit the items on that page
 //! that the old leader had already changed.
 //!
-//! Namespaces are served round-robin, one step each, and so are the clients within a namespace. A
+//! Namespaces are served round-robin, one turn each, and so are the clients within a namespace. A
 //! client's changes run in the order in which they were started.
 
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use boomerang_core::{ClientLimits, GroupId, InstantMs, Owner, Permission};
 use boomerang_schema::rows::{
     BulkAction, BulkChange, BulkProgress, BulkResource, BulkRow, BulkState,
 };
-use boomerang_shard::BulkStep;
+use boomerang_shard::BulkUpdate;
 use boomerang_wire::problems::Code;
 
 use super::items::{CLOCK_SKEW_MS, Items, restarts_items};
@@ -40,15 +40,15 @@ pub(crate) async fn run(service: Arc<Service>) {
         if let Err(problem) = Box::pin(run_round(&service)).await {
             tracing::debug!(error = problem.text, "bulk change round failed");
         }
-        // Every stored step signals the channel, so this returns immediately unless the round had
+        // Every stored update signals the channel, so this returns immediately unless the round had
         // nothing to do.
         let _ =
             tokio::time::timeout(Duration::from_millis(POLL_INTERVAL_MS), changed.changed()).await;
     }
 }
 
-/// The earliest time for the next step of a running change. A virtual clock stops there.
-pub(crate) fn next_step_ms(change: &BulkChange) -> InstantMs {
+/// The earliest time for the next turn of a running change. A virtual clock stops there.
+pub(crate) fn next_turn_ms(change: &BulkChange) -> InstantMs {
     if !change.progress.error.is_empty() {
         change.updated_ms + POLL_INTERVAL_MS
     } else if restarts_items(change.spec.action) {
@@ -58,7 +58,7 @@ pub(crate) fn next_step_ms(change: &BulkChange) -> InstantMs {
     }
 }
 
-/// Runs one step per namespace, for the change that has waited longest.
+/// Runs one turn per namespace, for the change that has waited longest.
 async fn run_round(service: &Arc<Service>) -> Result<(), Problem> {
     let Some(term) = service.node.router.leads(GroupId::SYSTEM) else { return Ok(()) };
     let mut after_key = None;
@@ -74,7 +74,7 @@ async fn run_round(service: &Arc<Service>) -> Result<(), Problem> {
             if let Some(expired) =
                 changes.iter().find(|change| !change.is_running() && idle_ms(change) > RETENTION_MS)
             {
-                store(service, owner, expired.number, BulkStep::Delete).await?;
+                store(service, owner, expired.number, BulkUpdate::Delete).await?;
             }
             let Some(oldest_running) = changes.iter().find(|change| change.is_running()) else {
                 continue;
@@ -91,20 +91,20 @@ async fn run_round(service: &Arc<Service>) -> Result<(), Problem> {
     runnable_changes.sort_by_key(|(owner, updated_ms, _)| (owner.namespace, *updated_ms));
     runnable_changes.dedup_by_key(|(owner, ..)| owner.namespace);
     for (owner, _, number) in runnable_changes {
-        // The change may have been stopped while the steps of other namespaces ran.
+        // The change may have been stopped while the turns of other namespaces ran.
         let change = read(&service.node, owner, number)?;
         if change.is_running() {
-            let progress = run_step(service, term, owner, &change).await;
-            store(service, owner, number, BulkStep::Advance(progress)).await?;
+            let progress = run_turn(service, term, owner, &change).await;
+            store(service, owner, number, BulkUpdate::Advance(progress)).await?;
         }
     }
     Ok(())
 }
 
 /// Processes the next page and returns the updated progress.
-async fn run_step(service: &Service, term: u64, owner: Owner, change: &BulkChange) -> BulkProgress {
+async fn run_turn(service: &Service, term: u64, owner: Owner, change: &BulkChange) -> BulkProgress {
     let mut progress = BulkProgress {
-        steps: change.progress.steps + 1,
+        updates: change.progress.updates + 1,
         error: String::new(),
         ..change.progress.clone()
     };
@@ -320,13 +320,13 @@ mod tests {
 
     /// Triggers ten recurring tasks, simulates a leader crash before the progress is stored, and
     /// returns the number of one-off copies that the triggers created.
-    async fn copies_after_lost_step() -> usize {
+    async fn copies_after_lost_turn() -> usize {
         let (fixture, shop) = with_tasks(10).await;
         fixture.call(&shop, start_for_all(Action::Trigger)).await.unwrap();
         let (owner, BulkRow(changes)) =
             owners_page(&fixture.node, None, |_| true).unwrap().0.remove(0);
         let term = fixture.node.router.leads(GroupId::SYSTEM).unwrap();
-        Box::pin(run_step(&fixture.service, term, owner, &changes[0])).await;
+        Box::pin(run_turn(&fixture.service, term, owner, &changes[0])).await;
         assert_eq!(next_round(&fixture).await[0].state(), State::Done);
         let copies = ListTasksRequest { is_recurring: Some(false), ..Default::default() };
         fixture.call(&shop, copies).await.unwrap().tasks.len()
@@ -334,10 +334,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn repeated_page_does_not_trigger_twice() {
-        assert_eq!(copies_after_lost_step().await, 10);
+        assert_eq!(copies_after_lost_turn().await, 10);
         boomerang_faults::on_this_thread(&[Fault::SkipIdempotency]);
         assert_eq!(
-            copies_after_lost_step().await,
+            copies_after_lost_turn().await,
             20,
             "without deduplication, each task should be triggered twice"
         );
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn namespace_with_many_clients_gets_one_step_per_round() {
+    async fn namespace_with_many_clients_gets_one_turn_per_round() {
         let (fixture, shop) = with_tasks(0).await;
         fixture
             .call(
@@ -447,7 +447,7 @@ mod tests {
         let (owner, BulkRow(changes)) =
             owners_page(&fixture.node, None, |_| true).unwrap().0.remove(0);
         let term = fixture.node.router.leads(GroupId::SYSTEM).unwrap();
-        let lost = Box::pin(run_step(&fixture.service, term, owner, &changes[0])).await;
+        let lost = Box::pin(run_turn(&fixture.service, term, owner, &changes[0])).await;
         assert_eq!(lost.done, 1);
         assert_eq!(progress(&next_round(&fixture).await), [(State::Done, 0)]);
         let runs = fixture.call(&shop, proto::ListRunsRequest::default()).await.unwrap();

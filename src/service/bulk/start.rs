@@ -2,7 +2,7 @@
 
 use boomerang_core::{AccessScope, IdempotencyHash, Permission};
 use boomerang_schema::rows::{BulkAction, BulkResource, BulkSpec};
-use boomerang_shard::{BulkStep, Reply};
+use boomerang_shard::{BulkUpdate, Reply};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::start_bulk_change_request::Filter;
@@ -38,8 +38,8 @@ pub(crate) async fn start(
     let number = u64::from_be_bytes(
         *IdempotencyHash::new(caller.owner, &key)?.0.first_chunk().expect("8 of 16 bytes"),
     );
-    let step = BulkStep::Start(spec.clone(), caller.client.clone(), caller.roles);
-    if store(service, caller.owner, number, step).await? == Reply::OverQuota {
+    let update = BulkUpdate::Start(spec.clone(), caller.client.clone(), caller.roles);
+    if store(service, caller.owner, number, update).await? == Reply::OverQuota {
         let text = "this client or its namespace has too many bulk changes; wait for one to \
                     finish, or stop one";
         return Err(Problem::new(Code::LimitReached, text));

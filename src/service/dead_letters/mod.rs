@@ -8,7 +8,7 @@ mod job_tests;
 pub(crate) mod read;
 
 use boomerang_core::{
-    AccessScope, BrokerUrl, DeadLetterId, FailureClass, GroupId, InstantMs, Permission, TaskId,
+    AccessScope, BrokerUrl, DeadLetterId, FailureClass, GroupId, InstantMs, ItemId, Permission,
 };
 use boomerang_schema::keys::fields::Field;
 use boomerang_schema::keys::{Key, key_as_label};
@@ -90,8 +90,8 @@ pub(crate) struct Filter {
     access_scope: AccessScope,
     from_ms: InstantMs,
     until_ms: InstantMs,
-    task: Option<TaskId>,
-    job: Option<TaskId>,
+    task: Option<ItemId>,
+    job: Option<ItemId>,
     class: Option<FailureClass>,
     name: String,
     name_prefix: String,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use boomerang_core::{
-    AccessScope, Due, Headers, Invalid, JobState, Owner, Permission, QuotaResource, TaskId,
+    AccessScope, Due, Headers, Invalid, ItemId, JobState, Owner, Permission, QuotaResource,
 };
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::job_steps::Suspension;
@@ -161,7 +161,7 @@ async fn validate_update(
     Ok((JobRequest::Update(id, access_scope, change), reservation))
 }
 
-/// Checks that the caller may send a new payload to the job's dead-letter destination, and reserves
+/// Checks that the caller may send a new payload to the job's dead-letter URL, and reserves
 /// the bytes that the payload adds.
 pub(crate) async fn reserve_new_payload(
     service: &Service,
@@ -185,7 +185,7 @@ pub(crate) async fn reserve_new_payload(
     Ok(service.quotas.reserve_capacity(node, job.owner, 0, growth).await.require_full()?)
 }
 
-fn find(node: &Node, id: TaskId, access_scope: AccessScope) -> Result<Option<JobRow>, Problem> {
+fn find(node: &Node, id: ItemId, access_scope: AccessScope) -> Result<Option<JobRow>, Problem> {
     let job = Key::job(node.group_of(id), id).read(&node.store)?;
     Ok(job.filter(|job| access_scope.contains(job.controller())))
 }

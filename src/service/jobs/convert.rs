@@ -2,8 +2,8 @@
 //! validated in [`job_from_proto`] and returned in [`job_to_proto`].
 
 use boomerang_core::{
-    Callback, Headers, InstantMs, Invalid, JobState, Policy, QueueName, QueueSettings, Resources,
-    Retry, Tags, TaskId,
+    Callback, Headers, InstantMs, Invalid, ItemId, JobState, Policy, QueueName, QueueSettings,
+    Resources, Retry, Tags,
 };
 use boomerang_schema::rows::job_steps::Suspension;
 use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobRow, JobSpec, Report};
@@ -148,7 +148,7 @@ pub(super) fn ordered_conflict(field: &str) -> Problem {
 /// Converts a job for a response. Includes only the latest attempt, without its result, stack and
 /// log tail. Leaves `input`, `dlq`, `may_control` and `waiting_on` unset.
 pub(crate) fn job_to_proto(
-    id: TaskId,
+    id: ItemId,
     job: JobRow,
     queue: &QueueName,
     partition: u8,
@@ -238,7 +238,7 @@ fn check_input(input: &proto::JobInput) -> Result<(), Invalid> {
 
 /// The state that clients see. A job becomes due without a write, so the states of a waiting
 /// job are derived from the time.
-pub(crate) fn state_to_proto(id: TaskId, job: &JobRow, now_ms: InstantMs) -> job::State {
+pub(crate) fn state_to_proto(id: ItemId, job: &JobRow, now_ms: InstantMs) -> job::State {
     match job.state {
         JobState::Waiting if job.is_suspended(now_ms) => job::State::Waiting,
         JobState::Waiting if job.attempt > 1 => job::State::Retrying,
@@ -280,7 +280,7 @@ pub(super) fn attempt_to_proto(attempt: JobAttemptRow) -> proto::JobAttempt {
     }
 }
 
-pub(crate) fn correlation_id(id: TaskId, job: &JobRow) -> String {
+pub(crate) fn correlation_id(id: ItemId, job: &JobRow) -> String {
     job.spec
         .headers
         .as_deref()

@@ -1,7 +1,7 @@
 //! Reports the state changes of jobs to the metrics, the event stream and the server log.
 
 use boomerang_base::events::{Audience, Details, EventType, Subject};
-use boomerang_core::{Headers, JobState, TaskId};
+use boomerang_core::{Headers, ItemId, JobState};
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::jobs::{JobAttemptState, JobRow, Report};
 
@@ -9,7 +9,7 @@ use super::convert::correlation_id;
 use crate::node::Node;
 
 /// Reports that a job has just entered its current state.
-pub(super) fn report_state_change(node: &Node, id: TaskId, job: &JobRow) {
+pub(super) fn report_state_change(node: &Node, id: ItemId, job: &JobRow) {
     let metrics = &node.metrics;
     let attempt = job.last_attempt.as_ref();
     let (event_type, counter) = match job.state {
@@ -44,7 +44,7 @@ pub(super) fn report_state_change(node: &Node, id: TaskId, job: &JobRow) {
     emit_event(node, id, job, event_type);
 }
 
-pub(super) fn emit_event(node: &Node, id: TaskId, job: &JobRow, event_type: EventType) {
+pub(super) fn emit_event(node: &Node, id: ItemId, job: &JobRow, event_type: EventType) {
     let metrics = &node.metrics;
     let now_ms = node.clock.now_ms();
     let audience = Audience { owner: job.owner, controller: job.controller(), starter: None };
@@ -73,7 +73,7 @@ pub(super) fn emit_event(node: &Node, id: TaskId, job: &JobRow, event_type: Even
 }
 
 /// Logs a job that has failed and will not be retried.
-fn log_failure(node: &Node, id: TaskId, job: &JobRow) {
+fn log_failure(node: &Node, id: ItemId, job: &JobRow) {
     let attempt = job.last_attempt.as_ref();
     let group = node.group_of(id);
     let queue = || {

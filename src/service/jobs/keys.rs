@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use boomerang_core::{QueueName, TaskId};
+use boomerang_core::{ItemId, QueueName};
 use boomerang_wire::peer::partition_request::Action;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::boomerang_envelope::Payload;
@@ -43,11 +43,11 @@ fn parse(text: &str) -> Result<(QueueName, &str), Problem> {
 }
 
 /// An ID that no job has, in the slot that a job with the key `key:QUEUE/KEY` would get.
-fn unused_id(node: &Node, session: &Session, text: &str) -> Result<TaskId, Problem> {
+fn unused_id(node: &Node, session: &Session, text: &str) -> Result<ItemId, Problem> {
     let (name, key) = parse(&text[PREFIX.len()..])?;
     let queue = Queue::existing_or_default(node, session.caller.owner.namespace, &name)?;
     let number = partition_of_key(key, queue.settings.partitions).unwrap_or(0);
-    Ok(TaskId::new(0, queue.partition(number).slot, 0))
+    Ok(ItemId::new(0, queue.partition(number).slot, 0))
 }
 
 /// Returns the ID of the caller's job that a key refers to. Any other text is returned unchanged.

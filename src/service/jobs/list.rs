@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use boomerang_core::{
-    GroupId, InstantMs, JobState, NamespaceId, Partition, Permission, QueueName, TaskId,
+    GroupId, InstantMs, ItemId, JobState, NamespaceId, Partition, Permission, QueueName,
 };
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::inverted;
@@ -81,7 +81,7 @@ pub(crate) fn read_part(
 /// A job that matches a request's filters.
 pub(super) struct Found<'a> {
     pub group: GroupId,
-    pub id: TaskId,
+    pub id: ItemId,
     pub job: JobRow,
     pub partition: &'a PartitionRow,
 }
@@ -104,9 +104,9 @@ pub(super) fn scan(
     let client = (!request.client_id.is_empty())
         .then(|| node.directory.scope(session, &request.client_id, Permission::Read))
         .transpose()?;
-    let task: Option<TaskId> =
+    let task: Option<ItemId> =
         (!request.task_id.is_empty()).then(|| request.task_id.parse()).transpose()?;
-    let parent: Option<TaskId> =
+    let parent: Option<ItemId> =
         (!request.parent.is_empty()).then(|| request.parent.parse()).transpose()?;
     let cause = (!request.cause.is_empty()).then(|| cause_of(&request.cause));
     let has_state = |state: job::State| {
@@ -147,7 +147,7 @@ pub(super) fn scan(
     Ok(None)
 }
 
-fn position_of(id: TaskId) -> IndexPosition {
+fn position_of(id: ItemId) -> IndexPosition {
     inverted(id.as_bytes()).to_vec()
 }
 
@@ -186,7 +186,7 @@ fn partitions(
     Ok(found)
 }
 
-type Candidates<'a> = Box<dyn Iterator<Item = Result<(GroupId, TaskId), Problem>> + 'a>;
+type Candidates<'a> = Box<dyn Iterator<Item = Result<(GroupId, ItemId), Problem>> + 'a>;
 
 /// The jobs that may match, newest first, starting at the page token.
 fn candidates<'a>(
@@ -225,7 +225,7 @@ fn candidates<'a>(
     let mut scan =
         Scan::new(&node.store, ScanSpec { ranges, from, owners: None, with_values: false })?;
     let job = |(group, position, _): (_, IndexPosition, _)| {
-        Some((group, TaskId::from_stored(inverted(position.first_chunk()?))))
+        Some((group, ItemId::from_stored(inverted(position.first_chunk()?))))
     };
     Ok(Box::new(std::iter::from_fn(move || {
         scan.next().map(|row| row.and_then(job)).map_err(Problem::from).transpose()
@@ -322,7 +322,7 @@ fn matches_state(request: &ListJobsRequest, state: JobState) -> bool {
     }
 }
 
-fn matches(request: &ListJobsRequest, id: TaskId, job: &JobRow) -> bool {
+fn matches(request: &ListJobsRequest, id: ItemId, job: &JobRow) -> bool {
     let ListJobsRequest { name, name_prefix, key, worker_id, .. } = request;
     matches_state(request, job.state)
         && (name.is_empty() || job.spec.tags.name() == Some(name))

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::events::{EventTarget, EventType};
-use boomerang_core::{GroupId, InstantMs, JobState, Owner, Partition, TaskId, WorkerId};
+use boomerang_core::{GroupId, InstantMs, ItemId, JobState, Owner, Partition, WorkerId};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::DeadlineKind;
 use boomerang_schema::table;
@@ -184,7 +184,7 @@ async fn handle_deadlines_in_range(
 }
 
 /// Whether the job's deadline must wait for a resume, because it may be what has stopped the shard.
-fn is_suspended(node: &Node, group: GroupId, id: TaskId) -> Result<bool, Problem> {
+fn is_suspended(node: &Node, group: GroupId, id: ItemId) -> Result<bool, Problem> {
     if node.suspensions().is_empty() {
         return Ok(false);
     }

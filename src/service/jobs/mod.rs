@@ -48,7 +48,7 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use boomerang_core::locks::Mutex;
-use boomerang_core::{GroupId, InstantMs, Invalid, NamespaceId, Partition, TaskId};
+use boomerang_core::{GroupId, InstantMs, Invalid, ItemId, NamespaceId, Partition};
 use boomerang_raft::Observer;
 use boomerang_schema::keys::jobs::DeadlineKind;
 use boomerang_schema::rows::ShardMetaRow;
@@ -83,7 +83,7 @@ pub struct JobTracker {
     resumes: AtomicU64,
     /// Subscriptions to jobs and workflow runs. The sender is dropped when the event occurs, which
     /// wakes its receivers.
-    subscriptions: Mutex<HashMap<(TaskId, AwaitedEvent), watch::Sender<()>>>,
+    subscriptions: Mutex<HashMap<(ItemId, AwaitedEvent), watch::Sender<()>>>,
     /// Signalled when a namespace's queues, workers or workflows change.
     registries: Mutex<HashMap<NamespaceId, watch::Sender<()>>>,
     pollers: poll::Pollers,
@@ -108,13 +108,13 @@ impl JobTracker {
     }
 
     /// Returns a channel that closes when this node applies a change to the workflow run.
-    pub(crate) fn await_change(&self, id: TaskId) -> watch::Receiver<()> {
+    pub(crate) fn await_change(&self, id: ItemId) -> watch::Receiver<()> {
         self.subscriptions.lock().entry((id, AwaitedEvent::Change)).or_default().subscribe()
     }
 
     /// Returns a channel that closes when this node applies the Raft log entry that ends the job or
     /// workflow run. This works on leaders and followers.
-    pub(crate) fn await_end(&self, id: TaskId) -> watch::Receiver<()> {
+    pub(crate) fn await_end(&self, id: ItemId) -> watch::Receiver<()> {
         self.subscriptions.lock().entry((id, AwaitedEvent::End)).or_default().subscribe()
     }
 
@@ -131,7 +131,7 @@ impl JobTracker {
         self.matchers.lock().get(&(group, partition)).is_some_and(|matcher| !matcher.is_closed())
     }
 
-    fn notify_end(&self, id: TaskId) {
+    fn notify_end(&self, id: ItemId) {
         self.subscriptions.lock().remove(&(id, AwaitedEvent::End));
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use boomerang_core::{GroupId, Invalid, Permission, TaskId};
+use boomerang_core::{GroupId, Invalid, ItemId, Permission};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::jobs::{JobInputRow, JobRow};
@@ -25,7 +25,7 @@ use crate::problem::Problem;
 use crate::routing::calls::read_from_leader;
 use crate::routing::pages::page_bytes;
 
-pub(crate) fn job_id(text: &str) -> Result<TaskId, Problem> {
+pub(crate) fn job_id(text: &str) -> Result<ItemId, Problem> {
     text.parse().map_err(|error: Invalid| error.in_field("job_id").into())
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn may_control(session: &Session, job: &JobRow) -> bool {
 pub(crate) fn read_inputs(
     node: &Node,
     group: GroupId,
-    ids: impl IntoIterator<Item = TaskId>,
+    ids: impl IntoIterator<Item = ItemId>,
 ) -> Result<Vec<Option<proto::JobInput>>, StoreError> {
     let decode = |JobInputRow(input)| {
         proto::JobInput::decode(input)
@@ -72,7 +72,7 @@ fn read_job_details(
     node: &Node,
     session: &Session,
     group: GroupId,
-    id: TaskId,
+    id: ItemId,
     all_attempts: bool,
 ) -> Result<Option<proto::Job>, Problem> {
     let store = &node.store;

@@ -20,7 +20,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use boomerang_core::{ClaimLimits, ClientNumber, InstantMs, Resources, TaskId, WorkerId};
+use boomerang_core::{ClaimLimits, ClientNumber, InstantMs, ItemId, Resources, WorkerId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::jobs::{Hash, LanePosition};
@@ -304,7 +304,7 @@ impl ReadyJobs {
             self.is_partial = true;
             return false;
         }
-        let first = LanePosition { due_ms: 0, number: 0, id: TaskId::from_stored([0; 16]) };
+        let first = LanePosition { due_ms: 0, number: 0, id: ItemId::from_stored([0; 16]) };
         let unloaded_from = has_unloaded_jobs.then_some(first);
         let lane = Lane {
             flow: spec.flow,

@@ -13,7 +13,7 @@ use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, InstantMs, SlotSet};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::table;
-use boomerang_shard::{AuditBatch, ParkingRequest, Request};
+use boomerang_shard::{AuditBatch, Request, WaitRequest};
 
 use crate::audit;
 use crate::node::Node;
@@ -50,9 +50,9 @@ pub(super) async fn recheck_waiters(
     while !range.is_empty() {
         let rows = blocking::in_place(|| range.scan(&node.store, PAGE_ROWS))?;
         let ids: Vec<_> =
-            rows.iter().filter(|(_, row)| row.is_parked).map(|(key, _)| key.id).collect();
+            rows.iter().filter(|(_, row)| row.lacks_timer).map(|(key, _)| key.id).collect();
         if !ids.is_empty() {
-            let request = Request::Parking(Box::new(ParkingRequest::Recheck(ids)));
+            let request = Request::Wait(Box::new(WaitRequest::Recheck(ids)));
             node.proposer.submit_and_wait(group, Proposal::Plain(request)).await?;
         }
     }

@@ -2,7 +2,7 @@
 //! need not be the one that started it.
 
 use boomerang_base::trace::{Position, Sampler, Span, SpanKey, SpanKind, TraceContext};
-use boomerang_core::{Headers, QueueName, TaskId};
+use boomerang_core::{Headers, ItemId, QueueName};
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobRow, PartitionRow, Report};
 
@@ -17,7 +17,7 @@ struct AttemptPosition {
 
 impl AttemptPosition {
     /// Returns `None` if the job has no trace context or no attempt.
-    fn new(sampler: Sampler, id: TaskId, job: &JobRow) -> Option<Self> {
+    fn new(sampler: Sampler, id: ItemId, job: &JobRow) -> Option<Self> {
         let parent = TraceContext::from_headers(job.spec.headers.as_deref())?;
         let attempt = job.last_attempt.as_ref()?;
         let key = SpanKey::new(id).with(attempt.claim.into());
@@ -29,7 +29,7 @@ impl AttemptPosition {
 
 fn describe(
     span: Span,
-    id: TaskId,
+    id: ItemId,
     job: &JobRow,
     attempt: &JobAttemptRow,
     queue: &QueueName,
@@ -42,7 +42,7 @@ fn describe(
 
 /// Records the wait of a job that was just claimed. Replaces the trace context in `job` with the
 /// one that the worker should get.
-pub(super) fn start_attempt(node: &Node, id: TaskId, job: &mut JobRow, queue: &QueueName) {
+pub(super) fn start_attempt(node: &Node, id: ItemId, job: &mut JobRow, queue: &QueueName) {
     let tracer = &node.metrics.tracer;
     let position = tracer.sampler().and_then(|sampler| AttemptPosition::new(sampler, id, job));
     let (Some(AttemptPosition { wait, process, key }), Some(attempt)) =
@@ -68,7 +68,7 @@ pub(super) fn start_attempt(node: &Node, id: TaskId, job: &mut JobRow, queue: &Q
 }
 
 /// Records the attempt that just ended.
-pub(super) fn end_attempt(node: &Node, id: TaskId, job: &JobRow) {
+pub(super) fn end_attempt(node: &Node, id: ItemId, job: &JobRow) {
     let tracer = &node.metrics.tracer;
     let position = tracer.sampler().and_then(|sampler| AttemptPosition::new(sampler, id, job));
     let position = position.filter(|position| position.process.sampled);

@@ -4,8 +4,8 @@ use std::cell::LazyCell;
 use std::sync::Arc;
 
 use boomerang_core::{
-    Callback, Due, GroupId, Invalid, Owner, Permission, Policy, Protocol, QueueName, Retry, Tags,
-    TaskId, check_limit, truncate_utf8,
+    Callback, Due, GroupId, Invalid, ItemId, Owner, Permission, Policy, Protocol, QueueName, Retry,
+    Tags, check_limit, truncate_utf8,
 };
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{Key, RowKey};
@@ -208,7 +208,7 @@ fn kind_from_proto(kind: job_step::Kind) -> Option<JobStepKind> {
 fn step_from_proto(
     node: &Node,
     session: &Session,
-    parent: Option<&(TaskId, JobRow)>,
+    parent: Option<&(ItemId, JobRow)>,
     step: NewJobStep,
 ) -> Result<NewStep, Problem> {
     use job_step::Kind;
@@ -283,7 +283,7 @@ fn step_from_proto(
 fn call_from_proto(
     node: &Node,
     session: &Session,
-    (parent_id, parent): &(TaskId, JobRow),
+    (parent_id, parent): &(ItemId, JobRow),
     queue: &str,
     mut job: proto::NewJob,
 ) -> Result<Call, Problem> {
@@ -422,7 +422,7 @@ pub(crate) async fn list(
 pub(super) fn leased_steps(
     node: &Node,
     group: GroupId,
-    id: TaskId,
+    id: ItemId,
     job: &JobRow,
 ) -> Result<Vec<JobStep>, StoreError> {
     let Some(steps) = job.steps.as_ref().filter(|steps| steps.leased_bytes() > 0) else {

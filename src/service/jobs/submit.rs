@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use boomerang_base::events::EventType;
 use boomerang_core::{
-    ClientNumber, GroupId, InstantMs, QueueName, QueueSettings, Resources, Retry, Slot, TaskId,
+    ClientNumber, GroupId, InstantMs, ItemId, QueueName, QueueSettings, Resources, Retry, Slot,
 };
 use boomerang_schema::codec;
 use boomerang_schema::rows::Waiter;
@@ -81,11 +81,11 @@ fn partition_of_job(job: &proto::NewJob, partitions: u8) -> Option<u8> {
 /// The task that submits a job.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct TaskOrigin {
-    pub task: TaskId,
+    pub task: ItemId,
     /// See [`JobSpec::author`](boomerang_schema::rows::jobs::JobSpec::author).
     pub author: Option<ClientNumber>,
     /// See [`JobSpec::run`](boomerang_schema::rows::jobs::JobSpec::run).
-    pub run: Option<TaskId>,
+    pub run: Option<ItemId>,
     pub run_retries: u32,
     /// `None` for a cancellation, whose job is [precancelled](NewJob::is_precancelled). If such a
     /// submission fails with `LimitReached`, the queue does not exist and cannot be created.
@@ -114,7 +114,7 @@ fn is_task_key(key: &str) -> bool {
     [occurrence, attempt]
         .into_iter()
         .all(|part| part.is_some_and(|part| part.parse::<u64>().is_ok()))
-        && task.is_some_and(|task| task.parse::<TaskId>().is_ok())
+        && task.is_some_and(|task| task.parse::<ItemId>().is_ok())
 }
 
 pub(crate) async fn create(
@@ -244,7 +244,7 @@ async fn rejection_by_new_queue(
     service: &Service,
     session: &Session,
     jobs: Vec<proto::NewJob>,
-    task: Option<TaskId>,
+    task: Option<ItemId>,
 ) -> Option<Result<Vec<JobCreated>, Problem>> {
     let jobs = match check_all(
         &service.node,
@@ -269,7 +269,7 @@ async fn rejection_by_new_queue(
 /// The settings to validate a job against. A job that a task submits is exempt from the queue's
 /// priority limit. The limit may have been lowered since the task first submitted the job, and a
 /// task that submits again must still find its existing job.
-fn validation_settings(settings: QueueSettings, task: Option<TaskId>) -> QueueSettings {
+fn validation_settings(settings: QueueSettings, task: Option<ItemId>) -> QueueSettings {
     QueueSettings { priorities: if task.is_some() { 100 } else { settings.priorities }, ..settings }
 }
 

@@ -452,7 +452,7 @@ async fn idempotency_keys_with_one_slot_share_a_partition() {
     for slot in 0..4 {
         let keyed = |key: usize| NewJob { idempotency_key: format!("~{slot}~{key}"), ..named("") };
         for job in fixture.submit((0..10).map(keyed)).await {
-            let id: boomerang_core::TaskId = job.job_id.parse().unwrap();
+            let id: boomerang_core::ItemId = job.job_id.parse().unwrap();
             used.insert((slot, id.slot()));
         }
     }

@@ -4,11 +4,11 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt::Display;
 
 use boomerang_core::{
-    Block, GroupId, InstantMs, JobState, Partition, QueueName, Resources, TaskId,
+    Block, GroupId, InstantMs, ItemId, JobState, Partition, QueueName, Resources,
 };
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{Hash, LanePosition};
-use boomerang_schema::rows::Parking;
+use boomerang_schema::rows::WaitState;
 use boomerang_schema::rows::job_steps::JobStepKind;
 use boomerang_schema::rows::jobs::{
     ApplicationKeyRow, Flow, JobRow, KeyHolderRow, KeyKind, LaneSpec, Order, WaitingRow, WorkerRow,
@@ -81,7 +81,7 @@ pub(crate) fn held_back(
     }))
 }
 
-fn behind(id: TaskId) -> WaitingOn {
+fn behind(id: ItemId) -> WaitingOn {
     with_subject(waiting_on(Reason::Order, None, format!("job {id} must finish first")), "job", id)
 }
 
@@ -89,7 +89,7 @@ fn behind(id: TaskId) -> WaitingOn {
 fn pending_step(
     node: &Node,
     group: GroupId,
-    id: TaskId,
+    id: ItemId,
     job: &JobRow,
 ) -> Result<Option<WaitingOn>, StoreError> {
     let Some(steps) = &job.steps else { return Ok(None) };
@@ -110,8 +110,8 @@ fn pending_step(
         }
         (JobStepKind::Call, None, Some(task)) => {
             let cursor = Key::cursor(group, task).read(&node.store)?;
-            match cursor.map(|cursor| cursor.parking) {
-                Some(Parking::Deferred(cause)) => {
+            match cursor.map(|cursor| cursor.wait) {
+                Some(WaitState::Deferred(cause)) => {
                     (Reason::Child, format!("step '{name}': {cause}"))
                 }
                 _ => (Reason::Child, format!("step '{name}' has not started its child job yet")),
@@ -155,7 +155,7 @@ impl<'a> WaitReasons<'a> {
     pub fn of_job(
         &mut self,
         group: GroupId,
-        id: TaskId,
+        id: ItemId,
         job: &JobRow,
     ) -> Result<Option<WaitingOn>, Problem> {
         let node = self.node;
@@ -222,7 +222,7 @@ impl<'a> WaitReasons<'a> {
     }
 
     /// The first of the jobs that must run in order with this one.
-    fn predecessor(&self, group: GroupId, job: &JobRow) -> Result<Option<TaskId>, StoreError> {
+    fn predecessor(&self, group: GroupId, job: &JobRow) -> Result<Option<ItemId>, StoreError> {
         let store = &self.node.store;
         if job.is_follower {
             let hash = KeyKind::Application.hash_key(&job.spec.key).unwrap_or_default();

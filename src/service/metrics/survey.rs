@@ -107,9 +107,9 @@ pub(super) fn read_unsent(
     // the scan but not in the set, and would appear overdue.
     let mut sent = node.cluster.leader_state().sent_tasks(group);
     // A task that waits for the previous holder of its key is late by design.
-    sent.extend(node.cluster.leader_state().blocked_tasks(group));
+    sent.extend(node.cluster.leader_state().tasks_waiting_on_order(group));
     let owned = node.proposer.slots().owned(group)?;
-    let start_ms = node.shard_meta(group)?.due_index_start.unparked_ms;
+    let start_ms = node.shard_meta(group)?.due_index_start.with_timer_ms;
     let range = table::DueIndex::range(group).at_least(start_ms).below(now_ms + UPCOMING_MS);
     let mut due_times = Vec::new();
     let mut rows = 0;
@@ -118,7 +118,7 @@ pub(super) fn read_unsent(
         if !sent.contains(&id) {
             rows += 1;
             upcoming += usize::from(due_ms > now_ms);
-            if owned.contains(id.slot()) && !row.is_parked {
+            if owned.contains(id.slot()) && !row.lacks_timer {
                 due_times.push(due_ms);
             }
         }

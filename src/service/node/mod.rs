@@ -20,8 +20,8 @@ use boomerang_callback::broker::client::Clients;
 use boomerang_callback::guard::AddressGuard;
 use boomerang_cluster::Cluster;
 use boomerang_core::{
-    Due, GroupId, InstantMs, Invalid, Limits, NamespaceId, Policy, RetryDefaults, SLOTS, Slot,
-    Slots, TaskId,
+    Due, GroupId, InstantMs, Invalid, ItemId, Limits, NamespaceId, Policy, RetryDefaults, SLOTS,
+    Slot, Slots,
 };
 use boomerang_dispatch::propose::{DispatchTracker, Proposal, ProposeError, Proposer};
 use boomerang_dispatch::suspensions::Suspensions;
@@ -179,7 +179,7 @@ impl Node {
     }
 
     /// The shard that stores a task, job or run, according to this node's slot map.
-    pub(crate) fn group_of(&self, id: TaskId) -> GroupId {
+    pub(crate) fn group_of(&self, id: ItemId) -> GroupId {
         self.slots().group_of(id.slot())
     }
 

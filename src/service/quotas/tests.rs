@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use boomerang_core::{ClientNumber, GroupId, NamespaceId, Owner, SlotMove};
 use boomerang_dispatch::propose::Proposal;
-use boomerang_shard::{MapStep, Request, SlotMapUpdate};
+use boomerang_shard::{MapPhase, Request, SlotMapUpdate};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
     CancellationRequest, CreateTasksRequest, DeleteDeadLetterRequest, GetStatsRequest,
@@ -190,14 +190,14 @@ async fn rejection_during_migration_has_retry_delay() {
     );
 
     let proposer = &node.node.proposer;
-    let step = MapStep::Begin(SlotMove {
+    let phase = MapPhase::Begin(SlotMove {
         slots: node.node.slots().owned_by(REMOTE_SHARD),
         from: REMOTE_SHARD,
         to: LOCAL_SHARD,
     });
     let begin = Request::SlotMapUpdate(Box::new(SlotMapUpdate {
         initial_shards: proposer.slots().initial_shards(),
-        step,
+        phase,
     }));
     proposer.submit_and_wait(GroupId::SYSTEM, Proposal::Plain(begin)).await.unwrap();
     let rejection = node.expect_rejection(&node.client(), local_task()).await;

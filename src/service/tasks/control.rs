@@ -1,7 +1,7 @@
 //! Pauses, triggers, retries or backfills a task.
 
 use boomerang_base::events::EventType;
-use boomerang_core::{DeadLetterId, GroupId, IdempotencyHash, Invalid, TaskId};
+use boomerang_core::{DeadLetterId, GroupId, IdempotencyHash, Invalid, ItemId};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{IdempotencyRow, TaskRow};
@@ -67,7 +67,7 @@ pub(crate) async fn pause(
 }
 
 fn triggered(
-    id: TaskId,
+    id: ItemId,
     scheduled_time_ms: u64,
     duplicate: bool,
 ) -> Result<TriggerTaskResponse, Problem> {
@@ -162,7 +162,7 @@ pub(crate) async fn retry(
     }))
 }
 
-fn not_retryable(id: TaskId, reason: &str) -> Problem {
+fn not_retryable(id: ItemId, reason: &str) -> Problem {
     Problem::new(Code::Conflict, format!("task {id} cannot be retried: {reason}"))
 }
 

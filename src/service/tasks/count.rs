@@ -157,12 +157,12 @@ impl Counter {
     fn scan_shard(&mut self, node: &Node, filter: &Filter, group: GroupId) -> Result<(), Problem> {
         let owned_slots = node.proposer.slots().owned(group)?;
         let is_decided = filter.is_decided_by_index();
-        let mut sample = Sample { positions: Vec::new(), offered: 0, step: 1 };
+        let mut sample = Sample { positions: Vec::new(), offered: 0, stride: 1 };
         // Only the indexes that are ordered by due time show which tasks are parked.
-        let skips_parked = self.without_parked && is_decided;
+        let needs_timer = self.without_parked && is_decided;
         for mut range in filter.namespace_ranges(node, group)? {
-            if skips_parked {
-                let start_ms = node.shard_meta(group)?.due_index_start.unparked_ms;
+            if needs_timer {
+                let start_ms = node.shard_meta(group)?.due_index_start.with_timer_ms;
                 range.from = range.from.max(start_ms.to_be_bytes().to_vec());
             }
             let from = range.prefix.join(&range.from);
@@ -178,7 +178,7 @@ impl Counter {
                     self.response.set_accuracy(Accuracy::AtLeast);
                     return ControlFlow::Break(());
                 }
-                if skips_parked && codec::decode::<DueIndexRow>(row).is_ok_and(|row| row.is_parked)
+                if needs_timer && codec::decode::<DueIndexRow>(row).is_ok_and(|row| row.lacks_timer)
                 {
                     return ControlFlow::Continue(());
                 }
@@ -203,7 +203,7 @@ impl Counter {
             })?;
             decode_result?;
         }
-        if sample.step > 1 {
+        if sample.stride > 1 {
             self.response.set_accuracy(self.response.accuracy().max(Accuracy::Estimated));
         }
         for position in &sample.positions {
@@ -211,18 +211,18 @@ impl Counter {
             if let Some((_, _, cursor)) = filter.find(node, group, position)?
                 && (!self.without_parked || cursor.has_timer())
             {
-                self.add(cursor.due_ms, sample.step);
+                self.add(cursor.due_ms, sample.stride);
             }
         }
         Ok(())
     }
 }
 
-/// An evenly spaced sample: every `step`th position offered.
+/// An evenly spaced sample: every `stride`th position offered.
 struct Sample {
     positions: Vec<IndexPosition>,
     offered: u64,
-    step: u64,
+    stride: u64,
 }
 
 impl Sample {
@@ -231,7 +231,7 @@ impl Sample {
     const THINNING_FACTOR: usize = 7;
 
     fn offer(&mut self, position: &[u8], sample_max: usize) {
-        if self.offered.is_multiple_of(self.step) {
+        if self.offered.is_multiple_of(self.stride) {
             self.positions.push(position.to_vec());
         }
         self.offered += 1;
@@ -240,7 +240,7 @@ impl Sample {
                 .into_iter()
                 .step_by(Self::THINNING_FACTOR)
                 .collect();
-            self.step *= Self::THINNING_FACTOR as u64;
+            self.stride *= Self::THINNING_FACTOR as u64;
         }
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use boomerang_base::events::{Details, EventType, Events, Subject};
 use boomerang_base::random::new_rng;
 use boomerang_core::{
-    AccessScope, Due, GroupId, IdempotencyHash, InstantMs, Invalid, Owner, Policy, PolicyId,
-    QuotaResource, Retry, SLOTS, Tags, TaskId,
+    AccessScope, Due, GroupId, IdempotencyHash, InstantMs, Invalid, ItemId, Owner, Policy,
+    PolicyId, QuotaResource, Retry, SLOTS, Tags,
 };
 use boomerang_dispatch::propose::{
     Admission, PROPOSAL_BYTES, Proposal, ProposeError, ReplyCallback,
@@ -431,7 +431,7 @@ fn with_state(
         tokio::spawn(async move {
             let _permit = permit;
             let read = || {
-                let id: TaskId = response.task_id.parse()?;
+                let id: ItemId = response.task_id.parse()?;
                 current_state(&node, AccessScope::Own(owner), node.group_of(id), id)
             };
             // The create request has succeeded, so a failed read only leaves the state unspecified.
@@ -771,7 +771,7 @@ mod tests {
         for task in tasks {
             let response = fixture.call(&client, task).await.unwrap();
             assert!(!response.duplicate, "each task should have its own key");
-            let id: TaskId = response.task_id.parse().unwrap();
+            let id: ItemId = response.task_id.parse().unwrap();
             groups.push(fixture.node.slots().group_of(id.slot()));
         }
         groups.dedup();
@@ -979,7 +979,7 @@ mod tests {
         // A task that may go to any shard goes to one that this node leads.
         let response = fixture.call(&fixture.client(), unrouted_task()).await.unwrap();
         assert_eq!(
-            response.task_id.parse::<boomerang_core::TaskId>().unwrap().slot().0 / 2_048,
+            response.task_id.parse::<boomerang_core::ItemId>().unwrap().slot().0 / 2_048,
             LOCAL_SHARD.0
         );
     }

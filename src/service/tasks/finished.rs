@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::budget::Holder;
-use boomerang_core::{AccessScope, GroupId, InstantMs, TaskId};
+use boomerang_core::{AccessScope, GroupId, InstantMs, ItemId};
 use boomerang_dispatch::propose::PROPOSAL_BYTES;
 use boomerang_schema::keys::fields::Field;
 use boomerang_schema::keys::{HISTORY_BUCKET_MS, HistoryId, Key};
@@ -52,7 +52,7 @@ pub(super) fn read(
     node: &Node,
     access_scope: AccessScope,
     group: GroupId,
-    task: TaskId,
+    task: ItemId,
 ) -> Result<Option<TaskDetails>, StoreError> {
     let history =
         History { node, access_scope, group, id: task, current_occurrence: None, kept: Vec::new() };

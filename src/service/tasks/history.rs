@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use std::ops::Range;
 
 use boomerang_core::timetable::BACKFILL_BASE;
-use boomerang_core::{AccessScope, GroupId, InstantMs, TaskId};
+use boomerang_core::{AccessScope, GroupId, InstantMs, ItemId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{HISTORY_BUCKET_MS, HistoryId, Key};
 use boomerang_schema::rows::schedules::{Reason, TimetableHistory};
@@ -50,7 +50,7 @@ pub(crate) struct History<'a> {
     pub node: &'a Node,
     pub access_scope: AccessScope,
     pub group: GroupId,
-    pub id: TaskId,
+    pub id: ItemId,
     /// The task's current occurrence, read before the history. `None` if it has no timetable.
     pub current_occurrence: Option<u64>,
     /// The outcomes in the schedule's [`ScheduleHistoryRow`].

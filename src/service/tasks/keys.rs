@@ -1,6 +1,6 @@
 //! Task keys: validates `on_conflict`, and resolves `key:KEY` to a task.
 
-use boomerang_core::{GroupId, IdempotencyHash, TaskId};
+use boomerang_core::{GroupId, IdempotencyHash, ItemId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{HISTORY_BUCKET_MS, Key, RowKey};
 use boomerang_schema::rows::TaskKeyRow;
@@ -32,7 +32,7 @@ pub(super) fn on_conflict(task: &Task) -> Result<OnKeyConflict, Problem> {
     Err(Problem::invalid(field, reason))
 }
 
-pub(super) fn conflict(holder: TaskId) -> Problem {
+pub(super) fn conflict(holder: ItemId) -> Problem {
     let text = format!(
         "key: held by the unfinished task {holder}; cancel that task, or set on_conflict to keep \
          or replace"
@@ -46,7 +46,7 @@ pub(super) fn resolve<'a>(
     node: &'a Node,
     session: &'a Session,
     key: String,
-) -> BoxFuture<'a, Result<(TaskId, GroupId), Problem>> {
+) -> BoxFuture<'a, Result<(ItemId, GroupId), Problem>> {
     Box::pin(async move {
         let hash = IdempotencyHash::for_task_key(session.caller.owner, &key)?;
         let group = node.slots().group_of(hash.slot());
@@ -136,7 +136,7 @@ mod tests {
         }
         let found = fixture.call(&client, get(&task)).await.unwrap().task.unwrap();
         assert_eq!((found.key, found.payload), (task.key, large.payload));
-        let id: TaskId = found.task_id.parse().unwrap();
+        let id: ItemId = found.task_id.parse().unwrap();
         let hash = IdempotencyHash::for_task_key(client.caller.owner, &large.key).unwrap();
         assert_eq!(id.slot(), hash.slot(), "the task should be in its key's slot");
     }
@@ -175,8 +175,8 @@ mod tests {
         let found = fixture.call(&client, get(&task)).await.unwrap().task.unwrap();
         assert!(matches!(found.state(), TaskState::Scheduled | TaskState::Queued), "{found:?}");
         assert_eq!(found.task_id, follower.task_id);
-        let blocked = fixture.leader_state().blocked_tasks(GroupId::of_shard(LOCAL_SHARD));
-        assert_eq!(blocked, [follower.task_id.parse::<TaskId>().unwrap()]);
+        let blocked = fixture.leader_state().tasks_waiting_on_order(GroupId::of_shard(LOCAL_SHARD));
+        assert_eq!(blocked, [follower.task_id.parse::<ItemId>().unwrap()]);
         fixture.set_receiver_behavior(ReceiverBehavior::Accept);
         fixture.wait_for_attempts(2).await;
     }

@@ -19,8 +19,8 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use boomerang_core::{
-    AccessScope, GroupId, InstantMs, Invalid, NamespaceId, Owner, Permission, Policy, PolicyId,
-    Protocol, Tags, TaskId,
+    AccessScope, GroupId, InstantMs, Invalid, ItemId, NamespaceId, Owner, Permission, Policy,
+    PolicyId, Protocol, Tags,
 };
 use boomerang_schema::keys::{HistoryTag, Index, Key, TagKind, prefix_end};
 use boomerang_schema::rows::{CursorRow, DueIndexRow, HistoryRow, NEVER, TaskRow};
@@ -250,7 +250,7 @@ impl Order {
                 "a list ordered by name, key or label cannot start at a due time",
             ));
         }
-        let first = [&due_ms.to_be_bytes()[..], &[0; TaskId::LEN]].concat();
+        let first = [&due_ms.to_be_bytes()[..], &[0; ItemId::LEN]].concat();
         Ok((encode_page_token(self.token_prefix(), &position_before(first)), false))
     }
 
@@ -518,7 +518,7 @@ impl Filter {
     pub fn may_match(&self, position: &[u8], row: &[u8]) -> Result<bool, StoreError> {
         // The position contains the name, so most tasks are ruled out without being read.
         if matches!(self.order, Order::Name(..))
-            && !String::from_utf8_lossy(&position[..position.len().saturating_sub(TaskId::LEN)])
+            && !String::from_utf8_lossy(&position[..position.len().saturating_sub(ItemId::LEN)])
                 .contains(&self.name_part)
         {
             return Ok(false);
@@ -545,8 +545,8 @@ impl Filter {
         node: &Node,
         group: GroupId,
         position: &[u8],
-    ) -> Result<Option<(TaskId, TaskRow, CursorRow)>, Problem> {
-        let id = position.last_chunk::<16>().copied().map(TaskId::from_stored);
+    ) -> Result<Option<(ItemId, TaskRow, CursorRow)>, Problem> {
+        let id = position.last_chunk::<16>().copied().map(ItemId::from_stored);
         let id = id.ok_or_else(|| StoreError::corrupt("task index", "row key is too short"))?;
         // The task may have fired since its index row was read.
         let has_state = |cursor: &CursorRow| {
@@ -570,7 +570,7 @@ impl Filter {
     fn is_task_behind(
         &self,
         node: &Node,
-        (group, id): (GroupId, TaskId),
+        (group, id): (GroupId, ItemId),
         task: &TaskRow,
         cursor: &CursorRow,
     ) -> Result<bool, Problem> {
@@ -900,7 +900,7 @@ mod tests {
         let store = boomerang_store::memory::MemoryDisk::default().open();
         let group = GroupId(1);
         let owner = Owner::default();
-        let id = TaskId::from_stored([7; 16]);
+        let id = ItemId::from_stored([7; 16]);
         for (label, tasks, interval_ms) in [("dense", 50, 1), ("sparse", 50, 9), ("few", 5, 1)] {
             let keys = (0..tasks).map(|n| Key::by_label(group, owner, label, n * interval_ms, id));
             let write = boomerang_schema::overlay::Write::Put(Vec::new());

@@ -26,7 +26,7 @@ mod waiting_tests;
 
 use boomerang_base::events::{Details, EventType, Subject};
 use boomerang_core::{
-    AccessScope, GroupId, IdempotencyHash, InstantMs, Owner, Permission, TaskId, TaskRef,
+    AccessScope, GroupId, IdempotencyHash, InstantMs, ItemId, Owner, Permission, TaskRef,
 };
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{CursorRow, NEVER, ScheduleRow, TaskRow};
@@ -50,7 +50,7 @@ pub(crate) async fn resolve_task(
     node: &Node,
     session: &Session,
     task: &str,
-) -> Result<(TaskId, GroupId), Problem> {
+) -> Result<(ItemId, GroupId), Problem> {
     let name = match task.parse()? {
         TaskRef::Id(id) => return Ok((id, node.group_of(id))),
         TaskRef::Schedule(name) => name,
@@ -73,7 +73,7 @@ pub(crate) async fn resolve_task(
     Ok((id, group))
 }
 
-pub(crate) fn not_found(id: TaskId) -> Problem {
+pub(crate) fn not_found(id: ItemId) -> Problem {
     Problem::new(
         Code::NotFound,
         format!(
@@ -86,7 +86,7 @@ pub(crate) fn not_found(id: TaskId) -> Problem {
 /// The task that a request wants to change, and the owners whose tasks the caller may change.
 #[derive(Clone, Copy)]
 pub(crate) struct TargetTask {
-    pub id: TaskId,
+    pub id: ItemId,
     pub group: GroupId,
     pub access_scope: AccessScope,
 }
@@ -142,7 +142,7 @@ impl ChangeEvent {
         session: &Session,
         event_type: EventType,
         group: GroupId,
-        id: TaskId,
+        id: ItemId,
     ) -> Self {
         let caller = session.caller.owner;
         let read = || Key::task(group, id).read(&node.store);
@@ -168,10 +168,11 @@ impl ChangeEvent {
     }
 }
 
-pub(crate) fn state(node: &Node, group: GroupId, id: TaskId, cursor: &CursorRow) -> TaskState {
+pub(crate) fn state(node: &Node, group: GroupId, id: ItemId, cursor: &CursorRow) -> TaskState {
     if cursor.is_paused() {
         TaskState::Paused
-    } else if cursor.is_submitted() || !cursor.is_blocked && node.dispatches.is_in_flight(group, id)
+    } else if cursor.is_submitted()
+        || !cursor.waits_on_order && node.dispatches.is_in_flight(group, id)
     {
         TaskState::Running
     } else if cursor.attempt > 1 {
@@ -189,7 +190,7 @@ pub(crate) fn current_state(
     node: &Node,
     access_scope: AccessScope,
     group: GroupId,
-    id: TaskId,
+    id: ItemId,
 ) -> Result<Option<(TaskState, InstantMs)>, Problem> {
     let unfinished = || -> Result<_, Problem> {
         Ok(boomerang_shard::read_task(&node.store, group, id)?
@@ -210,7 +211,7 @@ pub(crate) fn current_state(
 pub(crate) fn details(
     node: &Node,
     group: GroupId,
-    id: TaskId,
+    id: ItemId,
     (task, cursor, payload): (TaskRow, CursorRow, Bytes),
 ) -> Result<TaskDetails, Problem> {
     let policy = boomerang_shard::read_policy(&node.store, group, &task)?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use boomerang_base::random;
 use boomerang_core::timetable::{Every, Overlap, Timetable};
 use boomerang_core::{
-    ClientLimits, GroupId, IdempotencyHash, InstantMs, NamespaceId, NamespaceName, Owner, TaskId,
+    ClientLimits, GroupId, IdempotencyHash, InstantMs, ItemId, NamespaceId, NamespaceName, Owner,
     timetable,
 };
 use boomerang_dispatch::propose::planner::{PlanInput, plan_occurrence};
@@ -92,7 +92,7 @@ pub(crate) fn stored_schedule(
     node: &Node,
     owner: Owner,
     name: &str,
-) -> Result<Option<(TaskId, TaskRow, CursorRow)>, Problem> {
+) -> Result<Option<(ItemId, TaskRow, CursorRow)>, Problem> {
     let name = IdempotencyHash::for_schedule(owner, name)?;
     let group = node.slots().group_of(name.slot());
     let Some(ScheduleRow { task: id, .. }) = Key::schedule(group, name).read(&node.store)? else {

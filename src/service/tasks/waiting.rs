@@ -3,7 +3,7 @@
 use boomerang_core::GroupId;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::{CursorRow, Parking, TaskRow};
+use boomerang_schema::rows::{CursorRow, TaskRow, WaitState};
 use boomerang_wire::proto::waiting_on::Reason;
 use boomerang_wire::proto::{TaskState, WaitingOn};
 
@@ -20,18 +20,18 @@ pub(crate) fn explain(
 ) -> Result<Option<WaitingOn>, StoreError> {
     let now_ms = node.clock.now_ms();
     let until_due = |reason, message: &str| waiting_on(reason, Some(cursor.due_ms), message);
-    Ok(Some(match &cursor.parking {
+    Ok(Some(match &cursor.wait {
         _ if cursor.is_paused() => waiting_on(Reason::Paused, None, "the task is paused"),
-        Parking::Awaiting(id) => {
+        WaitState::Child(id) => {
             let policy = Key::policy(group, task.policy).read(&node.store)?;
             let is_job = policy.is_some_and(|row| row.policy.callback.is_queue());
             let kind = if is_job { "job" } else { "run" };
             let message = format!("{kind} {id} has not finished");
             with_subject(waiting_on(Reason::Child, None, message), kind, id)
         }
-        Parking::Deferred(reason) => waiting_on(Reason::Concurrency, None, &**reason),
+        WaitState::Deferred(reason) => waiting_on(Reason::Concurrency, None, &**reason),
         _ if state == TaskState::Running => return Ok(None),
-        Parking::None if cursor.due_ms > now_ms => {
+        WaitState::None if cursor.due_ms > now_ms => {
             let start_ms = match &cursor.timing {
                 Some(timing) => timing.start_ms(),
                 None => boomerang_shard::delivered_due(task, cursor),
@@ -47,10 +47,10 @@ pub(crate) fn explain(
         _ if node.is_shard_paused(group)? => {
             waiting_on(Reason::Paused, None, "delivery is paused in the cluster")
         }
-        _ if cursor.is_blocked => {
+        _ if cursor.waits_on_order => {
             waiting_on(Reason::Order, None, "the previous task with its key must finish first")
         }
-        Parking::Parked(name) => {
+        WaitState::Parked(name) => {
             let row = Key::destination(task.owner.namespace, name).read(&node.store)?;
             let (reason, cause) = match row {
                 Some(row) if row.paused => (Reason::Paused, "is paused"),

@@ -3,7 +3,7 @@
 //! These handlers run on the leader of the run's shard. They check what depends only on the run's
 //! definition, and the state machine checks the rest.
 
-use boomerang_core::TaskId;
+use boomerang_core::ItemId;
 use boomerang_schema::keys::workflows::{StepRef, hash_fields};
 use boomerang_schema::rows::workflows::{Phase, RunSpec};
 use boomerang_shard::workflows::{RunAction, RunRejection, RunReply, RunRequest, Wait, run_state};
@@ -299,7 +299,7 @@ pub(crate) async fn approve(
     Ok(Default::default())
 }
 
-fn parse_step_token(token: &str) -> Option<(TaskId, StepNumber)> {
+fn parse_step_token(token: &str) -> Option<(ItemId, StepNumber)> {
     let mut parts = token.split('.');
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
 }

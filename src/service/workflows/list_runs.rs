@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use boomerang_core::{
-    AccessScope, GroupId, IdempotencyHash, InstantMs, NamespaceId, Permission, TaskId,
+    AccessScope, GroupId, IdempotencyHash, InstantMs, ItemId, NamespaceId, Permission,
 };
 use boomerang_schema::keys::{Key, workflows};
 use boomerang_schema::rows::workflows::{Phase, RunRow};
@@ -69,7 +69,7 @@ pub(crate) fn read_part(
         let Some((group, position, _)) = scan.next()? else {
             return Ok(Part { resume_after: None, ..part });
         };
-        let id = TaskId::from_stored(position.last_chunk().copied().unwrap_or_default());
+        let id = ItemId::from_stored(position.last_chunk().copied().unwrap_or_default());
         let row = Key::run(group, id).read(&node.store)?;
         let row = row.filter(|row| row.progress.phase.is_visible() && filter.matches(row, now_ms));
         let run = match row {

@@ -3,7 +3,7 @@
 use std::collections::hash_map::{Entry, HashMap};
 use std::sync::Arc;
 
-use boomerang_core::{Retry, RunRef, TaskId};
+use boomerang_core::{ItemId, Retry, RunRef};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::workflows::StepRef;
 use boomerang_schema::rows::CursorRow;
@@ -279,7 +279,7 @@ fn step_to_proto(
         && row.state == StepState::Running
         && (definition.step.fan_out.is_none() || step_ref.child.is_some());
     let after: &[StepNumber] = if step_ref.child.is_some() { &[] } else { &definition.edges.after };
-    let text = |id: Option<TaskId>| id.map(|id| id.to_string()).unwrap_or_default();
+    let text = |id: Option<ItemId>| id.map(|id| id.to_string()).unwrap_or_default();
     Ok(proto::Step {
         id: step_ref.name(&definition.step.id),
         kind: kind.to_owned(),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use boomerang_base::random;
 use boomerang_core::{
-    ClientNumber, Due, GroupId, Headers, IdempotencyHash, Owner, SLOTS, Slot, Tags, TaskId,
+    ClientNumber, Due, GroupId, Headers, IdempotencyHash, ItemId, Owner, SLOTS, Slot, Tags,
     WorkflowName, run_placement_hash, run_placement_text,
 };
 use boomerang_schema::codec;
@@ -26,7 +26,7 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::detail::UsedUp;
 use boomerang_wire::proto::publish_workflow_event_response::Started;
 use boomerang_wire::proto::{CreateRunRequest, CreateRunResponse};
-use boomerang_workflow::{Budget, Document, Json, NESTING_MAX};
+use boomerang_workflow::{Document, Json, NESTING_MAX, SizeLimit};
 use rand::RngExt;
 
 use super::access;
@@ -64,9 +64,9 @@ struct ValidatedStart {
     required_slot: Option<Slot>,
     author: Owner,
     may_sign: bool,
-    /// The run's own budget, and the budget of each step that starts sub-workflows. See
-    /// [`Budget::divide`].
-    budgets: (Budget, Budget),
+    /// The run's own size limit, and the size limit of each step that starts sub-workflows. See
+    /// [`SizeLimit::divide`].
+    size_limits: (SizeLimit, SizeLimit),
 }
 
 fn validate_key(
@@ -138,17 +138,17 @@ async fn validate(
         .map(|key| run_placement_hash(namespace, &workflow, run_placement_text(&key.text)))
         .or(concurrency_limit.as_ref().map(|limit| limit.hash))
         .map(IdempotencyHash::slot);
-    let budget = request
+    let size_limit = request
         .parent
-        .map_or(Budget::TREE, |parent| Budget { steps: parent.steps, bytes: parent.bytes });
-    let cost = Budget {
+        .map_or(SizeLimit::TREE, |parent| SizeLimit { steps: parent.steps, bytes: parent.bytes });
+    let cost = SizeLimit {
         steps: head.step_count.into(),
         bytes: (definition.bytes + input.as_str().len()) as u64,
     };
-    let budgets = budget.divide(cost, definition.workflow_steps).ok_or_else(|| {
-        let Budget { steps, bytes } = budget;
+    let size_limits = size_limit.divide(cost, definition.workflow_steps).ok_or_else(|| {
+        let SizeLimit { steps, bytes } = size_limit;
         let text = format!(
-            "workflow '{workflow}' exceeds the budget of {steps} steps and {bytes} bytes \
+            "workflow '{workflow}' exceeds the limit of {steps} steps and {bytes} bytes \
              inherited from its parent run; use fewer sub-workflows or attempts"
         );
         Problem::new(Code::LimitReached, text)
@@ -166,7 +166,7 @@ async fn validate(
         required_slot,
         author: retained.author,
         may_sign,
-        budgets,
+        size_limits,
     })
 }
 
@@ -288,7 +288,7 @@ pub(crate) async fn start(
 pub(crate) async fn rejoin(
     node: &Arc<Node>,
     session: &Arc<Session>,
-    run: TaskId,
+    run: ItemId,
     action: Action,
     request: &PlaceRunRequest,
 ) -> Result<bool, Problem> {
@@ -455,7 +455,7 @@ pub(crate) async fn place_run(
         }
         Action::Start => store(service, session, target_slot, request).await?,
         Action::Resume | Action::Recall => {
-            let id: TaskId = request.run_id.parse()?;
+            let id: ItemId = request.run_id.parse()?;
             let action = rejoin_action(service, session, &request)?;
             let control = RunRequest::Control(id, session.caller.client.clone(), action);
             let group = service.node.group_of(id);
@@ -533,7 +533,7 @@ async fn store(
     let definition = start.definition.clone();
     let new_run = new_run(service, session, request, start, reservation.is_err())?;
     let group = service.node.slots().group_of(slot);
-    let id = TaskId::new(service.node.clock.now_ms(), slot, random::new_rng().random());
+    let id = ItemId::new(service.node.clock.now_ms(), slot, random::new_rng().random());
     let holder = session.caller.holder();
     let mut reply =
         propose(&service.node, holder, group, RunRequest::Start(id, Box::new(new_run))).await?;
@@ -572,7 +572,7 @@ fn new_run(
         concurrency_limit,
         author,
         may_sign,
-        budgets,
+        size_limits,
         ..
     } = start;
     let owner = session.caller.owner;
@@ -593,8 +593,8 @@ fn new_run(
             .map_or(owner, |parent| Owner { client: ClientNumber(parent.author), ..owner }),
         allow_starter: head.head.allow_starter.clone(),
         may_sign,
-        budget: budgets.0,
-        step_budget: budgets.1,
+        size_limit: size_limits.0,
+        step_size_limit: size_limits.1,
         cleanup_timeout_ms: definition.cleanup_timeout_ms,
         workflow,
         version,

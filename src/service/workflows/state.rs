@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use boomerang_base::budget::Holder;
-use boomerang_core::{GroupId, Owner, RunRef, TaskId};
+use boomerang_core::{GroupId, ItemId, Owner, RunRef};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::workflows::{RunRowKind, StepRef, app_key_hash};
@@ -95,7 +95,7 @@ pub(super) fn resolve_run_id(
     node: &Node,
     session: &Session,
     text: &str,
-) -> Result<TaskId, Problem> {
+) -> Result<ItemId, Problem> {
     let run = text.parse::<RunRef>()?;
     let owner = session.caller.owner;
     let (workflow, key) = match &run {
@@ -123,7 +123,7 @@ pub(super) fn resolve_run_id(
 pub(super) struct Run<'a> {
     pub node: &'a Node,
     pub group: GroupId,
-    pub id: TaskId,
+    pub id: ItemId,
     pub row: RunRow,
 }
 
@@ -147,7 +147,7 @@ impl<'a> Run<'a> {
 
     pub fn open_if(
         node: &'a Node,
-        id: TaskId,
+        id: ItemId,
         is_accessible: impl Fn(&RunSpec) -> bool,
     ) -> Result<Self, Problem> {
         let group = node.group_of(id);

@@ -190,7 +190,7 @@ async fn run_is_stored_in_the_slot_that_its_idempotency_key_names() {
     put(&fixture, "w", single_callback()).await;
     let request = CreateRunRequest { idempotency_key: "~7~a".into(), ..start_request("w") };
     let first = fixture.call(&fixture.client(), request.clone()).await.unwrap();
-    assert_eq!(first.run_id.parse::<boomerang_core::TaskId>().unwrap().slot().0, 7);
+    assert_eq!(first.run_id.parse::<boomerang_core::ItemId>().unwrap().slot().0, 7);
     let again = fixture.call(&fixture.client(), request).await.unwrap();
     assert_eq!(again.run_id, first.run_id);
 }
@@ -894,9 +894,9 @@ async fn first_author_cannot_borrow_an_administrators_authority() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn recursive_fan_out_exhausts_its_budget() {
+async fn recursive_fan_out_reaches_its_size_limit() {
     let fixture = start_node().await;
-    // Each attempt of a child run gets a budget of 90 steps and keeps half for its own steps. That
+    // Each attempt of a child run gets a limit of 90 steps and keeps half for its own steps. That
     // is too few for its 100 child steps.
     let step = json!({"id": "a", "for_each": 100, "limit": 1, "workflow": "w", "retry": {"attempts": 100, "interval": "1h"}});
     let run_id = put_and_start(&fixture, json!({"steps": [step]})).await;
@@ -907,7 +907,7 @@ async fn recursive_fan_out_exhausts_its_budget() {
         })
         .await;
     assert_eq!(child.started_by, format!("run:{run_id}"));
-    assert!(child.reason.contains("exceed its budget of 45 steps"), "{child:?}");
+    assert!(child.reason.contains("exceed its limit of 45 steps"), "{child:?}");
 }
 
 #[tokio::test(start_paused = true)]

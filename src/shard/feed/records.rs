@@ -1,7 +1,7 @@
 //! Builds the records of the history feed. No record is built for a namespace without a feed.
 
 use boomerang_core::{
-    DeadLetterId, Failure, InstantMs, JobState, Outcome, Owner, TaskId, truncate_utf8,
+    DeadLetterId, Failure, InstantMs, ItemId, JobState, Outcome, Owner, truncate_utf8,
 };
 use boomerang_schema::StoreError;
 use boomerang_schema::rows::feed::{FeedJob, FeedOutcome, FeedRecord, FeedSubject};
@@ -41,7 +41,7 @@ fn sanitized(error: &str) -> String {
     truncate_utf8(text, ERROR_BYTES_MAX)
 }
 
-fn job_record(subject: FeedSubject, id: TaskId, job: &JobRow, outcome: FeedOutcome) -> FeedRecord {
+fn job_record(subject: FeedSubject, id: ItemId, job: &JobRow, outcome: FeedOutcome) -> FeedRecord {
     let attempt = job.last_attempt.as_ref();
     let mut tags = job.spec.tags.clone();
     tags.key = (!job.spec.key.is_empty()).then(|| job.spec.key.clone());
@@ -63,7 +63,7 @@ fn job_record(subject: FeedSubject, id: TaskId, job: &JobRow, outcome: FeedOutco
 /// A record of a task, without the attempt and the times.
 fn task_record(
     subject: FeedSubject,
-    id: TaskId,
+    id: ItemId,
     task: &TaskRow,
     outcome: FeedOutcome,
     failure: Option<&Failure>,
@@ -97,7 +97,7 @@ impl Shard<'_, '_> {
     /// `id` is the task's own ID, and `occurrence` is the number that the receiver sees.
     pub(crate) fn feed_occurrences(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         occurrence: u64,
         row: &HistoryRow,
@@ -123,7 +123,7 @@ impl Shard<'_, '_> {
 
     pub(crate) fn feed_task_attempt(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
         outcome: &Outcome,
@@ -143,7 +143,7 @@ impl Shard<'_, '_> {
 
     pub(crate) fn feed_dead_letter(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
         failure: &Failure,
@@ -175,7 +175,7 @@ impl Shard<'_, '_> {
     }
 
     /// Records a job that has finished, or that is being purged before it has finished.
-    pub(crate) fn feed_job(&mut self, id: TaskId, job: &JobRow) -> Result<(), StoreError> {
+    pub(crate) fn feed_job(&mut self, id: ItemId, job: &JobRow) -> Result<(), StoreError> {
         let outcome = match job.state {
             JobState::Succeeded => FeedOutcome::Succeeded,
             JobState::Failed => FeedOutcome::Failed,
@@ -188,7 +188,7 @@ impl Shard<'_, '_> {
     /// Records the job's last attempt, which has just ended in `state`.
     pub(crate) fn feed_job_attempt(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         job: &JobRow,
         state: JobAttemptState,
     ) -> Result<(), StoreError> {
@@ -207,7 +207,7 @@ impl Shard<'_, '_> {
     fn add_job_record(
         &mut self,
         subject: fn(FeedJob) -> FeedSubject,
-        id: TaskId,
+        id: ItemId,
         job: &JobRow,
         outcome: FeedOutcome,
     ) -> Result<(), StoreError> {
@@ -231,7 +231,7 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
-    pub(crate) fn feed_run(&mut self, id: TaskId, spec: &RunSpec, run: &Progress) {
+    pub(crate) fn feed_run(&mut self, id: ItemId, spec: &RunSpec, run: &Progress) {
         let Some(feed) = self.feed_of(spec.owner) else { return };
         let (outcome, error) = match run.verdict {
             Some(StepState::Succeeded) => (FeedOutcome::Succeeded, String::new()),

@@ -5,13 +5,13 @@
 //! The key consists of the parent's ID and the step's number, so a step has one child, even across
 //! replays of the parent.
 //!
-//! Calls for the same place in an ordered queue submit their children in step order: each task is
-//! blocked until the one before it has submitted its child.
+//! Calls for the same place in an ordered queue submit their children in step order: each task
+//! waits until the one before it has submitted its child.
 //!
 //! A job that has ended cancels the children of its pending calls. Only once these have ended too
 //! does it notify its own waiter, and can it be removed.
 
-use boomerang_core::{Due, Headers, JobState, Outcome, Policy, Tags, TaskId};
+use boomerang_core::{Due, Headers, ItemId, JobState, Outcome, Policy, Tags};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -62,12 +62,12 @@ impl Shard<'_, '_> {
     /// Adds the task of a call, and returns its ID.
     pub(super) fn start_call(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         job: &JobRow,
         steps: &JobSteps,
         step: u32,
         call: Call,
-    ) -> Result<TaskId, StoreError> {
+    ) -> Result<ItemId, StoreError> {
         let parent = ParentCall {
             job: id,
             step,
@@ -76,7 +76,7 @@ impl Shard<'_, '_> {
             author: job.spec.author,
         };
         let task_id = self.free_task_id(id, u64::from(step) << 32)?;
-        let is_blocked = call.place.is_some_and(|place| next_call_for(steps, place).is_some());
+        let waits_on_order = call.place.is_some_and(|place| next_call_for(steps, place).is_some());
         let kind = TaskKind::Call(Box::new(parent));
         let task = TaskRow {
             first_due_ms: call.due.at(self.meta.now_ms).max(self.meta.now_ms),
@@ -85,7 +85,7 @@ impl Shard<'_, '_> {
             expires_after_ms: call.expires_after_ms,
             ..self.internal_task(task_id, (job.owner, &job.client), kind, call.policy, call.payload)
         };
-        let cursor = CursorRow { is_blocked, ..first_cursor(&task) };
+        let cursor = CursorRow { waits_on_order, ..first_cursor(&task) };
         self.add_at(task_id, &task, &cursor).map(|()| task_id)
     }
 
@@ -93,7 +93,7 @@ impl Shard<'_, '_> {
     pub(crate) fn link_child(
         &mut self,
         call: &ParentCall,
-        child: TaskId,
+        child: ItemId,
     ) -> Result<(), StoreError> {
         let row = JobStepRow { child: Some(child), ..self.job_step(call.job, call.step)? };
         self.rows.put(Key::job_step(self.group, call.job, call.step), &row);
@@ -110,7 +110,7 @@ impl Shard<'_, '_> {
     /// Lets the next call for the same place submit its child. Returns whether the call had a place.
     fn leave_place(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         steps: &mut JobSteps,
         number: u32,
     ) -> Result<bool, StoreError> {
@@ -128,7 +128,7 @@ impl Shard<'_, '_> {
     /// it did. The queue may never accept the child, so the parent must not wait for it.
     pub(crate) fn abandon_call(
         &mut self,
-        task: TaskId,
+        task: ItemId,
         call: &ParentCall,
     ) -> Result<bool, StoreError> {
         let mut job = self.rows.require(&Key::job(self.group, call.job))?;
@@ -162,7 +162,7 @@ impl Shard<'_, '_> {
 
     fn end_call(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         job: &mut JobRow,
         number: u32,
         result: Result<Bytes, String>,
@@ -205,20 +205,20 @@ impl Shard<'_, '_> {
     }
 
     /// Cancels some of the children of a job that has ended.
-    pub(super) fn cancel_calls(&mut self, id: TaskId, mut job: JobRow) -> Result<(), StoreError> {
+    pub(super) fn cancel_calls(&mut self, id: ItemId, mut job: JobRow) -> Result<(), StoreError> {
         let numbers: Vec<_> =
             job.steps.iter().flat_map(|steps| steps.uncancelled_calls()).collect();
         if numbers.is_empty() {
             return Ok(());
         }
         self.change_steps(id, &mut job, |shard, job| {
-            // The last call comes first, so that none is unblocked.
+            // The last call comes first, so that none gets its turn.
             for &number in numbers.iter().rev().take(CLEANUP_BATCH_STEPS as usize) {
                 if let Some(task_id) = shard.job_step(id, number)?.task
                     && let Some((task, cursor)) = shard.task_and_cursor(task_id)?
                 {
                     let may_have_child =
-                        !cursor.is_blocked && shard.is_covered_by_watermark(&cursor);
+                        !cursor.waits_on_order && shard.is_covered_by_watermark(&cursor);
                     if may_have_child && !Fault::OrphanChildren.is_on() {
                         // The call's task stays, and reports the child's end.
                         shard.add_cancellation_task(task_id, &task, &cursor)?;
@@ -241,7 +241,7 @@ impl Shard<'_, '_> {
     /// submission resumes the job with that input. Returns false if the request is outdated.
     pub(super) fn rejoin_parent(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         job: &mut JobRow,
         spec: &JobSpec,
         input: Option<&Bytes>,

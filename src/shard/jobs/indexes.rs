@@ -4,7 +4,7 @@
 
 use std::collections::btree_map::Entry;
 
-use boomerang_core::{JobState, Partition, TaskId};
+use boomerang_core::{ItemId, JobState, Partition};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::jobs::{Hash, LanePosition};
@@ -27,7 +27,7 @@ const LEASE_OVERHEAD_BYTES: u64 = 1024;
 /// Approximate size of a job row with an attempt, excluding its spec.
 const JOB_ROW_BYTES: usize = 224;
 
-fn lane_position(id: TaskId, job: &JobRow) -> LanePosition {
+fn lane_position(id: ItemId, job: &JobRow) -> LanePosition {
     LanePosition { due_ms: job.due_ms, number: job.number, id }
 }
 
@@ -58,7 +58,7 @@ impl Shard<'_, '_> {
         self.effects.push(Effect::Job(Box::new(effect)));
     }
 
-    pub(super) fn emit_job_waiting(&mut self, id: TaskId, job: &JobRow) {
+    pub(super) fn emit_job_waiting(&mut self, id: ItemId, job: &JobRow) {
         self.emit_job_effect(JobEffect::Partition(
             job.partition,
             PartitionUpdate::Enqueued(job.lane, lane_position(id, job), waiting_row(job)),
@@ -146,7 +146,7 @@ impl Shard<'_, '_> {
 
     /// Adds a job to the indexes of keys and labels (`change` is 1) or removes it (-1). These do
     /// not depend on the job's state.
-    pub(super) fn index_job_tags(&mut self, id: TaskId, job: &JobRow, change: i64) {
+    pub(super) fn index_job_tags(&mut self, id: ItemId, job: &JobRow, change: i64) {
         let keys = [KeyKind::Application.hash_key(&job.spec.key), job.spec.concurrency_hash()];
         for hash in keys.into_iter().flatten() {
             self.set_row(Key::job_by_key(self.group, job.partition, hash, id), &(), change);
@@ -158,7 +158,7 @@ impl Shard<'_, '_> {
     }
 
     /// Writes a job and all rows derived from its state.
-    pub(super) fn store_job(&mut self, id: TaskId, job: &mut JobRow) -> Result<(), StoreError> {
+    pub(super) fn store_job(&mut self, id: ItemId, job: &mut JobRow) -> Result<(), StoreError> {
         job.is_delayed = job.state == JobState::Waiting && job.due_ms > self.meta.now_ms;
         if job.state.has_ended() {
             self.end_job(id, job)?;
@@ -172,7 +172,7 @@ impl Shard<'_, '_> {
 
     /// Reverses [`Shard::store_job`], but leaves the job row and the rows of its keys and labels in
     /// place.
-    pub(super) fn unindex_job(&mut self, id: TaskId, job: &JobRow) -> Result<(), StoreError> {
+    pub(super) fn unindex_job(&mut self, id: ItemId, job: &JobRow) -> Result<(), StoreError> {
         self.delete_job_dead_letter(job)?;
         self.index_job(id, job, -1)
     }
@@ -186,7 +186,7 @@ impl Shard<'_, '_> {
     /// Stores a change that leaves the job in its state, but may affect whether it is removable.
     pub(super) fn amend_job<T>(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         job: &mut JobRow,
         change: impl FnOnce(&mut Self, &mut JobRow) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
@@ -215,7 +215,7 @@ impl Shard<'_, '_> {
 
     /// Handles a job that has just finished: releases its key, notifies its waiter, and makes it a
     /// dead letter or gives it a position in the removal order.
-    fn end_job(&mut self, id: TaskId, job: &mut JobRow) -> Result<(), StoreError> {
+    fn end_job(&mut self, id: ItemId, job: &mut JobRow) -> Result<(), StoreError> {
         self.feed_job(id, job)?;
         job.ended_ms = self.meta.now_ms;
         job.cancelling = false;
@@ -248,7 +248,7 @@ impl Shard<'_, '_> {
     }
 
     /// Adds a job to the indexes and counters of its state (`change` is 1) or removes it (-1).
-    fn index_job(&mut self, id: TaskId, job: &JobRow, change: i64) -> Result<(), StoreError> {
+    fn index_job(&mut self, id: ItemId, job: &JobRow, change: i64) -> Result<(), StoreError> {
         let group = self.group;
         let partition = job.partition;
         if !job.state.has_ended() {
@@ -269,7 +269,7 @@ impl Shard<'_, '_> {
 
     fn index_unfinished_job(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         job: &JobRow,
         change: i64,
     ) -> Result<(), StoreError> {
@@ -300,7 +300,7 @@ impl Shard<'_, '_> {
         self.index_in_lane(id, job, change)
     }
 
-    fn index_in_lane(&mut self, id: TaskId, job: &JobRow, change: i64) -> Result<(), StoreError> {
+    fn index_in_lane(&mut self, id: ItemId, job: &JobRow, change: i64) -> Result<(), StoreError> {
         let group = self.group;
         let JobRow { partition, lane, .. } = *job;
         let position = lane_position(id, job);

@@ -7,7 +7,7 @@
 //! 2. If there are two, the first has started and the second is a *follower*. A follower is in no
 //!    lane, so it cannot be claimed until the first job has finished or was removed.
 
-use boomerang_core::{GroupId, Owner, Partition, TaskId};
+use boomerang_core::{GroupId, ItemId, Owner, Partition};
 use boomerang_schema::keys::jobs::Hash;
 use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::jobs::{ApplicationKeyRow, JobRow, JobSpec, KeyHolderRow, KeyKind};
@@ -49,12 +49,12 @@ impl Shard<'_, '_> {
         partition: Partition,
         owner: Owner,
         key: &str,
-    ) -> Result<Option<TaskId>, StoreError> {
+    ) -> Result<Option<ItemId>, StoreError> {
         Ok(self.job_key_row(partition, owner, key)?.and_then(|(_, row)| row.holder()))
     }
 
     /// Makes a new or retried job the holder of its key, if it has one.
-    pub(super) fn acquire_job_key(&mut self, id: TaskId, job: &JobRow) -> Result<(), StoreError> {
+    pub(super) fn acquire_job_key(&mut self, id: ItemId, job: &JobRow) -> Result<(), StoreError> {
         if let Some((row_key, mut row)) =
             self.job_key_row(job.partition, job.owner, &job.spec.key)?
         {
@@ -68,7 +68,7 @@ impl Shard<'_, '_> {
     /// start. The key still refers to the job afterwards if `is_retained`.
     pub(super) fn release_job_key(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         job: &JobRow,
         is_retained: bool,
     ) -> Result<(), StoreError> {
@@ -98,7 +98,7 @@ impl Shard<'_, '_> {
     /// so that repeating an earlier request does not undo the replacement, and its signals.
     pub(super) fn replace_job(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         job: &mut JobRow,
         old: JobRow,
     ) -> Result<(), StoreError> {
@@ -116,7 +116,7 @@ impl Shard<'_, '_> {
 
     /// Makes another idempotency key refer to the job, and forgets the oldest if there are too
     /// many. The caller writes the job's row.
-    pub(super) fn add_job_idempotency_key(&mut self, id: TaskId, job: &mut JobRow, key: Hash) {
+    pub(super) fn add_job_idempotency_key(&mut self, id: ItemId, job: &mut JobRow, key: Hash) {
         if job.other_idempotency_keys.len() >= OTHER_IDEMPOTENCY_KEYS_MAX {
             let oldest = job.other_idempotency_keys.remove(0);
             self.rows.delete(holder_key(self.group, job.partition, &job.spec, oldest));

@@ -13,7 +13,7 @@
 //! No lease is ever revoked. Instead, a registered worker gets leases that end when it would count
 //! as dead. It therefore knows how long it has the job, and the system shard plays no part.
 
-use boomerang_core::{Fence, InstantMs, JobState, TaskId};
+use boomerang_core::{Fence, InstantMs, ItemId, JobState};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -152,7 +152,7 @@ impl Shard<'_, '_> {
             claimed.push((id, job));
         }
         let leased = claimed.iter().filter(|(_, job)| job.state == JobState::Running);
-        let jobs: Vec<TaskId> = leased.map(|(id, _)| *id).collect();
+        let jobs: Vec<ItemId> = leased.map(|(id, _)| *id).collect();
         if let Some(id) = claim.request_id.filter(|_| !jobs.is_empty()) {
             self.remember_request(id, &RequestRow::Claimed { token, jobs, is_repeated: false });
         }
@@ -221,7 +221,7 @@ impl Shard<'_, '_> {
         Ok(true)
     }
 
-    fn expire_job(&mut self, id: TaskId, job: &mut JobRow) -> Result<(), StoreError> {
+    fn expire_job(&mut self, id: ItemId, job: &mut JobRow) -> Result<(), StoreError> {
         self.unindex_job(id, job)?;
         job.state = JobState::Failed;
         job.is_expired = true;
@@ -231,7 +231,7 @@ impl Shard<'_, '_> {
     /// Copies the last attempt to its own row before a new one replaces it, and drops the oldest
     /// attempt if the job would otherwise retain too many. Returns the last attempt's claim number,
     /// or 0 if there is none.
-    fn archive_last_attempt(&mut self, id: TaskId, job: &mut JobRow) -> Result<u32, StoreError> {
+    fn archive_last_attempt(&mut self, id: ItemId, job: &mut JobRow) -> Result<u32, StoreError> {
         let Some(attempt) = &job.last_attempt else { return Ok(0) };
         self.rows.put(Key::job_attempt(self.group, id, attempt.claim), attempt);
         if attempt.claim >= JobRow::ATTEMPTS_RETAINED {
@@ -380,7 +380,7 @@ impl Shard<'_, '_> {
         Ok(attempt.filter(|attempt| lease.matches_attempt(attempt)))
     }
 
-    pub(super) fn handle_job_deadline(&mut self, id: TaskId) -> Result<JobReply, StoreError> {
+    pub(super) fn handle_job_deadline(&mut self, id: ItemId) -> Result<JobReply, StoreError> {
         let now_ms = self.meta.now_ms;
         let Some(mut job) = self.job(id)? else {
             return self.continue_step_removal(id).map(|()| JobReply::Changed(0));
@@ -433,7 +433,7 @@ impl Shard<'_, '_> {
     /// job is requeued with that due time.
     fn end_job_attempt(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         mut job: JobRow,
         state: JobAttemptState,
         next_due_ms: Option<InstantMs>,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_core::{AccessScope, ClientId, Due, JobState, Owner, Partition, TaskId};
+use boomerang_core::{AccessScope, ClientId, Due, ItemId, JobState, Owner, Partition};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -102,7 +102,7 @@ impl Shard<'_, '_> {
         self.rows.reserve(submit.jobs.len() * ROWS_PER_JOB);
     }
 
-    pub(super) fn job(&self, id: TaskId) -> Result<Option<JobRow>, StoreError> {
+    pub(super) fn job(&self, id: ItemId) -> Result<Option<JobRow>, StoreError> {
         self.rows.get(&Key::job(self.group, id))
     }
 
@@ -211,7 +211,7 @@ impl Shard<'_, '_> {
     /// Handles a submission whose idempotency key the job `id` already holds.
     fn resubmit(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         owner: Owner,
         spec: &JobSpec,
         input: &Bytes,
@@ -241,11 +241,11 @@ impl Shard<'_, '_> {
 
     /// Returns a new job ID and its submission number. IDs within a partition sort in submission
     /// order, even within one millisecond.
-    fn next_id(&mut self, partition: Partition) -> Result<(TaskId, u64), StoreError> {
+    fn next_id(&mut self, partition: Partition) -> Result<(ItemId, u64), StoreError> {
         let [a, b, c, d, ..] = partition.queue;
         for _ in 0..ID_ATTEMPTS_MAX {
             let number = self.next_number(partition)?;
-            let id = TaskId::new(
+            let id = ItemId::new(
                 self.meta.now_ms,
                 partition.slot,
                 number << 32 | u64::from(u32::from_be_bytes([a, b, c, d])),
@@ -263,7 +263,7 @@ impl Shard<'_, '_> {
     /// Applies a client's `action` to a job, if the client may change that job.
     fn control_job(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         access_scope: AccessScope,
         action: impl FnOnce(&mut Self, JobRow) -> Result<JobReply, StoreError>,
     ) -> Result<JobReply, StoreError> {
@@ -275,7 +275,7 @@ impl Shard<'_, '_> {
 
     fn cancel_job(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         mut job: JobRow,
         by: &ClientId,
     ) -> Result<JobReply, StoreError> {
@@ -290,7 +290,7 @@ impl Shard<'_, '_> {
     /// stops it. Returns whether the job changed.
     fn stop_job(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         job: &mut JobRow,
         by: Option<&ClientId>,
     ) -> Result<bool, StoreError> {
@@ -308,7 +308,7 @@ impl Shard<'_, '_> {
 
     fn update_job(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         mut job: JobRow,
         change: JobChange,
     ) -> Result<JobReply, StoreError> {
@@ -353,7 +353,7 @@ impl Shard<'_, '_> {
     /// The job must be unindexed.
     fn replace_job_payload(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         job: &mut JobRow,
         payload: Bytes,
     ) -> Result<(), StoreError> {
@@ -369,7 +369,7 @@ impl Shard<'_, '_> {
     /// payload.
     pub(crate) fn retry_job(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         mut job: JobRow,
         payload: Option<Bytes>,
     ) -> Result<JobReply, StoreError> {
@@ -400,7 +400,7 @@ impl Shard<'_, '_> {
     /// Requeues a failed or cancelled job, which keeps its steps. Its key must be free.
     pub(super) fn restart_job(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         job: &mut JobRow,
         payload: Option<Bytes>,
     ) -> Result<(), StoreError> {
@@ -433,7 +433,7 @@ impl Shard<'_, '_> {
     /// Adjusts a job after a clock repair. Times that the shard derived from the old clock may now
     /// be too far in the future, so they are moved back. Due times that a client specified are
     /// unchanged.
-    fn rewind_job_clock(&mut self, id: TaskId) -> Result<JobReply, StoreError> {
+    fn rewind_job_clock(&mut self, id: ItemId) -> Result<JobReply, StoreError> {
         let Some(mut job) = self.job(id)?.filter(|job| !job.state.has_ended()) else {
             return Ok(JobReply::Changed(0));
         };
@@ -463,7 +463,7 @@ impl Shard<'_, '_> {
     fn purge_jobs(
         &mut self,
         state: JobState,
-        jobs: Vec<TaskId>,
+        jobs: Vec<ItemId>,
         by: &ClientId,
     ) -> Result<JobReply, StoreError> {
         let mut purged = 0;
@@ -531,7 +531,7 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
-    pub(crate) fn remove_job(&mut self, id: TaskId, job: &JobRow) -> Result<(), StoreError> {
+    pub(crate) fn remove_job(&mut self, id: ItemId, job: &JobRow) -> Result<(), StoreError> {
         self.unindex_job(id, job)?;
         job.claims().for_each(|number| self.rows.delete(Key::job_output(self.group, id, number)));
         job.claims()

@@ -45,8 +45,8 @@ mod waiters;
 use std::collections::BTreeMap;
 
 use boomerang_core::{
-    AccessScope, ClaimLimits, ClientId, Due, Fence, Headers, IdempotencyHash, InstantMs, JobState,
-    NamespaceId, Owner, Partition, QueueName, QueueSettings, Slot, TaskId, WorkerId,
+    AccessScope, ClaimLimits, ClientId, Due, Fence, Headers, IdempotencyHash, InstantMs, ItemId,
+    JobState, NamespaceId, Owner, Partition, QueueName, QueueSettings, Slot, WorkerId,
 };
 use boomerang_schema::keys::jobs::{DeadlineKind, Hash, LanePosition};
 use boomerang_schema::rows::AuditRow;
@@ -90,26 +90,26 @@ pub enum JobRequest {
     Heartbeat(Lease, Option<Bytes>),
     Finish(Lease, Finish),
     /// Cancels the job on behalf of this client.
-    Cancel(TaskId, AccessScope, ClientId),
+    Cancel(ItemId, AccessScope, ClientId),
     /// Requeues a failed or cancelled job, or ends the backoff of a job that has started.
-    Retry(TaskId, AccessScope),
+    Retry(ItemId, AccessScope),
     /// Expires the lease of a running job, or a waiting job itself, or continues the cleanup of a
     /// finished or removed job. Does nothing if the [deadline](JobRow::deadline) has not passed.
-    Deadline(TaskId),
+    Deadline(ItemId),
     /// Removes a batch of the oldest finished jobs that are past their retention, except those that
     /// their parents need. A parent may be in another shard, so the leader supplies its state.
     Trim(Partition, Retention, BTreeMap<Parent, ParentState>),
     /// Removes the listed jobs that are still in the given state. A job that is running, or that a
     /// task waits for, is not removed. It is cancelled instead, on behalf of this client. A job
     /// with a pending notification is not removed either.
-    Purge(Partition, JobState, Vec<TaskId>, ClientId),
+    Purge(Partition, JobState, Vec<ItemId>, ClientId),
     /// Stores a queue's settings if its current version matches the `u64` (0 for a new queue).
     /// System shard only.
     PutQueue(NamespaceId, QueueName, u64, QueueSettings),
     /// Updates a worker's registration. System shard only.
     Worker(Owner, WorkerId, WorkerAction),
     /// Adjusts the job's timestamps after a clock repair moved the shard's time back.
-    RewindClock(TaskId),
+    RewindClock(ItemId),
     /// Removes the partition if it has no jobs. From then on, the partition's slot rejects requests
     /// whose queue version is at most the `u64`. See [`deletion`].
     Close(Partition, u64),
@@ -117,7 +117,7 @@ pub enum JobRequest {
     /// passed to `Close`. System shard only.
     DeleteQueue(NamespaceId, QueueName, u64, Box<AuditRow>),
     /// Changes a waiting job.
-    Update(TaskId, AccessScope, JobChange),
+    Update(ItemId, AccessScope, JobChange),
     /// Creates a queue for this client's first job, unless it exists. System shard only.
     CreateQueue(Owner, QueueName, QueueSettings),
     PutKey(PutKey),
@@ -126,7 +126,7 @@ pub enum JobRequest {
     ExpireKey(Partition, Hash),
     /// Stores the steps that the job does not have yet: all of them or none.
     RecordSteps(Lease, Vec<NewStep>),
-    Signal(TaskId, AccessScope, Signal),
+    Signal(ItemId, AccessScope, Signal),
     /// Adds the partition's backlog to its history. The `u64` is the number of due jobs, which the
     /// leader has counted.
     RecordBacklog(Partition, u64),
@@ -135,7 +135,7 @@ pub enum JobRequest {
     RecordNewSteps(Lease, Vec<NewStep>),
     /// Like `Signal`, but only if it ends a wait, so that it is not new work. See
     /// [`JobReply::Resubmit`].
-    AwaitedSignal(TaskId, AccessScope, Signal),
+    AwaitedSignal(ItemId, AccessScope, Signal),
     CloseClaim(CloseClaim),
 }
 
@@ -213,7 +213,7 @@ pub struct ClaimJobs {
     pub partition_limits: ClaimLimits,
     /// The limits of a concurrency key that has no overrides.
     pub key_limits: ClaimLimits,
-    pub jobs: Vec<TaskId>,
+    pub jobs: Vec<ItemId>,
     /// Each job's [`JobRow::number`] when the leader chose it. Replacing a job changes its number,
     /// so a job is never leased for the handler or the resources that it had before.
     pub numbers: Vec<u64>,
@@ -246,7 +246,7 @@ pub enum CloseReason {
 /// The lease credentials that a worker sends with a heartbeat or a result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    pub id: TaskId,
+    pub id: ItemId,
     pub token: Fence,
     pub holder: Owner,
 }
@@ -341,7 +341,7 @@ impl JobRequest {
     }
 
     /// IDs of the existing jobs that the request references.
-    pub fn jobs(&self) -> &[TaskId] {
+    pub fn jobs(&self) -> &[ItemId] {
         match self {
             Self::Claim(ClaimJobs { jobs, .. }) | Self::Purge(_, _, jobs, _) => jobs,
             Self::Heartbeat(Lease { id, .. }, _)
@@ -446,9 +446,9 @@ pub enum JobReply {
     Submitted(Vec<Result<Submitted, JobRejection>>),
     /// The jobs that were leased to the worker, and those that failed instead because they had
     /// expired.
-    Claimed(Vec<(TaskId, JobRow)>),
+    Claimed(Vec<(ItemId, JobRow)>),
     /// The claim's request ID is closed. These are the jobs that are still leased under it.
-    Closed(Vec<(TaskId, JobRow)>),
+    Closed(Vec<(ItemId, JobRow)>),
     Key(ConcurrencyKeyRow),
     /// The lease expires at `until_ms`, which is `remaining_ms` after the log entry's timestamp.
     /// `cancel` tells the worker to stop the job, which was cancelled or has timed out.
@@ -485,7 +485,7 @@ pub enum JobReply {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Submitted {
-    pub id: TaskId,
+    pub id: ItemId,
     pub job: JobRow,
     pub outcome: SubmitOutcome,
 }
@@ -513,13 +513,13 @@ pub enum JobRejection {
     /// The idempotency key or worker ID is in use by another client.
     InUse,
     /// This unfinished job holds the key.
-    KeyHeld(TaskId),
+    KeyHeld(ItemId),
     /// The job cannot get a priority, because it is in an ordered queue.
     Ordered,
     /// The job cannot be retried, because it belongs to a step of this workflow run.
-    OwnedByRun(TaskId),
+    OwnedByRun(ItemId),
     /// The job cannot be retried, because it is a child of this job.
-    OwnedByParent(TaskId),
+    OwnedByParent(ItemId),
     /// The job waits for a step, which the request cannot end.
     Suspended,
     /// Like `Limit`, for what one job may store.
@@ -539,7 +539,7 @@ pub enum JobEffect {
     Partition(Partition, PartitionUpdate),
     /// A job deadline was set for this time.
     Deadline(DeadlineKind, InstantMs),
-    Ended(TaskId),
+    Ended(ItemId),
     /// Queue settings or workflow definitions changed, or a worker that was dead or draining may
     /// claim jobs again. Every node handles this effect, not only the leader.
     Registry(NamespaceId),

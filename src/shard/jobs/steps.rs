@@ -16,7 +16,7 @@
 //! 3. If a step ends while the job runs, the job's next suspension ends at once. A wakeup is
 //!    therefore never lost, but may be spurious.
 
-use boomerang_core::{Due, InstantMs, JobState, Retry, TaskId};
+use boomerang_core::{Due, InstantMs, ItemId, JobState, Retry};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -167,7 +167,7 @@ fn check_limits(
 }
 
 /// When a function that has just ended was started.
-fn start_of(id: TaskId, elapsed_ms: u64, now_ms: InstantMs) -> InstantMs {
+fn start_of(id: ItemId, elapsed_ms: u64, now_ms: InstantMs) -> InstantMs {
     now_ms.saturating_sub(elapsed_ms).max(id.created_at().min(now_ms))
 }
 
@@ -226,14 +226,14 @@ pub(super) fn wake_now(job: &mut JobRow, now_ms: InstantMs) {
 }
 
 impl Shard<'_, '_> {
-    pub(super) fn job_step(&self, id: TaskId, number: u32) -> Result<JobStepRow, StoreError> {
+    pub(super) fn job_step(&self, id: ItemId, number: u32) -> Result<JobStepRow, StoreError> {
         self.rows.require(&Key::job_step(self.group, id, number))
     }
 
     /// Applies a change to the steps of a job in any state, and stores the job.
     pub(super) fn change_steps<T>(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         job: &mut JobRow,
         change: impl FnOnce(&mut Self, &mut JobRow) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
@@ -270,7 +270,7 @@ impl Shard<'_, '_> {
     /// Writes a step whose size was `old_bytes`. Returns its request if it was pending before.
     pub(super) fn put_job_step(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         steps: &mut JobSteps,
         (number, old_bytes): (u32, u64),
         row: &JobStepRow,
@@ -387,7 +387,7 @@ impl Shard<'_, '_> {
     /// Whether the stored results of the requested steps are much larger than the request.
     fn has_large_results(
         &self,
-        id: TaskId,
+        id: ItemId,
         job: &JobRow,
         requested: &[NewStep],
     ) -> Result<bool, StoreError> {
@@ -406,7 +406,7 @@ impl Shard<'_, '_> {
 
     fn record_step(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         job: &JobRow,
         steps: &mut JobSteps,
         step: NewStep,
@@ -498,7 +498,7 @@ impl Shard<'_, '_> {
     /// Stores a signal as the result of the first wait with its name that has not ended.
     pub(super) fn signal_job(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         mut job: JobRow,
         signal: Signal,
     ) -> Result<JobReply, StoreError> {
@@ -559,7 +559,7 @@ impl Shard<'_, '_> {
     /// Moves the sleep or timeout that a job is suspended until. The job must be unindexed.
     pub(super) fn move_timeout(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         job: &mut JobRow,
         to_ms: InstantMs,
     ) -> Result<(), StoreError> {
@@ -576,7 +576,7 @@ impl Shard<'_, '_> {
 
     /// After a clock repair, restarts the sleeps and timeouts that started in what is now the
     /// future. The job must be unindexed.
-    pub(super) fn rewind_steps(&mut self, id: TaskId, job: &mut JobRow) -> Result<(), StoreError> {
+    pub(super) fn rewind_steps(&mut self, id: ItemId, job: &mut JobRow) -> Result<(), StoreError> {
         let now_ms = self.meta.now_ms;
         let Some(steps) = &mut job.steps else { return Ok(()) };
         let timed = steps.pending().filter_map(|(number, _, step)| Some((number, step.until_ms?)));
@@ -595,7 +595,7 @@ impl Shard<'_, '_> {
     }
 
     /// Deletes the steps of a job that is being removed, or schedules that if there are many.
-    pub(super) fn remove_steps(&mut self, id: TaskId, job: &JobRow) {
+    pub(super) fn remove_steps(&mut self, id: ItemId, job: &JobRow) {
         let count = job.step_count();
         if count <= CLEANUP_BATCH_STEPS {
             return (0..count)
@@ -608,7 +608,7 @@ impl Shard<'_, '_> {
     }
 
     /// Deletes more of the steps of a removed job.
-    pub(super) fn continue_step_removal(&mut self, id: TaskId) -> Result<(), StoreError> {
+    pub(super) fn continue_step_removal(&mut self, id: ItemId) -> Result<(), StoreError> {
         let group = self.group;
         let Some(row) = self.rows.get(&Key::removed_steps(group, id))? else { return Ok(()) };
         let count = row.count.saturating_sub(CLEANUP_BATCH_STEPS);

@@ -47,7 +47,7 @@ fn client() -> ClientId {
 
 /// The state of the only parent in these tests, as a job and as a run.
 fn parents(state: ParentState) -> BTreeMap<Parent, ParentState> {
-    let id = TaskId::new(1, Slot(1), 1);
+    let id = ItemId::new(1, Slot(1), 1);
     [(Parent::Job(id), state), (Parent::Run(id), state)].into()
 }
 
@@ -86,7 +86,7 @@ pub(crate) struct TestShard {
     leases: Vec<Lease>,
     /// Each job's latest lease token and the expiry reported to the worker. The expiry is 0 after
     /// the worker finishes the job.
-    granted: BTreeMap<TaskId, (Fence, InstantMs)>,
+    granted: BTreeMap<ItemId, (Fence, InstantMs)>,
     /// The time of each concurrency key's latest claim under a rate limit.
     key_claims: BTreeMap<Hash, InstantMs>,
 }
@@ -122,7 +122,7 @@ impl TestShard {
         })
     }
 
-    pub(super) fn jobs(&self) -> BTreeMap<TaskId, JobRow> {
+    pub(super) fn jobs(&self) -> BTreeMap<ItemId, JobRow> {
         self.rows()
             .filter_map(|(key, value)| {
                 if let StateKey::Job(table::Job { id }) = key {
@@ -135,7 +135,7 @@ impl TestShard {
     }
 
     /// A claim of the jobs as they are now.
-    fn claim(&self, ids: Vec<TaskId>) -> ClaimJobs {
+    fn claim(&self, ids: Vec<ItemId>) -> ClaimJobs {
         let jobs = self.jobs();
         ClaimJobs {
             partition: partition(),
@@ -157,12 +157,12 @@ impl TestShard {
         replies.remove(0).unwrap()
     }
 
-    fn notification_tasks(&self) -> Vec<TaskId> {
+    fn notification_tasks(&self) -> Vec<ItemId> {
         let ids = self.rows().filter_map(|(key, _)| match key {
             StateKey::Task(table::Task { id }) => Some(id),
             _ => None,
         });
-        let is_notification = |id: &TaskId| {
+        let is_notification = |id: &ItemId| {
             let (task, _) = crate::read_task(&self.rows, GroupId(1), *id).unwrap().unwrap();
             task.kind.notification().is_some()
         };
@@ -428,7 +428,7 @@ impl TestShard {
 }
 
 fn random_job(rng: &mut StdRng) -> NewJob {
-    let task = rng.random_bool(0.1).then(|| TaskId::new(1, Slot(1), 1));
+    let task = rng.random_bool(0.1).then(|| ItemId::new(1, Slot(1), 1));
     let idempotency_key = match task {
         Some(task) => format!("{task}/{}/1", rng.random_range(0..3u8)),
         None if rng.random_bool(0.3) => rng.random_range(0..9u8).to_string(),
@@ -480,7 +480,7 @@ fn random_job(rng: &mut StdRng) -> NewJob {
 
 fn random_registry_request(rng: &mut StdRng) -> JobRequest {
     let load =
-        WorkerLoad { cpu_millis: 1, memory_bytes: 2, jobs: vec![TaskId::new(1, Slot(1), 1)] };
+        WorkerLoad { cpu_millis: 1, memory_bytes: 2, jobs: vec![ItemId::new(1, Slot(1), 1)] };
     let action = match rng.random_range(0..10) {
         0 | 1 => {
             return JobRequest::PutQueue(
@@ -567,7 +567,7 @@ fn injected_faults_are_detected() {
 }
 
 /// Creates a shard with one job, leased for 20 s starting at `at_ms`.
-fn shard_with_leased_job(at_ms: InstantMs) -> (TestShard, TaskId) {
+fn shard_with_leased_job(at_ms: InstantMs) -> (TestShard, ItemId) {
     let mut shard = TestShard::default();
     let spec = JobSpec { lease_ms: 20_000, ..JobSpec::default() };
     let client = "c".parse().unwrap();
@@ -710,7 +710,7 @@ fn replacement_needs_no_quota_or_room_unless_it_grows() {
 #[test]
 fn job_is_kept_until_its_notifications_are_settled() {
     let mut shard = TestShard::default();
-    let task = TaskId::new(0, Slot(0), 1);
+    let task = ItemId::new(0, Slot(0), 1);
     let waiter = Some(Waiter { task, occurrence: 0, attempt: 1, dispatched_ms: 0 });
     let spec =
         JobSpec { waiter, idempotency_key: "k".into(), expires_after_ms: 5, ..JobSpec::default() };
@@ -747,7 +747,7 @@ fn job_is_kept_until_its_notifications_are_settled() {
 #[test]
 fn job_of_a_task_is_retried_unless_it_is_a_step() {
     let mut shard = TestShard::default();
-    let task = TaskId::new(0, Slot(0), 1);
+    let task = ItemId::new(0, Slot(0), 1);
     let rejections = [None, Some(task)].map(|run| {
         let spec = JobSpec { task: Some(task), run, ..JobSpec::default() };
         let id = shard.submit(NewJob { spec, is_precancelled: true, ..NewJob::default() }).id;

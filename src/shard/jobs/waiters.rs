@@ -3,7 +3,7 @@
 //! A job is not removed while it has a pending notification. Its waiter might otherwise repeat the
 //! submission, find no job with its idempotency key, and create a second one.
 
-use boomerang_core::{JobState, Protocol, TaskId};
+use boomerang_core::{ItemId, JobState, Protocol};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -18,7 +18,7 @@ impl Shard<'_, '_> {
     /// too. The job must be unindexed.
     pub(super) fn notify_job_waiter(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         job: &mut JobRow,
     ) -> Result<(), StoreError> {
         let has_children = job.has_pending_calls() && !Fault::OutliveParent.is_on();
@@ -48,7 +48,7 @@ impl Shard<'_, '_> {
     /// Gives an existing job the waiter of a repeated submission.
     pub(super) fn attach_job_waiter(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         job: &mut JobRow,
         waiter: Waiter,
     ) -> Result<(), StoreError> {
@@ -60,7 +60,7 @@ impl Shard<'_, '_> {
     }
 
     /// Records that one of the job's notifications was delivered.
-    pub(crate) fn release_notified_job(&mut self, id: TaskId) -> Result<(), StoreError> {
+    pub(crate) fn release_notified_job(&mut self, id: ItemId) -> Result<(), StoreError> {
         let Some(mut job) = self.job(id)? else { return Ok(()) };
         self.amend_job(id, &mut job, |_, job| {
             job.pending_notifications -= 1;
@@ -70,7 +70,7 @@ impl Shard<'_, '_> {
 
     /// Removes a finished job, or only its dead letter if the job is still referenced. Returns
     /// whether the job was removed.
-    pub(crate) fn discard_job(&mut self, id: TaskId, mut job: JobRow) -> Result<bool, StoreError> {
+    pub(crate) fn discard_job(&mut self, id: ItemId, mut job: JobRow) -> Result<bool, StoreError> {
         if !job.is_referenced() {
             return self.remove_job(id, &job).map(|()| true);
         }

@@ -23,7 +23,7 @@ fn copy_state(shard: &TestShard) -> Option<CopyState> {
 }
 
 /// Returns a shard with the dead letter `a@2001`, and the ID of the task that delivers its copy.
-fn shard_with_copy(url: &str) -> (TestShard, TaskId) {
+fn shard_with_copy(url: &str) -> (TestShard, ItemId) {
     let mut shard = script::shard_after(with_copy(url), 1_000, "create a due=2000");
     submit(&mut shard, 2_001, script::request("settle a 0.1 failed"));
     let Some(CopyState::InProgress(id)) = copy_state(&shard) else { panic!("no copy") };
@@ -31,7 +31,7 @@ fn shard_with_copy(url: &str) -> (TestShard, TaskId) {
 }
 
 /// Settles the task's next attempt when it is due. Returns false if the task is gone.
-fn attempt(shard: &mut TestShard, id: TaskId, outcome: Outcome) -> bool {
+fn attempt(shard: &mut TestShard, id: ItemId, outcome: Outcome) -> bool {
     let Some((_, cursor)) = read_task(&shard.rows, GROUP, id).unwrap() else { return false };
     let CursorRow { due_ms, occurrence, attempt, .. } = cursor;
     let settle =

@@ -159,7 +159,7 @@ fn outdated_settings_are_ignored() {
 }
 
 /// A record that the model expects: its shard, time, task, kind and outcome.
-type Finish = (usize, InstantMs, TaskId, &'static str, FeedOutcome);
+type Finish = (usize, InstantMs, ItemId, &'static str, FeedOutcome);
 
 /// Everything that a backup contains.
 #[derive(Clone)]
@@ -171,7 +171,7 @@ struct Cluster {
     owner: usize,
     migrations: u64,
     /// The next attempt of each unfinished task.
-    attempts: BTreeMap<TaskId, u32>,
+    attempts: BTreeMap<ItemId, u32>,
 }
 
 struct Model {
@@ -200,7 +200,7 @@ impl Model {
 
     fn create(&mut self) {
         let Request::Create(create) = script::request("create a due=5") else { panic!() };
-        let id = TaskId::new(self.now_ms, Slot(7), 0);
+        let id = ItemId::new(self.now_ms, Slot(7), 0);
         self.submit(self.cluster.owner, Request::Create(Create { id, ..create }));
         self.cluster.attempts.insert(id, 1);
     }
@@ -245,19 +245,19 @@ impl Model {
         let to = 1 - self.cluster.owner;
         self.cluster.migrations += 1;
         let number = self.cluster.migrations;
-        let step =
-            |step| Request::Migration(Box::new(Migration { number, initial_shards: 1, step }));
+        let phase =
+            |phase| Request::Migration(Box::new(Migration { number, initial_shards: 1, phase }));
         let slots: SlotSet = (0..SLOTS).map(Slot).collect();
-        self.submit(to, step(MigrationStep::ConfigureFeeds(self.cluster.settings.clone())));
-        let release = step(MigrationStep::Release { slots: slots.clone(), term: 1 });
+        self.submit(to, phase(MigrationPhase::ConfigureFeeds(self.cluster.settings.clone())));
+        let release = phase(MigrationPhase::Release { slots: slots.clone(), term: 1 });
         let Reply::SlotsReleased(watermarks) = self.submit(from, release) else { panic!() };
         let source = &self.cluster.leaders[from];
         let rows = source.slot_rows();
         let policies = source.policies();
         let keys = rows.iter().map(|(key, _)| key.clone()).collect();
-        self.submit(to, step(MigrationStep::Import { policies, rows }));
-        self.submit(to, step(MigrationStep::Acquire { slots, watermarks }));
-        self.submit(from, step(MigrationStep::Clear { keys }));
+        self.submit(to, phase(MigrationPhase::Import { policies, rows }));
+        self.submit(to, phase(MigrationPhase::Acquire { slots, watermarks }));
+        self.submit(from, phase(MigrationPhase::Clear { keys }));
         self.cluster.owner = to;
     }
 

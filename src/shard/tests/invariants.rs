@@ -14,8 +14,8 @@ struct Tally {
     client_dead_letters: u64,
     stored_dead_letter_labels: BTreeSet<Key>,
     expected_dead_letter_labels: BTreeSet<Key>,
-    copy_tasks: BTreeMap<TaskId, DeadLetterId>,
-    pending_copies: BTreeMap<TaskId, DeadLetterId>,
+    copy_tasks: BTreeMap<ItemId, DeadLetterId>,
+    pending_copies: BTreeMap<ItemId, DeadLetterId>,
     tags: u64,
     by_client: u64,
     by_tag: u64,
@@ -28,11 +28,11 @@ struct Tally {
     payloads: usize,
     expected_usage: BTreeMap<Owner, UsageRow>,
     stored_usage: BTreeMap<Owner, UsageRow>,
-    stored_schedules: BTreeMap<IdempotencyHash, TaskId>,
-    expected_schedules: BTreeMap<IdempotencyHash, TaskId>,
-    /// Each task that has a key, with the key and whether the task is blocked.
-    stored_keys: BTreeSet<(TaskId, IdempotencyHash, bool)>,
-    expected_keys: BTreeSet<(TaskId, IdempotencyHash, bool)>,
+    stored_schedules: BTreeMap<IdempotencyHash, ItemId>,
+    expected_schedules: BTreeMap<IdempotencyHash, ItemId>,
+    /// Each task that has a key, with the key and whether the task waits on order.
+    stored_keys: BTreeSet<(ItemId, IdempotencyHash, bool)>,
+    expected_keys: BTreeSet<(ItemId, IdempotencyHash, bool)>,
 }
 
 impl TestShard {
@@ -52,8 +52,8 @@ impl TestShard {
             }
             StateKey::Parked(table::Parked { destination, due_ms, id }) => {
                 let (_, cursor) = read_task(&self.rows, GROUP, id).unwrap().unwrap();
-                let expected = (Parking::Parked(destination.name), due_ms);
-                assert_eq!((cursor.parking, cursor.due_ms), expected, "cursor of {id}");
+                let expected = (WaitState::Parked(destination.name), due_ms);
+                assert_eq!((cursor.wait, cursor.due_ms), expected, "cursor of {id}");
                 tally.parked_index += 1;
             }
             StateKey::ScheduleHistory(table::ScheduleHistory { name }) => {
@@ -179,7 +179,7 @@ impl TestShard {
         }
     }
 
-    fn count_task(&self, tally: &mut Tally, id: TaskId) {
+    fn count_task(&self, tally: &mut Tally, id: ItemId) {
         tally.tasks += 1;
         let (task, cursor) = read_task(&self.rows, GROUP, id).unwrap().unwrap();
         *tally.policy_uses.entry(task.policy).or_default() += 1;
@@ -198,7 +198,7 @@ impl TestShard {
             assert_eq!(same_name_task, None, "the schedule name of {id} should be unique");
         }
         if let Some(hash) = task.tags.as_ref().and_then(|tags| tags.key_hash(task.owner)) {
-            tally.expected_keys.insert((id, hash, cursor.is_blocked));
+            tally.expected_keys.insert((id, hash, cursor.waits_on_order));
         }
         self.count_payload(tally, &task.payload);
         let row: DueIndexRow = self
@@ -210,7 +210,7 @@ impl TestShard {
             index_entry, expected,
             "due-time index entry of {id} should match its cursor and task"
         );
-        assert_eq!(row.is_parked, !cursor.has_timer(), "index entry of {id}");
+        assert_eq!(row.lacks_timer, !cursor.has_timer(), "index entry of {id}");
         tally.parked += u64::from(cursor.is_parked());
         let client_index_key = Key::by_client(GROUP, task.owner, cursor.due_ms, id);
         let client_entry = task.kind.is_indexed_by_client().then_some(row);

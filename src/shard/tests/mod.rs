@@ -89,12 +89,16 @@ impl TestShard {
                 _ => None,
             });
         let first_ms = due.min().unwrap_or(InstantMs::MAX);
-        DueIndexProbe { probes: self.meta.due_index_start.probes, first_ms, unparked_ms: first_ms }
+        DueIndexProbe {
+            probes: self.meta.due_index_start.probes,
+            first_ms,
+            with_timer_ms: first_ms,
+        }
     }
 
     /// Whether a leader could have seen the task as due. This includes tasks that have since ended
     /// or been paused.
-    fn may_be_due(&self, id: TaskId) -> bool {
+    fn may_be_due(&self, id: ItemId) -> bool {
         let found = read_task(&self.rows, GROUP, id).unwrap();
         found.is_none_or(|(_, cursor)| cursor.is_paused() || cursor.due_ms <= self.meta.now_ms)
     }
@@ -131,7 +135,7 @@ impl TestShard {
     }
 
     /// Formats a task's history, for example `0 acknowledged, 1-3 skipped`.
-    fn history(&self, task: TaskId) -> String {
+    fn history(&self, task: ItemId) -> String {
         let entries =
             self.rows.0.keys().filter_map(|key| match StateKey::parse(key.as_ref()).unwrap().1 {
                 StateKey::History(table::History {
@@ -176,11 +180,11 @@ fn three_attempts() -> Policy {
 }
 
 /// The ID of the task with this one-letter script name.
-fn id_of(name: &str) -> TaskId {
-    TaskId::new(0, Slot(7), u64::from(name.as_bytes()[0]))
+fn id_of(name: &str) -> ItemId {
+    ItemId::new(0, Slot(7), u64::from(name.as_bytes()[0]))
 }
 
-fn name_of(id: TaskId) -> char {
+fn name_of(id: ItemId) -> char {
     char::from(id.as_bytes()[15])
 }
 
@@ -515,13 +519,13 @@ fn empty_shards() -> [TestShard; 2] {
 }
 
 impl TestShard {
-    /// Applies one step of the first migration in a cluster that was bootstrapped with one shard.
-    fn step(&mut self, step: MigrationStep) -> Reply {
-        self.step_of_migration(1, step)
+    /// Applies one phase of the first migration in a cluster that was bootstrapped with one shard.
+    fn apply_phase(&mut self, phase: MigrationPhase) -> Reply {
+        self.apply_phase_of(1, phase)
     }
 
-    fn step_of_migration(&mut self, number: u64, step: MigrationStep) -> Reply {
-        let request = Request::Migration(Box::new(Migration { number, initial_shards: 1, step }));
+    fn apply_phase_of(&mut self, number: u64, phase: MigrationPhase) -> Reply {
+        let request = Request::Migration(Box::new(Migration { number, initial_shards: 1, phase }));
         // The format must be at least as new as that of the imported rows.
         let batch = Batch { format: Format::NEXT, requests: vec![request], ..Batch::default() };
         // The invariants do not hold in the middle of a migration.
@@ -559,7 +563,7 @@ fn migrated_slots_behave_like_unmigrated_ones() {
         source.apply(log);
         let mut unmigrated = source.clone();
         let Reply::SlotsReleased(watermarks) =
-            source.step(MigrationStep::Release { slots: all_slots.clone(), term: 5 })
+            source.apply_phase(MigrationPhase::Release { slots: all_slots.clone(), term: 5 })
         else {
             panic!("the source should release the slots")
         };
@@ -575,27 +579,30 @@ fn migrated_slots_behave_like_unmigrated_ones() {
         let rows = source.slot_rows();
         let policies = source.policies();
         for rows in rows.chunks(rng.random_range(1..40)) {
-            // A step is retried if its response is lost.
+            // A phase is retried if its response is lost.
             for _ in 0..rng.random_range(1..3) {
                 let import =
-                    MigrationStep::Import { policies: policies.clone(), rows: rows.to_vec() };
-                assert_eq!(target.step(import), Reply::Done);
+                    MigrationPhase::Import { policies: policies.clone(), rows: rows.to_vec() };
+                assert_eq!(target.apply_phase(import), Reply::Done);
             }
         }
         assert_eq!(
-            target.step(MigrationStep::Acquire { slots: all_slots.clone(), watermarks }),
+            target.apply_phase(MigrationPhase::Acquire { slots: all_slots.clone(), watermarks }),
             Reply::Done
         );
         target.validate();
-        let late_import = MigrationStep::Import { policies, rows: rows.clone() };
+        let late_import = MigrationPhase::Import { policies, rows: rows.clone() };
         assert_eq!(
-            target.step(late_import),
+            target.apply_phase(late_import),
             Reply::Exists,
             "an import after Acquire should be ignored"
         );
         let keys: Vec<bytes::Bytes> = rows.into_iter().map(|(key, _)| key).collect();
         for _ in 0..2 {
-            assert_eq!(source.step(MigrationStep::Clear { keys: keys.clone() }), Reply::Done);
+            assert_eq!(
+                source.apply_phase(MigrationPhase::Clear { keys: keys.clone() }),
+                Reply::Done
+            );
         }
         source.validate();
         assert_eq!(
@@ -646,9 +653,9 @@ fn migrated_slots_behave_like_unmigrated_ones() {
     }
 }
 
-/// Slots migrate away and back, and then delayed steps of the first migration arrive.
+/// Slots migrate away and back, and then delayed phases of the first migration arrive.
 #[test]
-fn stale_migration_step_deletes_nothing() {
+fn stale_migration_phase_deletes_nothing() {
     let all_slots: SlotSet = (0..SLOTS).map(Slot).collect();
     let [mut shard, _] = empty_shards();
     let hash = IdempotencyHash::new(owner("me"), "key").unwrap();
@@ -679,31 +686,31 @@ fn stale_migration_step_deletes_nothing() {
     let rows = shard.slot_rows();
     let policies = shard.policies();
     let keys: Vec<bytes::Bytes> = rows.iter().map(|(key, _)| key.clone()).collect();
-    let clear = || MigrationStep::Clear { keys: keys.clone() };
+    let clear = || MigrationPhase::Clear { keys: keys.clone() };
     let Reply::SlotsReleased(watermarks) =
-        shard.step(MigrationStep::Release { slots: all_slots.clone(), term: 3 })
+        shard.apply_phase(MigrationPhase::Release { slots: all_slots.clone(), term: 3 })
     else {
         panic!("the source should release the slots")
     };
-    assert_eq!(shard.step(clear()), Reply::Done);
+    assert_eq!(shard.apply_phase(clear()), Reply::Done);
     assert_eq!(shard.slot_rows(), []);
     assert_eq!(
-        shard.step_of_migration(2, MigrationStep::Import { policies, rows: rows.clone() }),
+        shard.apply_phase_of(2, MigrationPhase::Import { policies, rows: rows.clone() }),
         Reply::Done
     );
     assert_eq!(
-        shard.step(clear()),
+        shard.apply_phase(clear()),
         Reply::Exists,
         "a stale Clear should be ignored while the same rows are imported again"
     );
-    shard.step_of_migration(2, MigrationStep::Acquire { slots: all_slots.clone(), watermarks });
+    shard.apply_phase_of(2, MigrationPhase::Acquire { slots: all_slots.clone(), watermarks });
     shard.validate();
-    for stale_step in [
+    for stale_phase in [
         clear(),
-        MigrationStep::Release { slots: all_slots, term: 3 },
-        MigrationStep::Import { policies: vec![], rows: vec![] },
+        MigrationPhase::Release { slots: all_slots, term: 3 },
+        MigrationPhase::Import { policies: vec![], rows: vec![] },
     ] {
-        shard.step(stale_step);
+        shard.apply_phase(stale_phase);
     }
     assert!(shard.slot_rows() == rows, "all rows should be intact");
     let cancel = Request::Cancel(Cancel {
@@ -726,7 +733,7 @@ fn target_shard_adopts_source_watermarks() {
     let watermarks =
         MigrationWatermarks { now_ms: 900, watermark_ms: 1_400, fence: 12, restore: None };
     let slots: SlotSet = [Slot(3)].into_iter().collect();
-    target.step(MigrationStep::Acquire { slots: slots.clone(), watermarks });
+    target.apply_phase(MigrationPhase::Acquire { slots: slots.clone(), watermarks });
     let owned: OwnedRow = target.get(&Key::owned(GROUP)).unwrap();
     assert_eq!(owned, OwnedRow { slots, last_migration: 1, last_import: 0, fence_base: 12 });
     assert_eq!(
@@ -736,7 +743,7 @@ fn target_shard_adopts_source_watermarks() {
     );
     boomerang_faults::on_this_thread(&[Fault::IgnoreMigrationWatermarks]);
     let [_, mut target] = empty_shards();
-    target.step(MigrationStep::Acquire { slots: SlotSet::default(), watermarks });
+    target.apply_phase(MigrationPhase::Acquire { slots: SlotSet::default(), watermarks });
     boomerang_faults::on_this_thread(&[]);
     assert_eq!(target.meta.now_ms, 0, "the injected fault should ignore the watermarks");
 }
@@ -781,7 +788,7 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
             probe = shard.probe();
         }
         for _ in 0..rng.random_range(0..8) {
-            let id = TaskId::new(0, Slot(0), *names.choose(rng).unwrap());
+            let id = ItemId::new(0, Slot(0), *names.choose(rng).unwrap());
             let request = random_request(rng, &shard, id, &mut unused_names, now_ms, probe);
             let Some(request) = request else { continue };
             shard.apply_unvalidated(vec![Batch {
@@ -800,7 +807,7 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
 fn random_request(
     rng: &mut StdRng,
     shard: &TestShard,
-    id: TaskId,
+    id: ItemId,
     unused_names: &mut Vec<u64>,
     now_ms: InstantMs,
     probe: DueIndexProbe,
@@ -812,7 +819,7 @@ fn random_request(
             .choose(rng)
             .unwrap();
     // Task IDs are never reused.
-    let mut unused_id = || unused_names.pop().map(|name| TaskId::new(0, Slot(0), name));
+    let mut unused_id = || unused_names.pop().map(|name| ItemId::new(0, Slot(0), name));
     let dead_letter_id = DeadLetterId::first(id, now_ms - rng.random_range(0..40));
     let access_scope = AccessScope::Namespace(NamespaceId::DEFAULT);
     Some(match rng.random_range(0..21) {
@@ -848,7 +855,7 @@ fn random_request(
             Request::Trigger(Trigger { id, access_scope, dispatch_status, copy, idempotency: None })
         }
         14 => {
-            let child_tasks: Vec<TaskId> = (0..3).filter_map(|_| unused_id()).collect();
+            let child_tasks: Vec<ItemId> = (0..3).filter_map(|_| unused_id()).collect();
             let from_ms = now_ms.saturating_sub(rng.random_range(0..200));
             let until_ms = now_ms;
             Request::Backfill(Backfill {
@@ -887,7 +894,7 @@ fn random_request(
     })
 }
 
-fn random_create(rng: &mut StdRng, id: TaskId, now_ms: InstantMs) -> Request {
+fn random_create(rng: &mut StdRng, id: ItemId, now_ms: InstantMs) -> Request {
     let mut recurrence = Recurrence::every(50);
     recurrence.missed = *[Missed::Once, Missed::Skip, Missed::All { max: 2 }].choose(rng).unwrap();
     recurrence.count = *[None, Some(4)].choose(rng).unwrap();
@@ -929,7 +936,7 @@ fn random_create(rng: &mut StdRng, id: TaskId, now_ms: InstantMs) -> Request {
 
 fn random_edit(
     rng: &mut StdRng,
-    id: TaskId,
+    id: ItemId,
     dispatch_status: DispatchStatus,
     now_ms: InstantMs,
 ) -> Request {
@@ -1037,7 +1044,7 @@ fn overlapping_occurrences_are_capped() {
         script::shard_after(three_attempts(), 1000, "create a due=2000 every=1 overlap");
     let limit = crate::recur::CHILD_TASKS_MAX as u64;
     for occurrence in 0..=limit {
-        let child_task = TaskId::new(9, id_of("a").slot(), occurrence);
+        let child_task = ItemId::new(9, id_of("a").slot(), occurrence);
         let requests =
             vec![Request::Detach(Detach { id: id_of("a"), occurrence, child_task, plan: None })];
         shard.apply(vec![Batch {
@@ -1145,7 +1152,7 @@ fn cancel_targets_only_jobs_that_may_exist() {
             let (task, cursor) = read_task(&shard.rows, GROUP, id).unwrap()?;
             task.kind.is_cancellation().then(|| (id, job_keys(id, &task, &cursor).0))
         });
-        let (ids, keys): (Vec<TaskId>, Vec<String>) = cancellations.unzip();
+        let (ids, keys): (Vec<ItemId>, Vec<String>) = cancellations.unzip();
         assert_eq!(keys, Vec::from_iter(key.cloned()), "{requests}");
         let history = shard.history(id_of("a"));
         for id in ids {
@@ -1179,7 +1186,7 @@ fn history_is_limited_per_namespace_and_hour() {
         for (name, n) in
             ["busy", "quiet"].into_iter().flat_map(|name| (0..count).map(move |n| (name, n)))
         {
-            let id = TaskId::new(now_ms, Slot(name.len() as u16), n);
+            let id = ItemId::new(now_ms, Slot(name.len() as u16), n);
             requests.push(Request::Create(Create {
                 id,
                 owner: owner(name),
@@ -1261,7 +1268,7 @@ fn history_index_is_pruned_with_its_hour() {
     const HOUR: u64 = 3_600_000;
     let mut shard = TestShard::default();
     for ended_ms in [HOUR - 1, HOUR] {
-        let id = HistoryId { task: TaskId::new(0, Slot(0), 1), occurrence: 0, ended_ms };
+        let id = HistoryId { task: ItemId::new(0, Slot(0), 1), occurrence: 0, ended_ms };
         let tag = boomerang_schema::keys::HistoryTag::Name("n");
         let key = Key::history_by_tag(GROUP, id.ended_ms, NamespaceId::DEFAULT, tag, id);
         shard.rows.0.insert(key.into(), codec::encode(Format::NEWEST, &()));
@@ -1278,7 +1285,7 @@ fn history_is_optional_and_pruned_by_hour() {
     for hour in 0..3 {
         for history_per_namespace_max in [u64::MAX, 0] {
             let now_ms = HOUR * hour + 5;
-            let id = TaskId::new(now_ms, Slot(0), history_per_namespace_max);
+            let id = ItemId::new(now_ms, Slot(0), history_per_namespace_max);
             let create = Create {
                 id,
                 owner: owner("me"),

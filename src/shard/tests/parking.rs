@@ -31,11 +31,11 @@ fn park(maybe_in_flight: bool) -> Park {
 }
 
 fn park_request(park: Park) -> Request {
-    Request::Parking(Box::new(ParkingRequest::Park(park)))
+    Request::Wait(Box::new(WaitRequest::Park(park)))
 }
 
 fn unpark_request() -> Request {
-    Request::Parking(Box::new(ParkingRequest::Unpark(vec![id_of("a"), id_of("b")])))
+    Request::Wait(Box::new(WaitRequest::Unpark(vec![id_of("a"), id_of("b")])))
 }
 
 /// A shard whose task `a` was parked at its due time, 2,000 ms.
@@ -133,21 +133,24 @@ fn parked_task_and_its_follower_migrate() {
 
     let [_, mut target] = empty_shards();
     let slots: SlotSet = (0..SLOTS).map(Slot).collect();
-    let release = MigrationStep::Release { slots: slots.clone(), term: 5 };
-    let Reply::SlotsReleased(watermarks) = source.step(release) else {
+    let release = MigrationPhase::Release { slots: slots.clone(), term: 5 };
+    let Reply::SlotsReleased(watermarks) = source.apply_phase(release) else {
         panic!("the source should release the slots")
     };
     let rows = source.slot_rows();
     let policies = source.policies();
     for _ in 0..2 {
-        target.step(MigrationStep::Import { policies: policies.clone(), rows: rows.clone() });
+        target
+            .apply_phase(MigrationPhase::Import { policies: policies.clone(), rows: rows.clone() });
     }
     for shard in [&mut source, &mut target] {
         submit(shard, 4_000, unpark_request());
         assert_eq!(shard.meta.parked, 2, "a shard should not unpark tasks of other slots");
     }
-    target.step(MigrationStep::Acquire { slots, watermarks });
-    source.step(MigrationStep::Clear { keys: rows.into_iter().map(|(key, _)| key).collect() });
+    target.apply_phase(MigrationPhase::Acquire { slots, watermarks });
+    source.apply_phase(MigrationPhase::Clear {
+        keys: rows.into_iter().map(|(key, _)| key).collect(),
+    });
     source.validate();
     assert_eq!((source.slot_rows().len(), source.meta.parked), (0, 0));
 

@@ -46,7 +46,7 @@ pub(crate) fn extreme_retry(rng: &mut StdRng) -> Retry {
 }
 
 /// Settles the attempt at the task's cursor.
-pub(crate) fn settle(id: TaskId, cursor: &CursorRow, fails: bool, rng: &mut StdRng) -> Request {
+pub(crate) fn settle(id: ItemId, cursor: &CursorRow, fails: bool, rng: &mut StdRng) -> Request {
     let failure = Failure {
         retry_after_ms: rng.random_bool(0.1).then(|| extreme_number(rng)),
         is_final: rng.random_bool(0.1),
@@ -67,7 +67,7 @@ pub(crate) fn settle(id: TaskId, cursor: &CursorRow, fails: bool, rng: &mut StdR
 pub(crate) fn due_task(
     rows: &MemoryRows,
     rng: &mut StdRng,
-) -> Option<(TaskId, TaskRow, CursorRow)> {
+) -> Option<(ItemId, TaskRow, CursorRow)> {
     let first = table::DueIndex::range(GROUP).scan(rows, 4).unwrap();
     let id = first.choose(rng)?.0.id;
     read_task(rows, GROUP, id).unwrap().map(|(task, cursor)| (id, task, cursor))
@@ -85,7 +85,7 @@ pub(crate) fn dead_letter_request(rows: &MemoryRows, rng: &mut StdRng) -> Option
         _ => Request::Replay(Replay {
             dead_letter_id,
             access_scope,
-            child_task: TaskId::new(START_MS, dead_letter_id.task.slot(), rng.random()),
+            child_task: ItemId::new(START_MS, dead_letter_id.task.slot(), rng.random()),
             payload: None,
             is_retry: !row.is_job && rng.random_bool(0.2),
         }),
@@ -171,7 +171,7 @@ fn create(rows: &MemoryRows, rng: &mut StdRng, identity: usize, now_ms: InstantM
     };
     let expires_ms = extreme_time(rng, now_ms);
     Request::Create(Create {
-        id: TaskId::new(now_ms, key.slot(), rng.random()),
+        id: ItemId::new(now_ms, key.slot(), rng.random()),
         owner: owner("me"),
         client: client("me"),
         policy: 0,
@@ -202,7 +202,7 @@ fn task_request(rows: &MemoryRows, rng: &mut StdRng, kind: usize, now_ms: u64) -
     let (id, task, cursor) = due_task(rows, rng)?;
     let CursorRow { occurrence, attempt, .. } = cursor;
     let access_scope = AccessScope::Own(task.owner);
-    let new_id = |rng: &mut StdRng| TaskId::new(now_ms, id.slot(), rng.random());
+    let new_id = |rng: &mut StdRng| ItemId::new(now_ms, id.slot(), rng.random());
     let dispatch_status = pick(
         rng,
         &[
@@ -212,7 +212,8 @@ fn task_request(rows: &MemoryRows, rng: &mut StdRng, kind: usize, now_ms: u64) -
         ],
     );
     // The leader proposes its own requests only for tasks that are due.
-    let if_due = |request| (cursor.timer_ms() <= now_ms && !cursor.is_blocked).then_some(request);
+    let if_due =
+        |request| (cursor.timer_ms() <= now_ms && !cursor.waits_on_order).then_some(request);
     match kind {
         0..3 => if_due(settle(id, &cursor, kind > 0, rng)),
         3 | 4 => {
@@ -254,10 +255,8 @@ fn task_request(rows: &MemoryRows, rng: &mut StdRng, kind: usize, now_ms: u64) -
             plan: None,
         })),
         11 => Some(Request::Cancel(Cancel { id, access_scope, dispatch_status, by: None })),
-        12 if cursor.is_parked() => {
-            Some(Request::Parking(Box::new(ParkingRequest::Unpark(vec![id]))))
-        }
-        12 => if_due(Request::Parking(Box::new(ParkingRequest::Park(Park {
+        12 if cursor.is_parked() => Some(Request::Wait(Box::new(WaitRequest::Unpark(vec![id])))),
+        12 => if_due(Request::Wait(Box::new(WaitRequest::Park(Park {
             id,
             version: task.version,
             due_ms: cursor.timer_ms(),

@@ -19,7 +19,7 @@ struct Simulation {
     shard: TestShard,
     now_ms: InstantMs,
     /// Every task ID that a request has used.
-    ids: Vec<TaskId>,
+    ids: Vec<ItemId>,
     /// Requests that are not applied yet.
     pending: Vec<Request>,
 }
@@ -48,8 +48,8 @@ fn plan(task: &TaskRow, occurrence: u64, timing: &TimetableCursor, now_ms: Insta
 }
 
 impl Simulation {
-    fn new_id(&mut self) -> TaskId {
-        let id = TaskId::new(self.now_ms, Slot(0), self.ids.len() as u64);
+    fn new_id(&mut self) -> ItemId {
+        let id = ItemId::new(self.now_ms, Slot(0), self.ids.len() as u64);
         self.ids.push(id);
         id
     }
@@ -89,11 +89,11 @@ impl Simulation {
     }
 
     /// What the dispatcher proposes for a due task.
-    fn dispatch(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) -> Request {
+    fn dispatch(&mut self, id: ItemId, task: &TaskRow, cursor: &CursorRow) -> Request {
         let CursorRow { occurrence, attempt, .. } = *cursor;
         let now_ms = self.now_ms;
         let timing = timing_of(task, cursor);
-        if withheld_by(self.shard.meta.restore, id, task, cursor).is_some() {
+        if resume_if_overdue(self.shard.meta.restore, id, task, cursor).is_some() {
             return Request::SettleOverdue(id);
         }
         if needs_catch_up(task, cursor, now_ms) {
@@ -123,7 +123,7 @@ impl Simulation {
     }
 
     fn random_request(&mut self) -> Option<Request> {
-        let read = |id: &TaskId| Some((*id, read_task(&self.shard.rows, GROUP, *id).unwrap()?));
+        let read = |id: &ItemId| Some((*id, read_task(&self.shard.rows, GROUP, *id).unwrap()?));
         let tasks: Vec<_> = self.ids.iter().filter_map(read).collect();
         let Some((id, (task, cursor))) = tasks.choose(&mut self.rng).cloned() else {
             return Some(self.create());

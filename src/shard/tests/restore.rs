@@ -174,7 +174,7 @@ fn task_that_a_client_adds_or_moves_is_not_overdue() {
         "create d due=15000",
     ]);
     let Request::Create(create) = script::request("create n due=5000") else { panic!() };
-    let new = TaskId::new(RESTORED_MS, Slot(7), 1);
+    let new = ItemId::new(RESTORED_MS, Slot(7), 1);
     shard.submit(RESTORED_MS, Request::Create(Create { id: new, ..create }));
     shard.run(11_000, "pause c unknown");
     shard.run(11_000, "pause d unknown");
@@ -258,8 +258,10 @@ fn migrated_slots_carry_the_restore_state() {
 
     let mut source = restored(&[]);
     let paused = source.meta.restore;
-    let release = MigrationStep::Release { slots: SlotSet::default(), term: 5 };
-    let Reply::SlotsReleased(watermarks) = source.step(release) else { panic!("not released") };
+    let release = MigrationPhase::Release { slots: SlotSet::default(), term: 5 };
+    let Reply::SlotsReleased(watermarks) = source.apply_phase(release) else {
+        panic!("not released")
+    };
     assert_eq!((watermarks.restore, watermarks.fence), (paused, RESTORED_MS + 5));
 
     let resumed = |at_ms, overdue| {
@@ -276,7 +278,7 @@ fn migrated_slots_carry_the_restore_state() {
         let [_, mut target] = empty_shards();
         target.meta.restore = in_target;
         let watermarks = MigrationWatermarks { restore: in_source, ..watermarks };
-        target.step(MigrationStep::Acquire { slots: SlotSet::default(), watermarks });
+        target.apply_phase(MigrationPhase::Acquire { slots: SlotSet::default(), watermarks });
         assert_eq!(target.meta.restore, expected, "{in_target:?} acquires {in_source:?}");
     }
 }

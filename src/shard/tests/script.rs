@@ -213,8 +213,8 @@ enum Line {
 enum Show {
     Rows,
     Counts,
-    Task(TaskId),
-    History(TaskId),
+    Task(ItemId),
+    History(ItemId),
     DeadLetter(DeadLetterId),
     Sender(IdempotencyHash),
 }
@@ -421,7 +421,7 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
     })
 }
 
-fn parse_create(id: TaskId, words: &mut Words<'_>) -> Result<Create, String> {
+fn parse_create(id: ItemId, words: &mut Words<'_>) -> Result<Create, String> {
     let tags = |name: &str| Tags::new(name, []).map_err(|error| format!("name={name}: {error}"));
     let request_hash = words.optional("request-hash")?.map(|request_hash: u8| [request_hash; 8]);
     let mut tags = words.named("name").map(tags).transpose()?;
@@ -541,7 +541,7 @@ fn parse_sequence(text: &str) -> Result<SenderSequence, String> {
     Ok(SenderSequence { sender: sender_hash(sender), number, acknowledged_below })
 }
 
-fn parse_task(text: &str) -> Result<TaskId, String> {
+fn parse_task(text: &str) -> Result<ItemId, String> {
     if text.len() == 1 {
         Ok(id_of(text))
     } else {
@@ -738,7 +738,7 @@ fn show_rows(shard: &TestShard) -> String {
 
 /// Formats a task and its cursor. The last failure and the in-flight marker are included only if
 /// present.
-fn show_task(shard: &TestShard, id: TaskId) -> String {
+fn show_task(shard: &TestShard, id: ItemId) -> String {
     let Some(found) = read_task(&shard.rows, GROUP, id).unwrap() else { return "none".into() };
     let (task, cursor, payload) =
         read_payload(&shard.rows, GROUP, id, found).unwrap().expect("the payload should exist");
@@ -763,7 +763,7 @@ fn show_task(shard: &TestShard, id: TaskId) -> String {
         .map(|failed| format!(", failed at {}: {}", failed.ended_ms, failed.failure.text));
     let in_flight =
         cursor.in_flight_due_ms.map(|due_ms| format!(", may be in flight since {due_ms}"));
-    let blocked = cursor.is_blocked.then(|| ", blocked".to_owned());
+    let blocked = cursor.waits_on_order.then(|| ", waits".to_owned());
     for suffix in [every, name, failed, in_flight, blocked].into_iter().flatten() {
         text += &suffix;
     }

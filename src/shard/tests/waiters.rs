@@ -63,7 +63,10 @@ fn awaiting_task_has_no_timer_and_is_in_flight() {
     let mut shard = recurring();
     submit(&mut shard, 2_000, started());
     submit(&mut shard, 2_001, deferred());
-    assert_eq!((cursor(&shard).awaited(), cursor(&shard).timer_ms()), (Some(id_of("b")), NEVER));
+    assert_eq!(
+        (cursor(&shard).awaited_child(), cursor(&shard).timer_ms()),
+        (Some(id_of("b")), NEVER)
+    );
     let too_late = Reply::TooLate { occurrence: 0, attempt: 1 };
     assert_eq!(run(&mut shard, 3_000, "edit a due=9000 unknown"), too_late);
 }
@@ -86,7 +89,7 @@ fn paused_task_is_notified() {
     let mut shard = recurring();
     submit(&mut shard, 2_000, started());
     run(&mut shard, 3_000, "pause a unknown");
-    assert_eq!(cursor(&shard).awaited(), Some(id_of("b")));
+    assert_eq!(cursor(&shard).awaited_child(), Some(id_of("b")));
     assert_eq!(submit(&mut shard, 4_000, notification()), Reply::Settled);
     assert_eq!((cursor(&shard).occurrence, cursor(&shard).is_paused()), (1, true));
 }
@@ -97,15 +100,18 @@ fn notification_follows_a_migrated_waiter() {
     run(&mut source, 1_000, "create a due=2000");
     submit(&mut source, 2_000, started());
     let slots: SlotSet = (0..SLOTS).map(Slot).collect();
-    let release = MigrationStep::Release { slots: slots.clone(), term: 5 };
-    let Reply::SlotsReleased(watermarks) = source.step(release) else {
+    let release = MigrationPhase::Release { slots: slots.clone(), term: 5 };
+    let Reply::SlotsReleased(watermarks) = source.apply_phase(release) else {
         panic!("the source should release the slots")
     };
-    target.step(MigrationStep::Import { policies: source.policies(), rows: source.slot_rows() });
+    target.apply_phase(MigrationPhase::Import {
+        policies: source.policies(),
+        rows: source.slot_rows(),
+    });
     for shard in [&mut source, &mut target] {
         assert_eq!(submit(shard, 3_000, notification()), Reply::WrongShard);
     }
-    target.step(MigrationStep::Acquire { slots, watermarks });
+    target.apply_phase(MigrationPhase::Acquire { slots, watermarks });
     assert_eq!(cursor(&target).timer_ms(), NEVER);
     assert_eq!(submit(&mut target, 4_000, notification()), Reply::Settled);
 }

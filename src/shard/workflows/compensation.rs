@@ -72,8 +72,8 @@ impl Driver<'_, '_, '_> {
         };
         let exists = self.spec.compensations.contains(&next);
         if exists {
-            // Compensations get a byte budget of their own, so that a run that failed by exceeding
-            // its budget can still be undone.
+            // Compensations get a size limit of their own, so that a run that failed by exceeding
+            // its limit can still be undone.
             if self.run.compensation.is_none() {
                 self.run.bytes = 0;
             }

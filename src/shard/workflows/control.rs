@@ -1,7 +1,7 @@
 //! Routes workflow requests to their handlers, and implements client operations on a run: cancel,
 //! reschedule, pause, retry, and resolving a waiting step.
 
-use boomerang_core::{AccessScope, ClientId, TaskId};
+use boomerang_core::{AccessScope, ClientId, ItemId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::workflows::StepRef;
@@ -46,7 +46,7 @@ impl Shard<'_, '_> {
         }
     }
 
-    fn control_run(&mut self, id: TaskId, caller: &ClientId, action: RunAction) -> ControlResult {
+    fn control_run(&mut self, id: ItemId, caller: &ClientId, action: RunAction) -> ControlResult {
         let Some(mut driver) =
             Driver::open(self, id)?.filter(|driver| driver.run.phase.is_visible())
         else {
@@ -98,7 +98,7 @@ impl Shard<'_, '_> {
     /// that the caller may change.
     pub(crate) fn abort_run(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         access_scope: AccessScope,
     ) -> Result<Option<Reply>, StoreError> {
         let found = Driver::open(self, id)?.filter(|driver| {

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
-use boomerang_core::{ClientId, InstantMs, Invalid, TaskId};
+use boomerang_core::{ClientId, InstantMs, Invalid, ItemId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::workflows::{RunRowKind, StepRef};
@@ -72,7 +72,7 @@ pub(super) fn failure_reason(result: Result<(), StepError>) -> Result<Option<Str
 /// Changes to [`Driver::run`] and the worklist are lost unless [`Driver::store`] is called.
 pub(super) struct Driver<'s, 'a, 'b> {
     pub shard: &'s mut Shard<'a, 'b>,
-    pub id: TaskId,
+    pub id: ItemId,
     pub spec: RunSpec,
     pub run: Progress,
     pub now_ms: InstantMs,
@@ -92,7 +92,7 @@ pub(super) struct Driver<'s, 'a, 'b> {
 impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
     pub fn new(
         shard: &'s mut Shard<'a, 'b>,
-        id: TaskId,
+        id: ItemId,
         RunRow { spec, progress: run }: RunRow,
     ) -> Self {
         let budget = if shard.run_units < ENTRY_UNITS_SOFT_LIMIT {
@@ -116,7 +116,7 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
         }
     }
 
-    pub fn open(shard: &'s mut Shard<'a, 'b>, id: TaskId) -> Result<Option<Self>, StoreError> {
+    pub fn open(shard: &'s mut Shard<'a, 'b>, id: ItemId) -> Result<Option<Self>, StoreError> {
         let Some(row) = shard.rows.get(&Key::run(shard.group, id))? else {
             return Ok(None);
         };
@@ -124,7 +124,7 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
     }
 
     /// Opens a run that another row references. A missing run is reported as corruption.
-    pub fn open_existing(shard: &'s mut Shard<'a, 'b>, id: TaskId) -> Result<Self, StoreError> {
+    pub fn open_existing(shard: &'s mut Shard<'a, 'b>, id: ItemId) -> Result<Self, StoreError> {
         let row = shard.rows.require(&Key::run(shard.group, id))?;
         Ok(Self::new(shard, id, row))
     }
@@ -141,15 +141,15 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
         self.spend(bytes / UNIT_BYTES);
     }
 
-    /// Counts `bytes` of new data against the run's byte budget, a storage limit that is separate
-    /// from the work budget. Fails the step if the data would exceed the byte budget or a quota.
+    /// Counts `bytes` of new data against the run's size limit. Fails the step if the data would
+    /// exceed that limit or a quota.
     pub fn reserve_bytes(&mut self, bytes: usize) -> Result<(), StepError> {
         self.spend_bytes(bytes);
-        let limit = self.spec.budget.bytes;
-        // `finally` is exempt: it is a single step, and must run even on the smallest budget.
+        let limit = self.spec.size_limit.bytes;
+        // `finally` is exempt: it is a single step, and must run even under the smallest limit.
         if self.run.phase != Phase::Closing && self.run.bytes + bytes as u64 > limit {
             return Err(StepError::Failed(format!(
-                "the payloads and outputs of the run exceed its budget of {limit} bytes"
+                "the payloads and outputs of the run exceed its limit of {limit} bytes"
             )));
         }
         self.check_quota(bytes)?;

@@ -48,10 +48,10 @@ impl Driver<'_, '_, '_> {
                     .inspect_err(|_| self.spend_bytes(VALUE_BYTES_MAX))?,
             };
             self.spend(children.len() / CHILDREN_PER_UNIT);
-            let limit = self.spec.budget.steps;
+            let limit = self.spec.size_limit.steps;
             if u64::from(self.run.counts.iter().sum::<u32>()) + children.len() as u64 > limit {
                 return Err(StepError::Failed(format!(
-                    "the run would exceed its budget of {limit} steps and children"
+                    "the run would exceed its limit of {limit} steps and children"
                 )));
             }
             let items_size = item_bytes(&children);
@@ -67,7 +67,7 @@ impl Driver<'_, '_, '_> {
                 );
             }
             let count =
-                u32::try_from(children.len()).expect("the child count is within the step budget");
+                u32::try_from(children.len()).expect("the child count is within the size limit");
             self.run.counts[StepState::Ready as usize] += count;
             row.fan_out = Some(FanOut { count, ..FanOut::default() });
         }

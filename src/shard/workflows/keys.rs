@@ -5,7 +5,7 @@
 //! a *follower*, and does not start until that *predecessor* has ended. Only a holder that has not
 //! started can have a predecessor, so a key never has more than one.
 
-use boomerang_core::{InstantMs, TaskId};
+use boomerang_core::{InstantMs, ItemId};
 use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::workflows::{AppKeyRow, OnConflict, RunSpec, ValueRow};
 use boomerang_schema::{StoreError, table};
@@ -24,7 +24,7 @@ impl Driver<'_, '_, '_> {
         Ok(Some((key, row)))
     }
 
-    pub fn key_holder(&self) -> Result<Option<TaskId>, StoreError> {
+    pub fn key_holder(&self) -> Result<Option<ItemId>, StoreError> {
         Ok(self.app_key_row()?.and_then(|(_, row)| row.holder))
     }
 

@@ -45,8 +45,8 @@ mod waits;
 use std::collections::BTreeSet;
 
 use boomerang_core::{
-    AccessScope, ClientId, Due, IdempotencyHash, InstantMs, NamespaceId, Owner, QueueName, Slot,
-    TaskId, WorkflowName,
+    AccessScope, ClientId, Due, IdempotencyHash, InstantMs, ItemId, NamespaceId, Owner, QueueName,
+    Slot, WorkflowName,
 };
 use boomerang_schema::keys::workflows::StepRef;
 pub use boomerang_schema::rows::workflows::Wait;
@@ -105,17 +105,17 @@ pub enum RunRequest {
         waiter: Option<Waiter>,
     },
     /// Creates a run with this ID from the first chunk of its step definitions.
-    Start(TaskId, Box<NewRun>),
+    Start(ItemId, Box<NewRun>),
     /// Adds the next chunk of step definitions to a run. The run starts when the last chunk
     /// arrives.
-    Load(TaskId, Vec<StepDefinitionRow>),
+    Load(ItemId, Vec<StepDefinitionRow>),
     /// Applies an action on behalf of a client. The caller has already checked the client's
     /// permission.
-    Control(TaskId, ClientId, RunAction),
+    Control(ItemId, ClientId, RunAction),
     /// Deletes a batch of an expired run's rows.
-    Prune(TaskId),
+    Prune(ItemId),
     /// Extends the retention of an expired run whose parent may still resume it.
-    Keep(TaskId),
+    Keep(ItemId),
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -161,7 +161,7 @@ pub enum RunAction {
 pub enum RunReply {
     Done,
     Started {
-        id: TaskId,
+        id: ItemId,
         version: u64,
         duplicate: bool,
         replaced: bool,
@@ -185,7 +185,7 @@ pub enum RunRejection {
     TooLate(&'static str),
     Conflict(&'static str),
     /// This unfinished run holds the key.
-    KeyInUse(TaskId),
+    KeyInUse(ItemId),
     /// A limit was reached. Contains the limit and a description of what it counts.
     Limit(u64, &'static str),
 }
@@ -193,7 +193,7 @@ pub enum RunRejection {
 /// Effect emitted when a command changes a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunUpdate {
-    pub id: TaskId,
+    pub id: ItemId,
     pub owner: Owner,
     pub client: ClientId,
     pub author: Owner,
@@ -224,14 +224,14 @@ pub struct EndedStep {
     /// The step's ID in the workflow definition.
     pub id: String,
     /// The task that delivered the step, if any. It was created at `started_ms`.
-    pub task: Option<TaskId>,
+    pub task: Option<ItemId>,
     pub state: StepState,
     pub started_ms: InstantMs,
 }
 
 impl RunRequest {
     /// ID of the run that the request targets.
-    pub fn id(&self) -> Option<TaskId> {
+    pub fn id(&self) -> Option<ItemId> {
         match self {
             Self::Put { .. } | Self::Delete { .. } | Self::Find { .. } => None,
             Self::Start(id, _)
@@ -243,7 +243,7 @@ impl RunRequest {
     }
 
     pub fn slot(&self) -> Option<Slot> {
-        if let Self::Find { slot, .. } = self { Some(*slot) } else { self.id().map(TaskId::slot) }
+        if let Self::Find { slot, .. } = self { Some(*slot) } else { self.id().map(ItemId::slot) }
     }
 
     /// Whether the request adds work. An overloaded node rejects such requests.

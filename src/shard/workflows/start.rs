@@ -18,7 +18,7 @@
 //! Rows used: the run with its definition and input, its keys, the run listings, and reservations
 //! and aliases (both stored as idempotency rows).
 
-use boomerang_core::{IdempotencyHash, Owner, Slot, TaskId};
+use boomerang_core::{IdempotencyHash, ItemId, Owner, Slot};
 use boomerang_faults::Fault;
 use boomerang_schema::keys::workflows::{app_key_list, hash_fields, list};
 use boomerang_schema::keys::{Key, RowKey};
@@ -84,7 +84,7 @@ impl Shard<'_, '_> {
         }
         let Some(reserve) = reserve.filter(|reserve| *reserve != slot) else { return Ok(None) };
         // An idempotency row stores a task ID. For a reservation, only the slot in that ID matters.
-        self.put_idempotency_key(idempotency, owner, TaskId::new(0, reserve, 0), 0)?;
+        self.put_idempotency_key(idempotency, owner, ItemId::new(0, reserve, 0), 0)?;
         Ok(Some(RunReply::Reserved(reserve)))
     }
 
@@ -105,7 +105,7 @@ impl Shard<'_, '_> {
         &mut self,
         hash: IdempotencyHash,
         owner: Owner,
-        id: TaskId,
+        id: ItemId,
     ) -> Result<(), StoreError> {
         let alias = self.alias(hash, id.slot());
         self.put_idempotency_key(alias, owner, id, 0)
@@ -113,7 +113,7 @@ impl Shard<'_, '_> {
 
     pub(super) fn started_reply(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         duplicate: bool,
         replaced: bool,
     ) -> Result<RunReply, StoreError> {
@@ -126,7 +126,7 @@ impl Shard<'_, '_> {
 
     pub(super) fn start_run(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         new_run: NewRun,
     ) -> Result<RunReply, StoreError> {
         let NewRun {
@@ -165,7 +165,7 @@ impl Shard<'_, '_> {
 
     pub(super) fn load_run(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         step_definitions: &[StepDefinitionRow],
     ) -> Result<RunReply, StoreError> {
         let Some(mut driver) =

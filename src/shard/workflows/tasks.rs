@@ -3,7 +3,7 @@
 //! task, due-time index, cursor, policy, payload, step, output.
 
 use boomerang_core::{
-    Callback, Headers, InstantMs, Outcome, Policy, Protocol, Retry, Tags, TaskId,
+    Callback, Headers, InstantMs, ItemId, Outcome, Policy, Protocol, Retry, Tags,
 };
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -12,7 +12,7 @@ use boomerang_schema::rows::workflows::{
     Delegation, StepRow, StepTask, ValueRow, Wait, WorkflowTaskKind,
 };
 use boomerang_schema::rows::{CursorRow, Payload, TaskKind, TaskRow};
-use boomerang_workflow::{Budget, ResolvedWork, Scope, Step, StepState, Work};
+use boomerang_workflow::{ResolvedWork, Scope, SizeLimit, Step, StepState, Work};
 use bytes::Bytes;
 
 use super::TIMED_OUT;
@@ -27,7 +27,7 @@ impl Shard<'_, '_> {
     /// task will be retried or does not belong to a step.
     pub(crate) fn settle_step(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
         cursor: &CursorRow,
         outcome: &Outcome,
@@ -60,14 +60,14 @@ impl Shard<'_, '_> {
         Ok(true)
     }
 
-    fn is_stopping(&mut self, id: TaskId, step_task: StepTask) -> Result<bool, StoreError> {
+    fn is_stopping(&mut self, id: ItemId, step_task: StepTask) -> Result<bool, StoreError> {
         let Some(driver) = Driver::open(self, step_task.run)? else { return Ok(false) };
         Ok(driver.step(step_task.step_ref)?.is_stopping(id))
     }
 
     /// Handles a timer task or a run's main task that has become due. Neither is delivered to a
     /// receiver.
-    pub(crate) fn wake_run(&mut self, id: TaskId) -> Result<Reply, StoreError> {
+    pub(crate) fn wake_run(&mut self, id: ItemId) -> Result<Reply, StoreError> {
         let due = self.task_and_cursor(id)?.filter(|(_, cursor)| cursor.due_ms <= self.meta.now_ms);
         let Some((task, cursor)) = due else { return Ok(Reply::Stale) };
         match task.kind.workflow_kind() {
@@ -99,9 +99,9 @@ impl Shard<'_, '_> {
     /// `reason` is empty unless a limit has rejected the job.
     pub(crate) fn annotate_step(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         task: &TaskRow,
-        link: Option<TaskId>,
+        link: Option<ItemId>,
         reason: String,
     ) -> Result<(), StoreError> {
         if let Some(StepTask { run, step_ref, cancels: None, .. }) = task.kind.step_task() {
@@ -237,18 +237,18 @@ impl Driver<'_, '_, '_> {
 
     /// What the step's task may do on behalf of the run.
     fn delegation(&self, step_ref: StepRef, work: &Work) -> Result<Delegation, StoreError> {
-        let mut budget = Budget::default();
+        let mut size_limit = SizeLimit::default();
         if work.is_workflow() {
-            // Each attempt of each child step starts a separate child run, so the step's budget is
-            // divided among all those child runs.
+            // Each attempt of each child step starts a separate child run, so the step's size limit
+            // is divided among all those child runs.
             let children =
                 if step_ref.child.is_some() { self.step(step_ref.step)?.children() } else { 1 };
-            budget = self
+            size_limit = self
                 .spec
-                .step_budget
+                .step_size_limit
                 .share(u64::from(children) * u64::from(work.retry.attempts_max));
         }
-        Ok(Delegation { author: self.spec.author.client, may_sign: self.spec.may_sign, budget })
+        Ok(Delegation { author: self.spec.author.client, may_sign: self.spec.may_sign, size_limit })
     }
 
     /// Removes a step's remaining tasks. If one of them may already have started a job or child
@@ -304,9 +304,9 @@ impl Driver<'_, '_, '_> {
         }
     }
 
-    fn new_task_id(&mut self) -> TaskId {
+    fn new_task_id(&mut self) -> ItemId {
         self.run.tasks_created += 1;
-        TaskId::new(
+        ItemId::new(
             self.now_ms,
             self.id.slot(),
             deterministic_random(self.id, 0, self.run.tasks_created),
@@ -330,7 +330,7 @@ impl Driver<'_, '_, '_> {
 
     fn add_timer(
         &mut self,
-        id: TaskId,
+        id: ItemId,
         kind: WorkflowTaskKind,
         due_ms: InstantMs,
     ) -> Result<(), StoreError> {

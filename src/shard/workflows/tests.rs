@@ -25,14 +25,14 @@ use boomerang_schema::table::{self, StateKey, StateRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_seed::rounds;
 use boomerang_workflow::StepState::{Cancelled, Failed, Omitted, Ready, Skipped, Succeeded};
-use boomerang_workflow::{Budget, Document};
+use boomerang_workflow::{Document, SizeLimit};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{Batch, Cancel, DispatchStatus, Migration, MigrationStep, Reply, Request, Settle};
+use crate::{Batch, Cancel, DispatchStatus, Migration, MigrationPhase, Reply, Request, Settle};
 
 const GROUP: GroupId = GroupId(1);
 const OWNER: Owner = Owner { client: ClientNumber(2), namespace: NamespaceId(3) };
@@ -52,7 +52,7 @@ impl Rows for CountingRows<'_> {
 /// An attempt as seen by its receiver.
 #[derive(Debug, Clone)]
 struct Call {
-    id: TaskId,
+    id: ItemId,
     attempt: u32,
     name: String,
     payload: Bytes,
@@ -116,7 +116,7 @@ impl TestShard {
         reply
     }
 
-    fn control(&mut self, id: TaskId, action: RunAction) -> RunReply {
+    fn control(&mut self, id: ItemId, action: RunAction) -> RunReply {
         self.request(RunRequest::Control(id, "me".parse().unwrap(), action))
     }
 
@@ -139,8 +139,8 @@ impl TestShard {
             starter: OWNER,
             allow_starter: Vec::new(),
             may_sign: true,
-            budget: Budget::RUN,
-            step_budget: Budget::RUN,
+            size_limit: SizeLimit::RUN,
+            step_size_limit: SizeLimit::RUN,
             cleanup_timeout_ms,
             workflow,
             version: 1,
@@ -177,12 +177,12 @@ impl TestShard {
             waiter: None,
         };
         customize(&mut new_run);
-        let id = TaskId::new(self.now_ms, Slot(0), self.now_ms);
+        let id = ItemId::new(self.now_ms, Slot(0), self.now_ms);
         let loads = chunks.into_iter().map(|chunk| RunRequest::Load(id, chunk));
         std::iter::once(RunRequest::Start(id, Box::new(new_run))).chain(loads).collect()
     }
 
-    fn start_with(&mut self, definition: &Value, customize: impl Fn(&mut NewRun)) -> TaskId {
+    fn start_with(&mut self, definition: &Value, customize: impl Fn(&mut NewRun)) -> ItemId {
         for request in self.start_requests(definition, customize) {
             if let RunReply::Started { id, .. } = self.request(request) {
                 return id;
@@ -191,20 +191,20 @@ impl TestShard {
         panic!("the run should start");
     }
 
-    fn start(&mut self, definition: &Value) -> TaskId {
+    fn start(&mut self, definition: &Value) -> ItemId {
         self.start_with(definition, |_| {})
     }
 
     fn row<K: StateRow>(
         &self,
         kind: RunRowKind<K>,
-        id: TaskId,
+        id: ItemId,
         step_ref: StepRef,
     ) -> Option<K::Value> {
         kind(GROUP, id, step_ref).read(&self.rows).unwrap()
     }
 
-    fn run(&self, id: TaskId) -> Progress {
+    fn run(&self, id: ItemId) -> Progress {
         Key::run(GROUP, id).read(&self.rows).unwrap().unwrap().progress
     }
 
@@ -212,11 +212,11 @@ impl TestShard {
         Key::usage(GROUP, OWNER).read(&self.rows).unwrap().unwrap_or_default()
     }
 
-    fn outcome(&self, id: TaskId) -> Option<StepState> {
+    fn outcome(&self, id: ItemId) -> Option<StepState> {
         self.run(id).verdict.filter(|_| self.run(id).phase == Phase::Ended)
     }
 
-    fn steps(&self, id: TaskId) -> Vec<StepRow> {
+    fn steps(&self, id: ItemId) -> Vec<StepRow> {
         let steps = (0..self.run(id).loaded).map(StepRef::from);
         steps
             .map(|step_ref| {
@@ -225,7 +225,7 @@ impl TestShard {
             .collect()
     }
 
-    fn states(&self, id: TaskId) -> Vec<StepState> {
+    fn states(&self, id: ItemId) -> Vec<StepState> {
         self.steps(id).iter().map(|step| step.state).collect()
     }
 
@@ -269,7 +269,7 @@ impl TestShard {
         }
     }
 
-    fn assert_pruned_after_retention(&mut self, ids: &[TaskId]) {
+    fn assert_pruned_after_retention(&mut self, ids: &[ItemId]) {
         for key in self.rows.0.keys() {
             let (_, parsed) = StateKey::parse(key.as_ref()).unwrap();
             assert!(
@@ -976,8 +976,8 @@ fn run_usage_and_active_count_migrate_with_the_slot() {
         })
         .collect();
     let keys = rows.iter().map(|(key, _)| key.clone()).collect();
-    let step =
-        |step| Request::Migration(Box::new(Migration { number: 1, initial_shards: 1, step }));
+    let phase =
+        |phase| Request::Migration(Box::new(Migration { number: 1, initial_shards: 1, phase }));
     let policies = source
         .rows
         .0
@@ -985,11 +985,11 @@ fn run_usage_and_active_count_migrate_with_the_slot() {
         .filter(|(key, _)| matches!(StateKey::parse(key.as_ref()), Some((_, StateKey::Policy(_)))))
         .map(|(_, value)| codec::decode::<PolicyRow>(value).unwrap().policy)
         .collect();
-    target.apply(vec![step(MigrationStep::Import { policies, rows }); 2]);
+    target.apply(vec![phase(MigrationPhase::Import { policies, rows }); 2]);
     let slots = Slots::even(1).owned_by(ShardId(0));
     source.apply(vec![
-        step(MigrationStep::Release { slots, term: 1 }),
-        step(MigrationStep::Clear { keys }),
+        phase(MigrationPhase::Release { slots, term: 1 }),
+        phase(MigrationPhase::Clear { keys }),
     ]);
     assert_eq!((source.usage(), target.usage()), (UsageRow::default(), usage));
     assert_eq!((source.meta.active_runs, target.meta.active_runs), (0, 1));

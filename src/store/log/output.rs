@@ -8,10 +8,10 @@ use super::index::SegmentId;
 pub const SPARE_PREFIX: &str = "raft-spare-";
 /// Number of unneeded segment files that are kept for reuse.
 const SPARES_MAX: usize = 2;
-/// A new file grows to a segment's size in this many steps.
-const GROWTH_STEPS: usize = 32;
-/// A write that is larger than a step divided by this number grows the file by itself. Zeros would
-/// cost it more than they save.
+/// A new file grows to a segment's size in this many increments.
+const GROWTH_INCREMENTS: usize = 32;
+/// A write that is larger than an increment divided by this number grows the file by itself. Zeros
+/// would cost it more than they save.
 const LARGE_WRITE_DIVISOR: usize = 8;
 const PAGE_BYTES: usize = 4096;
 
@@ -55,9 +55,11 @@ impl Output {
         // A sync is slower if the file has grown, so the file grows ahead of the records. Any other
         // write ends with its page, which the kernel then need not read first.
         let end = offset + bytes.len();
-        let step = segment_bytes / GROWTH_STEPS;
-        let writes_ahead = end as u64 > current.size && bytes.len() <= step / LARGE_WRITE_DIVISOR;
-        let end = end.next_multiple_of(if writes_ahead { step } else { PAGE_BYTES.min(step) });
+        let increment = segment_bytes / GROWTH_INCREMENTS;
+        let writes_ahead =
+            end as u64 > current.size && bytes.len() <= increment / LARGE_WRITE_DIVISOR;
+        let end =
+            end.next_multiple_of(if writes_ahead { increment } else { PAGE_BYTES.min(increment) });
         bytes.resize(end - offset, 0);
         current.size = current.size.max(end as u64);
         current.is_synced = false;

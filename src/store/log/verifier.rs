@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::index::SegmentId;
 use super::record::Record;
-use crate::sst::{DirectFile, STEP_BYTES, Verify, VerifyError};
+use crate::sst::{CHUNK_BYTES, DirectFile, Verify, VerifyError};
 
 pub(crate) struct Verifier {
     file: DirectFile,
@@ -31,10 +31,10 @@ impl Verify for Verifier {
         0
     }
 
-    fn step(&mut self) -> Result<Option<u64>, VerifyError> {
+    fn verify_chunk(&mut self) -> Result<Option<u64>, VerifyError> {
         let start = self.bytes.len() as u64;
         if start < self.end {
-            let end = self.end.min(start + STEP_BYTES);
+            let end = self.end.min(start + CHUNK_BYTES);
             self.bytes.extend(self.file.read(start, end)?);
             return Ok(Some(end - start));
         }

@@ -34,7 +34,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio_util::time::{DelayQueue, delay_queue};
 
-use boomerang_core::{Slot, TaskId, time_format};
+use boomerang_core::{ItemId, Slot, time_format};
 use boomerang_wheel::{Wheel, WheelConfig};
 
 /// The wheel's start time. It is a realistic timestamp, because the value affects how timers
@@ -49,20 +49,20 @@ const QUEUE_TIMERS_MAX: u32 = if cfg!(debug_assertions) { 20_000 } else { u32::M
 
 /// The timers that every implementation receives. Due times are relative to the start.
 struct Workload {
-    timers: Vec<(u64, TaskId)>,
+    timers: Vec<(u64, ItemId)>,
     /// The timers to cancel: half of all timers, in random order.
-    cancelled: Vec<TaskId>,
+    cancelled: Vec<ItemId>,
     spread_ms: u64,
 }
 
 impl Workload {
     fn new(timers: u32, spread_ms: u64) -> Self {
         let timer = |_| {
-            let id = TaskId::new(BASE_MS, Slot(rand::random_range(0..16)), rand::random());
+            let id = ItemId::new(BASE_MS, Slot(rand::random_range(0..16)), rand::random());
             (rand::random_range(1..=spread_ms), id)
         };
-        let timers: Vec<(u64, TaskId)> = (0..timers).map(timer).collect();
-        let mut order: Vec<TaskId> = timers.iter().map(|(_, id)| *id).collect();
+        let timers: Vec<(u64, ItemId)> = (0..timers).map(timer).collect();
+        let mut order: Vec<ItemId> = timers.iter().map(|(_, id)| *id).collect();
         order.shuffle(&mut rand::rng());
         order.truncate(timers.len() / 2);
         Self { timers, cancelled: order, spread_ms }
@@ -75,13 +75,13 @@ trait Timers {
     /// all timers are due.
     const REAL_CLOCK: bool = false;
 
-    fn insert(&mut self, due_ms: u64, id: TaskId) -> bool;
+    fn insert(&mut self, due_ms: u64, id: ItemId) -> bool;
 
-    fn cancel(&mut self, id: &TaskId) -> bool;
+    fn cancel(&mut self, id: &ItemId) -> bool;
 
     /// Appends every timer due at `now_ms` to `out`, with its due time. Called for each millisecond
     /// in order.
-    fn expire(&mut self, now_ms: u64, out: &mut Vec<(u64, TaskId)>);
+    fn expire(&mut self, now_ms: u64, out: &mut Vec<(u64, ItemId)>);
 
     /// Heap memory used, if the implementation reports it.
     fn allocated_bytes(&self) -> Option<usize> {
@@ -89,16 +89,16 @@ trait Timers {
     }
 }
 
-impl Timers for Wheel<TaskId> {
-    fn insert(&mut self, due_ms: u64, id: TaskId) -> bool {
+impl Timers for Wheel<ItemId> {
+    fn insert(&mut self, due_ms: u64, id: ItemId) -> bool {
         Wheel::insert(self, BASE_MS + due_ms, id)
     }
 
-    fn cancel(&mut self, id: &TaskId) -> bool {
+    fn cancel(&mut self, id: &ItemId) -> bool {
         Wheel::cancel(self, id).is_some()
     }
 
-    fn expire(&mut self, now_ms: u64, out: &mut Vec<(u64, TaskId)>) {
+    fn expire(&mut self, now_ms: u64, out: &mut Vec<(u64, ItemId)>) {
         let from = out.len();
         Wheel::expire(self, BASE_MS + now_ms, usize::MAX, out);
         out[from..].iter_mut().for_each(|(due_ms, _)| *due_ms -= BASE_MS);
@@ -111,8 +111,8 @@ impl Timers for Wheel<TaskId> {
 
 struct Queue<'a> {
     runtime: &'a Runtime,
-    queue: DelayQueue<(u64, TaskId)>,
-    keys: HashMap<TaskId, delay_queue::Key>,
+    queue: DelayQueue<(u64, ItemId)>,
+    keys: HashMap<ItemId, delay_queue::Key>,
     start: tokio::time::Instant,
 }
 
@@ -130,16 +130,16 @@ impl<'a> Queue<'a> {
 impl Timers for Queue<'_> {
     const REAL_CLOCK: bool = true;
 
-    fn insert(&mut self, due_ms: u64, id: TaskId) -> bool {
+    fn insert(&mut self, due_ms: u64, id: ItemId) -> bool {
         let key = self.queue.insert_at((due_ms, id), self.start + Duration::from_millis(due_ms));
         self.keys.insert(id, key).is_none()
     }
 
-    fn cancel(&mut self, id: &TaskId) -> bool {
+    fn cancel(&mut self, id: &ItemId) -> bool {
         self.keys.remove(id).is_some_and(|key| self.queue.try_remove(&key).is_some())
     }
 
-    fn expire(&mut self, _: u64, out: &mut Vec<(u64, TaskId)>) {
+    fn expire(&mut self, _: u64, out: &mut Vec<(u64, ItemId)>) {
         let Self { runtime, queue, keys, .. } = self;
         // Disable tokio's cooperative budget: there are no other tasks to yield to.
         runtime.block_on(tokio::task::unconstrained(async {
@@ -152,17 +152,17 @@ impl Timers for Queue<'_> {
     }
 }
 
-impl Timers for QuadWheelWithOverflow<IdOnlyTimerEntry<TaskId>> {
-    fn insert(&mut self, due_ms: u64, id: TaskId) -> bool {
+impl Timers for QuadWheelWithOverflow<IdOnlyTimerEntry<ItemId>> {
+    fn insert(&mut self, due_ms: u64, id: ItemId) -> bool {
         // All timers are inserted before the first tick, so the delay equals the due time.
         Self::insert(self, IdOnlyTimerEntry::new(id, Duration::from_millis(due_ms))).is_ok()
     }
 
-    fn cancel(&mut self, id: &TaskId) -> bool {
+    fn cancel(&mut self, id: &ItemId) -> bool {
         Self::cancel(self, id).is_ok()
     }
 
-    fn expire(&mut self, _: u64, out: &mut Vec<(u64, TaskId)>) {
+    fn expire(&mut self, _: u64, out: &mut Vec<(u64, ItemId)>) {
         out.extend(self.tick().into_iter().map(|entry| (millis(entry.delay), entry.id)));
     }
 }
@@ -289,9 +289,9 @@ fn measure<T: Timers>(
 }
 
 /// Returns how many timers never fired, and how many firings were cancelled timers or duplicates.
-fn compare(workload: &Workload, fired: &[(u64, TaskId)]) -> (usize, usize) {
-    let cancelled: HashSet<&TaskId> = workload.cancelled.iter().collect();
-    let mut expected: HashMap<TaskId, bool> =
+fn compare(workload: &Workload, fired: &[(u64, ItemId)]) -> (usize, usize) {
+    let cancelled: HashSet<&ItemId> = workload.cancelled.iter().collect();
+    let mut expected: HashMap<ItemId, bool> =
         workload.timers.iter().map(|(_, id)| (*id, false)).collect();
     expected.retain(|id, _| !cancelled.contains(id));
     let mut spurious = 0;

@@ -19,7 +19,7 @@ use crate::common::tasks::TaskRequests;
 use crate::common::{TIMEOUT, eventually};
 use boomerang_client::{Client, api};
 use boomerang_core::locks::Mutex;
-use boomerang_core::{Backoff, Callback, Retry, TaskId};
+use boomerang_core::{Backoff, Callback, ItemId, Retry};
 use boomerang_receiver::{Received, Receiver};
 use boomerang_wire::convert::{callback_to, dead_letter_to, retry_to};
 use boomerang_wire::proto;
@@ -57,7 +57,7 @@ impl Fixture {
     }
 
     /// Registers a task that calls `url` and has at most two attempts.
-    async fn register(&self, url: &str) -> TaskId {
+    async fn register(&self, url: &str) -> ItemId {
         self.try_register(url).await.unwrap()
     }
 
@@ -66,7 +66,7 @@ impl Fixture {
         assert!(error.contains(expected), "{url}: {error}");
     }
 
-    async fn try_register(&self, url: &str) -> Result<TaskId, String> {
+    async fn try_register(&self, url: &str) -> Result<ItemId, String> {
         let retry = Retry {
             attempts_max: 2,
             backoff: Backoff::Fixed,

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant};
 
 use boomerang_base::clock::SystemClock;
-use boomerang_core::{Callback, ClientId, GroupId, Owner, Policy, Protocol, Retry, Slot, TaskId};
+use boomerang_core::{Callback, ClientId, GroupId, ItemId, Owner, Policy, Protocol, Retry, Slot};
 use boomerang_dispatch::leader_transfer::{LeaderTransferError, transfer_leadership};
 use boomerang_dispatch::{DispatchSettings, LeaderState};
 use boomerang_raft::dial::{Dial, PeerConnection};
@@ -288,7 +288,7 @@ fn register(number: u64, payload_bytes: usize) -> Command {
     let callback = Callback::new(Protocol::Tcp, "127.0.0.1:1").unwrap();
     let policy = Policy { callback, retry: Retry::default(), dead_letter: None };
     let create = Create {
-        id: TaskId::new(1_700_000_000_000 + number, Slot(0), sequence),
+        id: ItemId::new(1_700_000_000_000 + number, Slot(0), sequence),
         owner: Owner::default(),
         client: "test".parse::<ClientId>().unwrap(),
         policy: 0,

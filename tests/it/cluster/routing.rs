@@ -16,7 +16,7 @@ use crate::common::three_nodes::{ProtoClient, ThreeNodes};
 use crate::common::{TIMEOUT, eventually, http_get};
 use boomerang_client::{Client, ClientError, Options};
 use boomerang_core::{
-    Callback, ClientNumber, IdempotencyHash, NamespaceId, Owner, Protocol, Slot, Slots, TaskId,
+    Callback, ClientNumber, IdempotencyHash, ItemId, NamespaceId, Owner, Protocol, Slot, Slots,
 };
 use boomerang_receiver::Receiver;
 use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
@@ -29,7 +29,7 @@ fn owner_of(slot: Slot) -> u32 {
 }
 
 fn shard_of(task_id: &str) -> u32 {
-    owner_of(task_id.parse::<TaskId>().unwrap().slot())
+    owner_of(task_id.parse::<ItemId>().unwrap().slot())
 }
 
 /// A task registered on one node can be read, listed and cancelled on every node.
@@ -422,7 +422,7 @@ async fn rust_client_hides_leader_failure() {
         let tasks = (0..BATCH).map(|n| task_due_in(format!("{batch}.{n}"), due(n)));
         batches.push(client.send_tasks(tasks.collect()).await.unwrap());
     }
-    let mut expected: HashMap<TaskId, String> = HashMap::new();
+    let mut expected: HashMap<ItemId, String> = HashMap::new();
     let started = Instant::now();
     for (n, pending) in pending.into_iter().enumerate() {
         let registered_task =
@@ -448,8 +448,8 @@ async fn rust_client_hides_leader_failure() {
     println!("all {} stored {:?} after the last was sent", expected.len(), started.elapsed());
     assert_eq!(expected.len(), TASKS + BATCHES * BATCH, "number of distinct task IDs");
 
-    let mut delivered: HashMap<String, BTreeSet<(TaskId, u64)>> = HashMap::new();
-    let mut undelivered: HashMap<TaskId, String> = expected.clone();
+    let mut delivered: HashMap<String, BTreeSet<(ItemId, u64)>> = HashMap::new();
+    let mut undelivered: HashMap<ItemId, String> = expected.clone();
     while !undelivered.is_empty() {
         let received = tokio::time::timeout(TIMEOUT, deliveries.recv()).await;
         let received = received

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use boomerang_client::{Client, Options, api};
 use boomerang_core::timetable::{Timetable, bundled_zones};
-use boomerang_core::{Callback, Protocol, TaskId};
+use boomerang_core::{Callback, ItemId, Protocol};
 use boomerang_wire::convert::timetable_to;
 use boomerang_wire::proto::{self, UpdateZonesRequest, ZoneData};
 use bytes::Bytes;
@@ -40,7 +40,7 @@ pub async fn admin(node: &NodeProcess) -> Client {
 }
 
 /// Returns the IDs of all pending tasks, across all pages.
-async fn list_task_ids(client: &Client) -> Vec<TaskId> {
+async fn list_task_ids(client: &Client) -> Vec<ItemId> {
     let filter = api::TaskFilter { finished: Some(false), ..Default::default() };
     let tasks = client.list_tasks(filter).page_size(500).all().await.unwrap();
     tasks.iter().map(|task| task.id.parse().unwrap()).collect()
@@ -52,7 +52,7 @@ async fn rebalance_to_more_shards_loses_no_tasks() {
     let mut node = NodeProcess::start(&["--shards", &SHARDS_BEFORE.to_string()]);
     let client = admin(&node).await;
     let registered = create_all(&client, (0..TASKS).map(task_due_in_an_hour).collect()).await;
-    let all_ids: BTreeSet<TaskId> = registered.iter().map(|task| task.task_id).collect();
+    let all_ids: BTreeSet<ItemId> = registered.iter().map(|task| task.task_id).collect();
     let error = client.rebalance(SHARDS_BEFORE - 1).await.unwrap_err().to_string();
     assert!(error.contains("the cluster has 3, and the count cannot be reduced"), "{error}");
     let mut checks = 0;
@@ -64,7 +64,7 @@ async fn rebalance_to_more_shards_loses_no_tasks() {
             let found = list_task_ids(&client).await;
             assert_eq!(found.len(), TASKS, "each task should be listed once");
             assert!(
-                found.into_iter().collect::<BTreeSet<TaskId>>() == all_ids,
+                found.into_iter().collect::<BTreeSet<ItemId>>() == all_ids,
                 "the listed tasks differ from the registered ones"
             );
             let sample = &registered[checks * 7 % TASKS];
@@ -94,7 +94,7 @@ async fn rebalance_to_more_shards_loses_no_tasks() {
     node.kill();
     node.restart();
     let client = admin(&node).await;
-    let found: BTreeSet<TaskId> = list_task_ids(&client).await.into_iter().collect();
+    let found: BTreeSet<ItemId> = list_task_ids(&client).await.into_iter().collect();
     assert_eq!(
         found,
         all_ids.into_iter().chain(added_tasks.iter().map(|task| task.task_id)).collect()

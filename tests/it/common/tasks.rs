@@ -1,7 +1,7 @@
 //! Helpers for tests that send protobuf requests through the Rust client.
 
 use boomerang_client::{Client, ClientError, found};
-use boomerang_core::TaskId;
+use boomerang_core::ItemId;
 use boomerang_wire::proto;
 use futures::{StreamExt, TryStreamExt};
 
@@ -12,7 +12,7 @@ const BATCHES_IN_FLIGHT: usize = 4;
 /// An acknowledged task. The ID is parsed, so that it can be compared with that of a delivery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Created {
-    pub task_id: TaskId,
+    pub task_id: ItemId,
     pub due_ms: u64,
     pub duplicate: bool,
 }
@@ -34,7 +34,7 @@ pub trait TaskRequests {
     ) -> Result<Vec<Result<Created, ClientError>>, ClientError>;
 
     /// Returns `None` if the task has finished or is not found.
-    async fn get_unfinished(&self, id: TaskId) -> Result<Option<proto::TaskDetails>, ClientError>;
+    async fn get_unfinished(&self, id: ItemId) -> Result<Option<proto::TaskDetails>, ClientError>;
 }
 
 impl TaskRequests for Client {
@@ -50,7 +50,7 @@ impl TaskRequests for Client {
         Ok(results.into_iter().map(|result| result.map(Created::from)).collect())
     }
 
-    async fn get_unfinished(&self, id: TaskId) -> Result<Option<proto::TaskDetails>, ClientError> {
+    async fn get_unfinished(&self, id: ItemId) -> Result<Option<proto::TaskDetails>, ClientError> {
         let request = proto::GetTaskRequest { task_id: id.to_string(), ..Default::default() };
         let task = found(self.call(request).await)?.and_then(|response| response.task);
         Ok(task.filter(|task| task.ended_ms == 0))

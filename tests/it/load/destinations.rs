@@ -8,7 +8,7 @@ use crate::common::node::NodeProcess;
 use crate::common::tasks::{TaskRequests, create_all, list_unfinished, new_client};
 use crate::common::{self, TIMEOUT};
 use boomerang_client::{Client, Credentials};
-use boomerang_core::{Backoff, Callback, Protocol, Retry, TaskId};
+use boomerang_core::{Backoff, Callback, ItemId, Protocol, Retry};
 use boomerang_receiver::Receiver;
 use boomerang_testkit::{assert_timing, report_timing};
 use boomerang_wire::convert::{callback_to, retry_to};
@@ -40,14 +40,14 @@ async fn register_many(
     client: &Client,
     callback: &Callback,
     delays: impl Iterator<Item = u64>,
-) -> HashSet<TaskId> {
+) -> HashSet<ItemId> {
     let tasks = delays.map(|delay_ms| task(callback, delay_ms)).collect();
     create_all(client, tasks).await.into_iter().map(|registered| registered.task_id).collect()
 }
 
 /// Waits for all `ids` to be delivered, and returns their lateness in ascending order.
 async fn lateness_ms(
-    mut ids: HashSet<TaskId>,
+    mut ids: HashSet<ItemId>,
     deliveries: &mut mpsc::Receiver<boomerang_receiver::Received>,
 ) -> Vec<f64> {
     let mut late = Vec::new();

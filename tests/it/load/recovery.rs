@@ -11,7 +11,7 @@ use crate::common::node::NodeProcess;
 use crate::common::tasks::{TaskRequests, create_all};
 use crate::common::{TIMEOUT, now_ms};
 use boomerang_client::{Client, Options};
-use boomerang_core::{Callback, Fence, Protocol, Retry, ShardId, Slots, TaskId};
+use boomerang_core::{Callback, Fence, ItemId, Protocol, Retry, ShardId, Slots};
 use boomerang_receiver::{Received, Receiver};
 use boomerang_testkit::seed;
 use boomerang_wire::proto;
@@ -34,7 +34,7 @@ fn options(node: &NodeProcess, receiver: &Receiver) -> Options {
 /// The deliveries that the receiver observed, with counts of anomalies.
 #[derive(Default)]
 struct DeliveryLog {
-    deliveries: HashMap<(TaskId, u64), Vec<Fence>>,
+    deliveries: HashMap<(ItemId, u64), Vec<Fence>>,
     early: usize,
     duplicates: usize,
     /// Duplicates whose fencing token is not larger than that of the previous delivery.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use boomerang_client::Client;
 use boomerang_core::locks::Mutex;
-use boomerang_core::{Protocol, TaskId};
+use boomerang_core::{ItemId, Protocol};
 use boomerang_receiver::{Received, Receiver, Reply, TimedReply};
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto::{self, run};
@@ -32,9 +32,9 @@ struct DeliveryLog {
     allowed: usize,
     /// Stage and index of each accepted step.
     accepted: BTreeSet<(usize, usize)>,
-    tasks: BTreeMap<(usize, usize), TaskId>,
+    tasks: BTreeMap<(usize, usize), ItemId>,
     /// Task, attempt and term of each delivery.
-    deliveries: BTreeSet<(TaskId, u32, u64)>,
+    deliveries: BTreeSet<(ItemId, u32, u64)>,
     terms: BTreeSet<u64>,
     violations: Vec<String>,
 }
@@ -131,7 +131,7 @@ fn run_with_leader_kills(steps: usize, kills: usize) {
         ..Default::default()
     };
     let run_id = call_with_retry(&runtime, &client, start).run_id;
-    let slot = u32::from(run_id.parse::<TaskId>().unwrap().slot().0);
+    let slot = u32::from(run_id.parse::<ItemId>().unwrap().slot().0);
 
     for _ in 0..kills {
         let term = eventually_within(TIMEOUT, "the run makes progress", || {

@@ -19,7 +19,7 @@ use crate::common::tasks::TaskRequests;
 use crate::common::three_nodes::ThreeNodes;
 use crate::common::{TIMEOUT, eventually, eventually_within, http_get};
 use boomerang_client::{Client, ClientError};
-use boomerang_core::{Callback, Protocol, TaskId};
+use boomerang_core::{Callback, ItemId, Protocol};
 use boomerang_receiver::{Received, Receiver};
 use boomerang_testkit::assert_timing;
 use boomerang_testkit::cluster::Membership;
@@ -86,7 +86,7 @@ async fn connect(node: &NodeProcess, receiver: &Receiver) -> Client {
     Client::connect(options).await.unwrap()
 }
 
-async fn register(client: &Client, delay_ms: u64) -> Result<TaskId, ClientError> {
+async fn register(client: &Client, delay_ms: u64) -> Result<ItemId, ClientError> {
     let payload = bytes::Bytes::from_static(b"kept");
     let registration = proto::Task { payload, delay_ms, ..Default::default() };
     client.create(registration).await.map(|registered| registered.task_id)
@@ -114,7 +114,7 @@ async fn wait_until_rejected(client: &Client, node: &NodeProcess, expected: &str
     );
 }
 
-async fn register_with_retry(client: &Client, delay_ms: u64) -> TaskId {
+async fn register_with_retry(client: &Client, delay_ms: u64) -> ItemId {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match register(client, delay_ms).await {
@@ -129,7 +129,7 @@ async fn register_with_retry(client: &Client, delay_ms: u64) -> TaskId {
 /// Remembers every delivery, because a task can fire while the test waits for another one.
 struct Deliveries {
     channel: mpsc::Receiver<Received>,
-    seen: HashSet<TaskId>,
+    seen: HashSet<ItemId>,
 }
 
 impl Deliveries {
@@ -138,7 +138,7 @@ impl Deliveries {
         (receiver, Self { channel, seen: HashSet::new() })
     }
 
-    async fn wait_for(&mut self, expected: HashSet<TaskId>) {
+    async fn wait_for(&mut self, expected: HashSet<ItemId>) {
         while !expected.is_subset(&self.seen) {
             let Ok(received) = tokio::time::timeout(TIMEOUT, self.channel.recv()).await else {
                 panic!("{} tasks did not fire", expected.difference(&self.seen).count());

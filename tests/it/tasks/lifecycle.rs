@@ -14,7 +14,7 @@ use boomerang_client::api::{
     Timestamp,
 };
 use boomerang_client::{Client, ClientError, Code, Options, api, found};
-use boomerang_core::{Backoff, Callback, Headers, Missed, Protocol, Recurrence, Retry, TaskId};
+use boomerang_core::{Backoff, Callback, Headers, ItemId, Missed, Protocol, Recurrence, Retry};
 use boomerang_receiver::{Received, Receiver, Reply, TimedReply};
 use boomerang_testkit::{assert_timing, report_timing};
 use boomerang_wire::convert::{callback_to, dead_letter_to, headers_to, recurrence_to, retry_to};
@@ -84,7 +84,7 @@ async fn list_tasks(client: &Client, filter: TaskFilter) -> Vec<Task> {
     client.list_tasks(filter).page_size(4).all().await.unwrap()
 }
 
-async fn task_history(client: &Client, id: TaskId) -> Vec<proto::Occurrence> {
+async fn task_history(client: &Client, id: ItemId) -> Vec<proto::Occurrence> {
     let task_id = id.to_string();
     let request = proto::GetTaskRequest { task_id, history: true, ..Default::default() };
     found(client.call(request).await).unwrap().map_or_else(Vec::new, |found| found.history)
@@ -234,7 +234,7 @@ async fn dead_letters_are_listed_replayed_and_purged() {
         all.is_sorted_by_key(|dead_letter| dead_letter.failed.0),
         "dead letters should be listed oldest first: {all:?}"
     );
-    let matching = async |filter: DeadLetterFilter| -> Vec<TaskId> {
+    let matching = async |filter: DeadLetterFilter| -> Vec<ItemId> {
         list_dead_letters(&client, filter)
             .await
             .into_iter()
@@ -316,7 +316,7 @@ async fn dead_letters_are_listed_replayed_and_purged() {
 async fn dead_letter_copy_is_delivered_with_its_own_retries() {
     let node = NodeProcess::start(&[]);
     let client = admin(&node).await;
-    // The dead-letter destination also rejects its first attempt.
+    // The dead-letter URL also rejects its first attempt.
     let (_receiver, destination, mut copies) = start_receiver(|received| match received.attempt {
         1 => Reply::reject("not yet").into(),
         _ => Reply::Accept.into(),
@@ -468,7 +468,7 @@ async fn recurring_tasks_honor_interval_overlap_and_end() {
     let quick = client.create(every(quick, "quick")).await.unwrap();
     let slow_task = client.create(every(slow, "slow")).await.unwrap();
     let overlapping = client.create(every(overlapping, "overlapping")).await.unwrap();
-    let mut seen: HashMap<TaskId, Vec<Received>> = HashMap::new();
+    let mut seen: HashMap<ItemId, Vec<Received>> = HashMap::new();
     let all = [quick.task_id, slow_task.task_id, overlapping.task_id];
     loop {
         match tokio::time::timeout(Duration::from_millis(50), deliveries.recv()).await {
@@ -582,7 +582,7 @@ async fn occurrences_missed_during_downtime_follow_policy() {
     // Simulate a downtime of one hour plus several intervals.
     let downtime_ms = tasks[2].due_ms + 1_900 - now_ms();
     tokio::task::block_in_place(|| node.restart_after(Duration::from_millis(downtime_ms)));
-    let mut seen: HashMap<TaskId, Vec<u64>> = HashMap::new();
+    let mut seen: HashMap<ItemId, Vec<u64>> = HashMap::new();
     let mut first_lateness_ms = HashMap::new();
     while tasks.iter().any(|task| seen.get(&task.task_id).is_none_or(|seen| seen.len() < 7)) {
         let received = tokio::time::timeout(TIMEOUT, deliveries.recv()).await.unwrap().unwrap();
@@ -735,7 +735,7 @@ async fn list_applies_filters() {
             .filter(|task| task.state() == proto::TaskState::Retrying)
     })
     .await;
-    let ids = async |client: &Client, filter: TaskFilter| -> Vec<TaskId> {
+    let ids = async |client: &Client, filter: TaskFilter| -> Vec<ItemId> {
         list_tasks(client, filter).await.iter().map(|task| task.id.parse().unwrap()).collect()
     };
     let ids_at =

@@ -15,7 +15,7 @@ use super::local_cluster::LocalCluster;
 use super::report::Report;
 use super::{Bench, FAR_FUTURE, POLL_INTERVAL, configuration};
 use boomerang_client::{Client, Options};
-use boomerang_core::{InstantMs, Protocol, TaskId};
+use boomerang_core::{InstantMs, ItemId, Protocol};
 use boomtool::{Global, ToolError, millis, note};
 
 /// Tasks per request for the pending tasks, as in the `bulk` row of `boomerang-bench table`.
@@ -74,7 +74,7 @@ pub(super) async fn run(args: BackupBench, global: &Global) -> Result<Report, To
         back_up_until(&cluster, first_ms + spread_ms).await?;
     let stats = bench.wait_for_deliveries(&registrations.acknowledged, wait).await;
     let due_in = |periods: &[Range<InstantMs>]| {
-        let mut due: Vec<(TaskId, InstantMs)> = registrations.acknowledged.clone();
+        let mut due: Vec<(ItemId, InstantMs)> = registrations.acknowledged.clone();
         due.retain(|(_, due_ms)| periods.iter().any(|period| period.contains(due_ms)));
         bench.arrivals.compare(&due)
     };

@@ -11,7 +11,7 @@ use std::time::UNIX_EPOCH;
 use boomerang_core::locks::Mutex;
 use hdrhistogram::Histogram;
 
-use boomerang_core::{Due, Fence, InstantMs, TaskId};
+use boomerang_core::{Due, Fence, InstantMs, ItemId};
 use boomerang_receiver::{Percentiles, Received};
 
 /// Largest duration that a histogram records (one hour). Larger values are clamped.
@@ -53,7 +53,7 @@ impl DueTimes {
 /// The fields of a delivery that the checks need.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Arrival {
-    pub task_id: TaskId,
+    pub task_id: ItemId,
     pub occurrence: u64,
     pub fence: Fence,
     pub arrived_us: u64,
@@ -93,7 +93,7 @@ impl Arrivals {
         self.0.lock()[offset..].to_vec()
     }
 
-    pub fn compare(&self, acknowledged: &[(TaskId, InstantMs)]) -> DeliveryStats {
+    pub fn compare(&self, acknowledged: &[(ItemId, InstantMs)]) -> DeliveryStats {
         // Compare a copy, so that the lock does not block the receiver.
         DeliveryStats::for_tasks(acknowledged, &self.since(0))
     }
@@ -105,7 +105,7 @@ pub(super) struct DeliveryStats {
     /// Occurrences delivered at least once.
     pub fired: u64,
     /// Acknowledged but never delivered.
-    pub lost: Vec<TaskId>,
+    pub lost: Vec<ItemId>,
     /// Deliveries that arrived before the due time that the node returned.
     pub early: u64,
     /// Largest amount by which a delivery was early.
@@ -136,7 +136,7 @@ struct OccurrenceState {
 }
 
 impl DeliveryStats {
-    fn for_tasks(acknowledged: &[(TaskId, InstantMs)], arrivals: &[Arrival]) -> Self {
+    fn for_tasks(acknowledged: &[(ItemId, InstantMs)], arrivals: &[Arrival]) -> Self {
         // Fast path: with no deliveries, every task counts as lost. Building a hash map of millions
         // of tasks to find that out would take seconds.
         if arrivals.is_empty() {
@@ -148,7 +148,7 @@ impl DeliveryStats {
 
     /// `expected` yields `((task ID, occurrence number), due time)` for each occurrence.
     fn for_occurrences(
-        expected: impl Iterator<Item = ((TaskId, u64), InstantMs)> + Clone,
+        expected: impl Iterator<Item = ((ItemId, u64), InstantMs)> + Clone,
         arrivals: &[Arrival],
     ) -> Self {
         let mut tasks: HashMap<_, _> = expected
@@ -266,7 +266,7 @@ mod tests {
         }
     }
 
-    fn acknowledged(tasks: impl IntoIterator<Item = u64>) -> Vec<(TaskId, InstantMs)> {
+    fn acknowledged(tasks: impl IntoIterator<Item = u64>) -> Vec<(ItemId, InstantMs)> {
         tasks.into_iter().map(|task| (task_id(task), DUE_MS)).collect()
     }
 

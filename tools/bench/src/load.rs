@@ -21,7 +21,7 @@ use super::deliveries::{DueTimes, histogram};
 use super::progress::Progress;
 use boomerang_client::api::TaskCancelled;
 use boomerang_client::{Client, ClientError, Code, PendingBatch};
-use boomerang_core::{Due, InstantMs, TaskId};
+use boomerang_core::{Due, InstantMs, ItemId};
 use boomerang_wire::proto;
 pub(super) use boomtool::now_ms;
 
@@ -31,7 +31,7 @@ const POOL_BYTES: usize = 1 << 20;
 
 /// Offset between consecutive payloads. It is prime, so the payloads cycle through all offsets in
 /// the pool.
-const POOL_STEP: u64 = 8_191;
+const POOL_STRIDE: u64 = 8_191;
 
 /// Cancellations per request during cleanup, which is not measured.
 const CANCEL_BATCH_SIZE: usize = 1_000;
@@ -58,7 +58,7 @@ impl Payloads {
     }
 
     pub fn get(&self, number: u64) -> Bytes {
-        let offset = number.wrapping_mul(POOL_STEP) % POOL_BYTES as u64;
+        let offset = number.wrapping_mul(POOL_STRIDE) % POOL_BYTES as u64;
         let offset = usize::try_from(offset).expect("within the pool");
         self.pool.slice(offset..offset + self.bytes)
     }
@@ -74,7 +74,7 @@ pub(super) fn new_task(payload: Bytes, due: Due) -> proto::Task {
 }
 
 /// The ID and due time of an acknowledged task or job.
-pub(super) type Created = (TaskId, InstantMs);
+pub(super) type Created = (ItemId, InstantMs);
 
 pub(super) fn created(response: proto::RegistrationResponse) -> Result<Created, ClientError> {
     Ok((response.task_id.parse()?, response.scheduled_time_ms))
@@ -148,7 +148,7 @@ pub(super) struct RegistrationStats {
     /// Tasks sent. Each retry counts again.
     pub sent: u64,
     /// Task IDs, with the due time that the node returned.
-    pub acknowledged: Vec<(TaskId, InstantMs)>,
+    pub acknowledged: Vec<(ItemId, InstantMs)>,
     /// When each task was acknowledged, in microseconds since the first request.
     pub acknowledged_at_us: Vec<u64>,
     /// Tasks that were already due when they were acknowledged.
@@ -358,7 +358,7 @@ impl CancellationStats {
 /// Cancels `tasks` in batches, so that the benchmark leaves nothing behind on the node.
 pub(super) async fn cancel(
     clients: &[Client],
-    tasks: Vec<TaskId>,
+    tasks: Vec<ItemId>,
     progress: &Arc<Progress>,
 ) -> CancellationStats {
     let tasks = Arc::new(tasks);
@@ -376,9 +376,9 @@ pub(super) async fn cancel(
                 let batch = usize::try_from(number)
                     .ok()
                     .and_then(|number| tasks.chunks(CANCEL_BATCH_SIZE).nth(number));
-                batch.map(<[TaskId]>::to_vec)
+                batch.map(<[ItemId]>::to_vec)
             });
-            let cancel = |batch: Vec<TaskId>| {
+            let cancel = |batch: Vec<ItemId>| {
                 let client = client.clone();
                 async move {
                     let results = client.cancel_task_batch(&batch).await;

@@ -44,7 +44,7 @@ use serde_json::{Map, Value, json};
 
 use args::{BenchCommand, Cli, LoadArgs};
 use boomerang_client::{Client, Options};
-use boomerang_core::{Callback, CallbackOptions, InstantMs, Invalid, Protocol, TaskId};
+use boomerang_core::{Callback, CallbackOptions, InstantMs, Invalid, ItemId, Protocol};
 use boomerang_receiver::{Received, Receiver, Reply, TimedReply};
 use boomtool::{Global, Output, ToolError, interrupted};
 use deliveries::{Arrivals, DeliveryStats, DueTimes};
@@ -210,7 +210,7 @@ impl Bench {
     /// last due time.
     async fn wait_for_deliveries(
         &self,
-        acknowledged: &[(TaskId, InstantMs)],
+        acknowledged: &[(ItemId, InstantMs)],
         timeout: Duration,
     ) -> DeliveryStats {
         self.progress.phase("waiting for deliveries", 0);
@@ -238,7 +238,7 @@ impl Bench {
 
     /// Cancels the `remaining` tasks unless `keep` is set, closes the connections, and finally
     /// stops the receiver. Returns the cancellation counts, or null if cleanup was skipped.
-    async fn finish(self, remaining: Vec<TaskId>) -> Value {
+    async fn finish(self, remaining: Vec<ItemId>) -> Value {
         let cancellations = if self.keep {
             None
         } else {

@@ -38,7 +38,7 @@ use super::local_cluster::LocalCluster;
 use super::report::{Counts, FAILED_BY_KIND, Report, Timing};
 use super::{Bench, configuration};
 use boomerang_client::{Client, ClientError};
-use boomerang_core::{Due, InstantMs, Invalid, Protocol, TaskId};
+use boomerang_core::{Due, InstantMs, Invalid, ItemId, Protocol};
 use boomerang_receiver::Percentiles;
 use boomerang_wire::proto::{self, Status};
 use boomtool::{Global, ToolError, millis};
@@ -199,7 +199,7 @@ fn failure_kind(error: &ClientError) -> &'static str {
 pub(super) struct TaskTracker {
     /// Acknowledged tasks that are due during the benchmark, with the due time that the node
     /// returned.
-    expected: Vec<(TaskId, InstantMs)>,
+    expected: Vec<(ItemId, InstantMs)>,
     /// Number of acknowledged tasks that are due after the benchmark has ended.
     far: u64,
     cancelled: u64,
@@ -214,7 +214,7 @@ pub(super) struct TaskTracker {
     too_late: u64,
     /// Far tasks available to cancel or edit. A task is removed while a cancellation or edit of it
     /// is in flight.
-    changeable: VecDeque<TaskId>,
+    changeable: VecDeque<ItemId>,
 }
 
 impl TaskTracker {
@@ -373,7 +373,7 @@ impl LoadGenerator {
     }
 
     /// Takes a task to cancel or edit. If there is none, sleeps briefly and returns `None`.
-    async fn take_changeable(&self) -> Option<TaskId> {
+    async fn take_changeable(&self) -> Option<ItemId> {
         let task_id = self.tracker().changeable.pop_front();
         if task_id.is_none() {
             // Calibration workers call again immediately, so they would spin without this sleep.

@@ -77,14 +77,14 @@ enum Action {
 }
 
 /// What happens to one resource.
-struct Step {
+struct Plan {
     id: Id,
     action: Action,
     changes: Vec<Change>,
     note: Option<String>,
 }
 
-impl Step {
+impl Plan {
     fn new(id: Id, action: Action) -> Self {
         Self { id, action, changes: Vec::new(), note: None }
     }
@@ -104,33 +104,33 @@ impl Step {
 pub(super) async fn run(args: ApplyArgs, context: &Context) -> Result<(), ToolError> {
     let manifest = file::load(&args.file, context)?;
     let client = context.connect().await?;
-    let steps = Box::pin(check_all(&client, &manifest.resources)).await?;
+    let plans = Box::pin(check_all(&client, &manifest.resources)).await?;
     let pruned = match args.prune {
         true => Box::pin(plan::prune(&client, &manifest)).await?,
         false => Vec::new(),
     };
     if args.dry_run {
-        steps.iter().chain(&pruned).try_for_each(|step| step.print(&context.output))?;
+        plans.iter().chain(&pruned).try_for_each(|planned| planned.print(&context.output))?;
         note("dry run: nothing was changed");
     } else {
         let mut changed = BTreeSet::new();
         let output = &context.output;
         // A closed pipe exits with 0, so it must not leave the file partly applied.
         let mut printed = Ok(());
-        for (resource, step) in manifest.resources.iter().zip(steps) {
-            let step = Box::pin(store(&client, resource, step, &changed)).await;
-            let step = step.inspect_err(|_| note_failure(&resource.id))?;
-            printed = printed.and_then(|()| step.print(output));
-            if step.action != Action::Unchanged {
-                changed.insert(step.id);
+        for (resource, planned) in manifest.resources.iter().zip(plans) {
+            let planned = Box::pin(store(&client, resource, planned, &changed)).await;
+            let planned = planned.inspect_err(|_| note_failure(&resource.id))?;
+            printed = printed.and_then(|()| planned.print(output));
+            if planned.action != Action::Unchanged {
+                changed.insert(planned.id);
             }
         }
-        for step in pruned {
-            if step.action == Action::Delete {
-                let deleted = Box::pin(delete(&client, &step.id)).await;
-                found(deleted).inspect_err(|_| note_failure(&step.id))?;
+        for planned in pruned {
+            if planned.action == Action::Delete {
+                let deleted = Box::pin(delete(&client, &planned.id)).await;
+                found(deleted).inspect_err(|_| note_failure(&planned.id))?;
             }
-            printed = printed.and_then(|()| step.print(output));
+            printed = printed.and_then(|()| planned.print(output));
         }
         printed?;
     }
@@ -145,20 +145,20 @@ fn invalid_file(errors: &[String]) -> Invalid {
     Invalid::without_field(format!("nothing was changed:\n  {}", errors.join("\n  ")))
 }
 
-/// Plans a step for each resource. Fails with a list of all resources that the server rejects.
-async fn check_all(client: &Client, resources: &[Resource]) -> Result<Vec<Step>, ToolError> {
-    let mut steps = Vec::new();
+/// Makes a plan for each resource. Fails with a list of all resources that the server rejects.
+async fn check_all(client: &Client, resources: &[Resource]) -> Result<Vec<Plan>, ToolError> {
+    let mut plans = Vec::new();
     let mut pending = BTreeSet::new();
     let mut errors = Vec::new();
     let bar = progress("checking", Some(resources.len() as u64));
     for resource in resources {
         let compared = Box::pin(plan::compare(client, resource, &pending)).await;
         match compared {
-            Ok(step) => {
-                if step.action == Action::Create {
-                    pending.insert(step.id.clone());
+            Ok(planned) => {
+                if planned.action == Action::Create {
+                    pending.insert(planned.id.clone());
                 }
-                steps.push(step);
+                plans.push(planned);
             }
             Err(ClientError::Server {
                 status: Status::InvalidRequest | Status::NotFound | Status::Conflict,
@@ -178,28 +178,28 @@ async fn check_all(client: &Client, resources: &[Resource]) -> Result<Vec<Step>,
         bar.inc(1);
     }
     bar.finish_and_clear();
-    if errors.is_empty() { Ok(steps) } else { Err(invalid_file(&errors).into()) }
+    if errors.is_empty() { Ok(plans) } else { Err(invalid_file(&errors).into()) }
 }
 
 /// Stores a resource unless it is unchanged, and returns the action taken.
 async fn store(
     client: &Client,
     resource: &Resource,
-    mut step: Step,
+    mut planned: Plan,
     changed: &BTreeSet<Id>,
-) -> Result<Step, ClientError> {
+) -> Result<Plan, ClientError> {
     // The first comparison did not see the changes to what this resource refers to.
     if !resource.references.is_disjoint(changed) {
-        step = Box::pin(plan::compare(client, resource, &BTreeSet::new())).await?;
+        planned = Box::pin(plan::compare(client, resource, &BTreeSet::new())).await?;
     }
     match &resource.request {
-        _ if step.action == Action::Unchanged => {}
+        _ if planned.action == Action::Unchanged => {}
         Request::Destination(request) => client.call((**request).clone()).await.map(drop)?,
         Request::Queue(request) => client.call((**request).clone()).await.map(drop)?,
         Request::Workflow { request, .. } => client.call((**request).clone()).await.map(drop)?,
         Request::Schedule(task) => client.call((**task).clone()).await.map(drop)?,
     }
-    Ok(step)
+    Ok(planned)
 }
 
 async fn delete(client: &Client, id: &Id) -> Result<(), ClientError> {

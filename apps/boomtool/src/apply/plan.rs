@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::diff::{Change, changes};
 use super::file::{Manifest, Request, Resource};
-use super::{Action, Id, Kind, Step};
+use super::{Action, Id, Kind, Plan};
 use crate::ToolError;
 use boomerang_client::api::{Destination, Queue, QueueCounts, Schedule, TaskFilter};
 use boomerang_client::{Client, ClientError, found};
@@ -40,7 +40,7 @@ pub(super) async fn compare(
     client: &Client,
     resource: &Resource,
     pending: &BTreeSet<Id>,
-) -> Result<Step, ClientError> {
+) -> Result<Plan, ClientError> {
     let name = resource.id.name.as_str();
     // The server rejects a dry run that refers to a pending resource. Assume a change in that case.
     let assume_change = |error: ClientError| match &error {
@@ -102,15 +102,15 @@ pub(super) async fn compare(
             (is_changed, stored.map(|stored| schedule_changes(stored, task)))
         }
     };
-    let step = |action| Step::new(resource.id.clone(), action);
+    let planned = |action| Plan::new(resource.id.clone(), action);
     Ok(match differences {
-        None => step(Action::Create),
-        Some(_) if !is_changed => step(Action::Unchanged),
-        Some(differences) if differences.is_empty() => Step {
+        None => planned(Action::Create),
+        Some(_) if !is_changed => planned(Action::Unchanged),
+        Some(differences) if differences.is_empty() => Plan {
             note: Some("a secret, a header value, an order or a default differs".into()),
-            ..step(Action::Update)
+            ..planned(Action::Update)
         },
-        Some(differences) => Step { changes: differences, ..step(Action::Update) },
+        Some(differences) => Plan { changes: differences, ..planned(Action::Update) },
     })
 }
 
@@ -162,13 +162,13 @@ fn schedule_changes(mut stored: Schedule, task: &proto::Task) -> Vec<Change> {
 
 /// Finds what is stored but missing from the file's sections. Schedules come first, and
 /// destinations last.
-pub(super) async fn prune(client: &Client, manifest: &Manifest) -> Result<Vec<Step>, ToolError> {
+pub(super) async fn prune(client: &Client, manifest: &Manifest) -> Result<Vec<Plan>, ToolError> {
     let defined: BTreeSet<&Id> = manifest.resources.iter().map(|resource| &resource.id).collect();
     let mut users: BTreeMap<&Id, &Id> = BTreeMap::new();
     for resource in &manifest.resources {
         users.extend(resource.references.iter().map(|id| (id, &resource.id)));
     }
-    let mut steps = Vec::new();
+    let mut plans = Vec::new();
     for &kind in manifest.sections.iter().rev() {
         for (name, has_jobs) in stored_names(client, kind).await? {
             let id = Id { kind, name };
@@ -186,10 +186,10 @@ pub(super) async fn prune(client: &Client, manifest: &Manifest) -> Result<Vec<St
                 }
             };
             let action = if note.is_some() { Action::Keep } else { Action::Delete };
-            steps.push(Step { note, ..Step::new(id, action) });
+            plans.push(Plan { note, ..Plan::new(id, action) });
         }
     }
-    Ok(steps)
+    Ok(plans)
 }
 
 /// Maps each name to whether it is a queue that has jobs.

@@ -31,12 +31,12 @@ Examples:
     #[command(after_help = "\
 Examples:
   boomtool destination test crm")]
-    Test(DestinationName),
+    Test(DestinationArg),
     /// Show a destination, without its secrets and header values
     #[command(after_help = "\
 Examples:
   boomtool destination get crm")]
-    Get(DestinationName),
+    Get(DestinationArg),
     /// List destinations
     #[command(after_help = "\
 Examples:
@@ -46,19 +46,19 @@ Examples:
     #[command(after_help = "\
 Examples:
   boomtool destination pause crm")]
-    Pause(DestinationName),
+    Pause(DestinationArg),
     /// Resume a paused destination
     #[command(after_help = "\
 Examples:
   boomtool destination resume crm")]
-    Resume(DestinationName),
+    Resume(DestinationArg),
     /// Delete a destination; the attempts of tasks that still use it fail
     #[command(after_help = "\
 Examples:
   boomtool destination delete crm --yes")]
     Delete {
         #[command(flatten)]
-        destination: DestinationName,
+        destination: DestinationArg,
         /// Skip the confirmation prompt
         #[arg(long)]
         yes: bool,
@@ -66,7 +66,7 @@ Examples:
 }
 
 #[derive(Debug, Args)]
-pub struct DestinationName {
+pub struct DestinationArg {
     /// Destination name
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub name: String,

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use super::item::{BulkArgs, LimitArgs, parse_label_filter};
 use super::{choice, described, parse_past_time, valid};
 use boomerang_client::api::{DeadLetterFilter, Timestamp};
-use boomerang_core::{ClientRef, DeadLetterId, TaskId};
+use boomerang_core::{ClientRef, DeadLetterId, ItemId};
 
 #[derive(Debug, Subcommand)]
 pub enum DlqCommand {
@@ -94,10 +94,10 @@ pub struct FilterArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
     pub failed_before: Option<Timestamp>,
     /// Only dead letters of this task
-    #[arg(long, value_name = "ID", value_parser = valid::<TaskId>)]
+    #[arg(long, value_name = "ID", value_parser = valid::<ItemId>)]
     pub task: Option<String>,
     /// Only the dead letter of this job
-    #[arg(long, value_name = "ID", value_parser = valid::<TaskId>)]
+    #[arg(long, value_name = "ID", value_parser = valid::<ItemId>)]
     pub job: Option<String>,
     /// Only dead letters whose last attempt failed in this way
     #[arg(long, value_parser = choice::<String>(described(CLASSES)))]

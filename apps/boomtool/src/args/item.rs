@@ -7,14 +7,14 @@ use clap::{Args, value_parser};
 
 use super::{choice, described, valid};
 use boomerang_client::api::{OnConflict, Reschedule, Span, Timestamp};
-use boomerang_core::{ClientRef, Headers, Invalid, TaskId};
+use boomerang_core::{ClientRef, Headers, Invalid, ItemId};
 
 /// Validates the ID of a job or run, or `key:KEY`.
 pub(super) fn parse_item(text: &str) -> Result<String, &'static str> {
     match text.strip_prefix("key:") {
         Some("") => Err("'key:' must be followed by a key"),
         Some(_) => Ok(text.to_owned()),
-        None => valid::<TaskId>(text).map_err(|_| "is neither an ID nor key:KEY"),
+        None => valid::<ItemId>(text).map_err(|_| "is neither an ID nor key:KEY"),
     }
 }
 

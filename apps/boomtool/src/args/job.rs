@@ -12,7 +12,7 @@ use boomerang_client::api::{
     self, Container, JobAttemptState, JobState, JobTemplate, NewJob, Payload, PullPolicy,
     Resources, Span, Timestamp,
 };
-use boomerang_core::{Invalid, QueueName, TaskId};
+use boomerang_core::{Invalid, ItemId, QueueName};
 use boomerang_model::convert::job_reference;
 
 #[derive(Debug, Subcommand)]
@@ -414,10 +414,10 @@ pub struct JobFilter {
     #[arg(hide_short_help = true)]
     correlation_id: Option<String>,
     /// Only jobs created by this task or schedule
-    #[arg(long, value_name = "ID", value_parser = valid::<TaskId>)]
+    #[arg(long, value_name = "ID", value_parser = valid::<ItemId>)]
     task: Option<String>,
     /// Only the child jobs of this job
-    #[arg(long, value_name = "ID", value_parser = valid::<TaskId>)]
+    #[arg(long, value_name = "ID", value_parser = valid::<ItemId>)]
     parent: Option<String>,
     /// Only jobs that are not the child of another job
     #[arg(long, conflicts_with = "parent")]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use boomerang_core::{GroupId, JitteredBackoff, ShardId, TaskId};
+use boomerang_core::{GroupId, ItemId, JitteredBackoff, ShardId};
 use boomerang_wire::operations::target;
 use boomerang_wire::proto::UniqueRequestId;
 use boomerang_wire::proto::boomerang_envelope::Payload;
@@ -148,7 +148,7 @@ impl Router {
             (Target::Cancellations, Payload::CancelTasksRequest(batch)) => {
                 let first_id = batch.task_ids.first().and_then(|id| id.parse().ok());
                 first_id
-                    .map_or(Route::Any, |id: TaskId| Route::Shard(map.slots.shard_of(id.slot())))
+                    .map_or(Route::Any, |id: ItemId| Route::Shard(map.slots.shard_of(id.slot())))
             }
             _ => Route::Any,
         }

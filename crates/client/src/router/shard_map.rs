@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use boomerang_core::{SHARDS_MAX, ShardId, Slot, SlotRange, Slots, TaskId};
+use boomerang_core::{ItemId, SHARDS_MAX, ShardId, Slot, SlotRange, Slots};
 use boomerang_wire::proto;
 use boomerang_wire::proto::Detail;
 use tokio::time::Instant;
@@ -110,7 +110,7 @@ impl ShardMap {
         self
     }
 
-    pub(super) fn leader_of(&self, task: TaskId) -> Option<&str> {
+    pub(super) fn leader_of(&self, task: ItemId) -> Option<&str> {
         self.leader(self.slots.shard_of(task.slot()))
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use boomerang_core::TaskId;
+use boomerang_core::ItemId;
 use boomerang_wire::proto;
 use boomerang_wire::proto::Status;
 use boomerang_wire::proto::boomerang_envelope::Payload;
@@ -58,7 +58,7 @@ impl Router {
     /// Groups the indexes of `task_ids` by leader, according to the cached map.
     pub async fn split_ids(
         self: &Arc<Self>,
-        task_ids: &[TaskId],
+        task_ids: &[ItemId],
     ) -> Result<Vec<Vec<usize>>, ClientError> {
         let map = self.map(self.seed.deadline()).await?;
         let mut by_node: BTreeMap<Option<&str>, Vec<usize>> = BTreeMap::new();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use boomerang_core::TaskId;
+use boomerang_core::ItemId;
 use boomerang_wire::proto::{self, Detail, Status, boomerang_envelope::Payload};
 use tokio::time::Instant;
 
@@ -304,7 +304,7 @@ async fn batch_cancellation_follows_leader_and_executes_once() {
     cluster.set_leader(0, 1);
     let client = Client::connect(cluster.options()).await.unwrap();
     client.call(proto::Task::default()).await.unwrap();
-    let ids: Vec<TaskId> = (0..30).map(|n| fake::task_id_in(0, n)).collect();
+    let ids: Vec<ItemId> = (0..30).map(|n| fake::task_id_in(0, n)).collect();
     assert!(client.cancel_task_batch(&ids).await.unwrap().iter().all(Result::is_ok));
     assert_eq!(cluster.cancellations(), 30);
     // This makes the client's map stale.

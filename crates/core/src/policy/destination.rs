@@ -110,7 +110,7 @@ impl Callback {
         Ok(Callback { options, ..Callback::new(Protocol::Http, &url)? })
     }
 
-    /// Parses a stored dead-letter destination. Returns `None` if it is not a supported URL.
+    /// Parses a stored dead-letter URL. Returns `None` if it is not a supported URL.
     pub fn from_dead_letter(stored: &str) -> Option<Self> {
         let url = Self::dead_letter_url(stored);
         let mut callback = Self::from_url(url)?.ok()?;
@@ -120,13 +120,13 @@ impl Callback {
         Some(callback)
     }
 
-    /// A stored dead-letter destination, as the client gave it.
+    /// A stored dead-letter URL, as the client gave it.
     pub fn dead_letter_url(stored: &str) -> &str {
         let url = stored.strip_suffix(ADMINISTRATOR_SUFFIX);
         url.filter(|url| Self::is_destination_url(url)).unwrap_or(stored)
     }
 
-    /// Gives a dead-letter destination [`DestinationUser::Administrator`]. Does nothing unless it
+    /// Gives a dead-letter URL [`DestinationUser::Administrator`]. Does nothing unless it
     /// refers to a named destination.
     pub fn set_dead_letter_administrator(stored: &mut String) {
         if Self::is_destination_url(stored) && !stored.ends_with(ADMINISTRATOR_SUFFIX) {

@@ -32,7 +32,7 @@ pub struct CallbackRequest {
     #[prost(string, tag = "26")]
     pub name: ::prost::alloc::string::String,
     /// Set only if this delivery is the copy of a dead letter (an occurrence whose attempts all
-    /// failed), sent to the task's dead-letter destination. The other fields then describe the task
+    /// failed), sent to the task's dead-letter URL. The other fields then describe the task
     /// that failed.
     #[prost(message, optional, tag = "27")]
     pub dead_letter: ::core::option::Option<DeadLetterNotice>,
@@ -6866,7 +6866,7 @@ pub struct NewJobStep {
     #[prost(string, tag = "8")]
     pub queue: ::prost::alloc::string::String,
     /// Only for a call: the child job, which also gets its parent's labels. It cannot have a `key`, an
-    /// `idempotency_key` or a dead-letter destination.
+    /// `idempotency_key` or a dead-letter URL.
     #[prost(message, optional, tag = "9")]
     pub job: ::core::option::Option<NewJob>,
     /// Only for a run, instead of `result`: why the function has failed. The first 2 KiB are stored.

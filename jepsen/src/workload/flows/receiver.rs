@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_core::{Fence, TaskId};
+use boomerang_core::{Fence, ItemId};
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::Value;
@@ -26,7 +26,7 @@ struct Body {
 /// The fields common to real and simulated deliveries.
 pub struct IncomingAttempt<'a> {
     pub payload: &'a [u8],
-    pub task: TaskId,
+    pub task: ItemId,
     pub occurrence: u64,
     pub attempt: u32,
     pub due_ms: u64,

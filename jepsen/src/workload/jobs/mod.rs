@@ -31,7 +31,7 @@ use worker::WorkerContext;
 use super::flows::requests::Transport;
 use super::requester::Requester;
 use super::{POLL_INTERVAL, RETRY_TIMEOUT, WorkloadError};
-use crate::history::TaskId;
+use crate::history::ItemId;
 use crate::history::work::{JobCall, JobCallResult, Queue};
 use crate::polling::retry_request;
 
@@ -86,11 +86,11 @@ fn queues() -> [Queue; 6] {
 pub(crate) struct JobWorkload<D> {
     admin: Requester<D>,
     context: Arc<WorkerContext<D>>,
-    producers: JoinSet<Vec<TaskId>>,
+    producers: JoinSet<Vec<ItemId>>,
     pollers: JoinSet<()>,
     step_clients: JoinSet<()>,
     /// The acknowledged tasks of the producers that have stopped.
-    tasks: Vec<TaskId>,
+    tasks: Vec<ItemId>,
 }
 
 impl<D: Transport + Clone> JobWorkload<D> {

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::requests::call_recorded;
 use super::{LIMITED_QUEUE, LINE_QUEUE, ORDERED_QUEUE, SILENT_QUEUE, WIDE_QUEUE};
 use crate::history::work::{JobCall, JobCallResult, JobId, Key};
-use crate::history::{Due, TaskId};
+use crate::history::{Due, ItemId};
 use crate::workload::flows::requests::Transport;
 use crate::workload::requester::Requester;
 
@@ -38,7 +38,7 @@ pub(super) struct Producer<D> {
     rng: StdRng,
     last_token: Arc<AtomicU64>,
     unread_jobs: VecDeque<JobId>,
-    tasks: Vec<TaskId>,
+    tasks: Vec<ItemId>,
 }
 
 impl<D: Transport> Producer<D> {
@@ -54,7 +54,7 @@ impl<D: Transport> Producer<D> {
     }
 
     /// Returns the acknowledged tasks. `pause` is the average delay between two iterations.
-    pub async fn run(mut self, pause: Duration, stop: CancellationToken) -> Vec<TaskId> {
+    pub async fn run(mut self, pause: Duration, stop: CancellationToken) -> Vec<ItemId> {
         loop {
             let pause = pause.mul_f64(self.rng.random_range(0.2..1.8));
             if timeout(pause, stop.cancelled()).await.is_ok() {

@@ -8,7 +8,7 @@ use boomerang_schema::rows::feed::{
     FeedSetting, FeedSettingsRow, FeedSubject, GapReason,
 };
 use boomerang_shard::feed::{FeedRequest, Trim};
-use boomerang_shard::{Batch, Migration, MigrationStep, Request};
+use boomerang_shard::{Batch, Migration, MigrationPhase, Request};
 use boomerang_store::{LogWrite, Store};
 use openraft::entry::{Entry, EntryPayload};
 
@@ -73,8 +73,8 @@ pub fn fill(store: &Store) {
     };
     put(store, Key::feed(GROUP, namespace), &feed);
 
-    let step = MigrationStep::ConfigureFeeds(settings.clone());
-    let migration = Migration { number: 4, initial_shards: 2, step };
+    let phase = MigrationPhase::ConfigureFeeds(settings.clone());
+    let migration = Migration { number: 4, initial_shards: 2, phase };
     let mut requests = vec![Request::Migration(Box::new(migration))];
     for request in [
         FeedRequest::Configure(settings),

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use boomerang_core::{
     AccessScope, Callback, CallbackOptions, ClientId, ClientLimits, ClientNumber, DeadLetterId,
-    Failure, FailureClass, Grants, GroupId, Headers, IdempotencyHash, NamespaceId, Outcome, Owner,
-    Policy, Protocol, Quota, Recurrence, Retry, Secret, ShardId, Slot, SlotMove, Tags, TaskId,
+    Failure, FailureClass, Grants, GroupId, Headers, IdempotencyHash, ItemId, NamespaceId, Outcome,
+    Owner, Policy, Protocol, Quota, Recurrence, Retry, Secret, ShardId, Slot, SlotMove, Tags,
 };
 use boomerang_raft::types::{Command, LogEntry, Member, Membership, encode_entry, log_id};
 use boomerang_schema::codec;
@@ -25,19 +25,19 @@ use boomerang_schema::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkAction, BulkChange, BulkProgress,
     BulkResource, BulkRow, BulkSpec, BulkState, ChildTasksRow, ClientRow, CopyState, CreatedTask,
     CursorRow, DeadLetterRow, DueIndexRow, EndedTask, FailedAttempt, FinishedTask, HistoryRow,
-    HistoryUseRow, IdempotencyRow, MigrationRow, NamespaceRow, OccurrenceEnd, OwnedRow, Parking,
-    Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, Redacted, Schedule,
-    ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, TaskKeyRow, TaskKind, TaskRow, UsageRow,
+    HistoryUseRow, IdempotencyRow, MigrationRow, NamespaceRow, OccurrenceEnd, OwnedRow, Payload,
+    PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, Redacted, Schedule, ScheduleRow,
+    SenderRow, ShardMetaRow, SlotsRow, TaskKeyRow, TaskKind, TaskRow, UsageRow, WaitState,
 };
 use boomerang_schema::sealing::{KeyFingerprint, WrappedKey};
 use boomerang_schema::table::{StateKey, StateRow};
 use boomerang_shard::jobs::{CloseClaim, CloseReason, JobRequest};
 use boomerang_shard::{
-    AdminAction, Administer, AuditBatch, Backfill, Batch, BulkStep, Cancel, CatchUp, Change,
+    AdminAction, Administer, AuditBatch, Backfill, Batch, BulkUpdate, Cancel, CatchUp, Change,
     Create, Detach, DispatchStatus, DueIndexProbe, Edit, FailedEntry, Idempotency, InFlightAttempt,
-    InFlightAttempts, MapStep, Migration, MigrationStep, MigrationWatermarks, NewSchedule, Park,
-    ParkingRequest, Pause, Prune, Purge, PutApiKey, PutClient, RaiseFence, Replay, Request,
-    RewindClock, SenderSequence, Settle, ShardClock, SlotMapUpdate, Trigger,
+    InFlightAttempts, MapPhase, Migration, MigrationPhase, MigrationWatermarks, NewSchedule, Park,
+    Pause, Prune, Purge, PutApiKey, PutClient, RaiseFence, Replay, Request, RewindClock,
+    SenderSequence, Settle, ShardClock, SlotMapUpdate, Trigger, WaitRequest,
 };
 use boomerang_store::{LogWrite, Store};
 use bytes::Bytes;
@@ -55,8 +55,8 @@ fn policy() -> Policy {
     Policy { callback, retry: Retry::default(), dead_letter: Some("http://dead/".into()) }
 }
 
-pub fn id() -> TaskId {
-    TaskId::new(1_700_000_000_000, Slot(0), 7)
+pub fn id() -> ItemId {
+    ItemId::new(1_700_000_000_000, Slot(0), 7)
 }
 
 pub fn put<K: StateRow>(store: &Store, key: RowKey<K>, value: &K::Value) {
@@ -233,14 +233,14 @@ fn every_request() -> Vec<Request> {
     };
     let slots = slot_move().slots;
     let bytes = Bytes::from_static(b"row");
-    let steps = [
-        MigrationStep::Probe,
-        MigrationStep::Release { slots: slots.clone(), term: 3 },
-        MigrationStep::Import {
+    let phases = [
+        MigrationPhase::Probe,
+        MigrationPhase::Release { slots: slots.clone(), term: 3 },
+        MigrationPhase::Import {
             policies: vec![policy()],
             rows: vec![(bytes.clone(), bytes.clone())],
         },
-        MigrationStep::Acquire {
+        MigrationPhase::Acquire {
             slots,
             watermarks: MigrationWatermarks {
                 now_ms: 5,
@@ -249,15 +249,15 @@ fn every_request() -> Vec<Request> {
                 restore: Some(restore),
             },
         },
-        MigrationStep::Clear { keys: vec![bytes] },
+        MigrationPhase::Clear { keys: vec![bytes] },
     ];
-    let step =
-        |step| Request::Migration(Box::new(Migration { number: 4, initial_shards: 2, step }));
-    requests.extend(steps.map(step));
-    let steps = [MapStep::Begin(slot_move()), MapStep::Commit(4), MapStep::End(4)];
+    let phase =
+        |phase| Request::Migration(Box::new(Migration { number: 4, initial_shards: 2, phase }));
+    requests.extend(phases.map(phase));
+    let phases = [MapPhase::Begin(slot_move()), MapPhase::Commit(4), MapPhase::End(4)];
     requests.extend(
-        steps.map(|step| {
-            Request::SlotMapUpdate(Box::new(SlotMapUpdate { initial_shards: 2, step }))
+        phases.map(|phase| {
+            Request::SlotMapUpdate(Box::new(SlotMapUpdate { initial_shards: 2, phase }))
         }),
     );
     let action = AdminAction::SetShardCount(3, 2);
@@ -267,7 +267,11 @@ fn every_request() -> Vec<Request> {
         entry: entry.clone(),
         admin_namespace: None,
     })));
-    requests.push(Request::DueIndexProbe(DueIndexProbe { probes: 2, first_ms: 5, unparked_ms: 6 }));
+    requests.push(Request::DueIndexProbe(DueIndexProbe {
+        probes: 2,
+        first_ms: 5,
+        with_timer_ms: 6,
+    }));
     let park = Park {
         id: id(),
         version: 1,
@@ -278,12 +282,12 @@ fn every_request() -> Vec<Request> {
         maybe_in_flight: true,
         term: 3,
     };
-    let parking = [
-        ParkingRequest::Park(park),
-        ParkingRequest::Unpark(vec![id()]),
-        ParkingRequest::RecordGrant(destination_id(), Default::default()),
+    let waits = [
+        WaitRequest::Park(park),
+        WaitRequest::Unpark(vec![id()]),
+        WaitRequest::RecordGrant(destination_id(), Default::default()),
     ];
-    requests.extend(parking.map(|request| Request::Parking(Box::new(request))));
+    requests.extend(waits.map(|request| Request::Wait(Box::new(request))));
     let attempts = vec![InFlightAttempt { id: id(), occurrence: 1, attempt: 2 }];
     requests.push(Request::InFlightAttempts(InFlightAttempts { attempts, until_ms: 9 }));
     let to = Some(ShardClock { now_ms: 5, watermark_ms: 6 });
@@ -309,13 +313,13 @@ fn every_request() -> Vec<Request> {
         idempotency: Some(idempotency),
     }));
     let BulkChange { number, spec, client, roles, progress, .. } = bulk_changes().0.remove(0);
-    let steps = [
-        BulkStep::Start(spec, client, roles),
-        BulkStep::Advance(progress),
-        BulkStep::Stop,
-        BulkStep::Delete,
+    let updates = [
+        BulkUpdate::Start(spec, client, roles),
+        BulkUpdate::Advance(progress),
+        BulkUpdate::Stop,
+        BulkUpdate::Delete,
     ];
-    requests.extend(steps.map(|step| Request::Bulk(owner, number, Box::new(step))));
+    requests.extend(updates.map(|update| Request::Bulk(owner, number, Box::new(update))));
     let actions = [
         AdminAction::Destination(Box::new(boomerang_shard::DestinationChange {
             namespace: owner.namespace,
@@ -383,7 +387,7 @@ fn bulk_changes() -> BulkRow {
         started_ms: 2,
         updated_ms: 3,
         progress: BulkProgress {
-            steps: 4,
+            updates: 4,
             state,
             cursor: "t00".into(),
             found: 26,
@@ -457,7 +461,7 @@ pub fn fill(store: &Store) {
         namespace: owner.namespace,
         client: owner.client,
         subqueue: 9,
-        is_parked: true,
+        lacks_timer: true,
     };
     put(store, Key::parked(GROUP, &destination_id(), 5, id()), &());
     put(store, Key::parked_expiry(GROUP, 6, id()), &());
@@ -477,10 +481,10 @@ pub fn fill(store: &Store) {
         in_flight_due_ms: None,
         timing: None,
         note: None,
-        is_blocked: false,
+        waits_on_order: false,
         expires_ms: None,
         skips: 2,
-        parking: Parking::Parked(destination_id().name),
+        wait: WaitState::Parked(destination_id().name),
     };
     put(store, Key::cursor(GROUP, id()), &cursor);
     let key = IdempotencyHash::new(owner, "key").unwrap();

@@ -2,7 +2,7 @@
 //! submits carry the recurring job's ID in a label, and the API presents them as runs of the
 //! recurring job.
 
-use boomerang_core::TaskId;
+use boomerang_core::ItemId;
 use boomerang_wire::convert::task_for_job;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
@@ -40,7 +40,7 @@ fn task_as_job(task: TaskDetails) -> Option<Job> {
     task.timetable.as_ref()?;
     let proto::NewJob { input, headers, .. } = task.job?;
     Some(Job {
-        created_ms: task.task_id.parse::<TaskId>().ok()?.created_at(),
+        created_ms: task.task_id.parse::<ItemId>().ok()?.created_at(),
         job_id: task.task_id.clone(),
         task_id: task.task_id,
         name: task.name,

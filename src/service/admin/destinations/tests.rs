@@ -429,7 +429,7 @@ async fn invalid_broker_settings_are_rejected() {
     }
 }
 
-/// In the original protocol, a dead-letter destination is any identifier.
+/// In the original protocol, `DlqPolicy.destination` is any identifier.
 #[tokio::test(start_paused = true)]
 async fn broker_url_for_dead_letters_is_stored_but_gets_no_copy() {
     let fixture = TestNode::start().await;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use boomerang_base::files::if_found;
-use boomerang_core::{InstantMs, NamespaceId, TaskId};
+use boomerang_core::{InstantMs, ItemId, NamespaceId};
 use boomerang_wire::peer::LogPiece;
 use boomerang_wire::proto::LogChunk;
 
@@ -43,7 +43,7 @@ type Measure = fn(&QueueFiles) -> u64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct SegmentName {
-    job: TaskId,
+    job: ItemId,
     claim: u32,
     /// Log offset of the segment's first byte.
     start: u64,
@@ -424,7 +424,7 @@ mod tests {
     fn log(queue: &str, claim: u32) -> LogId {
         LogId {
             queue: (NamespaceId(1), queue.parse().unwrap()),
-            job: TaskId::new(NOW_MS, Slot(1), 1),
+            job: ItemId::new(NOW_MS, Slot(1), 1),
             claim,
         }
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use boomerang_base::blocking;
 use boomerang_base::budget::Budgets;
 use boomerang_core::locks::Mutex;
-use boomerang_core::{NamespaceId, Owner, TaskId};
+use boomerang_core::{ItemId, NamespaceId, Owner};
 use boomerang_dispatch::propose::DiskState;
 use boomerang_schema::StoreError;
 use boomerang_store::data_dir::job_logs_path;
@@ -72,8 +72,8 @@ impl Logs {
         })
     }
 
-    fn append_signal(&self, job: TaskId) -> &watch::Sender<()> {
-        &self.append_signals[usize::from(job.as_bytes()[TaskId::LEN - 1])]
+    fn append_signal(&self, job: ItemId) -> &watch::Sender<()> {
+        &self.append_signals[usize::from(job.as_bytes()[ItemId::LEN - 1])]
     }
 
     async fn with_dir<T: Send + 'static>(

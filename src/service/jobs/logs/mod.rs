@@ -11,7 +11,7 @@ pub(crate) mod requests;
 mod segment;
 
 use boomerang_base::flags::{defaults, mebibytes, range};
-use boomerang_core::{NamespaceId, QueueName, TaskId};
+use boomerang_core::{ItemId, NamespaceId, QueueName};
 use boomerang_wire::proto::LogChunk;
 
 /// Maximum number of log bytes in one request or response.
@@ -45,7 +45,7 @@ type QueueId = (NamespaceId, QueueName);
 #[derive(Debug, Clone)]
 pub(crate) struct LogId {
     pub queue: QueueId,
-    pub job: TaskId,
+    pub job: ItemId,
     pub claim: u32,
 }
 

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use boomerang_base::budget::Holder;
-use boomerang_core::TaskId;
+use boomerang_core::ItemId;
 use boomerang_wire::peer::{LogPiece, LogRequest};
 use boomerang_wire::proto::LogChunk;
 use futures::future::{BoxFuture, join_all};
@@ -29,7 +29,7 @@ const FAILURE_BACKOFF: Duration = Duration::from_secs(5);
 /// Once a node has been unreachable for this long, readers treat its data as missing.
 const NODE_DOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn ranked_nodes(node: &Node, job: TaskId) -> Vec<u64> {
+fn ranked_nodes(node: &Node, job: ItemId) -> Vec<u64> {
     let local_id = node.cluster.node_id();
     let peers =
         node.cluster.nodes().into_iter().map(|node| node.node_id).filter(|node| *node != local_id);
@@ -140,7 +140,7 @@ pub(crate) async fn read(
     if piece.offset > offset { search(service, log.job, &request).await } else { Ok(piece) }
 }
 
-async fn search(service: &Service, job: TaskId, request: &LogRequest) -> Result<LogPiece, Problem> {
+async fn search(service: &Service, job: ItemId, request: &LogRequest) -> Result<LogPiece, Problem> {
     let nodes = ranked_nodes(&service.node, job);
     let copies = service.logs.replicas.min(nodes.len());
     let mut nearest_piece = LogPiece::default();

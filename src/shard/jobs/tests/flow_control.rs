@@ -123,7 +123,7 @@ impl TestShard {
             2 | 3 => Some(Request::Replay(Replay {
                 dead_letter_id,
                 access_scope: AccessScope::Own(OWNER),
-                child_task: TaskId::new(1, Slot(1), 2),
+                child_task: ItemId::new(1, Slot(1), 2),
                 payload: rng.random_bool(0.5).then(|| "repaired work".into()),
                 is_retry: false,
             })),
@@ -149,7 +149,7 @@ impl TestShard {
     pub(super) fn check_claim(
         &mut self,
         claim: &ClaimJobs,
-        id: TaskId,
+        id: ItemId,
         job: &JobRow,
     ) -> Result<(), String> {
         let now_ms = self.meta.now_ms;
@@ -200,7 +200,7 @@ impl TestShard {
         Ok(())
     }
 
-    fn check_dead_letters(&self, jobs: &BTreeMap<TaskId, JobRow>) -> Result<(), String> {
+    fn check_dead_letters(&self, jobs: &BTreeMap<ItemId, JobRow>) -> Result<(), String> {
         let mut dead_letters = self.dead_letters();
         for (id, job) in jobs {
             let row = job.dead_letter_id.and_then(|id| dead_letters.remove(&id));
@@ -218,7 +218,7 @@ impl TestShard {
     }
 
     /// Checks the counters of the concurrency keys, and returns the keys of their index rows.
-    fn check_key_rows(&self, jobs: &BTreeMap<TaskId, JobRow>) -> BTreeSet<Key> {
+    fn check_key_rows(&self, jobs: &BTreeMap<ItemId, JobRow>) -> BTreeSet<Key> {
         let rows = self.key_rows();
         let mut index_keys = BTreeSet::new();
         for key in KEYS {
@@ -259,7 +259,7 @@ fn is_derived(key: &Key) -> bool {
     )
 }
 
-fn index_keys(id: TaskId, job: &JobRow) -> Vec<Key> {
+fn index_keys(id: ItemId, job: &JobRow) -> Vec<Key> {
     let partition = job.partition;
     let mut keys = Vec::new();
     let hashes = [KeyKind::Application.hash_key(&job.spec.key), job.spec.concurrency_hash()];

@@ -50,7 +50,7 @@ fn many_steps() -> Vec<NewStep> {
     (1..=70).map(|occurrence| NewStep { occurrence, ..step("many", run()) }).collect()
 }
 
-fn signal(id: TaskId, name: &str, idempotency_key: &str) -> JobRequest {
+fn signal(id: ItemId, name: &str, idempotency_key: &str) -> JobRequest {
     let signal = Signal {
         name: name.to_owned(),
         payload: "true".into(),
@@ -120,18 +120,18 @@ pub(crate) fn sample_log() -> Vec<Bytes> {
 }
 
 impl TestShard {
-    fn step_rows(&self) -> BTreeMap<(TaskId, u32), JobStepRow> {
+    fn step_rows(&self) -> BTreeMap<(ItemId, u32), JobStepRow> {
         let rows = table::JobStep::range(GROUP).all_rows(&self.rows).unwrap();
         rows.into_iter().map(|(key, row)| ((key.id, key.number), row)).collect()
     }
 
-    pub(super) fn removed_steps(&self) -> Vec<(TaskId, RemovedStepsRow)> {
+    pub(super) fn removed_steps(&self) -> Vec<(ItemId, RemovedStepsRow)> {
         let rows = table::RemovedSteps::range(GROUP).all_rows(&self.rows).unwrap();
         rows.into_iter().map(|(key, row)| (key.id, row)).collect()
     }
 
     /// The task of each pending call, with the job and the number of its step.
-    fn calls(&self) -> Vec<(TaskId, (TaskId, u32))> {
+    fn calls(&self) -> Vec<(ItemId, (ItemId, u32))> {
         let rows = table::Task::range(GROUP).all_rows(&self.rows).unwrap();
         let calls = rows.into_iter().filter_map(|(key, task)| match task.kind {
             TaskKind::Call(call) => Some((key.id, (call.job, call.step))),
@@ -140,12 +140,12 @@ impl TestShard {
         calls.collect()
     }
 
-    fn lease(&mut self, id: TaskId) -> Lease {
+    fn lease(&mut self, id: ItemId) -> Lease {
         self.apply_and_check(1, JobRequest::Claim(self.claim(vec![id]))).unwrap();
         self.leases.last().copied().filter(|lease| lease.id == id).expect("the job is claimable")
     }
 
-    fn settle(&mut self, id: TaskId, outcome: Outcome) {
+    fn settle(&mut self, id: ItemId, outcome: Outcome) {
         let settle = crate::Settle {
             id,
             occurrence: 0,
@@ -162,8 +162,8 @@ impl TestShard {
     pub(super) fn apply_random_step_request(&mut self, rng: &mut StdRng) -> Result<(), String> {
         let Some(id) = self.jobs().into_keys().choose(rng) else { return Ok(()) };
         let lease = self.leases.iter().rev().take(2).choose(rng).copied();
-        let is_free = |task: &TaskId| {
-            !crate::read_task(&self.rows, GROUP, *task).unwrap().unwrap().1.is_blocked
+        let is_free = |task: &ItemId| {
+            !crate::read_task(&self.rows, GROUP, *task).unwrap().unwrap().1.waits_on_order
         };
         let call = self.calls().into_iter().map(|(task, _)| task).filter(is_free).choose(rng);
         let before = self.step_rows();
@@ -249,14 +249,18 @@ impl TestShard {
     }
 
     /// Of the calls that have yet to submit their child, exactly one must be free to do so.
-    fn check_call_order(&self, id: TaskId, steps: &JobSteps) {
-        let is_blocked = |number| {
+    fn check_call_order(&self, id: ItemId, steps: &JobSteps) {
+        let waits_on_order = |number| {
             let row = Key::job_step(GROUP, id, number).read(&self.rows).unwrap().unwrap();
-            crate::read_task(&self.rows, GROUP, row.task.unwrap()).unwrap().unwrap().1.is_blocked
+            crate::read_task(&self.rows, GROUP, row.task.unwrap())
+                .unwrap()
+                .unwrap()
+                .1
+                .waits_on_order
         };
         let in_line = steps.pending().filter(|(.., step)| step.place.is_some());
-        let blocked: Vec<_> = in_line.map(|(number, ..)| is_blocked(number)).collect();
-        let free = blocked.iter().filter(|is_blocked| !**is_blocked).count();
+        let blocked: Vec<_> = in_line.map(|(number, ..)| waits_on_order(number)).collect();
+        let free = blocked.iter().filter(|waits_on_order| !**waits_on_order).count();
         assert_eq!(free, blocked.len().min(1), "{steps:?}");
     }
 
@@ -302,8 +306,8 @@ fn check_suspension(job: &JobRow) {
 
 /// The submission or cancellation of one child, after `replays` replays of its parent.
 fn child_request(replays: u32, is_cancellation: bool) -> NewJob {
-    let job = TaskId::new(1, Slot(1), 1);
-    let task = TaskId::new(1, Slot(1), 2 + u64::from(replays));
+    let job = ItemId::new(1, Slot(1), 1);
+    let task = ItemId::new(1, Slot(1), 2 + u64::from(replays));
     let waiter = Waiter { task, occurrence: 0, attempt: 1, dispatched_ms: 1 };
     let parent =
         ParentCall { job, step: 0, replays, ancestors: Ancestors::default(), author: None };

@@ -125,7 +125,7 @@ fn retry_repeats_step_whose_compensation_was_reset_and_then_skipped() {
 }
 
 /// Starts a run, and cancels it while its second step executes `work`. Returns that step's call.
-fn cancel_during(shard: &mut TestShard, mut work: Value) -> (TaskId, Call) {
+fn cancel_during(shard: &mut TestShard, mut work: Value) -> (ItemId, Call) {
     work["id"] = json!("ship");
     work["after"] = json!(["reserve"]);
     let id = shard.start(&json!({"steps": [compensated("reserve", &[]), work]}));

@@ -19,7 +19,7 @@ fn definition(rng: &mut StdRng) -> Value {
 }
 
 fn run_request(
-    (rows, id): (&MemoryRows, TaskId),
+    (rows, id): (&MemoryRows, ItemId),
     rng: &mut StdRng,
     kind: usize,
     now_ms: u64,

@@ -35,14 +35,14 @@ impl TestShard {
     }
 
     /// Returns the run's ID and whether it replaced another.
-    fn start_replacing(&mut self, input: &'static str, due: Due) -> (TaskId, bool) {
+    fn start_replacing(&mut self, input: &'static str, due: Due) -> (ItemId, bool) {
         match self.start_keyed(OnConflict::Replace, input, due) {
             RunReply::Started { id, replaced, duplicate: false, .. } => (id, replaced),
             other => panic!("the run should start: {other:?}"),
         }
     }
 
-    fn client_state(&self, id: TaskId) -> State {
+    fn client_state(&self, id: ItemId) -> State {
         run_state(&self.run(id), self.now_ms)
     }
 

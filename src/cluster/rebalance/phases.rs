@@ -1,8 +1,8 @@
-//! The sequence of steps in one slot migration. See `shard::slots`. Every step is idempotent.
+//! The sequence of phases in one slot migration. See `shard::slots`. Every phase is idempotent.
 
 use boomerang_core::{GroupId, Policy, ShardId, SlotMove, SlotSet};
 
-use boomerang_shard::{Migration, MigrationStep, MigrationWatermarks};
+use boomerang_shard::{Migration, MigrationPhase, MigrationWatermarks};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
@@ -10,11 +10,11 @@ use crate::error::RequestError;
 
 /// Sends migration requests to shard leaders. After an error, the request's outcome is unknown.
 pub trait Migrator: Send + Sync {
-    fn step(
+    fn apply_phase(
         &self,
         group: GroupId,
-        step: Migration,
-    ) -> BoxFuture<'_, Result<StepOutcome, RequestError>>;
+        phase: Migration,
+    ) -> BoxFuture<'_, Result<PhaseOutcome, RequestError>>;
 
     /// Reads one page of the rows in `slots`, which `group` has released. Rows are in key order and
     /// start after `after`.
@@ -28,7 +28,7 @@ pub trait Migrator: Send + Sync {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StepOutcome {
+pub enum PhaseOutcome {
     Done,
     /// The source shard has released the slots. The target needs these values to acquire them.
     Released(MigrationWatermarks),
@@ -45,23 +45,23 @@ pub struct RowPage {
     pub resume_after: Bytes,
 }
 
-/// Sends the steps of one migration.
-pub struct StepSender<'a> {
+/// Sends the phases of one migration.
+pub struct PhaseSender<'a> {
     pub migrator: &'a dyn Migrator,
     /// The migration's number.
     pub number: u64,
     pub initial_shards: u16,
 }
 
-impl StepSender<'_> {
+impl PhaseSender<'_> {
     pub async fn send(
         &self,
         shard: ShardId,
-        step: MigrationStep,
-    ) -> Result<StepOutcome, RequestError> {
+        phase: MigrationPhase,
+    ) -> Result<PhaseOutcome, RequestError> {
         let migration =
-            Migration { number: self.number, initial_shards: self.initial_shards, step };
-        self.migrator.step(GroupId::of_shard(shard), migration).await
+            Migration { number: self.number, initial_shards: self.initial_shards, phase };
+        self.migrator.apply_phase(GroupId::of_shard(shard), migration).await
     }
 
     /// Releases the slots on the source shard and copies their rows. Returns once the target shard
@@ -70,8 +70,8 @@ impl StepSender<'_> {
         let SlotMove { ref slots, from, to } = *slot_move;
         let source = GroupId::of_shard(from);
         // `term: 0` is a placeholder. The source shard's leader fills in its own term.
-        let release = MigrationStep::Release { slots: slots.clone(), term: 0 };
-        let StepOutcome::Released(watermarks) = self.send(from, release).await? else {
+        let release = MigrationPhase::Release { slots: slots.clone(), term: 0 };
+        let PhaseOutcome::Released(watermarks) = self.send(from, release).await? else {
             let reason = format!("shard {source} did not return its migration watermarks");
             return Err(RequestError::Failed(reason));
         };
@@ -80,8 +80,8 @@ impl StepSender<'_> {
             let RowPage { rows, policies, resume_after } =
                 self.migrator.rows(source, slots.clone(), after, false).await?;
             if !rows.is_empty()
-                && self.send(to, MigrationStep::Import { policies, rows }).await?
-                    == StepOutcome::AlreadyFinished
+                && self.send(to, MigrationPhase::Import { policies, rows }).await?
+                    == PhaseOutcome::AlreadyFinished
             {
                 return Ok(());
             }
@@ -90,7 +90,7 @@ impl StepSender<'_> {
             }
             after = resume_after;
         }
-        self.send(to, MigrationStep::Acquire { slots: slots.clone(), watermarks }).await?;
+        self.send(to, MigrationPhase::Acquire { slots: slots.clone(), watermarks }).await?;
         Ok(())
     }
 
@@ -103,7 +103,7 @@ impl StepSender<'_> {
                 self.migrator.rows(source, slot_move.slots.clone(), after, true).await?;
             if !rows.is_empty() {
                 let keys = rows.into_iter().map(|(key, _)| key).collect();
-                self.send(slot_move.from, MigrationStep::Clear { keys }).await?;
+                self.send(slot_move.from, MigrationPhase::Clear { keys }).await?;
             }
             if resume_after.is_empty() {
                 return Ok(());
