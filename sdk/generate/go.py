@@ -335,7 +335,7 @@ return &JobTemplate{{
 
 
 def third_person(verb: str) -> str:
-    return re.sub("ys$", "ies", verb + ("es" if verb.endswith("sh") else "s"))
+    return re.sub("(?<![aeiou])ys$", "ies", verb + ("es" if verb.endswith("sh") else "s"))
 
 
 def go_file(imports: list[str], declarations: list[str]) -> str:

@@ -54,6 +54,15 @@ impl Problem {
         self.invalid_field().map_or(self, |invalid| change(invalid).into())
     }
 
+    /// Attributes the error to the part of the request at `path`.
+    pub(crate) fn within(self, path: &str) -> Self {
+        match self.invalid_field() {
+            Some(invalid) => invalid.within(path).into(),
+            None if self.code == Code::InvalidRequest => Self::invalid(path, self.text),
+            None => Self { text: format!("{path}: {}", self.text), ..self },
+        }
+    }
+
     pub fn unauthorized(text: impl Into<String>) -> Self {
         Self::new(Code::Unauthorized, text)
     }

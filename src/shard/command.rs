@@ -85,7 +85,7 @@ impl Batch {
 ///   BeginRequest     Done, Answered, Exists
 ///   EndRequest       Done, Exists
 /// The progress of a task
-///   Settle, SettleOverdue, Notify, Wake, CatchUp, Detach, Postpone, Parking     Settled, Stale
+///   Settle, SettleOverdue, Notify, Wake, CatchUp, Detach, Postpone, Wait        Settled, Stale
 ///   Review, Replan                                                              Done, Stale
 /// Clients and settings, in the system shard
 ///   Administer       Done, Exists, NotFound, Stale, OutOfScope, Revoked, TooManyClients

@@ -26,7 +26,7 @@ impl SizeLimit {
         Self { steps: self.steps / parts.max(1), bytes: self.bytes / parts.max(1) }
     }
 
-    /// Splits the size limit into the run's own limits and an equal size limit for each step that
+    /// Splits the size limit into the run's own limits and an equal share for each step that
     /// starts sub-workflows. `workflow_steps` is the number of such steps. `start` is the cost of
     /// starting the run: the steps of its definition, and the bytes of its definition and input.
     /// Returns `None` if `start` alone exceeds the size limit.

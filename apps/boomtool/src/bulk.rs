@@ -53,7 +53,9 @@ impl ItemResult {
     /// Converts a rejection that concerns only one item, and returns any other error.
     pub fn rejected(error: ClientError) -> Result<Self, ClientError> {
         let ClientError::Server {
-            code: code @ (Code::NotFound | Code::TooLate | Code::Conflict),
+            code: code @ (Code::NotFound | Code::TooLate | Code::Conflict | Code::LimitReached),
+            // A limit with a retry time is a rate, which would reject the other items too.
+            retry_after: None,
             message,
             version,
             in_flight,

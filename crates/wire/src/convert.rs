@@ -254,8 +254,8 @@ pub fn callback_request(delivery: &Delivery) -> proto::CallbackRequest {
     }
 }
 
-/// Parses a dead-letter URL. If it has the form of a callback URL, it must be a valid one,
-/// so that an undeliverable destination is rejected up front.
+/// Parses where copies of dead letters go, which can be any text. If it has the form of a callback
+/// URL, it must be a valid one, so that a URL that cannot receive copies is rejected up front.
 pub fn dead_letter_from(message: &proto::DlqPolicy) -> Result<Option<String>, Invalid> {
     let bytes = message.destination.len();
     check_limit("dlq.destination", bytes, DESTINATION_BYTES_MAX, "bytes")?;
@@ -263,7 +263,7 @@ pub fn dead_letter_from(message: &proto::DlqPolicy) -> Result<Option<String>, In
     // The original protocol allows any identifier, so a broker's URL is stored like other text.
     let is_broker = boomerang_core::BrokerUrl::protocol_of(&message.destination).is_some();
     let callback = Callback::from_url(&message.destination).filter(|_| !is_broker).transpose();
-    let callback = callback.map_err(|error| Invalid::new("dlq.destination", error))?;
+    let callback = callback.map_err(|error| error.in_field("dlq.destination"))?;
     if callback.is_some_and(|callback| {
         callback.protocol == Protocol::Udp && callback.endpoint.wants_envelope()
     }) {

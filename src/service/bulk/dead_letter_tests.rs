@@ -83,6 +83,8 @@ async fn limit_selects_the_oldest_and_dry_run_only_counts() {
 async fn purge_deletes_only_matches_even_if_disk_space_is_low() {
     let fixture = with_dead_letters(2).await;
     fixture.set_disk_low();
+    let limited = fixture.call(&fixture.admin(), start_for_all(Action::Purge, 1)).await;
+    assert_eq!(limited.unwrap_err().text, "filter.limit: cannot be used in a purge");
     let purge = |filter| start(Action::Purge, filter, 0);
     for (request, expected) in [
         (purge(DeadLetterFilter { name: "other".into(), ..Default::default() }), 0),

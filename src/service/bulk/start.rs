@@ -178,6 +178,10 @@ impl FilterBuilder<'_> {
 
     /// Keeps `limit`, which here applies to the whole change.
     fn dead_letters(&self, given: ListDeadLettersRequest) -> Result<Vec<u8>, Problem> {
+        // A repeated page can exceed the limit, and a purge cannot be undone.
+        if given.limit > 0 && self.action == BulkAction::Purge {
+            return Err(Problem::invalid("filter.limit", "cannot be used in a purge"));
+        }
         let mut filter = given.filter.unwrap_or_default();
         self.check_size(filter.encoded_len(), "dead letter")?;
         // As with tasks, the list does not say which items the caller may change.

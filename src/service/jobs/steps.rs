@@ -167,7 +167,7 @@ fn validate_steps(
         step_from_proto(node, session, parent.as_ref(), step).or_else(|problem| {
             let stored = stored.as_ref().map_err(Problem::clone)?.as_deref();
             let read = read.filter(|read| stored.is_some_and(|steps| read.is_settled_in(steps)));
-            read.ok_or(Problem { text: format!("steps[{index}].{}", problem.text), ..problem })
+            read.ok_or_else(|| problem.within(&format!("steps[{index}]")))
         })
     };
     let steps: Vec<NewStep> =
@@ -266,7 +266,7 @@ fn step_from_proto(
         (Kind::Wait, timeout, _) => StepAction::Wait(timeout),
         (Kind::Call, _, Some((job, parent))) => {
             let call = call_from_proto(node, session, parent, &queue, job)
-                .map_err(|problem| Problem { text: format!("job.{}", problem.text), ..problem })?;
+                .map_err(|problem| problem.within("job"))?;
             StepAction::Call(Box::new(call))
         }
         (Kind::Sleep, ..) => {

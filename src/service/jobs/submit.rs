@@ -57,7 +57,7 @@ fn check_all(
 fn with_index(problem: Problem, index: usize, count: usize) -> Problem {
     match count {
         1 => problem,
-        _ => Problem { text: format!("jobs[{index}].{}", problem.text), ..problem },
+        _ => problem.within(&format!("jobs[{index}]")),
     }
 }
 

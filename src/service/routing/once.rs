@@ -20,7 +20,7 @@
 
 use std::sync::Arc;
 
-use boomerang_core::{GroupId, IdempotencyHash, SHARDS_MAX};
+use boomerang_core::{GroupId, IdempotencyHash, Invalid, SHARDS_MAX};
 use boomerang_dispatch::propose::{Proposal, ProposeError};
 use boomerang_schema::rows::requests::REQUEST_PERIOD_MS;
 use boomerang_shard::{Reply, Request};
@@ -63,7 +63,8 @@ pub fn with_request_id(
     if id.is_empty() {
         return Err(Problem::malformed("request ID: must not be empty"));
     }
-    check_field_size("request ID", id.len(), ID_BYTES_MAX)?;
+    // Each transport has the ID in another place, so the error names no field.
+    check_field_size("request ID", id.len(), ID_BYTES_MAX).map_err(Invalid::without_field)?;
     let name = operation(request).map_or("", |operation| operation.message);
     let owner = session.caller.owner.to_bytes();
     // No UTF-8 text has the byte that joins the parts.

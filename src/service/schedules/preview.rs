@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use boomerang_core::timetable::bundled_version;
-use boomerang_core::{InstantMs, Permission, Recurrence};
+use boomerang_core::{InstantMs, Invalid, Permission, Recurrence};
 use boomerang_schema::rows::schedules::{AnchoredTimetable, StoredTimetable, TimetableCursor};
 use boomerang_wire::convert::{preview_count, preview_to, recurrence_from, timetable_from};
 use boomerang_wire::proto::{
@@ -38,7 +38,11 @@ pub(crate) async fn preview(
             }
             (stored, Some(progress), task.state() == TaskState::Paused)
         }
-        _ => return Err(Problem::malformed("specify exactly one of timetable and task_id")),
+        _ => {
+            return Err(
+                Invalid::among(&["timetable", "task_id"], "specify exactly one of them").into()
+            );
+        }
     };
     let after_ms = if from_ms == 0 { node.clock.now_ms() } else { from_ms };
     let namespace = session.caller.owner.namespace;

@@ -322,6 +322,7 @@ pub async fn invalid_job_request_reports_field(nodes: &Nodes<'_>) {
             "jobs[1].queue",
         ),
         (Method::GET, "/v1/jobs?label=team", json!({}), "label"),
+        (Method::POST, "/v1/jobs/batch", json!({"jobs": [{}, {"lease": "1ms"}]}), "jobs[1].lease"),
         (Method::GET, "/v1/jobs/7", json!({}), "id"),
         (Method::PUT, "/v1/queues/q", json!({"keep": "1s"}), "keep"),
         (Method::POST, "/v1/queues/q/poll", json!({}), "worker_id"),

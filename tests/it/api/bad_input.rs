@@ -557,7 +557,7 @@ fn time_and_size_errors_state_the_limit() {
                 "both due time and delay",
                 request(due_ms, 5),
                 Status::InvalidRequest,
-                "due_ms...delay_ms...",
+                "due_ms...with a delay",
             ),
             case(
                 "due time above the limit",

@@ -64,7 +64,7 @@ impl Nodes {
             ("node-nice", node_nice.is_some()),
         ];
         if let Some((flag, _)) = local_flags.iter().find(|(_, is_set)| *is_set) {
-            let reason = format!("applies only to nodes that the benchmark starts; add --nodes N");
+            let reason = "applies only to nodes that the benchmark starts; add --nodes N";
             return Err(Invalid::new(format!("--{flag}"), reason).into());
         }
         Ok(Self::External(Box::new(global.options()?)))

@@ -35,10 +35,17 @@ async fn connect(
 fn store_jobs(request: &Message) -> Message {
     let Message::CreateJobsRequest(request) = request else { panic!("{request:?}") };
     if let Some(index) = request.jobs.iter().position(|job| job.priority > 0) {
-        return fake::rejection(
-            Status::InvalidRequest,
-            &format!("jobs[{index}].priority: too high"),
-        );
+        let invalid = crate::Invalid::new(format!("jobs[{index}].priority"), "too high");
+        let error_message = invalid.to_string();
+        let detail =
+            proto::Detail { invalid: Some(Box::new(invalid.into())), ..Default::default() };
+        return proto::CreateJobsResponse {
+            status: Status::InvalidRequest.into(),
+            error_message,
+            detail: Some(detail),
+            ..Default::default()
+        }
+        .into();
     }
     let stored =
         |job: &proto::NewJob| proto::JobCreated { job_id: job.name.clone(), ..Default::default() };

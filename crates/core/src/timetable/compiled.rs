@@ -192,7 +192,7 @@ impl CompiledTimetable {
                 "timetable",
                 format!(
                     "the timetable is never due up to {}, where the search limit was reached; \
- remove exclusions                      or set a start time",
+                     remove exclusions or set a start time",
                     format_instant(reached_ms)
                 ),
             )),

@@ -181,7 +181,7 @@ impl Timetable {
             ));
         }
         let names_checked = self.except_dates.iter().try_for_each(|name| Dates::check_name(name));
-        names_checked.map_err(|error| Invalid::new("timetable.except_dates", error))?;
+        names_checked.map_err(|error| error.in_field("timetable.except_dates"))?;
         let zone = self.zone_name();
         Zone::check_name(zone)?;
         match self.specified_zones().find(|other_zone| *other_zone != zone) {

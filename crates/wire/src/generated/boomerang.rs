@@ -2254,7 +2254,8 @@ pub mod start_bulk_change_request {
         Jobs(super::ListJobsRequest),
         #[prost(message, tag = "7")]
         Runs(super::ListRunsRequest),
-        /// Here, a `limit` other than 0 selects only that many of the oldest matches.
+        /// In a replay, a `limit` other than 0 selects only that many of the oldest matches, although
+        /// a failover or an error can add a page. A purge accepts no limit.
         #[prost(message, tag = "8")]
         DeadLetters(super::ListDeadLettersRequest),
     }

@@ -463,7 +463,7 @@ async fn next_times_backfill_and_trigger() {
         )
         .await;
     assert!(
-        reversed_range.problem().2.starts_with("until: must not be before from"),
+        reversed_range.problem().2.starts_with("until: must not be before the start"),
         "{}",
         reversed_range.body
     );
@@ -706,7 +706,7 @@ async fn validation_errors_name_the_field() {
         (json!({"delay": 3600}), "delay: '3600': 3600 has no unit; write 3600s"),
         (json!({"retry": 3}), "retry: invalid type: integer `3`, expected an object such as {"),
         (json!({"callback": null}), "callback: not set; set it"),
-        (json!({"callback": "workflow://nope"}), "workflow 'nope' does not exist"),
+        (json!({"callback": "workflow://nope"}), "callback: workflow 'nope' does not exist"),
         (json!({"callback": {}}), "callback.url, callback.destination: "),
         (json!({"callback": {"url": "http://x", "path": "/a"}}), "callback.path: "),
         (json!({"callback": {"destination": "crm", "path": "a"}}), "callback.path: "),

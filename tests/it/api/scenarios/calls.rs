@@ -67,10 +67,7 @@ impl Arguments {
                 parse::<T>(&self.without(&[except, &[name.as_str()]].concat())).is_ok()
             });
             let field = field.filter(|_| !error.to_string().starts_with("unknown field"));
-            Invalid::without_field(format!(
-                "{}: {error}",
-                field.unwrap_or_else(|| panic!("{}: {error}", self.0))
-            ))
+            Invalid::new(field.unwrap_or_else(|| panic!("{}: {error}", self.0)), error)
         })
     }
 
